@@ -62,6 +62,10 @@ reducer: {rule: mean, quorum: 0.5, deadline_s: 60}
 """
 
 
+def pytest_configure(config: pytest.Config) -> None:
+    config.addinivalue_line("markers", "slow: run by `make test-slow` instead of `make test`")
+
+
 @pytest.fixture(scope="session")
 def ray_session() -> Iterator[None]:
     """Ray, started once; runs join it."""
