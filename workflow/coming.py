@@ -1,4 +1,4 @@
-"""What will come: records and boxes of an iteration, as far as they are known before the start."""
+"""Determine the records, boxes and iterations of a source before the run starts."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, kw_only=True)
 class Coming:
-    """What is known before the start; None: nothing."""
+    """The schema of a source. None means that a value is unknown before the run starts."""
 
     offers: tuple[str, ...] | None = None  # records of an iteration
     boxes: int | None = None  # of an iteration
@@ -27,15 +27,16 @@ class Coming:
 
 
 def what_comes(config: Config, producer: Producer | None) -> Coming:
-    """Records, boxes and iterations, as far as they can be known before the start."""
+    """Inspect the producer or the files of a source; raise ConfigError if they are unusable."""
     source, engine = config.source, config.source.stream.engine
     try:
         if producer is not None:
             outputs = getattr(producer, "outputs", None)
             return Coming(
-                offers=producer.offers(), boxes=producer.boxes(),
+                offers=producer.offers(),
+                boxes=producer.boxes(),
                 iterations=None if outputs is None else len(outputs),
-            )  # fmt: skip
+            )
         assert source.contact is not None
         if engine == "sst":
             _refuse_file(source.contact)
@@ -59,17 +60,17 @@ def what_comes(config: Config, producer: Producer | None) -> Coming:
 
 
 def _refuse_file(contact: str) -> None:
-    """A series is there, and the config would wait for a stream."""
+    """Raise ConfigError if the config would wait for a stream at the path of a file series."""
     engine = engine_of_contact(contact)
     if engine != "sst" and is_there(Path(contact), engine):
         raise ConfigError(
-            f"source.stream.engine: wanted {engine} for '{contact}', got sst. Leave it out: the "
-            "path tells."
+            f"source.stream.engine is sst, but '{contact}' is a {engine} series. Remove the key "
+            "to infer the engine from the path."
         )
 
 
 def engine_beside(engine: str, partner: Partner) -> str:
-    """The engine of a partner of a stream with this one."""
+    """Return the engine of a secondary stream, given that of the main stream."""
     if partner.engine is not None or engine == "sst":
         return partner.engine or "sst"
     return engine_of(Path(partner.contact))

@@ -1,52 +1,67 @@
-"""The config of a run: YAML, validated whole before anything starts.
+"""Load and validate the config of a run.
 
-`read_config(path, overrides)` gives a `Config`, or a ConfigError that lists every problem with its
-line, key, what was wanted and what was got. Plug-ins stay plain mappings here (`use:` and fields);
-`workflow.plan` builds them. What keys there are: `workflow.sections`.
+Loading parses the YAML, translates key aliases, applies overrides, resolves paths and validates the
+result. Plug-ins remain plain mappings until `workflow.plan` builds them.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+import os
+import re
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Annotated, Any, get_args
 
-import yaml
 from pydantic import Field, ValidationError, model_validator
 
+from workflow.config_aliases import Spellings, aliases_of
+from workflow.config_paths import path_fields, resolve_path
+from workflow.config_yaml import dump_yaml, load_yaml, plain_copy, read_text
 from workflow.errors import ConfigError
 from workflow.overrides import override
-from workflow.plugins import PLAIN, nearest
+from workflow.plugins import MAX_SECONDS, explain, nearest, shorten, show
 from workflow.reducer_section import Reducer
 from workflow.sections import (
-    NAME,
     Cluster,
     Fault,
     HeldOut,
     Kind,
     Learners,
     Limits,
+    Name,
     Replay,
     Section,
     Source,
     Transforms,
 )
 
+MAX_PROBLEMS = 10  # listed in one error message
+_UNION_LABEL = re.compile(r"str|constrained-\w+|.*\[.*\]")  # in pydantic's error locations
+
 
 class Config(Section):
-    """One run."""
+    """The validated settings of one run."""
 
-    name: str = Field(pattern=NAME)
-    seed: Annotated[int, Field(ge=0)]
-    source: Source
-    transforms: Transforms
-    held_out: HeldOut = HeldOut()
-    replay: Replay = Replay()
-    learners: Learners
-    reducer: Reducer = Reducer()
-    limits: Limits = Limits()
-    cluster: Cluster = Cluster()
-    faults: list[Fault] = Field(default=[])
+    KEY = ""
+
+    name: Name = Field(
+        description="Name of the run, used in the default run folder. Letters of any script, "
+        "digits, `_`, `.` and `-`."
+    )
+    seed: Annotated[int, Field(ge=0, lt=2**64)] = Field(
+        description="Seed from which all random numbers of the run are derived."
+    )
+    source: Source = Field(description="The simulation or recording to learn from.")
+    transforms: Transforms = Field(description="How frames are turned into training samples.")
+    held_out: HeldOut = Field(
+        HeldOut(), description="Iterations that are held out to measure the loss."
+    )
+    replay: Replay = Field(Replay(), description="Replay buffer and batch composition.")
+    learners: Learners = Field(description="Model, optimizer and checkpoints.")
+    reducer: Reducer = Field(Reducer(), description="Gradient aggregation and voting.")
+    limits: Limits = Field(Limits(), description="Stopping conditions.")
+    cluster: Cluster = Field(Cluster(), description="Ray cluster and resources.")
+    faults: list[Fault] = Field([], description="Faults to inject, for testing.")
 
     @property
     def parts(self) -> int:
@@ -54,12 +69,12 @@ class Config(Section):
 
     @property
     def offers(self) -> int:
-        """What is reduced in a step: one offer of each learner, or with votes of each part."""
+        """Gradients per step: one per learner, or one per micro-batch with voting."""
         return self.parts if self.reducer.votes else self.learners.count
 
     @property
     def nodes(self) -> dict[Kind, int]:
-        """How many there are of each kind."""
+        """The number of actors of each kind."""
         return {
             "transform": self.transforms.count,
             "partner": len(self.source.partners),
@@ -73,10 +88,11 @@ class Config(Section):
         wrong = [i for i in self.learners.attacks if not 0 <= i < self.learners.count]
         if wrong:
             raise ValueError(
-                f"learners.attacks names learner {wrong[0]}, there are {self.learners.count}"
+                f"learners.attacks names learner {wrong[0]}, but there are only "
+                f"{self.learners.count}, numbered from 0"
             )
         if self.reducer.quorum > self.offers:
-            of = "replay.parts" if self.reducer.votes else "learners.count"
+            of = "replay.micro_batches" if self.reducer.votes else "learners.count"
             raise ValueError(
                 f"reducer.quorum {self.reducer.quorum:g} is more than {of} {self.offers}: no step "
                 "could ever be taken"
@@ -84,8 +100,8 @@ class Config(Section):
         most = (self.learners.count - 1) // 2
         if self.reducer.liars is not None and self.reducer.liars > max(1, most):
             raise ValueError(
-                f"reducer.liars {self.reducer.liars}: of {self.learners.count} learners at most "
-                f"{most} can be told from the honest"
+                f"reducer.max_byzantine is {self.reducer.liars}, but {self.learners.count} "
+                f"learners tolerate at most {most}"
             )
         self._check_faults()
         each = self.reducer.redundancy
@@ -96,7 +112,7 @@ class Config(Section):
         return self
 
     def _check_faults(self) -> None:
-        """They are of processes that the run will have."""
+        """Check that every fault targets a process that the run will have."""
         there = self.nodes
         numbers = {str(kind): there[kind] for kind in ("learner", "transform", "shard", "reducer")}
         single = {"producer", "recorder"}
@@ -106,67 +122,88 @@ class Config(Section):
         for fault in self.faults:
             kind, _, number = fault.node.partition("-")
             known = fault.node in single or kind in ("rank", "partner")
-            if not known and not (number.isdigit() and int(number) < numbers.get(kind, 0)):
+            if not known and not (number.isdecimal() and int(number) < numbers.get(kind, 0)):
                 last = [f"{name}-{count - 1}" for name, count in numbers.items()]
                 last += ["reducer"] * ("reducer" in single)
                 raise ValueError(
-                    f"faults: there is no node '{fault.node}'; the last ones are {', '.join(last)}"
+                    f"faults: there is no actor '{fault.node}'; the highest-numbered are "
+                    f"{', '.join(last)}"
                 )
 
 
 # ---------------------------------------------------------------- reading
 
 
+def load_config(
+    config: str | os.PathLike[str] | Mapping[str, Any] | Config, *overrides: str
+) -> Config:
+    """Load and validate a config, without importing its plug-ins.
+
+    Args:
+        config: Path of a YAML file, a mapping with the same keys, or a `Config`. It is not
+            modified. Relative paths in a mapping refer to the current folder.
+        *overrides: Strings such as "learners.count=4", applied in order.
+
+    Returns:
+        The validated config. Its attributes use the stored spelling of keys (`replay.rows`).
+
+    Raises:
+        ConfigError: The config cannot be read or is invalid.
+    """
+    if isinstance(config, str | os.PathLike):
+        return read_config(Path(config), overrides)
+    if isinstance(config, Config):
+        if not overrides:
+            return config
+        draft = _Draft(config.model_dump(exclude_unset=True), "config", {})
+        draft.keep_paths()
+    elif isinstance(config, Mapping):
+        draft = _Draft(config, "config", {})
+    else:
+        raise ConfigError(f"A config must be a path, a mapping or a Config (got {show(config)}).")
+    return draft.finish(overrides)
+
+
 def read_config(path: Path, overrides: Sequence[str] = ()) -> Config:
-    """The validated config of a YAML file with `key=value` overrides; ConfigError otherwise."""
-    try:
-        text = path.read_text(encoding="utf-8")
-    except (OSError, UnicodeDecodeError) as e:
-        raise ConfigError(
-            f"{path}: cannot read the config: {e}. Give the path of a YAML file."
-        ) from e
-    values, lines = parse(text, str(path))
-    for given in overrides:
-        override(values, given)
-    return validate(values, source=str(path), lines=lines)
+    """Load a YAML file and apply `key=value` overrides; see `load_config`."""
+    if not os.path.exists(path):
+        path = Path(os.path.expanduser(os.path.expandvars(path)))
+    values, lines = parse(read_text(path), str(path))
+    draft = _Draft(values, str(path), lines)
+    if path.name == "config.yaml" and path.with_name("manifest.json").exists():  # a run folder
+        draft.keep_paths()
+        _cap_timeouts(draft.values)
+    return draft.finish(overrides, path.absolute().parent)
+
+
+def dump_config(config: Config) -> str:
+    """Return a run folder's config.yaml: stored keys, defaults and absolute source paths."""
+    values = config.model_dump(mode="json")
+    for field in path_fields(values):
+        if field.is_source and not os.path.isabs(field.value):
+            field.set(str(Path(field.value).absolute()))
+    return dump_yaml(values)
 
 
 def parse(text: str, source: str) -> tuple[dict[str, Any], dict[str, int]]:
-    """The plain values of a YAML text and the line of every key path."""
-    try:
-        node = yaml.compose(text, Loader=yaml.SafeLoader)
-        values = yaml.safe_load(text)
-    except yaml.MarkedYAMLError as e:
-        if "'\\t'" in str(e) and e.problem_mark is not None:
-            line = e.problem_mark.line + 1
-            raise ConfigError(f"{source}, line {line}: begins with a tab; use blanks.") from e
-        raise ConfigError(f"{source}: not valid YAML: {e}") from e
-    except yaml.YAMLError as e:
-        raise ConfigError(f"{source}: not valid YAML: {e}") from e
+    """Return the plain values of a YAML config and the line number of every dotted key."""
+    values, lines = load_yaml(text, source)
     if not isinstance(values, dict):
-        raise ConfigError(f"{source}: wanted a mapping of sections, got {type(values).__name__}.")
-    lines: dict[str, int] = {}
-    for key, line in _lines(node, ""):
-        if key in lines:
-            raise ConfigError(
-                f"{source}, line {line}: '{key}' is given twice (first on line {lines[key]})."
-            )
-        lines[key] = line
+        found = "the file is empty" if values is None else f"got {show(values)}"
+        raise ConfigError(
+            f"{source}: a config must be a mapping of sections ({found}). "
+            "`billow init` prints an example."
+        )
     return values, lines
 
 
 def validate(values: Mapping[str, Any], *, source: str, lines: Mapping[str, int]) -> Config:
-    """Config from plain values; one ConfigError with every problem, each with its line."""
-    given = {section: value for section, value in values.items() if value is not None}
-    try:
-        return Config.model_validate(given)
-    except ValidationError as e:
-        problems = [_problem(error, lines) for error in e.errors()]
-        raise ConfigError(f"{source}:\n  " + "\n  ".join(problems)) from e
+    """Validate plain values; `source` and `lines` locate the problems in a ConfigError."""
+    return _Draft(values, source, lines).finish(())
 
 
 def place(key: str, lines: Mapping[str, int]) -> str:
-    """The line of a key, or of the nearest key above it, in words."""
+    """Return "line N: " for a key or its closest parent, or "" if the line is unknown."""
     while key:
         if key in lines:
             return f"line {lines[key]}: "
@@ -174,43 +211,95 @@ def place(key: str, lines: Mapping[str, int]) -> str:
     return ""
 
 
-def _problem(error: Any, lines: Mapping[str, int]) -> str:
-    key = ".".join(str(part) for part in error["loc"] if part not in ("str",))
-    message = error["msg"].removeprefix("Value error, ").rstrip(".")
-    if error["type"] == "extra_forbidden":
-        parent = error["loc"][:-1]
-        hint = nearest(str(error["loc"][-1]), _known(parent))
-        return f"{place(key, lines)}{key}: unknown key.{hint}"
-    if error["type"] == "missing":
-        return f"{place(key, lines)}{key}: is needed, not given."
-    message = PLAIN.get(error["type"], message)
-    got = "" if isinstance(error["input"], dict | Section) else f"; got {error['input']!r}"
-    return f"{place(key, lines)}{key + ': ' if key else ''}{message}{got}."
+class _Draft:
+    """Config values before validation, with what is needed to say where each came from."""
+
+    def __init__(self, values: Mapping[str, Any], source: str, lines: Mapping[str, int]) -> None:
+        self._source = source
+        self._spellings = Spellings()
+        self._lines = {Spellings().translate_path(key): line for key, line in lines.items()}
+        self._overridden: list[str] = []
+        self._resolved: set[str] = set()
+        try:
+            self.values: dict[str, Any] = self._spellings.translate(plain_copy(values))
+        except ConfigError as e:
+            raise ConfigError(f"{source}: {e}") from None
+
+    def keep_paths(self) -> None:
+        """Mark the current paths as resolved, so that a `$` in them is not expanded again."""
+        self._resolved = {field.value for field in path_fields(self.values)}
+
+    def finish(self, overrides: Sequence[str], folder: Path | None = None) -> Config:
+        """Apply overrides, resolve paths (also against `folder`) and validate."""
+        for given in overrides:
+            self._overridden.append(override(self.values, given, spellings=self._spellings))
+        problems = []
+        for field in path_fields(self.values):
+            try:
+                if field.value not in self._resolved:
+                    field.set(resolve_path(field, folder))
+            except ConfigError as e:
+                problems.append(self._located(field.key, str(e)))
+                field.set("unresolved")  # go on, to report the other problems as well
+        try:
+            config = Config.model_validate({k: v for k, v in self.values.items() if v is not None})
+        except ValidationError as e:
+            problems += [self._problem(error) for error in _relevant(e.errors())]
+        if len(problems) > MAX_PROBLEMS:
+            problems[MAX_PROBLEMS:] = [f"... and {len(problems) - MAX_PROBLEMS} more."]
+        if problems:
+            raise ConfigError("\n  ".join([f"{self._source}:", *problems]))
+        return config
+
+    def _problem(self, error: Any) -> str:
+        key = _key(error)
+        if error["type"] == "extra_forbidden":
+            hint = nearest(error["loc"][-1], _known(error["loc"][:-1]))
+            return self._located(key, f"unknown key.{hint}")
+        return self._located(key, self._spellings.reword(shorten(explain(error), 400), key))
+
+    def _located(self, key: str, message: str) -> str:
+        if not key:
+            return message
+        overridden = any(f"{key}.".startswith(f"{other}.") for other in self._overridden)
+        origin = "override " if overridden else place(key, self._lines)
+        return f"{origin}{shorten(self._spellings.as_typed(key), 100)}: {message}"
 
 
-def _known(loc: Sequence[Any]) -> list[str]:
-    """The keys that a section has; the section is found by walking the models."""
-    model: Any = Config
-    for part in loc:
-        if isinstance(part, int) or part not in model.model_fields:
-            continue  # a place in a list, or a name that the user chose
-        annotation = model.model_fields[part].annotation
-        candidates = [annotation, *get_args(annotation)]
-        model = next(
-            (c for c in candidates if isinstance(c, type) and issubclass(c, Section)), None
-        )
-        if model is None:
-            return []
-    return list(model.model_fields)
+def _cap_timeouts(values: dict[str, Any]) -> None:
+    """Keep old run folders readable: earlier releases accepted infinite timeouts."""
+    for key, value in values.items():
+        if key in ("source", "stream", "transforms", "learners", "reducer"):
+            _cap_timeouts(value if isinstance(value, dict) else {})
+        elif str(key).endswith("_s") and isinstance(value, float):
+            values[key] = min(value, MAX_SECONDS)
 
 
-def _lines(node: Any, prefix: str) -> Iterator[tuple[str, int]]:
-    if isinstance(node, yaml.MappingNode):
-        for key_node, value_node in node.value:
-            key = f"{prefix}{key_node.value}"
-            yield key, key_node.start_mark.line + 1
-            yield from _lines(value_node, key + ".")
-    elif isinstance(node, yaml.SequenceNode):
-        for i, item in enumerate(node.value):
-            yield f"{prefix}{i}", item.start_mark.line + 1
-            yield from _lines(item, f"{prefix}{i}.")
+def _key(error: Any) -> str:
+    return ".".join(str(part) for part in error["loc"] if not _UNION_LABEL.fullmatch(str(part)))
+
+
+def _relevant(errors: Sequence[Any]) -> list[Any]:
+    """Keep one error per key; pydantic reports one for each member of a union."""
+    chosen: dict[str, Any] = {}
+    for error in errors:
+        key = _key(error)
+        if key not in chosen or error["type"] == "value_error":
+            chosen[key] = error
+    parents = {key.rpartition(".")[0] for key in chosen if key}
+    return [error for key, error in chosen.items() if key not in parents]
+
+
+def section_in(annotation: Any) -> type[Section] | None:
+    """Return the section class in a field's type, such as Fault in list[Fault]."""
+    candidates = [annotation, *get_args(annotation)]
+    return next((c for c in candidates if isinstance(c, type) and issubclass(c, Section)), None)
+
+
+def _known(location: Sequence[Any]) -> list[str]:
+    """Return the keys of the section at an error location, in both spellings."""
+    model: type[Section] = Config
+    for part in location:
+        if part in model.model_fields:  # otherwise a list index or a name that the user chose
+            model = section_in(model.model_fields[part].annotation) or Section
+    return [*model.model_fields, *(() if model.KEY is None else aliases_of(model.KEY))]

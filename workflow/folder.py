@@ -1,14 +1,14 @@
-"""The run folder: the contract with every other tool.
+"""Create the run folder, which all other tools read.
 
 config.yaml     the resolved config
 manifest.json   versions, seed, plug-ins, host facts
 journal/        *.jsonl, one file per process
 checkpoints/    weights, optimizer, normalisation
-recording/      an archive for each epoch of the stream, if the config asks for it
-tensorboard/    mirror of the journal, if the extra is installed
-stream/ logs/   the streams' contact files, and what processes printed
-page.url        while the run has a page; page.state is what a page knows of a long run
-summary.json    what came of the run
+recording/      an archive for each restart of the stream, if source.record is set
+tensorboard/    export of the journal, if the extra is installed
+stream/ logs/   the streams' contact files, and process output
+page.url        address of the live page; page.state caches the page's data
+summary.json    results of the run
 """
 
 from __future__ import annotations
@@ -24,8 +24,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-import yaml
-
+from workflow.config import dump_config
 from workflow.errors import ConfigError
 from workflow.journal import encode
 from workflow.plan import Plan
@@ -34,13 +33,12 @@ PACKAGES = ("billow", "adios2", "numba", "numpy", "ray", "torch", "safetensors")
 
 
 def make_run_folder(out: Path | None, name: str) -> Path:
-    """A new, empty run folder; ConfigError when the place is taken or cannot be written."""
+    """Create an empty run folder; raise ConfigError if it is in use or cannot be written."""
     folder = out or Path("runs") / f"{name}-{time.strftime('%Y%m%d-%H%M%S')}"
     try:
         if folder.exists() and any(folder.iterdir()):
             raise ConfigError(
-                f"--out {folder}: wanted an empty or new folder, got one with files in it. "
-                "Give another, so that no run writes over an older one."
+                f"--out {folder}: the folder already contains files. Choose an empty or new folder."
             )
         (folder / "journal").mkdir(parents=True, exist_ok=True)
     except OSError as e:
@@ -49,9 +47,8 @@ def make_run_folder(out: Path | None, name: str) -> Path:
 
 
 def describe_run(folder: Path, plan: Plan, *, inline: bool, command: list[str]) -> None:
-    """Write config.yaml and manifest.json, which remembers the starts of a run that goes on."""
-    config = _from_anywhere(plan.config.model_dump(mode="json", exclude_defaults=False))
-    (folder / "config.yaml").write_text(yaml.safe_dump(config, sort_keys=False))
+    """Write config.yaml and manifest.json. The manifest lists earlier starts of a resumed run."""
+    (folder / "config.yaml").write_text(dump_config(plan.config))
     plug_ins = {
         "producer": plan.producer,
         "chain": plan.chain,
@@ -83,21 +80,8 @@ def describe_run(folder: Path, plan: Plan, *, inline: bool, command: list[str]) 
     write_json(folder / "manifest.json", manifest)
 
 
-def _from_anywhere(config: dict[str, Any]) -> dict[str, Any]:
-    """With the whole paths of streams and recordings, so that it can be used in another folder."""
-    source = config["source"]
-    for place, key in (
-        (source, "contact"),
-        *((partner, "contact") for partner in source["partners"].values()),
-        (source["producer"] or {}, "path"),
-    ):
-        if isinstance(place.get(key), str):
-            place[key] = str(Path(place[key]).absolute())
-    return config
-
-
 def _starts(folder: Path) -> list[dict[str, Any]]:
-    """When, where and how this run was started before."""
+    """Return the time, host and command of each earlier start of this run."""
     try:
         last = json.loads((folder / "manifest.json").read_text())
     except (OSError, ValueError):
@@ -109,10 +93,10 @@ def _starts(folder: Path) -> list[dict[str, Any]]:
 
 
 def write_json(path: Path, value: Mapping[str, Any]) -> None:
-    """Write whole or not at all; non-finite numbers as in a journal."""
-    torn = path.with_name(f".{path.name}.{os.getpid()}")
-    torn.write_text(json.dumps(json.loads(encode(value)), indent=2) + "\n")
-    torn.replace(path)
+    """Write JSON atomically, encoding non-finite numbers as the journal does."""
+    temporary = path.with_name(f".{path.name}.{os.getpid()}")
+    temporary.write_text(json.dumps(json.loads(encode(value)), indent=2) + "\n")
+    temporary.replace(path)
 
 
 def _version(package: str) -> str | None:

@@ -1,47 +1,60 @@
-"""Overrides of a config from the command line: learners.count=4 reducer.rule=median."""
+"""Apply command-line overrides such as `learners.count=4` to config values."""
 
 from __future__ import annotations
 
 import re
 from typing import Any
 
-import yaml
-
+from workflow.config_aliases import Spellings
+from workflow.config_yaml import MAX_DEPTH, MAX_KEY_LENGTH, load_yaml
 from workflow.errors import ConfigError
+from workflow.plugins import show
+
+_PART = rf"[\w-]{{1,{MAX_KEY_LENGTH}}}"
+_KEY = re.compile(rf"{_PART}(\.{_PART}){{0,{MAX_DEPTH - 1}}}")
 
 
-def override(values: dict[str, Any], given: str) -> None:
-    """Set `a.b.0.c=value` in nested plain values; the value is YAML."""
-    key, equals, text = given.partition("=")
-    if not equals or not re.fullmatch(r"[\w-]+(\.[\w-]+)*", key):
-        raise ConfigError(f"override '{given}': wanted key=value, as in learners.count=4.")
+def override(values: dict[str, Any], given: str, *, spellings: Spellings | None = None) -> str:
+    """Apply one override in place, and return its dotted key in the stored spelling.
+
+    Args:
+        values: Config values with stored keys.
+        given: `a.b.0.c=value` or `a.b[0].c=value`, where the value is YAML.
+        spellings: Records how the keys were typed, for error messages.
+
+    Raises:
+        ConfigError: The override is malformed, or its key cannot be set.
+    """
+    where = f"override {show(given)}"
+    typed, equals, text = str(given).partition("=")
+    typed = re.sub(r"\[(\d+)\]", r".\1", typed.strip())
+    if not equals or not _KEY.fullmatch(typed):
+        raise ConfigError(f"{where}: expected key=value, such as learners.count=4.")
+    spellings = spellings or Spellings()
+    key = spellings.translate_path(typed)
+    value, _ = load_yaml(text, where, key=key)
     try:
-        value = yaml.safe_load(text)
-    except yaml.YAMLError as e:
-        raise ConfigError(f"override '{given}': the value is not valid YAML: {e}") from e
-    *parents, last = key.split(".")
-    here: Any = values
-    for i, part in enumerate(parents):
-        if isinstance(here, list):
-            here = here[_index(here, part, given)]
-        elif isinstance(here, dict):
-            here = here.setdefault(_key(here, part), {})
-        else:
-            raise ConfigError(f"override '{given}': '{'.'.join(parents[:i])}' has no keys.")
-    if isinstance(here, list):
-        here[_index(here, last, given)] = value
-    elif isinstance(here, dict):
-        here[_key(here, last)] = value
-    else:
-        raise ConfigError(f"override '{given}': '{'.'.join(parents)}' has no keys.")
+        _assign(values, key.split("."), spellings.translate(value, key))
+    except ConfigError as e:
+        raise ConfigError(f"{where}: {e}") from None
+    return key
 
 
-def _key(mapping: dict[Any, Any], part: str) -> Any:
-    """As it stands in the YAML, where a number is no text."""
-    return int(part) if part.isdigit() and int(part) in mapping else part
+def _assign(parent: Any, keys: list[str], value: Any) -> None:
+    index = _index(parent, keys[0])
+    if len(keys) == 1:
+        parent[index] = value
+        return
+    if isinstance(parent, dict) and parent.get(index) is None:
+        parent[index] = {}
+    if not isinstance(parent[index], dict | list):
+        raise ConfigError(f"{show(keys[0])} is a single value and has no keys.")
+    _assign(parent[index], keys[1:], value)
 
 
-def _index(items: list[Any], part: str, given: str) -> int:
-    if not part.isdigit() or int(part) >= len(items):
-        raise ConfigError(f"override '{given}': wanted an index below {len(items)}, got '{part}'.")
-    return int(part)
+def _index(parent: dict[Any, Any] | list[Any], key: str) -> Any:
+    if isinstance(parent, dict):
+        return int(key) if key.isdecimal() and int(key) in parent else key
+    if not key.isdecimal() or int(key) >= len(parent):
+        raise ConfigError(f"{show(key)} is not a list index below {len(parent)}.")
+    return int(key)

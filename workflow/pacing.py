@@ -1,14 +1,14 @@
-"""When to take a sample in and when to train: tied to data, never to sleeping.
+"""Decide how many training steps are due from the number of samples received.
 
-    training steps owed = floor((samples - samples at the start) * batches_per_sample / parts)
+    steps due = floor((samples - samples at the start) * batches_per_sample / parts)
 
-where a sample goes to one of `parts` shards, so that every shard serves `batches_per_sample`
-batches for each sample it takes in. The rule is a pure function of counts, so that a run's
-sequence of insertions and batches does not depend on how fast anybody is.
+Each sample goes to one of `parts` shards, so every shard serves `batches_per_sample` batches per
+inserted sample. The rule uses only counts, which makes the order of insertions and batches
+independent of timing.
 
-With `most` above `batches_per_sample` it does: while no new sample waits to be taken in, further
-batches are made of what is there, up to `most` for each sample that came last. A simulation that
-is slower than the learners is learnt from more thoroughly, and one that is faster waits less.
+If `most` exceeds `batches_per_sample`, timing does matter: while no new sample is waiting, extra
+batches are drawn, up to `most` for each of the latest samples. Learners then train more on a slow
+simulation, and hold up a fast one less.
 """
 
 from __future__ import annotations
@@ -24,30 +24,29 @@ from workflow.sections import Between
 
 @dataclass
 class Pacing:
-    """Counts samples and says how many training steps are owed by now."""
+    """Counts samples and computes the number of training steps that are due."""
 
     parts: int
     batches_per_sample: float
-    first_samples: int  # every shard holds so many before the first training step
-    most: float = 0.0  # batches per sample while nothing new is there; 0: no more than owed
+    first_samples: int  # required in every shard before the first training step
+    most: float = 0.0  # batches per sample while no sample is waiting; 0 disables this
     per_shard: list[int] = field(init=False)
     samples: int = 0
-    extra: int = 0  # steps owed beyond the rule, from replay, while the stream was away
-    after_end: int = 0  # and once it has ended
-    _more: int = 0  # steps taken while nothing new was there
+    extra: int = 0  # additional steps granted while the stream was lost
+    after_end: int = 0  # additional steps granted after the stream ended
+    _more: int = 0  # steps taken while no sample was waiting
     _spare: float = 0.0  # such steps that may still be taken
-    _start: float | None = None  # samples that were there when the first step became possible
+    _start: float | None = None  # sample count when the first step became possible
 
     def __post_init__(self) -> None:
         if self.batches_per_sample <= 0 or self.parts < 1:
             raise ConfigError(
-                f"replay.batches_per_sample: wanted above 0, got {self.batches_per_sample}: "
-                "no training step would ever be owed."
+                f"replay.batches_per_sample must be greater than 0 (got {self.batches_per_sample})."
             )
         self.per_shard = [0] * self.parts
 
     def insert(self, shards: Sequence[int]) -> None:
-        """Samples went to these shards."""
+        """Count one new sample for each listed shard index."""
         for shard in shards:
             self.per_shard[shard] += 1
         self.samples += len(shards)
@@ -58,7 +57,7 @@ class Pacing:
             self._spare = self._spare % 1 + len(shards) * further / self.parts
 
     def go_on(self) -> bool:
-        """Nothing new is there: whether one more step is owed for it."""
+        """Grant one extra step while no new sample is waiting; return False if none is left."""
         if self._spare < 1:
             return False
         self._spare -= 1
@@ -66,13 +65,13 @@ class Pacing:
         return True
 
     def state(self) -> dict[str, Any]:
-        """Its counts, for a checkpoint."""
+        """Return the counters for a checkpoint."""
         names = ("per_shard", "samples", "extra", "after_end", "batches_per_sample")
         own = {"start": self._start, "more": self._more, "spare": self._spare}
         return {**own, **{name: getattr(self, name) for name in names}}
 
     def load_state(self, state: Mapping[str, Any]) -> None:
-        """Go on from these counts; another `batches_per_sample` is for samples to come."""
+        """Restore the counters. A changed `batches_per_sample` applies to future samples only."""
         self.per_shard, self.samples = [*state["per_shard"]], state["samples"]
         self.extra, self._start = state["extra"], state["start"]
         self.after_end = state.get("after_end", 0)  # not in older checkpoints
@@ -87,7 +86,7 @@ class Pacing:
 
     @property
     def owed(self) -> int:
-        """Training steps that may have been taken by now."""
+        """The total number of training steps due so far."""
         if self._start is None:
             return 0
         new = self.samples - self._start
@@ -100,7 +99,7 @@ class Pacing:
 
 
 def make_pacing(config: Config) -> Pacing:
-    """The pacing that a config asks for."""
+    """Create the pacing for a config."""
     replay, asked = config.replay, config.replay.batches_per_sample
     least, most = (asked.least, asked.most) if isinstance(asked, Between) else (asked, 0.0)
     return Pacing(
@@ -112,16 +111,17 @@ def make_pacing(config: Config) -> Pacing:
 
 
 def check_pacing(config: Config, samples: int) -> None:
-    """ConfigError when a run of at most so many samples would never take a training step."""
+    """Raise ConfigError if this many samples are too few for one training step."""
     pacing = make_pacing(config)
-    for i in range(samples):
-        pacing.insert([i % config.parts])
-        if pacing.owed or (pacing.warm and config.limits.steps_after_end):
-            return
+    # With samples spread evenly, this one is the first after which every shard has enough.
+    first = config.parts * pacing.first_samples
+    steps = (samples - first + 1) * pacing.batches_per_sample / config.parts
+    if samples >= first and (steps >= 1 or config.limits.steps_after_end):
+        return
     raise ConfigError(
-        f"replay: wanted at least one training step, got none: the source gives {samples} samples "
-        f"at most to train on. Each of the {config.parts} parts has to have {pacing.first_samples} "
-        f"first, and then serves {pacing.batches_per_sample:g} batches for each. Let the source "
-        "give more iterations, lower replay.parts or replay.rows, or raise "
+        f"replay: the run would take no training step. The source provides at most {samples} "
+        f"training samples; each of the {config.parts} shards needs {pacing.first_samples} to "
+        f"start, and then serves {pacing.batches_per_sample:g} batches per sample. Stream more "
+        "iterations, lower replay.micro_batches or replay.batch_size, or raise "
         "replay.batches_per_sample."
     )

@@ -1,10 +1,7 @@
-"""From a config to the things a run is made of, all built and checked before anything starts.
+"""Build the plug-ins of a config and check that they are compatible, before anything starts.
 
-    config ──plan()──▶ Plan: producer, chain, normaliser, model, optimizer, rule, attacks
-
-Whatever does not fit together is a ConfigError here: a missing plug-in, a field of the wrong type,
-a record that the transforms need but the stream does not offer, arrays that the model is trained
-on but the transforms do not make, more boxes asked for than exist.
+Every mismatch raises ConfigError: a missing plug-in, a field of the wrong type, a record that the
+stream lacks, a model input that no transform produces, or more actors than boxes.
 """
 
 from __future__ import annotations
@@ -17,7 +14,7 @@ from typing import Any
 import numpy as np
 
 from workflow import chain as chains
-from workflow import deal, plugins
+from workflow import plugins
 from workflow.assignments import Balanced, Everyone, RoundRobin
 from workflow.averaging import Averaging, Cheapest, Direct
 from workflow.averaging.plans import Links
@@ -40,20 +37,21 @@ from workflow.votes.evidence import Evidence
 from workflow.votes.placements import Placement
 from workflow.votes.redundancy import Always, Redundancy
 
-RULES = "learners.reducers"  # where a rule given by its bare name is looked up
-ASSIGNMENTS = "workflow.assignments"  # and an assignment
-AVERAGING = "workflow.averaging"  # and how several reducers add up
-REDUNDANCY = "workflow.votes.redundancy"  # how many learners compute a part
-PLACEMENTS = "workflow.votes.placements"  # and which ones
-CHOICES = "learners.choices"  # and what replay keeps, draws and evicts
+# Modules in which plug-ins given by a bare name are looked up.
+RULES = "learners.reducers"
+ASSIGNMENTS = "workflow.assignments"
+AVERAGING = "workflow.averaging"
+REDUNDANCY = "workflow.votes.redundancy"
+PLACEMENTS = "workflow.votes.placements"
+CHOICES = "learners.choices"
 
 
 @dataclass(frozen=True, kw_only=True)
 class Plan:
-    """Everything a run is made of. Plug-ins are picklable: nodes are made from them elsewhere."""
+    """The components of a run. Plug-ins are picklable, so actors can be built remotely."""
 
     config: Config
-    producer: Producer | None  # None: somebody else writes the stream
+    producer: Producer | None  # None for an external stream
     chain: tuple[Transform, ...]
     assignment: Assignment
     averaging: Averaging
@@ -66,7 +64,7 @@ class Plan:
     rule: Rule
     attacks: Mapping[int, Attack]
     reducer_attacks: Mapping[int, Attack]
-    keep: Any  # choices of replay
+    keep: Any  # replay policies
     draw: Any
     evict: Any
     shard: Any  # classes
@@ -77,19 +75,19 @@ class Plan:
 
     @property
     def lag(self) -> int:
-        """Training steps after which replay hears of losses; 0: none of its choices needs them."""
+        """Delay in training steps before replay receives losses; 0 if no policy uses them."""
         return max(getattr(choice, "lag", 0) for choice in (self.keep, self.draw, self.evict))
 
     @property
     def quorum(self) -> int:
-        """Offers that make an update: as many as are asked for, and as the rule can do with."""
+        """Gradients required for an update: the configured quorum, or more if the rule needs it."""
         most = self.config.offers
         wanted = range(self.config.reducer.wanted(most), most)
         return next((offers for offers in wanted if _serves(self.rule, offers)), most)
 
     @property
     def stand_in(self) -> bool:
-        """Whether learners can compute the parts of others: not where each has one voice."""
+        """Whether a learner may recompute another's micro-batch. Robust rules forbid this."""
         takes = inspect.signature(getattr(self.learner, "gradient", len)).parameters
         return _of_sums(self.rule) and "name" in takes
 
@@ -165,7 +163,7 @@ def _chain(config: Config) -> tuple[Transform, ...]:
 
 
 def _named(spec: str | PlugIn, module: str, protocol: type[Any], where: str) -> Any:
-    """A plug-in that may be given by its name in a module alone."""
+    """Build a plug-in, looking up a bare name in `module`."""
     if isinstance(spec, str):
         spec = {"use": spec if ":" in spec else f"{module}:{spec}"}
     plugin = plugins.build(spec, where)
@@ -174,12 +172,12 @@ def _named(spec: str | PlugIn, module: str, protocol: type[Any], where: str) -> 
 
 
 def _optimizer(config: Config) -> Any:
-    """The optimizer for the batch of a training step: the rows of all parts that are computed."""
+    """Build the optimizer, scaled for the total batch size of a training step."""
     optimizer = plugins.build(config.learners.optimizer, "learners.optimizer")
     if not hasattr(optimizer, "for_rows") or not hasattr(optimizer, "build"):
         raise ConfigError(
-            f"learners.optimizer: {type(optimizer).__name__} is no Optimizer. "
-            "See learners/protocols.py."
+            f"learners.optimizer: {type(optimizer).__name__} does not implement Optimizer. See "
+            "learners/protocols.py."
         )
     return optimizer.for_rows(min(config.parts, config.offers) * config.replay.rows)
 
@@ -193,44 +191,46 @@ def _optional(spec: PlugIn | None, protocol: type[Any], where: str) -> Any:
 
 
 def _averaging(config: Config, rule: Rule) -> Averaging:
-    """How several reducers add up; that their rule can do with what each sees."""
+    """Build the all-reduce schedule and check that it supports the rule."""
     asked, where = config.reducer, "reducer.averaging"
     averaging: Averaging = _named(asked.averaging, AVERAGING, Averaging, where)
     if asked.count > 1 and not (getattr(rule, "by_column", False) or isinstance(rule, Weighing)):
         raise ConfigError(
-            f"reducer.rule: {rule} wants whole offers, and each of {asked.count} reducers sees a "
-            "piece. Use one reducer, or a rule by value or by distance, such as median or krum."
+            f"reducer.rule: {rule} needs complete gradients, but each of the {asked.count} "
+            "reducers sees only a shard. Use one reducer, or a coordinate-wise or distance-based "
+            "rule such as median or krum."
         )
     if not (asked.count == 1 or _of_sums(rule) or isinstance(averaging, Cheapest | Direct)):
         raise ConfigError(
-            f"{where}: {averaging} adds up on the way, and {rule} has to see what each offered. "
-            "Leave it out, or use the rule mean."
+            f"{where}: {averaging} exchanges partial sums, but {rule} needs the individual "
+            "gradients. Remove the key, or use the rule mean."
         )
     if asked.count > 1 and asked.copies > 1 and isinstance(rule, Weighing):
         raise ConfigError(
-            f"reducer.copies: {rule} weighs offers by sums, which {asked.count} reducers round in "
-            "their own way: crews cannot be compared bit for bit. Leave out copies or count."
+            f"reducer.replicas: {rule} weights gradients by sums whose rounding varies across "
+            f"{asked.count} reducers, so replicas cannot be compared bit for bit. Remove "
+            "reducer.replicas or reducer.count."
         )
     averaging.plan(range(asked.count), size=1, links=Links())
     return averaging
 
 
 def _compression(config: Config, rule: Rule) -> Compression | None:
-    """Where there are sums that it can make smaller."""
+    """Build the compression, which requires several reducers that exchange sums."""
     compression: Compression | None = _optional(
         config.reducer.compression, Compression, "reducer.compression"
     )
     if compression is not None and (config.reducer.count == 1 or not _of_sums(rule)):
         raise ConfigError(
-            "reducer.compression: wanted sums that several reducers send each other, got "
-            f"{config.reducer.count} and the rule {rule}, which would take what is left out of an "
-            "offer for zeros. Set reducer.count, with the rule mean, or leave it out."
+            "reducer.compression requires several reducers and the rule mean, because other "
+            f"rules treat omitted values as zeros. This config has {config.reducer.count} "
+            f"reducer(s) and the rule {rule}."
         )
     return compression
 
 
 def _of_sums(rule: Rule) -> bool:
-    """Whether a rule can be had from sums over offers."""
+    """Return whether a rule can be computed from partial sums of gradients."""
     return bool(getattr(rule, "of_sums", False))
 
 
@@ -241,21 +241,21 @@ def _reducer(config: Config) -> str:
 
 
 def _redundancy(config: Config) -> Redundancy:
-    """How many learners compute a part; that there are so many."""
+    """Build the redundancy policy and check that there are enough learners."""
     asked, where = config.reducer.redundancy, "reducer.redundancy"
     if isinstance(asked, int):
         return Always(copies_each=asked)
     chosen: Redundancy = _named(asked, REDUNDANCY, Redundancy, where)
     if chosen.least() > config.learners.count:
         raise ConfigError(
-            f"{where}: {chosen} takes {chosen.least()} learners or more, got "
-            f"{config.learners.count}. Raise learners.count."
+            f"{where}: {chosen} needs at least {chosen.least()} learners, but learners.count is "
+            f"{config.learners.count}."
         )
     return chosen
 
 
 def _placement(config: Config, redundancy: Redundancy) -> Placement:
-    """Who computes the same part; that it can be had of so many learners."""
+    """Build the placement and check that it can group this number of learners."""
     placement: Placement = _named(
         config.reducer.placement, PLACEMENTS, Placement, "reducer.placement"
     )
@@ -271,8 +271,9 @@ def _rule(spec: str | PlugIn) -> Rule:
     if isinstance(spec, str) and ":" not in spec:
         if spec not in names:
             raise ConfigError(
-                f"reducer.rule: '{RULES}' has no '{spec}'.{plugins.nearest(spec, names)} "
-                "Or give one with its fields: {use: package.module:Name, ...}."
+                f"reducer.rule: '{RULES}' has no "
+                f"{plugins.show(spec)}.{plugins.nearest(spec, names)} To set a rule's fields, "
+                f"write {{use: package.module:Name, ...}}."
             )
         spec = f"{RULES}:{spec}"
     if isinstance(spec, str):
@@ -288,21 +289,21 @@ def _rule(spec: str | PlugIn) -> Rule:
 
 
 def _check_rule(rule: Rule, offers: int) -> None:
-    """That it makes an update when all offers of a step have come."""
+    """Check that the rule produces an update when all gradients of a step arrive."""
     try:
         rule(np.zeros((offers, 1), dtype=np.float32))
     except DataError as e:
         raise ConfigError(
-            f"reducer.rule: with {offers} offers a step none would have an update: {e}"
+            f"reducer.rule cannot produce an update from {offers} gradients per step: {e}"
         ) from e
 
 
 def _serves(rule: Rule, offers: int) -> bool:
-    """Whether a rule, of whomever, makes an update of so many."""
+    """Return whether the rule produces an update from this many gradients."""
     try:
         some = np.arange(1, offers + 1, dtype=np.float32)[:, None]
         return bool(np.isfinite(rule(some)).all())
-    except Exception:  # of a plug-in, whatever it is: so many are too few for it
+    except Exception:  # a plug-in may raise anything when it has too few gradients
         return False
 
 
@@ -310,49 +311,50 @@ def _attack(spec: PlugIn, where: str) -> Attack:
     attack = plugins.build(spec, where)
     if not callable(attack) or isinstance(attack, type):
         raise ConfigError(
-            f"{where}: '{spec['use']}' does not lie about a gradient of its own. In a run no "
-            "learner sees the others' offers: use an attack of learners.attacks."
+            f"{where}: '{spec['use']}' is not an attack on a single gradient. Learners in a run "
+            "cannot see each other's gradients; use an attack from learners.attacks."
         )
     return attack  # type: ignore[no-any-return]
 
 
 def _choice(config: Config, key: str) -> Any:
-    """What replay keeps, draws or evicts by; its method is named after the key: `keeps`, ..."""
+    """Build the replay policy for `keep`, `draw` or `evict`."""
     spec, where, method = getattr(config.replay, key), f"replay.{key}", f"{key}s"
     if isinstance(spec, str):
         spec = {"use": spec if ":" in spec else f"{CHOICES}:{spec}"}
     choice = plugins.build(spec, where)
     if not callable(getattr(choice, method, None)) or isinstance(choice, type):
         raise ConfigError(
-            f"{where}: wanted a choice with the method '{method}', got {choice!r}, which has none. "
-            "See learners/choices.py for what can stand here."
+            f"{where}: {choice!r} has no method '{method}'. See learners/choices.py for the "
+            "available policies."
         )
     lag, prepare = getattr(choice, "lag", None), config.replay.prepare
     if lag is not None and lag <= prepare:
         raise ConfigError(
-            f"{where}: wanted a lag above replay.prepare ({prepare}), got {lag}: a batch would "
-            "wait for losses of steps after it. Raise the lag, or lower replay.prepare."
+            f"{where}: lag ({lag}) must be greater than replay.prefetch ({prepare}), or a batch "
+            "would wait for the losses of later steps."
         )
     return choice
 
 
 def _check_training(config: Config, coming: Coming) -> None:
-    """Where the number of iterations is known: that there will be something to train on."""
+    """Check that a source of known length is long enough for one training step."""
     if coming.iterations is None or coming.boxes is None:
         return
     every = config.held_out.every
-    trained_on = sum(not deal.is_held_out(i, every) for i in range(coming.iterations))
+    held_out = len(range(every // 2, coming.iterations, every))  # as in deal.is_held_out
+    trained_on = coming.iterations - held_out
     check_pacing(config, trained_on * coming.boxes)
 
 
 def _check_memories(config: Config, assignment: Assignment, chain: tuple[Transform, ...]) -> None:
-    """A stage that remembers what a box did has to get the same box again."""
+    """Check that a stateful transform receives the same boxes in every iteration."""
     moves = isinstance(assignment, RoundRobin | Balanced) and config.transforms.count > 1
     if moves and chains.remembers(chain):
         raise ConfigError(
-            f"transforms.assignment: {type(assignment).__name__} gives a box to another actor each "
-            "time, and a stage of the chain remembers earlier iterations of its boxes. Take "
-            "SameHostFirst or Slabs, or one actor (transforms.count=1)."
+            f"transforms.assignment: {type(assignment).__name__} gives a box to another actor in "
+            "each iteration, but a transform in the chain keeps state per box. Use "
+            "SameHostFirst, Slabs or transforms.count=1."
         )
 
 
@@ -374,23 +376,25 @@ def _check_boxes(config: Config, boxes: int, chain: tuple[Transform, ...], *, ac
 
 
 def _check_arrays(model: Any, chain: tuple[Transform, ...]) -> None:
-    """Arrays that the model is trained on are made by the chain, in a shape that fits."""
+    """Check that the transforms produce every model input in the right shape."""
     if not hasattr(model, "needs") or not hasattr(model, "build"):
         raise ConfigError(
-            f"learners.model: {type(model).__name__} is no Model. See learners/protocols.py."
+            f"learners.model: {type(model).__name__} does not implement Model. See "
+            "learners/protocols.py."
         )
     made = chains.makes(chain)
     for name, shape in model.needs().items():
         if name not in made:
             raise ConfigError(
-                f"learners.model: {type(model).__name__} is trained on '{name}', the transforms "
-                f"make {sorted(made)}. Add a transform that makes it."
+                f"learners.model: {type(model).__name__} is trained on {plugins.show(name)}, but "
+                f"the transforms produce {plugins.show(sorted(made))}. Add a transform that "
+                "produces it."
             )
         fits = len(shape) == len(made[name]) and all(
             want is None or want == got for want, got in zip(shape, made[name], strict=True)
         )
         if not fits:
             raise ConfigError(
-                f"learners.model: {type(model).__name__} wants '{name}' of shape {shape}, the "
-                f"transforms make {made[name]} (None: any length)."
+                f"learners.model: {type(model).__name__} needs '{name}' of shape {shape}, but the "
+                f"transforms produce {made[name]} (None means any length)."
             )

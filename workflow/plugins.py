@@ -1,7 +1,7 @@
-"""Plug-ins by dotted path: `use: package.module:Name`, the other keys are its fields.
+"""Load and build plug-ins: `use: package.module:Name`, with the other keys as its fields.
 
-`workflow` imports no plug-in package; what a config names is imported here, checked against its
-dataclass, and built. A problem is a ConfigError that gives name, wanted, got and what to do.
+`workflow` imports no plug-in package directly. The class that a config names is imported here, and
+its fields are validated against the types of its dataclass.
 """
 
 from __future__ import annotations
@@ -10,46 +10,190 @@ import dataclasses
 import difflib
 import enum
 import importlib.util
+import math
 import os
 import re
+import reprlib
 import sys
 import types
 import typing
 from collections.abc import Mapping
+from decimal import Decimal
 from pathlib import Path
 from typing import Any
 
-from pydantic import TypeAdapter, ValidationError
+from pydantic import PydanticUserError, TypeAdapter, ValidationError
 
 from workflow.errors import ConfigError
 
-PLAIN = {  # of pydantic's errors, in words for who wrote the config
-    "float_parsing": "wanted a plain number, without a unit",
-    "tuple_type": "wanted a list, such as [48, 96]",
-    "list_type": "wanted a list, such as [48, 96]",
+PLAIN = {  # clearer messages for some of pydantic's error types
+    "float_parsing": "must be a plain number, without a unit",
+    "int_parsing": "must be a valid integer, such as 200 or 1e4",
+    "int_parsing_size": "is too large",
+    "int_from_float": "must be a whole number",
+    "string_type": "must be text; put quotes around a number or yes/no/on/off",
+    "tuple_type": "must be a list, such as [48, 96]",
+    "list_type": "must be a list, such as [48, 96]",
+    "dict_type": "must be a mapping of keys to values",
+    "model_type": "must be a mapping of keys to values",
 }
-SHIPPED = ("learners", "transforms", "producers", "workflow")  # packages with plug-ins of ours
+SHIPPED = ("learners", "transforms", "producers", "workflow")  # packages with built-in plug-ins
+MAX_COUNT = 10**9  # of steps, samples and other counts
+MAX_PARTICLES = 10**8  # in one sample or generated point cloud
+MAX_SIZE = 2**20  # of an axis: grid cells, frequencies, bins, layer width, rows of a batch
+MAX_REPEATS = 4096  # of processes of one kind, threads, network blocks
+MAX_SECONDS = 10**9
+NUMBER = re.compile(r"[-+]?([0-9][0-9_]*(\.[0-9_]*)?|\.[0-9]+)([eE][-+]?[0-9]+)?\Z")
+
+
+# ---------------------------------------------------------------- field values
+
+
+def shorten(text: str, limit: int = 240) -> str:
+    """Cut the middle out of a text that is too long for an error message."""
+    return text if len(text) <= limit else f"{text[: limit // 2]}...{text[-limit // 2 :]}"
+
+
+def show(value: object) -> str:
+    """Return a short repr of a value for an error message."""
+    return shorten(repr(value) if isinstance(value, str) else reprlib.repr(value), 100)
+
+
+def explain(error: Mapping[str, Any]) -> str:
+    """Describe one pydantic error, without its location."""
+    if error["type"] == "missing":
+        return "is required."
+    if error["type"] == "value_error":
+        return f"{error['msg'].removeprefix('Value error, ').rstrip('.')}."
+    message = PLAIN.get(error["type"], error["msg"].replace("Input should", "must"))
+    return f"{message} (got {show(error['input'])})."
+
+
+def parse_number(text: str) -> int | float | str:
+    """Return the number that a text spells, or the text itself. Leading zeros are decimal."""
+    digits = text.strip().replace("_", "")
+    if len(digits) > 200:
+        return text
+    if re.fullmatch(r"[-+]?\.?(inf|infinity|nan)", digits, re.IGNORECASE):
+        return float(digits.replace(".", ""))
+    if re.fullmatch(r"[-+]?0(x[0-9a-fA-F]+|o[0-7]+|b[01]+)", digits):
+        return int(digits, 0)
+    if not NUMBER.match(text.strip()):
+        return text
+    return int(digits) if digits.lstrip("+-").isdigit() else float(digits)
+
+
+def expand_path(text: str) -> str:
+    """Expand `~`, `~user`, `$VAR`, `${VAR}` and `$$` (a dollar sign) in a path.
+
+    Raises:
+        ConfigError: A variable is unset or empty, or the user does not exist.
+    """
+
+    def substitute(match: re.Match[str]) -> str:
+        name = match[1].strip("{}")
+        if name == "$":
+            return "$"
+        if not os.environ.get(name):
+            raise ConfigError(
+                f"the environment variable {show(name)} is not set or is empty. Set it, or write "
+                "$$ for a dollar sign."
+            )
+        return os.environ[name]
+
+    if "\0" in text:
+        raise ConfigError("a path cannot contain a NUL character.")
+    path = os.path.expanduser(re.sub(r"\$(\$|[A-Za-z_][A-Za-z0-9_]*|\{[^}]*\})", substitute, text))
+    if path.startswith("~") and not os.path.exists(path):
+        raise ConfigError(f"there is no home folder for {show(path.partition('/')[0])}.")
+    return path
+
+
+def coerce(hint: Any, value: Any, *, finite: bool = True) -> Any:
+    """Prepare a config value, and the values nested in it, for validation against a type.
+
+    Numeric fields accept text such as "1e4", and `Path` fields are expanded. Type mismatches are
+    left to pydantic, except for those that it would accept.
+
+    Raises:
+        ConfigError: A number is given as a boolean or, if `finite` is set, is infinite or NaN.
+    """
+    options = _options(hint)
+    if isinstance(value, Mapping | list | tuple):
+        return _coerce_items(options, value, finite=finite)
+    if isinstance(value, str) and Path in options and not os.path.exists(value):
+        return expand_path(value)
+    if int not in options and float not in options:
+        return value
+    if isinstance(value, bool) and bool not in options:
+        raise ConfigError("must be a number, not a boolean (true/false, yes/no, on/off).")
+    if isinstance(value, str) and str not in options:
+        value = parse_number(value)
+    if isinstance(value, float):
+        if finite and not math.isfinite(value):
+            raise ConfigError(f"must be a finite number (got {value}).")
+        if float not in options and value.is_integer():
+            return int(Decimal(str(value)))  # int(1e23) is not 10**23
+    return value
+
+
+def _coerce_items(options: list[Any], value: Any, *, finite: bool) -> Any:
+    for option in options:
+        origin, hints = typing.get_origin(option), typing.get_args(option)
+        if not isinstance(origin, type) or not hints:
+            continue
+        if issubclass(origin, Mapping) != isinstance(value, Mapping):
+            continue
+        if isinstance(value, Mapping):
+            return {key: coerce(hints[-1], item, finite=finite) for key, item in value.items()}
+        if Ellipsis in hints or len(hints) != len(value):
+            hints = hints[:1] * len(value)
+        items = [coerce(h, item, finite=finite) for h, item in zip(hints, value, strict=True)]
+        return tuple(items) if isinstance(value, tuple) else items
+    return value
+
+
+def _options(hint: Any) -> list[Any]:
+    """Return the members of a union, without annotations."""
+    origin, arguments = typing.get_origin(hint), typing.get_args(hint)
+    if origin is typing.Annotated:
+        return _options(arguments[0])
+    if origin in (typing.Union, types.UnionType):
+        return [option for argument in arguments for option in _options(argument)]
+    return [hint]
+
+
+def at_most(plugin: object, limit: int, *names: str) -> None:
+    """Raise ConfigError if a named field, or any number in it, exceeds the limit."""
+    for name in names:
+        value = getattr(plugin, name)
+        for number in value if isinstance(value, tuple | list) else [value]:
+            if isinstance(number, int | float) and number > limit:
+                raise ConfigError(f"{name} must be at most {limit:,} (got {show(number)}).")
+
+
+# ---------------------------------------------------------------- loading and building
 
 
 def nearest(name: str, known: typing.Iterable[str]) -> str:
-    """A hint for a mistyped name: " Did you mean 'x'?" or the known names, or nothing."""
+    """Return a hint for a mistyped name: the closest known name, or a list of all of them."""
     known = sorted(known)
-    close = difflib.get_close_matches(name, known, n=1, cutoff=0.6)
+    close = difflib.get_close_matches(shorten(str(name)), known, n=1, cutoff=0.6)
     if close:
         return f" Did you mean '{close[0]}'?"
     return f" Known: {', '.join(known)}." if known else ""
 
 
 def load(path: str, where: str) -> Any:
-    """The object that "package.module:Name" names; `where` is its place in the config.
+    """Import the object named "package.module:Name"; `where` is its config key, for errors.
 
-    Also from the current folder, for a project of one's own, but nothing there stands in for what
-    is installed; and never from a run folder, which may be somebody else's.
+    The current folder is searched after the installed packages. Code inside a run folder is never
+    imported, because the folder may come from someone else.
     """
     module_name, _, attribute = path.partition(":")
-    if not module_name or not attribute:
-        hint = _shipped(path)
-        raise ConfigError(f"{where}: wanted 'package.module:Name', got '{path}'.{hint}")
+    if not module_name or not attribute or len(path) > 255:
+        hint = _shipped(shorten(path))
+        raise ConfigError(f"{where}: {show(path)} must have the form 'package.module:Name'.{hint}")
     if (here := os.getcwd()) not in sys.path:
         sys.path.append(here)
     _check_place(module_name, where)
@@ -64,7 +208,7 @@ def load(path: str, where: str) -> Any:
             f"{where}: there is no module '{module_name}' (from '{path}'). "
             "Install the package, or start billow in the folder that holds it."
         ) from e
-    except Exception as e:  # the plug-in's own code failed: whatever it raised is the answer
+    except Exception as e:  # the plug-in's own code can raise anything
         raise ConfigError(f"{where}: importing '{module_name}' failed: {e!r}.") from e
     if not hasattr(module, attribute):
         public = [n for n in vars(module) if not n.startswith("_")]
@@ -75,11 +219,11 @@ def load(path: str, where: str) -> Any:
 
 
 def _check_place(module_name: str, where: str) -> None:
-    """ConfigError for code that lies in a run folder. Looks without importing."""
+    """Raise ConfigError if a module is inside a run folder, without importing it."""
     top, *below = module_name.split(".")
     try:
         found = importlib.util.find_spec(top)
-    except ValueError:  # of what was not loaded from a file
+    except ValueError:  # the module was not loaded from a file
         found = None
     if found is None:
         return
@@ -87,13 +231,14 @@ def _check_place(module_name: str, where: str) -> None:
         for folder in Path(place, *below).resolve().parents:
             if (folder / "config.yaml").exists() and any(folder.glob("checkpoints/step-*")):
                 raise ConfigError(
-                    f"{where}: '{module_name}' lies in the run folder {folder}: results that "
-                    "somebody sends must not bring programs with them. If it is yours, move it out."
+                    f"{where}: '{module_name}' is inside the run folder {folder}. Code in run "
+                    "folders is not imported, because they may come from someone else. If it is "
+                    "yours, move it out."
                 )
 
 
 def _shipped(name: str) -> str:
-    """A hint where the module of one of our own plug-ins was left out."""
+    """Suggest the full path of a built-in plug-in that was named without its module."""
     for package in SHIPPED:
         found = importlib.util.find_spec(package)
         for folder in (found.submodule_search_locations or []) if found else []:
@@ -105,28 +250,28 @@ def _shipped(name: str) -> str:
 
 
 def build(spec: Mapping[str, Any], where: str) -> Any:
-    """The plug-in that `{use: package.module:Name, field: value, ...}` describes."""
+    """Build the plug-in `{use: package.module:Name, field: value, ...}`, or raise ConfigError."""
     if "use" not in spec:
-        raise ConfigError(f"{where}: wanted a 'use: package.module:Name', got keys {sorted(spec)}.")
+        raise ConfigError(f"{where}: the key 'use: package.module:Name' is missing.")
     path = spec["use"]
     if not isinstance(path, str):
-        raise ConfigError(f"{where}.use: wanted 'package.module:Name', got {path!r}.")
+        raise ConfigError(f"{where}.use: {show(path)} must have the form 'package.module:Name'.")
     factory = load(path, f"{where}.use")
     values = {key: value for key, value in spec.items() if key != "use"}
     if not dataclasses.is_dataclass(factory) or not isinstance(factory, type):
         if values:
-            raise ConfigError(f"{where}: '{path}' takes no fields, got {sorted(values)}.")
+            raise ConfigError(f"{where}: '{path}' takes no fields. Remove {show(list(values))}.")
         return factory
     return construct(factory, values, where)
 
 
 def path_of(factory: Any) -> str:
-    """How a config names it: package.module:Name."""
+    """Return the "package.module:Name" of a class or function."""
     return f"{factory.__module__}:{factory.__qualname__}"
 
 
 def spec(plugin: Any) -> dict[str, Any]:
-    """The plain values, fit for JSON, of which `build` makes an equal plug-in: the way back."""
+    """Return JSON-compatible values from which `build` creates an equal plug-in."""
     factory = type(plugin)
     values = {f.name: getattr(plugin, f.name) for f in dataclasses.fields(plugin) if f.init}
     return {
@@ -147,13 +292,13 @@ def _plain(value: Any, where: str) -> Any:
     if value is None or isinstance(value, str | int | float):
         return value
     raise ConfigError(
-        f"{where}: wanted text, numbers, lists, mappings, enumerations or dataclasses of these, "
-        f"got {type(value).__name__}."
+        f"{where}: a value of type {type(value).__name__} cannot be stored. Use text, numbers, "
+        "lists, mappings, enumerations or dataclasses of these."
     )
 
 
 def construct(factory: type[Any], values: Mapping[str, Any], where: str) -> Any:
-    """A dataclass from plain values, each checked against the type of its field."""
+    """Create a dataclass from plain values, validating each against the type of its field."""
     hints = typing.get_type_hints(factory)
     known = {f.name: f for f in dataclasses.fields(factory) if f.init}
     for key in values:
@@ -169,43 +314,51 @@ def construct(factory: type[Any], values: Mapping[str, Any], where: str) -> Any:
         and f.default_factory is dataclasses.MISSING
     ]
     if missing:
-        raise ConfigError(f"{where}: {factory.__name__} needs {', '.join(missing)}; not given.")
-    checked = {k: _field(hints[k], v, f"{where}.{k}") for k, v in values.items()}
+        raise ConfigError(f"{where}: {factory.__name__} needs {', '.join(missing)}.")
+    checked = {k: _field(hints[k], v, f"{where}.{k}", known[k].default) for k, v in values.items()}
     try:
         return factory(**checked)
     except ConfigError as e:
         raise ConfigError(f"{where}: {e}") from e
+    except (ValueError, ArithmeticError, MemoryError) as e:
+        raise ConfigError(
+            f"{where}: {factory.__name__} cannot be built with these values: {shorten(repr(e))}."
+        ) from e
 
 
-def _field(hint: Any, value: Any, where: str) -> Any:
+def _field(hint: Any, value: Any, where: str, default: Any) -> Any:
     if isinstance(value, Mapping) and "use" in value:
         return build(value, where)
     if isinstance(value, Mapping) and (nested := _dataclass_in(hint)) is not None:
         return construct(nested, value, where)
+    finite = not isinstance(default, float) or math.isfinite(default)
     try:
-        return TypeAdapter(hint).validate_python(value)
+        return TypeAdapter(hint).validate_python(coerce(hint, value, finite=finite))
+    except ConfigError as e:
+        raise ConfigError(f"{where}: {e}") from e
     except ValidationError as e:
         first = e.errors()[0]
-        place = ".".join([where, *map(str, first["loc"])])
-        message = PLAIN.get(first["type"], first["msg"])
-        raise ConfigError(f"{place}: {message}; got {first['input']!r}.") from e
-    except TypeError as e:  # a type that pydantic has no schema for: a protocol, say
-        raise ConfigError(f"{where}: wanted a plug-in ('use: ...'), got {value!r}.") from e
+        keys = [str(part) for part in first["loc"] if "[" not in str(part)]  # skip union labels
+        raise ConfigError(f"{'.'.join([where, *keys])}: {explain(first)}") from e
+    except (TypeError, PydanticUserError) as e:  # pydantic has no schema, as for a protocol
+        raise ConfigError(
+            f"{where}: must be a plug-in with a 'use' key (got {show(value)})."
+        ) from e
 
 
 def _dataclass_in(hint: Any) -> type[Any] | None:
-    """The dataclass that a field holds, or may hold."""
+    """Return the dataclass in a type or union, if there is exactly one."""
     options = typing.get_args(hint) if isinstance(hint, types.UnionType) else (hint,)
     found = [o for o in options if isinstance(o, type) and dataclasses.is_dataclass(o)]
     return found[0] if len(found) == 1 else None
 
 
 def fits(plugin: object, protocol: type[Any], where: str) -> None:
-    """Refuse a plug-in that lacks what its seam asks for."""
-    wanted = [n for n in vars(protocol) if not n.startswith("_") and callable(vars(protocol)[n])]
-    lacking = [name for name in wanted if not callable(getattr(plugin, name, None))]
+    """Raise ConfigError if a plug-in lacks a method of the protocol."""
+    required = [n for n in vars(protocol) if not n.startswith("_") and callable(vars(protocol)[n])]
+    lacking = [name for name in required if not callable(getattr(plugin, name, None))]
     if lacking:
         raise ConfigError(
-            f"{where}: {type(plugin).__name__} is no {protocol.__name__}: it has no "
+            f"{where}: {type(plugin).__name__} does not implement {protocol.__name__}: it has no "
             f"{', '.join(lacking)}. See workflow/protocols.py."
         )

@@ -1,4 +1,4 @@
-"""The section `reducer` of a config; the others are in workflow/sections.py."""
+"""The `reducer` section of a config."""
 
 from __future__ import annotations
 
@@ -6,100 +6,122 @@ from typing import Annotated, Literal
 
 from pydantic import Field, model_validator
 
-from workflow.sections import Count, PlugIn, Seconds, Section
+from workflow.sections import PlugIn, Seconds, Section, SmallCount, Steps
+
+MAX_REDUCERS = 256  # the size of an all-reduce schedule is quadratic in this
 
 
 class Reducer(Section):
-    """How offers become one update."""
+    """How the learners' gradients are aggregated into one update."""
 
-    use: str | None = Field(None, description="default: that of learners.reducers, as fits")
-    redundancy: Count | str | PlugIn = Field(
+    KEY = "reducer"
+
+    use: str | None = Field(
+        None, description="Class that implements a reducer. By default chosen from the other keys."
+    )
+    redundancy: SmallCount | str | PlugIn = Field(
         1,
-        description="learners that compute each part of the batch and vote on it: 1 (no votes), 3, "
-        "5, or Adaptive: 1 with audits, more after a disagreement; see docs/votes.md",
+        description="Odd number of learners that compute each micro-batch and vote on it; 1 "
+        "disables voting. `Adaptive` uses 1 with audits, and more after a "
+        "disagreement.",
     )
     tolerance: Annotated[float, Field(gt=0, lt=1)] | None = Field(
         None,
-        description="with votes: unlike machines agree if their gradients differ by no more than "
-        "this share of their length; default: only equal machines vote",
+        description="With voting: largest difference, relative to their norm, at which gradients "
+        "from different hardware agree. By default only identical machines vote "
+        "together.",
     )
     placement: str | PlugIn = Field(
         "Redrawn",
-        description="with votes: who computes the same part. Redrawn: groups drawn anew every "
-        "step; Fixed; Latin: squares of prime order; or a Placement plug-in",
+        description="With voting: how learners are grouped. `Redrawn` (new groups every step), "
+        "`Fixed`, `Latin` (Latin squares of prime order), or a plug-in.",
     )
-    liars: Count | None = Field(
-        None, description="with votes: so many learners may lie at most; default: just under half"
+    liars: SmallCount | None = Field(
+        None,
+        description="With voting: maximum number of Byzantine learners. By default just under "
+        "half.",
     )
-    count: Count = Field(
+    count: Annotated[int, Field(ge=1, le=MAX_REDUCERS)] = Field(
+        1, description="Number of reducers that share the aggregation."
+    )
+    copies: Annotated[int, Field(ge=1, le=MAX_REDUCERS)] = Field(
         1,
-        description="several share the offers and add up among themselves; see docs/averaging.md",
-    )
-    copies: Count = Field(
-        1,
-        description="reducers, or crews of `count`, that each make the whole update; what most of "
-        "them made, bit for bit, is taken. 1: they are believed; 3: one of three may lie",
+        description="Odd number of groups of `count` reducers that each compute the update. The "
+        "bitwise majority is used, so 3 tolerates one Byzantine group.",
     )
     attacks: dict[int, PlugIn] = Field(
-        default={}, description="with copies: reducer index -> Attack plug-in, for experiments"
+        {}, description="With replicas: Attack plug-ins by reducer index, for experiments."
     )
     sends: Literal["update", "weights"] = Field(
-        "update", description="weights: reducers take the optimizer's step, each for its share"
+        "update",
+        description="What learners receive. With `weights`, each reducer runs the optimizer on "
+        "its shard.",
     )
     averaging: str | PlugIn = Field(
         "Cheapest",
-        description="how several do: Cheapest, Direct, Ring, Grid, or an Averaging plug-in such as "
-        "{use: workflow.averaging:Mesh, rows: 2, columns: 4}",
+        description="All-reduce schedule of several reducers: `Cheapest`, `Direct`, `Ring`, "
+        "`Grid`, or a plug-in such as `{use: workflow.averaging:Mesh, rows: 2, "
+        "columns: 4}`.",
     )
     compression: PlugIn | None = Field(
-        None, description="of what several reducers send each other; see docs/averaging.md"
+        None, description="Compression plug-in for the traffic between reducers."
     )
-    rule: str | PlugIn = Field("mean", description="a name in learners.reducers, or a Rule plug-in")
+    rule: str | PlugIn = Field(
+        "mean",
+        description="Aggregation rule: a name in `learners.reducers`, such as `median`, or a "
+        "plug-in.",
+    )
     quorum: Annotated[float, Field(gt=0)] = Field(
-        0.5, description="offers needed: a share of the learners below 1, a number from 1 up"
+        0.5,
+        description="Gradients required for an update: a fraction if below 1, otherwise a count.",
     )
-    deadline_s: Seconds = Field(20.0, description="for the offers of one training step")
-    max_skipped: Count = Field(20, description="training steps in a row without an update")
+    deadline_s: Seconds = Field(
+        20.0, description="Seconds to wait for the gradients of one training step."
+    )
+    max_skipped: Steps = Field(
+        20, description="Maximum number of consecutive training steps without an update."
+    )
 
     @model_validator(mode="after")
     def _checked(self) -> Reducer:
         if self.copies % 2 == 0:
-            raise ValueError(f"copies: wanted an odd number, got {self.copies}")
+            raise ValueError(f"replicas must be an odd number (got {self.copies})")
         if self.count == 1 and self.averaging != "Cheapest":
             raise ValueError(
-                "averaging: without effect with one reducer: set count to 2 or more, or take it out"
+                "averaging has no effect with one reducer. Remove it, or set count to 2 or more"
             )
         against = {
-            "tolerance": self.tolerance is not None, "sends": self.sends == "weights",
+            "tolerance": self.tolerance is not None,
+            "sends": self.sends == "weights",
             "compression": self.compression is not None,
-        }  # fmt: skip
+        }
         if self.copies > 1 and (key := next((key for key, given in against.items() if given), "")):
             raise ValueError(
-                "copies: reducers that each make the whole update, bit for bit, cannot go with "
-                f"'{key}': take one of the two out"
+                f"replicas cannot be combined with '{key}', because their updates are compared "
+                "bit for bit. Remove one of the two"
             )
         there = self.copies * self.count if self.copies > 1 else 0
         if wrong := [i for i in self.attacks if not 0 <= i < there]:
             raise ValueError(
-                f"attacks names reducer {wrong[0]}, there are {there} that check each other "
-                "(copies x count)"
+                f"attacks names reducer {wrong[0]}, but there are {there} replicated reducers "
+                "(replicas x count)"
             )
         return self
 
     @model_validator(mode="after")
     def _with_votes(self) -> Reducer:
         of_votes = {
-            "tolerance": self.tolerance is not None, "liars": self.liars is not None,
+            "tolerance": self.tolerance is not None,
+            "max_byzantine": self.liars is not None,
             "placement": self.placement != "Redrawn",
-        }  # fmt: skip
+        }
         if not self.votes and (idle := [key for key, given in of_votes.items() if given]):
             raise ValueError(
-                f"{', '.join(idle)}: without effect where learners do not vote: set redundancy: 3, "
-                "or take it out"
+                f"{', '.join(idle)}: has no effect without voting. Remove it, or set redundancy: 3"
             )
         if self.quorum > 1 and self.quorum % 1:
             raise ValueError(
-                f"quorum: wanted a share below 1 or a whole number, got {self.quorum:g}"
+                f"quorum must be a fraction below 1 or a whole number (got {self.quorum:g})"
             )
         return self
 
@@ -107,8 +129,8 @@ class Reducer(Section):
     def _odd(self) -> Reducer:
         if isinstance(self.redundancy, int) and self.redundancy % 2 == 0:
             raise ValueError(
-                f"redundancy: wanted an odd number, got {self.redundancy}: an even one costs more "
-                "and stands no more lies"
+                f"redundancy must be an odd number (got {self.redundancy}); an even number costs "
+                "more and tolerates no more Byzantine learners"
             )
         return self
 
@@ -118,11 +140,11 @@ class Reducer(Section):
         return self.redundancy != 1
 
     def most_liars(self, learners: int) -> int:
-        """What votes reckon with."""
+        """Return the number of Byzantine learners that voting assumes."""
         return self.liars or max(1, (learners - 1) // 2)
 
     def wanted(self, learners: int) -> int:
-        """The number of offers that make a quorum."""
+        """Return the number of gradients that make a quorum."""
         if self.quorum >= 1:
             return int(self.quorum)
         return max(1, int(-(-learners * self.quorum // 1)))

@@ -1,102 +1,161 @@
-"""The sections of a config: every key, its type, its default and what it means.
+"""The sections of a config: the type, default, limits and description of every key.
 
-`billow schema` prints them. What one section alone must keep is checked here, what several must in
-`workflow.config`.
+Checks within one section are here; checks across sections are in `workflow.config`.
 """
 
 from __future__ import annotations
 
 import json
 import logging
+import unicodedata
 from pathlib import Path
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, ClassVar, Literal
 
 from pydantic import (
+    AfterValidator,
     BaseModel,
     BeforeValidator,
     ConfigDict,
     Field,
+    ValidationInfo,
+    field_validator,
     model_serializer,
     model_validator,
 )
 
+from workflow.config_aliases import add_to_schema
+from workflow.plugins import MAX_COUNT, MAX_REPEATS, MAX_SECONDS, MAX_SIZE, coerce, show
 from workflow.streams.pressure import OnFull, OnNoReader, Pressure, check_pressure
 from workflow.streams.series_files import engine_of_contact
 
 log = logging.getLogger(__name__)
 
+MAX_NAME_BYTES = 200  # leaves room for a timestamp in a file name
+MAX_STEPS = 10**18  # for thresholds that are only compared with a counter
+CONTACT_TIMEOUT_S = 3600.0  # a large external simulation may write this rarely
+QUEUE_KEYS = ("on_full", "queue", "max_stall_s", "max_end_stall_s", "on_no_reader", "spill_mb")
+
+
+def _as_text(value: Any) -> Any:
+    if isinstance(value, float) and value.is_integer():
+        value = int(value)
+    return json.dumps(value) if isinstance(value, int | float) else value
+
+
+def _check_name(name: str) -> str:
+    """Accept a name in any script that is safe as part of a file name."""
+    if not name or not all(c in "_.-" or unicodedata.category(c)[0] in "LMN" for c in name):
+        raise ValueError(f"must consist of letters, digits, '_', '.' and '-' (got {show(name)})")
+    if len(name.encode()) > MAX_NAME_BYTES:
+        raise ValueError(f"must be at most {MAX_NAME_BYTES} bytes long")
+    return name
+
+
 PlugIn = dict[str, Any]  # {use: package.module:Name, field: value, ...}
-Count = Annotated[int, Field(ge=1)]
-Seconds = Annotated[float, Field(gt=0)]
+Count = Annotated[int, Field(ge=1, le=MAX_COUNT)]
+CountOrZero = Annotated[int, Field(ge=0, le=MAX_COUNT)]
+SmallCount = Annotated[int, Field(ge=1, le=MAX_REPEATS)]
+Steps = Annotated[int, Field(ge=1, le=MAX_STEPS)]
+StepsOrZero = Annotated[int, Field(ge=0, le=MAX_STEPS)]
+Seconds = Annotated[float, Field(gt=0, le=MAX_SECONDS)]
+Rate = Annotated[float, Field(gt=0, le=MAX_SIZE)]
+Devices = Annotated[float, Field(ge=0, le=MAX_REPEATS)]
 Engine = Literal["sst", "bp5", "zarr", "hdf5", "json"]
-Text = Annotated[str, BeforeValidator(lambda v: json.dumps(v) if isinstance(v, int | float) else v)]
-Kind = Literal["transform", "partner", "shard", "learner", "reducer"]  # of a node
-NAME = r"^[A-Za-z0-9_.-]+$"
-SELDOM_S = 3600.0  # between two outputs of somebody's simulation
-QUEUE_KEYS = (  # of a Stream
-    "on_full", "queue", "max_stall_s", "max_end_stall_s", "on_no_reader", "spill_mb",
-)  # fmt: skip
+Text = Annotated[str, BeforeValidator(_as_text)]
+Name = Annotated[Text, AfterValidator(_check_name)]
+Location = Annotated[str, Field(min_length=1)]
+Kind = Literal["transform", "partner", "shard", "learner", "reducer"]  # of an actor
+
+
+def _add_aliases(schema: dict[str, Any], section: type[Any]) -> None:
+    if section.KEY is not None:
+        add_to_schema(schema, section.KEY)
 
 
 class Section(BaseModel):
-    model_config = ConfigDict(extra="forbid", frozen=True)
+    """An immutable group of config keys."""
+
+    model_config = ConfigDict(extra="forbid", frozen=True, json_schema_extra=_add_aliases)
+
+    KEY: ClassVar[str | None] = None  # the section's entry in the alias table, if it has one
+
+    @field_validator("*", mode="before")
+    @classmethod
+    def _coerce(cls, value: Any, info: ValidationInfo) -> Any:
+        return coerce(cls.model_fields[str(info.field_name)].annotation, value)
 
 
 class Stream(Section):
-    """How frames travel. `parameters` keep ADIOS2's own names and go to the engine unchanged."""
+    """How frames are transported from the simulation."""
+
+    KEY = "source.stream"
 
     engine: Engine = Field(
         "sst",
-        description="of a 'contact' told by its path; zarr: an archive of `billow record`; hdf5 "
-        "and json: finished files, read by openPMD-api",
+        description="Transport or file format; inferred from the path of a `contact`. `zarr` is "
+        "an archive of `billow record`; `hdf5` and `json` are finished files, read by "
+        "openPMD-api.",
     )
-    encoding: Literal["variable_based", "group_based"] = "variable_based"
+    encoding: Literal["variable_based", "group_based"] = Field(
+        "variable_based", description="openPMD iteration encoding that the producer writes."
+    )
     parameters: dict[str, Text] = Field(
-        default={"DataTransport": "WAN"},
-        description="ADIOS2 engine parameters, in ADIOS2's own names",
+        {"DataTransport": "WAN"}, description="ADIOS2 engine parameters, under their ADIOS2 names."
     )
-    on_full: OnFull = Field("block", description="what a producer does when readers lag behind")
-    queue: Count = Field(2, description="iterations that may wait for readers in memory")
+    on_full: OnFull = Field(
+        "block", description="What the producer does when its queue is full (SST only)."
+    )
+    queue: Count = Field(2, description="Number of iterations that may wait in memory for readers.")
     max_stall_s: Seconds | None = Field(
-        None, description="block, spill: a simulation waits so long at most, then drops the newest"
+        None,
+        description="With `block` or `spill`: seconds that the simulation waits before it drops "
+        "the newest iteration. Unlimited by default.",
     )
     max_end_stall_s: Seconds | None = Field(
         None,
-        description="at the end readers may take nothing for so long; then what waits is lost and "
-        "the producer failed. Default: for as long as it takes",
+        description="Seconds without reader progress at the end of the stream before queued "
+        "iterations are lost and the producer fails. Unlimited by default.",
     )
-    on_no_reader: OnNoReader = Field("wait", description="what a producer does while nobody reads")
-    spill_mb: Count = Field(1024, description="spill: MiB that may wait on disk, in the run folder")
-    open_deadline_s: Seconds = Field(60.0, description="how long to try to open the stream")
-    silence_s: Seconds = Field(10.0, description="nothing new for so long: the stream is stalled")
+    on_no_reader: OnNoReader = Field(
+        "wait", description="What the producer does while no reader is connected."
+    )
+    spill_mb: Count = Field(
+        1024, description="With `spill`: MiB that may be queued on disk in the run folder."
+    )
+    open_deadline_s: Seconds = Field(60.0, description="Seconds to keep trying to open the stream.")
+    silence_s: Seconds = Field(
+        10.0, description="Seconds without new data before the stream is reported as stalled."
+    )
     lost_deadline_s: Seconds = Field(
         300.0,
-        description="stalled for so long: the producer counts as lost; on_lost: wait waits so long."
-        " Default for a contact: 3600, since a large simulation writes that seldom",
+        description="Seconds that the stream may stall before the producer counts as lost; also "
+        "how long `on_lost: wait` waits. The default for a `contact` is 3600.",
     )
 
     @model_validator(mode="after")
     def _one_queue(self) -> Stream:
         if self.engine != "sst" and (given := self.chosen()):
-            raise ValueError(f"{', '.join(given)}: of engine sst only; a file is never full")
+            raise ValueError(
+                f"{', '.join(given)}: only valid with engine sst; a file is never full"
+            )
         if "queue" in self.model_fields_set and "QueueLimit" in self.parameters:
-            raise ValueError("wanted 'queue' or the parameter QueueLimit, got both")
+            raise ValueError("set either 'queue' or the parameter QueueLimit, not both")
         if self.on_full == "latest" and "queue" in self.model_fields_set and self.queue > 1:
-            raise ValueError("on_full: latest has a queue of 1: take 'queue' out, or drop_oldest")
+            raise ValueError("on_full: latest has a queue of 1. Remove 'queue', or use drop_oldest")
         check_pressure(self.pressure(Path()), self.parameters)
         return self
 
     def chosen(self) -> list[str]:
-        """Keys of what a producer does with slow readers, as far as they were given."""
+        """Return the backpressure keys that were set explicitly."""
         return [key for key in QUEUE_KEYS if key in self.model_fields_set]
 
     @model_serializer(mode="wrap")
     def _as_given(self, dump: Any) -> dict[str, Any]:
-        """Without choices that nobody made: a resolved config can be read again."""
+        """Omit unset backpressure keys, which could conflict when the dump is read back."""
         return {k: v for k, v in dump(self).items() if k not in QUEUE_KEYS or k in self.chosen()}
 
     def pressure(self, spool: Path) -> Pressure:
-        """The writer's choice; `spool` is the folder for what waits on disk."""
+        """Return the writer's backpressure policy; `spool` is the folder for spilled data."""
         return Pressure(
             on_full=self.on_full,
             queue=self.queue,
@@ -109,12 +168,22 @@ class Stream(Section):
 
 
 class Partner(Section):
-    """A further stream of the same simulation, matched with that of the `contact` by iteration."""
+    """A secondary stream of the same simulation, joined with the main stream by iteration."""
 
-    contact: str = Field(description="SST contact file, BP, HDF5 or JSON series")
-    engine: Engine | None = Field(None, description="default: sst beside sst, else by the ending")
-    parameters: dict[str, Text] | None = Field(None, description="default: as source.stream")
-    window: Count = Field(4, description="iterations that one stream may be ahead of the other")
+    contact: Location = Field(
+        description="Path of an SST contact file, or of a BP, HDF5 or JSON series."
+    )
+    engine: Engine | None = Field(
+        None,
+        description="By default `sst` if the main stream uses it, otherwise inferred from the "
+        "path.",
+    )
+    parameters: dict[str, Text] | None = Field(
+        None, description="ADIOS2 engine parameters. By default those of `source.stream`."
+    )
+    window: Count = Field(
+        4, description="Number of iterations that one stream may be ahead of the other."
+    )
 
     @model_validator(mode="before")
     @classmethod
@@ -127,31 +196,41 @@ class Partner(Section):
 
 
 class Source(Section):
-    """Where frames come from: a producer that the run starts, or a stream that others write."""
+    """Where frames come from: a producer that the run starts, or an external stream."""
 
-    name: str = Field("simulation", pattern=NAME, description="of the stream")
-    producer: PlugIn | None = Field(None, description="a Producer plug-in that the run starts")
-    contact: str | None = Field(
+    KEY = "source"
+
+    name: Name = Field("simulation", description="Name of the stream in the journal and ledger.")
+    producer: PlugIn | None = Field(
+        None, description="Producer plug-in that the run starts. Set either this or `contact`."
+    )
+    contact: Location | None = Field(
         None,
-        description="a stream that somebody else writes: SST contact file, archive, BP, HDF5 or "
-        "JSON series",
+        description="Path of external data: an SST contact file, an archive, or a BP, HDF5 or "
+        "JSON series.",
     )
-    record: bool = Field(False, description="keep the stream as an archive in the run folder, too")
-    partners: dict[Annotated[str, Field(pattern=NAME)], Partner] = Field(
-        {}, description="further streams of the simulation: {radiation: PATH}; a box has them all"
+    record: bool = Field(False, description="Also save the stream as an archive in the run folder.")
+    partners: dict[Name, Partner] = Field(
+        {},
+        description="Further streams of the same simulation, by name: `{radiation: PATH}`. Their "
+        "records are joined with those of the `contact`.",
     )
-    stream: Stream = Stream()
+    stream: Stream = Field(
+        Stream(), description="Transport, backpressure and timeouts of the stream."
+    )
     on_lost: Literal["stop", "restart", "wait"] = Field(
         "stop",
-        description="when the producer dies: end the run as failed, start it again, or, for a "
-        "contact, wait until somebody starts it again under the same contact path",
+        description="What to do if the simulation dies: fail the run, restart the `producer`, or "
+        "wait for a new writer at the same `contact`.",
     )
-    max_restarts: Annotated[int, Field(ge=0)] = 3
+    max_restarts: CountOrZero = Field(
+        3, description="Maximum number of restarts of the simulation."
+    )
 
     @model_validator(mode="before")
     @classmethod
     def _of_a_contact(cls, given: Any) -> Any:
-        """The engine is told by the path. What a producer does with slow readers has no effect."""
+        """For a contact, infer the engine from the path and drop the backpressure keys."""
         if not isinstance(given, dict) or not isinstance(given.get("contact"), str):
             return given
         stream = given.get("stream") or {}
@@ -160,29 +239,29 @@ class Source(Section):
         idle = [key for key in QUEUE_KEYS if key in stream]
         if idle and given.get("producer") is None:
             log.warning(
-                "source.stream: %s: without effect: the queue of a contact belongs to whoever "
-                "writes it.", ", ".join(idle),
-            )  # fmt: skip
+                "source.stream: ignoring %s, because the writer of a contact controls its queue.",
+                ", ".join(idle),
+            )
         engine = engine_of_contact(given["contact"])
         left = {key: value for key, value in stream.items() if key not in idle}
-        return {**given, "stream": {"engine": engine, "lost_deadline_s": SELDOM_S, **left}}
+        return {**given, "stream": {"engine": engine, "lost_deadline_s": CONTACT_TIMEOUT_S, **left}}
 
     @model_validator(mode="after")
     def _one_source(self) -> Source:
         if (self.producer is None) == (self.contact is None):
-            raise ValueError("wanted exactly one of 'producer' and 'contact'")
+            raise ValueError("set exactly one of 'producer' and 'contact'")
         if self.contact is not None and self.on_lost == "restart":
             raise ValueError(
                 "'on_lost: restart' needs a 'producer': a contact cannot be restarted; use 'wait'"
             )
         if self.on_lost == "wait" and (self.contact is None or self.stream.engine != "sst"):
             raise ValueError(
-                "'on_lost: wait' needs a 'contact' and 'stream.engine: sst': a producer of the run "
-                "is restarted, and a file has no second writer"
+                "'on_lost: wait' needs a 'contact' and 'stream.engine: sst'. For a producer, use "
+                "'restart'"
             )
         if self.partners and self.contact is None:
             raise ValueError(
-                "'partners' need a 'contact': a producer of the run has all records in one stream"
+                "'secondary_streams' need a 'contact': a producer writes all records to one stream"
             )
         if self.record and self.stream.engine != "sst":
             raise ValueError(f"record: the stream is a file already ({self.stream.engine})")
@@ -197,157 +276,217 @@ class Source(Section):
 class Transforms(Section):
     """Actors that turn frames into samples in transit."""
 
-    count: Count = 2
-    chain: Annotated[list[PlugIn], Field(min_length=1)]
+    KEY = "transforms"
+
+    count: SmallCount = Field(2, description="Number of transform actors.")
+    chain: Annotated[list[PlugIn], Field(min_length=1)] = Field(
+        description="Transform plug-ins, applied to each frame in order."
+    )
     assignment: str | PlugIn = Field(
         "SameHostFirst",
-        description="who reads which boxes: SameHostFirst, RoundRobin, Balanced, Everyone, or an "
-        "Assignment plug-in such as {use: workflow.assignments:Slabs, axis: y}",
+        description="How boxes are assigned to actors: `SameHostFirst`, `RoundRobin`, `Balanced`, "
+        "`Everyone`, or a plug-in such as `{use: workflow.assignments:Slabs, axis: "
+        "y}`.",
     )
     boxes_per_actor: Count | None = Field(
-        None, description="boxes of an iteration that an actor takes at most; default: no limit"
+        None,
+        description="Maximum number of boxes that an actor reads per iteration. Unlimited by "
+        "default.",
     )
-    normaliser: PlugIn | None = Field(None, description="a Normaliser plug-in")
-    ahead: Count = Field(4, description="iterations that may wait, ready, in front of replay")
-    silent_s: Seconds = Field(20.0, description="an actor silent for so long is replaced")
+    normaliser: PlugIn | None = Field(
+        None, description="Normaliser plug-in that scales samples for training."
+    )
+    ahead: Count = Field(
+        4, description="Number of transformed iterations that may wait for the replay buffer."
+    )
+    silent_s: Seconds = Field(
+        20.0, description="Seconds before an unresponsive transform actor is replaced."
+    )
     look_at_plasma: bool = Field(
-        True, description="an actor looks at fields and density now and then, for who watches"
+        True, description="Periodically sample fields and density for the live page."
     )
 
 
 class HeldOut(Section):
-    """Iterations kept aside, never trained on: `loss_first` and `loss_last` are of these.
+    """Validation data: iterations that are never used for training.
 
-    Each is a window of earlier simulation time. The loss on all windows tells, while the run goes
-    on, what the learners forget.
+    Each iteration is a window of earlier simulation time, so the loss over all windows measures
+    forgetting. The summary's `loss_first` and `loss_last` are validation losses.
     """
 
-    every: Annotated[int, Field(ge=2)] = Field(6, description="every so-manyth iteration")
-    windows: Annotated[int, Field(ge=2)] = Field(
-        16, description="held-out iterations kept at most, evenly over the run"
+    KEY = "held_out"
+
+    every: Annotated[int, Field(ge=2, le=MAX_STEPS)] = Field(
+        6, description="One in this many iterations is used for validation."
     )
-    keep: Count = Field(256, description="samples kept at most, the same number of each window")
-    evaluate_every: Count = Field(50, description="training steps between two live measurements")
+    windows: Annotated[int, Field(ge=2, le=MAX_SIZE)] = Field(
+        16, description="Maximum number of validation iterations kept, spread evenly over the run."
+    )
+    keep: Count = Field(
+        256, description="Maximum number of samples kept, divided equally among the windows."
+    )
+    evaluate_every: Steps = Field(50, description="Training steps between evaluations.")
     evaluate_rows: Count = Field(
-        64, description="samples of a live measurement, the same number of each window"
+        64, description="Samples per evaluation during training, divided equally among the windows."
     )
 
     @model_validator(mode="after")
     def _some_of_each(self) -> HeldOut:
         if min(self.keep, self.evaluate_rows) < self.windows:
             raise ValueError(
-                f"wanted 'keep' and 'evaluate_rows' of {self.windows} or more, one sample for each "
-                f"of 'windows', got {self.keep} and {self.evaluate_rows}"
+                f"'max_samples' ({self.keep}) and 'evaluate_samples' ({self.evaluate_rows}) must "
+                f"be at least 'windows' ({self.windows}), so that every window has a sample"
             )
         return self
 
 
 class Between(Section):
-    """A number of training batches for each new sample that follows the queue in front of replay.
+    """An adaptive number of training batches per sample.
 
-    The simulation waits: `least`. Nothing new is there: more, up to `most`. So the sequence of
-    batches depends on how fast everybody is; the journal has it (replay/pace).
+    The sequence of batches then depends on timing; the journal records it as replay/pace.
     """
 
-    least: Annotated[float, Field(gt=0)]
-    most: Annotated[float, Field(gt=0)]
+    KEY = "replay.batches_per_sample"
+
+    least: Rate = Field(description="Batches per sample while new samples are waiting.")
+    most: Rate = Field(description="Maximum batches per sample while no new samples are waiting.")
 
     @model_validator(mode="after")
     def _in_order(self) -> Between:
         if self.least > self.most:
-            raise ValueError(f"wanted least <= most, got {self.least:g} and {self.most:g}")
+            raise ValueError(f"min ({self.least:g}) must not exceed max ({self.most:g})")
         return self
 
 
 class Replay(Section):
-    """Now-buffer and reservoir; every part of the batch has a shard of its own.
+    """The replay buffer: one shard per micro-batch, each with recent samples and a reservoir."""
 
-    What the reservoir keeps, draws and evicts are choices of their own; see learners/choices.py.
-    """
+    KEY = "replay"
 
-    use: str = "learners.replay:Shard"
-    parts: Count | None = Field(None, description="default: one per learner")
-    now: Count = Field(10, description="samples in the now-buffer of a shard")
-    reservoir: Annotated[int, Field(ge=0)] = Field(
-        200, description="samples in the reservoir of a shard; 0: nothing is replayed"
+    use: str = Field("learners.replay:Shard", description="Class that implements a replay shard.")
+    parts: SmallCount | None = Field(
+        None,
+        description="Number of micro-batches, each with its own replay shard. By default one per "
+        "learner.",
     )
-    rows: Annotated[int, Field(ge=2)] = Field(8, description="of a part of the batch")
+    now: Count = Field(10, description="Number of most recent samples that each shard holds.")
+    reservoir: CountOrZero = Field(
+        200, description="Number of older samples that each shard holds; 0 disables replay."
+    )
+    rows: Annotated[int, Field(ge=2, le=MAX_SIZE)] = Field(
+        8, description="Samples per micro-batch, that is, per learner and training step."
+    )
     replayed: Annotated[float, Field(ge=0, le=1)] = Field(
-        0.5, description="share of the rows that comes from the reservoir; the others are new"
+        0.5,
+        description="Fraction of a micro-batch drawn from the reservoir; the rest are recent "
+        "samples.",
     )
     keep: str | PlugIn = Field(
-        "Uniform", description="who gets into a full reservoir: Uniform, Everyone, TimeBalanced"
+        "Uniform",
+        description="Admission policy of a full reservoir: `Uniform`, `Everyone` or "
+        "`TimeBalanced`.",
     )
-    draw: str | PlugIn = Field("Uniform", description="who is replayed: Uniform, ByLoss")
+    draw: str | PlugIn = Field(
+        "Uniform", description="Sampling policy of the reservoir: `Uniform` or `ByLoss`."
+    )
     evict: str | PlugIn = Field(
-        "Uniform", description="who makes room: Uniform, Oldest, TimeBalanced, ByLoss"
+        "Uniform", description="Eviction policy: `Uniform`, `Oldest`, `TimeBalanced` or `ByLoss`."
     )
-    batches_per_sample: Annotated[float, Field(gt=0)] | Between = Field(
+    batches_per_sample: Rate | Between = Field(
         4.0,
-        description="training batches that a shard serves for each sample that it takes in; "
-        "{least: 1, most: 16} follows the queue",
+        description="Micro-batches that a shard serves per inserted sample. A range such as "
+        "`{min: 1, max: 16}` adapts to the speed of the simulation.",
     )
-    memory_mb: Annotated[float, Field(gt=0)] | None = Field(
+    memory_mb: Annotated[float, Field(gt=0, le=MAX_COUNT)] | None = Field(
         None,
-        description="MiB of samples that a shard has in memory; what does not fit lies on disk, in "
-        "the run folder. Default: no limit",
+        description="MiB of samples that a shard holds in memory; the rest is stored in the run "
+        "folder. Unlimited by default.",
     )
-    prepare: Count = Field(2, description="training steps whose batches are prepared ahead")
+    prepare: SmallCount = Field(
+        2, description="Number of training steps whose batches are prepared in advance."
+    )
 
 
 class Learners(Section):
-    """Who computes gradients."""
+    """The actors that compute gradients."""
 
-    use: str = "learners.learner:Learner"
-    count: Count = 2
-    model: PlugIn
-    optimizer: PlugIn
+    KEY = "learners"
+
+    use: str = Field("learners.learner:Learner", description="Class that implements a learner.")
+    count: SmallCount = Field(2, description="Number of learner actors.")
+    model: PlugIn = Field(description="Model plug-in to train.")
+    optimizer: PlugIn = Field(description="Optimizer plug-in.")
     attacks: dict[int, PlugIn] = Field(
-        default={}, description="learner index -> Attack plug-in: a liar, for experiments"
+        {}, description="Attack plug-ins by learner index, for experiments with Byzantine workers."
     )
-    threads: Count = 1
-    checkpoint_every: Count = Field(200, description="training steps between two checkpoints")
-    keep_checkpoints: Count = Field(3, description="the newest so many stay")
-    silent_s: Seconds = Field(60.0, description="a learner silent for so long is replaced")
-    max_restarts: Annotated[int, Field(ge=0)] = Field(20, description="of all nodes together")
+    threads: SmallCount = Field(1, description="Number of torch threads per learner.")
+    checkpoint_every: Steps = Field(200, description="Training steps between checkpoints.")
+    keep_checkpoints: Count = Field(3, description="Number of most recent checkpoints to keep.")
+    silent_s: Seconds = Field(
+        60.0, description="Seconds before an unresponsive learner is replaced."
+    )
+    max_restarts: CountOrZero = Field(
+        20, description="Maximum total number of restarts, over actors of all kinds."
+    )
 
 
 class Fault(Section):
-    """A real signal to a real process at a training step: to see what the run does."""
+    """A signal sent to a process at a given training step, to test fault tolerance."""
 
-    at_step: Annotated[int, Field(ge=0)]
-    node: str = Field(description="learner-1, transform-0, shard-0, reducer, producer, recorder")
-    signal: Literal["KILL", "STOP"] = "KILL"
-    for_s: Seconds | None = Field(None, description="of STOP: seconds after which it goes on")
+    KEY = "faults"
+
+    at_step: StepsOrZero = Field(description="Training step at which the signal is sent.")
+    node: Name = Field(
+        description="Target, such as `learner-1`, `transform-0`, `shard-0`, `reducer`, `producer` "
+        "or `recorder`."
+    )
+    signal: Literal["KILL", "STOP"] = Field(
+        "KILL", description="`KILL` terminates the process; `STOP` suspends it."
+    )
+    for_s: Seconds | None = Field(
+        None,
+        description="With `STOP`: seconds until the process continues. By default it stays "
+        "suspended.",
+    )
 
     @model_validator(mode="after")
     def _comes_back(self) -> Fault:
         if self.for_s is not None and self.signal == "KILL":
-            raise ValueError("for_s: wanted signal: STOP with it, got KILL: nobody comes back")
+            raise ValueError("duration_s requires 'signal: STOP'; a killed process cannot continue")
         return self
 
 
 class Cluster(Section):
     """Where Ray runs. Without an address the run starts its own on this machine."""
 
-    address: str | None = None
-    object_store_mb: Annotated[int, Field(ge=80)] = 512
-    cpus: dict[Kind, float] = Field(default={}, description="CPUs a node reserves, by its kind")
-    gpus: dict[Kind, float] = Field(
-        default={}, description="GPUs a node reserves, by its kind: {learner: 1}"
+    address: str | None = Field(
+        None, description="Address of a Ray cluster. By default the run starts Ray on this machine."
+    )
+    object_store_mb: Annotated[int, Field(ge=80, le=MAX_COUNT)] = Field(
+        512, description="Size in MiB of Ray's object store, if the run starts Ray."
+    )
+    cpus: dict[Kind, Devices] = Field(
+        {},
+        description="CPUs reserved per actor, by kind: `transform`, `partner`, `shard`, `learner` "
+        "or `reducer`.",
+    )
+    gpus: dict[Kind, Devices] = Field(
+        {}, description="GPUs reserved per actor, by kind: `{learner: 1}`."
     )
 
 
 class Limits(Section):
     """When to stop."""
 
-    max_steps: Count | None = None
-    steps_after_end: Annotated[int, Field(ge=0)] = Field(
-        0, description="training steps from replay after the stream has ended"
+    max_steps: Steps | None = Field(
+        None, description="Stop after this many training steps. Unlimited by default."
     )
-    steps_while_lost: Annotated[int, Field(ge=0)] = Field(
-        100, description="training steps from replay, at most, while a lost producer is away"
+    steps_after_end: StepsOrZero = Field(
+        0, description="Additional training steps from replay after the stream ends."
+    )
+    steps_while_lost: StepsOrZero = Field(
+        100, description="Maximum training steps from replay while waiting for a lost producer."
     )
     max_dropped: Annotated[float, Field(gt=0, le=1)] = Field(
-        0.9, description="share of boxes dropped above which the run stops"
+        0.9, description="Fraction of dropped boxes above which the run stops."
     )

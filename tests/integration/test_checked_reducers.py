@@ -109,8 +109,8 @@ def test_an_update_unlike_its_digest_is_not_taken():
     ("overrides", "says"),
     [
         (["reducer.copies=2"], "odd number"),
-        (["reducer.copies=3", "reducer.sends=weights"], "cannot go with 'sends'"),
-        (["learners.count=5", "reducer.copies=3", "reducer.count=2", KRUM], "in their own way"),
+        (["reducer.copies=3", "reducer.sends=weights"], "cannot be combined with 'sends'"),
+        (["learners.count=5", "reducer.copies=3", "reducer.count=2", KRUM], "rounding varies"),
         ([liars(0)], "attacks names reducer 0"),
         (["reducer.copies=3", liars(3)], "attacks names reducer 3"),
     ],

@@ -98,8 +98,8 @@ def test_in_a_run_a_killed_one_is_replaced(run_small):
 @pytest.mark.parametrize(
     ("overrides", "says"),
     [
-        (["reducer.rule=bulyan", "learners.count=7"], "each of 4 reducers sees a piece"),
-        (["reducer.rule=median", "reducer.averaging=Ring"], "adds up on the way, and Median"),
+        (["reducer.rule=bulyan", "learners.count=7"], "each of 4 reducers sees only a shard"),
+        (["reducer.rule=median", "reducer.averaging=Ring"], "partial sums, but Median"),
         (["reducer.averaging={use: 'workflow.averaging:Mesh', rows: 1, columns: 3}"], "at most 1"),
         (["reducer.averaging=Rings"], "Did you mean 'Ring'"),
     ],
@@ -130,5 +130,5 @@ def test_links_between_hosts_are_measured(tmp_path):
 def test_offers_to_a_rule_that_compares_them_are_not_compressed(run_small):
     less = "reducer.compression={use: 'learners.reducers.compression:HardThreshold'}"
     for several in ("reducer.count=1", "reducer.count=2"):
-        with pytest.raises(ConfigError, match=r"the rule Median\(\), which would take what"):
+        with pytest.raises(ConfigError, match=r"values as zeros.*the rule Median\(\)"):
             run_small("reducer.rule=median", several, less, inline=True)

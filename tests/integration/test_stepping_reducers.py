@@ -72,5 +72,5 @@ def test_a_run_that_was_stopped_goes_on_with_the_moments_that_it_had(run_small, 
 
 
 def test_reducers_that_check_each_other_send_updates(run_small):
-    with pytest.raises(ConfigError, match="cannot go with 'sends'"):
+    with pytest.raises(ConfigError, match="cannot be combined with 'sends'"):
         run_small(WEIGHTS, "reducer.copies=3", inline=True)

@@ -48,7 +48,7 @@ def test_a_first_try_on_a_live_stream_in_one_thread(mine, capsys):
 def test_a_recording_with_too_few_iterations_is_refused_before_the_start(mine, capsys):
     few = [f"source.contact={RECORDING}", "learners.count=64"]
     assert main(["check", "mine.yaml", *few]) == 2
-    assert "wanted at least one training step, got none" in capsys.readouterr().err
+    assert "would take no training step" in capsys.readouterr().err
 
 
 def test_files_take_the_same_config(mine):

@@ -81,12 +81,12 @@ def test_a_resolved_config_can_be_read_again_and_is_the_same(write, stream):
 @pytest.mark.parametrize(
     ("override", "says"),
     [
-        ("learners.count", "wanted key=value"),
+        ("learners.count", "expected key=value"),
         ("transforms.chain.7.particles=1", "index below 2"),
         ("seed.x=1", "has no keys"),
-        ("a b=1", "wanted key=value"),
+        ("a b=1", "expected key=value"),
         ("seed={", "not valid YAML"),
-        ("faults=[{at_step: 1, node: producer, for_s: 2}]", "nobody comes back"),
+        ("faults=[{at_step: 1, node: producer, for_s: 2}]", "for_s requires 'signal: STOP'"),
     ],
 )
 def test_an_override_that_makes_no_sense_is_refused(write, override, says):
@@ -102,7 +102,7 @@ def test_an_override_that_makes_no_sense_is_refused(write, override, says):
         ("  quorum: 0.5", "  quorm: 0.5", "Did you mean 'quorum'?"),
         ("  count: 2\n  model", "  count: 0\n  model", "learners.count"),
         ("engine: sst", "engine: rdma", "source.stream.engine"),
-        ("  silence_s: 10 ", "  silence_s: -1 ", "greater than 0"),
+        ("  idle_timeout_s: 10 ", "  idle_timeout_s: -1 ", "greater than 0"),
         ("on_lost: stop", "on_lost: maybe", "'stop', 'restart' or 'wait'"),
     ],
 )
@@ -121,12 +121,12 @@ def test_a_problem_is_named_with_its_line_and_key(write, old, new, says):
     ("override", "says"),
     [
         ("cluster.gpus={leaner: 1}", "'transform', 'partner', 'shard', 'learner' or 'reducer'"),
-        ("faults=[{at_step: 1, node: learner-7}]", "there is no node 'learner-7'"),
+        ("faults=[{at_step: 1, node: learner-7}]", "there is no actor 'learner-7'"),
         ("faults=[{at_step: 1, node: reducer-0}]", "shard-4, reducer"),  # it has no number
-        ("reducer.liars=1", "liars: without effect where learners do not vote"),
-        ("reducer={redundancy: 3, liars: 3}", "at most 2 can be told from the honest"),
-        ("reducer.quorum=1.5", "a share below 1 or a whole number"),
-        ("reducer={copies: 3, redundancy: 3, tolerance: 0.1}", "cannot go with 'tolerance'"),
+        ("reducer.liars=1", "liars: has no effect without voting"),
+        ("reducer={redundancy: 3, liars: 3}", "reducer.liars is 3.*at most 2"),
+        ("reducer.quorum=1.5", "a fraction below 1 or a whole number"),
+        ("reducer={copies: 3, redundancy: 3, tolerance: 0.1}", "combined with 'tolerance'"),
         ("source.stream.silence_s=10s", "a plain number, without a unit"),
         ("source.producer.grid=48x96", r"a list, such as \[48, 96\]"),
         ("learners.model.use=PointCloudVAE", "mean 'learners.autoencoder:PointCloudVAE'"),
@@ -164,18 +164,18 @@ def test_a_contact_in_place_of_the_producer_is_enough(write, caplog, contact, en
     config = read_config(write(yaml.safe_dump(values)))
     assert config.source.stream.engine == engine
     assert config.source.stream.chosen() == []
-    assert "on_full, queue, on_no_reader: without effect" in caplog.text
+    assert "ignoring on_full, queue, on_no_reader" in caplog.text
 
 
 def test_a_file_is_not_waited_for_as_a_stream(write, tmp_path):
     (tmp_path / "a.zarr").mkdir()
     given = [f"source={{contact: {tmp_path}/a.zarr, stream: {{engine: sst}}}}"]
-    with pytest.raises(ConfigError, match="wanted zarr for"):
+    with pytest.raises(ConfigError, match="is a zarr series"):
         plan(read_config(write(TEMPLATE), given))
 
 
 def test_a_missing_key_and_a_quorum_that_cannot_be_reached_are_named(write):
-    with pytest.raises(ConfigError, match="seed: is needed"):
+    with pytest.raises(ConfigError, match="seed: is required"):
         read_config(write(changed("seed: 1 ", "# ")))
     with pytest.raises(ConfigError, match=r"more than learners\.count"):
         read_config(write(changed("quorum: 0.5", "quorum: 3")))
@@ -187,8 +187,8 @@ def test_all_problems_are_named_at_once(write):
         read_config(write(text))
     message = str(caught.value)
     assert "sead" in message
-    assert "held_out.every" in message
-    assert "seed: is needed" in message
+    assert "validation.every" in message
+    assert "seed: is required" in message
 
 
 def test_a_key_given_twice_is_refused_with_both_lines(write):
@@ -212,7 +212,7 @@ def test_a_file_is_not_recorded_and_an_archive_is_read_and_not_written(write):
 def test_a_file_that_is_missing_or_no_mapping_is_refused(write, tmp_path):
     with pytest.raises(ConfigError, match="cannot read the config"):
         read_config(tmp_path / "nothing.yaml")
-    with pytest.raises(ConfigError, match="wanted a mapping"):
+    with pytest.raises(ConfigError, match="must be a mapping"):
         read_config(write("- 1\n- 2\n"))
     with pytest.raises(ConfigError, match="not valid YAML"):
         read_config(write("a: [1\n"))
@@ -224,7 +224,7 @@ def test_yaml_cannot_make_python_objects(write):
 
 
 def test_a_liar_must_be_one_of_the_learners(write):
-    with pytest.raises(ConfigError, match="names learner 2, there are 2"):
+    with pytest.raises(ConfigError, match="names learner 2, but there are only 2"):
         read_config(write(TEMPLATE), ["learners.attacks={2: {use: 'x.y:Z'}}"])
 
 
@@ -246,8 +246,8 @@ def test_the_schema_is_json_and_knows_every_section():
 
 
 @pytest.mark.parametrize("path", sorted(CONFIGS.glob("*.yaml")), ids=lambda path: path.stem)
-def test_every_config_that_comes_with_billow_can_be_planned(path, monkeypatch):
-    monkeypatch.chdir(CONFIGS.parent)  # paths of recordings are relative
+def test_every_config_that_comes_with_billow_can_be_planned(path, monkeypatch, tmp_path):
+    monkeypatch.chdir(tmp_path)  # data is found relative to the config
     built = plan(read_config(path))
     live = built.config.source.contact is not None  # somebody else's: nothing is known yet
     assert built.boxes is None if live else built.boxes >= 1

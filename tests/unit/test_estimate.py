@@ -108,7 +108,7 @@ def test_b09_a_queue_of_n_is_estimated_as_n_and_one_more(lines):
 def test_a_queue_of_ours_is_estimated_with_its_pump_and_its_disk(lines, choice, held):
     found = lines(**choice)
     assert found["producer"][1] == 4.0 * held
-    assert found["pump"][1] == 8.0
+    assert found["writer process"][1] == 8.0
     if "spill_mb" in choice:
         assert found["spool on disk"][1] == choice["spill_mb"] + 7 * 4.0
     else:
@@ -118,7 +118,7 @@ def test_a_queue_of_ours_is_estimated_with_its_pump_and_its_disk(lines, choice, 
 def test_replay_is_estimated_by_its_samples(lines):
     found = lines()
     assert found["replay shard"][0] == 2
-    assert "24 samples (now 4 + reservoir 20)" in found["replay shard"][2]
+    assert "24 samples (recent 4 + reservoir 20)" in found["replay shard"][2]
 
 
 def test_samples_beyond_the_memory_limit_are_estimated_on_disk(lines):
@@ -126,7 +126,7 @@ def test_samples_beyond_the_memory_limit_are_estimated_on_disk(lines):
     assert lines(overrides=sample)["replay shard"][1] == 2.25
     found = lines(overrides=[*sample, "replay.memory_mb=1"])["replay shard"]
     assert found[1] == 1.0
-    assert "1.2 MiB more lie on disk" in found[2]
+    assert "1.2 MiB more on disk" in found[2]
 
 
 def test_b08_a_queue_without_bound_is_refused_by_check_unless_it_is_stated(lines):

@@ -43,7 +43,7 @@ def test_a_partner_is_a_path_or_says_how_it_is_read(read):
     ("partners", "says"),
     [
         ({"radiation": {"contact": "x", "windw": 2}}, "Did you mean 'window'"),
-        ({"a b": "x"}, "should match pattern"),
+        ({"a b": "x"}, "must consist of letters"),
         ({"radiation": {"contact": "x", "window": 0}}, "greater than or equal to 1"),
     ],
 )
@@ -59,8 +59,8 @@ def test_a_producer_of_the_run_has_no_partners(read):
 
 def test_the_estimate_says_how_many_iterations_wait(read):
     lines = list(map(str, estimate(plan(read({"radiation": {"contact": "x", "window": 7}})))))
-    assert any("transform" in line and "(8 wait for their partners" in line for line in lines)
-    assert any("partner radiation" in line and "at most 9" in line for line in lines)
+    assert any("transform" in line and "(8 buffered for the stream join" in line for line in lines)
+    assert any("secondary stream radiation" in line and "at most 9" in line for line in lines)
 
 
 def test_boxes_are_found_by_their_place_else_by_their_index():

@@ -65,7 +65,7 @@ def test_the_way_back_gives_plain_values_of_which_the_same_is_built():
 
 
 def test_what_is_not_plain_has_no_way_back():
-    with pytest.raises(ConfigError, match=r"Inner\.width: wanted text, numbers.*got complex"):
+    with pytest.raises(ConfigError, match=r"Inner\.width: .*complex cannot be stored"):
         plugins.spec(Inner(width=1j))
 
 
@@ -92,8 +92,8 @@ def test_a_wrong_field_is_named_with_what_was_wanted(values, says):
         ("workflow.nothing:X", "there is no module 'workflow.nothing'"),
         ("nowhere.at.all:X", "there is no module 'nowhere.at.all'"),
         ("workflow.config:Confg", "has no 'Confg'. Did you mean 'Config'"),
-        ("workflow.config", "wanted 'package.module:Name'"),
-        (3, "wanted 'package.module:Name'"),
+        ("workflow.config", "must have the form 'package.module:Name'"),
+        (3, "must have the form 'package.module:Name'"),
     ],
 )
 def test_a_path_that_leads_nowhere_is_refused(path, says):
@@ -112,7 +112,7 @@ def test_a_plug_in_whose_own_import_fails_says_why(tmp_path, monkeypatch):
 
 
 def test_an_object_that_does_not_fit_its_seam_is_refused():
-    with pytest.raises(ConfigError, match=r"Inner is no Transform: it has no .*apply"):
+    with pytest.raises(ConfigError, match=r"Inner does not implement Transform: it has no .*apply"):
         plugins.fits(Inner(width=1), Transform, "transforms.chain.0")
 
 
@@ -124,7 +124,7 @@ def test_a_program_that_came_with_a_run_folder_is_not_run(tmp_path, monkeypatch)
     for place, module in ((run, "trap"), (run.parent, "run7.trap"), (tmp_path, "sent.run7.trap")):
         monkeypatch.chdir(place)
         monkeypatch.setattr(sys, "path", list(sys.path))
-        with pytest.raises(ConfigError, match="lies in the run folder"):
+        with pytest.raises(ConfigError, match="inside the run folder"):
             plugins.load(f"{module}:Model", "learners.model")
     assert not ran.exists()
 
