@@ -21,6 +21,7 @@ from learners.decoders import Deconvolution, Template, perceptron
 from learners.distances import Chamfer, CloudDistance
 from learners.losses import kl_to_standard_normal
 from workflow.errors import ConfigError
+from workflow.plugins import MAX_PARTICLES, MAX_SIZE, at_most
 
 SMALLEST_VARIANCE = 1e-8
 
@@ -42,6 +43,8 @@ class PointCloudVAE:
     device: Literal["auto", "cpu", "cuda"] = "auto"  # auto: cuda if there is one
 
     def __post_init__(self) -> None:
+        at_most(self, MAX_SIZE, "features", "encoder", "heads", "latent", "decoder")
+        at_most(self, MAX_PARTICLES, "points")
         widths = self.decoder if isinstance(self.decoder, tuple) else ()
         sizes = (self.features, *self.encoder, *self.heads, self.latent, *widths, self.points)
         if min(sizes) < 1 or not self.encoder:

@@ -21,6 +21,7 @@ import numpy as np
 
 from learners.protocols import Held
 from workflow.errors import ConfigError
+from workflow.plugins import MAX_SIZE, at_most
 from workflow.types import Array
 
 
@@ -78,6 +79,7 @@ class TimeBalanced:
     bins: int = 16
 
     def __post_init__(self) -> None:
+        at_most(self, MAX_SIZE, "bins")
         if self.bins < 2:
             raise ConfigError(f"TimeBalanced.bins: wanted at least 2, got {self.bins}.")
 
@@ -130,6 +132,7 @@ class ByLoss:
     lag: int = 8
 
     def __post_init__(self) -> None:
+        at_most(self, MAX_SIZE, "lag")
         if not 0 <= self.power < math.inf or self.lag < 2:
             raise ConfigError(
                 "ByLoss: wanted power >= 0 (0: all alike) and lag >= 2, got "

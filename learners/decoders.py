@@ -10,6 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from workflow.errors import ConfigError
+from workflow.plugins import MAX_SIZE, at_most
 
 START = 0.5  # the size of the template at first, in standard deviations of the data
 
@@ -45,6 +46,7 @@ class Deconvolution:
     channels: tuple[int, ...] = (16, 8)  # numbers in a cell, from the coarsest cube to the finest
 
     def __post_init__(self) -> None:
+        at_most(self, MAX_SIZE, "channels")
         if min(self.channels, default=0) < 1:
             raise ConfigError(f"Deconvolution: wanted channels of 1 or more, got {self.channels}.")
 

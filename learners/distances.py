@@ -19,6 +19,7 @@ import torch
 from torch import Tensor
 
 from workflow.errors import ConfigError
+from workflow.plugins import MAX_SIZE, at_most
 
 
 class CloudDistance(Protocol):
@@ -108,6 +109,7 @@ class Sliced:
     random: int = 24
 
     def __post_init__(self) -> None:
+        at_most(self, MAX_SIZE, "random")
         if self.random < 0:
             raise ConfigError(f"Sliced.random: wanted 0 or more directions, got {self.random}.")
 
@@ -152,6 +154,7 @@ class Sinkhorn:
     steps: int = 50
 
     def __post_init__(self) -> None:
+        at_most(self, MAX_SIZE, "steps")
         if not self.blur > 0 or self.steps < 1:
             raise ConfigError(f"Sinkhorn: wanted blur > 0 and steps >= 1, got {self}.")
 

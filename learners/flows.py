@@ -20,6 +20,7 @@ from torch import Tensor, nn
 from learners.coupling import CouplingNetwork
 from learners.decoders import perceptron
 from workflow.errors import ConfigError
+from workflow.plugins import MAX_REPEATS, MAX_SIZE, at_most
 
 
 class Outward(NamedTuple):
@@ -65,6 +66,8 @@ class Joint:
     blur: float = 0.1  # of the spectrum [standard deviations]: how far a prediction may be off
 
     def __post_init__(self) -> None:
+        at_most(self, MAX_REPEATS, "blocks")
+        at_most(self, MAX_SIZE, "hidden")
         _check(self)
         if not self.blur > 0:
             raise ConfigError(f"Joint: wanted blur > 0, got {self.blur}.")
@@ -122,6 +125,8 @@ class Conditional:
     layers: tuple[int, ...] = (64,)  # between spectrum and summary; (): linear, for little data
 
     def __post_init__(self) -> None:
+        at_most(self, MAX_REPEATS, "blocks")
+        at_most(self, MAX_SIZE, "hidden", "summary", "layers")
         _check(self)
         if min([self.summary, *self.layers]) < 1:
             raise ConfigError(f"Conditional: wanted summary and layers of 1 or more, got {self}.")

@@ -21,7 +21,7 @@ from torch import Tensor
 
 from learners.environment import fingerprint, repeatable
 from learners.inputs import tensors_of
-from learners.networks import built, drawing, here, judged
+from learners.networks import built, drawing, here, judged, size_limit
 from learners.protocols import Model, Optimizer
 from learners.reducers.checked import with_digest
 from learners.reducers.stepping import joined
@@ -78,7 +78,8 @@ class Learner:
     def check(model: Model, optimizer: Optimizer) -> None:
         """ConfigError for what no learner could be made of; said before a run starts."""
         try:
-            optimizer.build(dict(built(here(model), 0).named_parameters()))
+            with size_limit():
+                optimizer.build(dict(built(here(model), 0).named_parameters()))
         except ConfigError:
             raise
         except Exception as e:  # of a plug-in, or of torch

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
@@ -12,6 +13,8 @@ from torch import nn
 
 from learners.protocols import Model
 from workflow.errors import ConfigError
+
+MAX_PARAMETERS = 2**31
 
 
 def built(model: Model, seed: int) -> nn.Module:
@@ -26,6 +29,32 @@ def built(model: Model, seed: int) -> nn.Module:
     _refuse_odd_weights(network)
     _refuse_statistics(network)
     return network
+
+
+@contextmanager
+def size_limit() -> Iterator[None]:
+    """Raise ConfigError as soon as a network that is being built becomes too large to train.
+
+    A layer registers its parameters before initialising them, so their memory is still untouched.
+    """
+    memory_bytes = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
+    limit = min(MAX_PARAMETERS, memory_bytes // 8)  # float32 weights and gradients
+    seen: set[nn.Parameter] = set()
+    total = 0
+
+    def count(module: nn.Module, name: str, parameter: nn.Parameter) -> None:
+        nonlocal total
+        if parameter not in seen and not isinstance(parameter, nn.UninitializedParameter):
+            seen.add(parameter)
+            total += parameter.numel()
+        if total > limit:
+            raise ConfigError(
+                f"learners.model has at least {total:,} parameters; the limit on this machine is "
+                f"{limit:,}. Use fewer or narrower layers."
+            )
+
+    with nn.modules.module.register_module_parameter_registration_hook(count):
+        yield
 
 
 def here(model: Any) -> Any:

@@ -14,6 +14,7 @@ from learners.decoders import Template, perceptron
 from learners.distances import CloudDistance, Sliced
 from learners.legendre import LegendreMemory
 from workflow.errors import ConfigError
+from workflow.plugins import MAX_PARTICLES, MAX_REPEATS, MAX_SIZE, at_most
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -38,6 +39,9 @@ class CloudFromHistory:
     device: Literal["auto", "cpu", "cuda"] = "auto"
 
     def __post_init__(self) -> None:
+        at_most(self, MAX_SIZE, "steps", "values", "features", "width", "hidden")
+        at_most(self, MAX_REPEATS, "order")
+        at_most(self, MAX_PARTICLES, "points")
         sizes = (self.steps, self.values, self.features, self.width, self.points, *self.hidden)
         if min(sizes) < 1 or not 1 <= self.order <= self.steps:
             raise ConfigError(

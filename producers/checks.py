@@ -8,6 +8,8 @@ from typing import Any
 
 from workflow.errors import ConfigError
 
+MAX_TOTAL_PARTICLES = 10**10  # per species
+
 
 def at_least(settings: Any, lows: Mapping[str, int]) -> None:
     """Every named setting is as much as its low, or more."""
@@ -36,4 +38,13 @@ def window(settings: Any) -> None:
         raise ConfigError(
             f"last_step: wanted first_step ({settings.first_step}) or more, got "
             f"{settings.last_step}."
+        )
+
+
+def particle_total(settings: Any) -> None:
+    """Check that grid and particles_per_cell together stay within the particle limit."""
+    if math.prod(settings.grid) * settings.particles_per_cell > MAX_TOTAL_PARTICLES:
+        raise ConfigError(
+            f"grid and particles_per_cell must give at most {MAX_TOTAL_PARTICLES:,} particles per "
+            "species. Use a smaller grid or fewer particles."
         )

@@ -27,6 +27,7 @@ import numpy as np
 from producers import checks, shear, units
 from producers.flow_course import Run
 from workflow.errors import ConfigError
+from workflow.plugins import MAX_COUNT, MAX_REPEATS, MAX_SECONDS, MAX_SIZE, at_most
 from workflow.types import Array, Grid, Hosting, Series, Unit
 
 SOFTWARE = "Billow load generator"
@@ -70,6 +71,11 @@ class VortexFlow:
     pace_s: float = 0.0  # shortest wall time between two outputs; 0: as fast as it goes
 
     def __post_init__(self) -> None:
+        at_most(self, MAX_COUNT, "first_step", "last_step", "period")
+        at_most(self, MAX_SIZE, "grid", "particles_per_cell", "rows", "waves")
+        at_most(self, MAX_REPEATS, "ranks")
+        at_most(self, MAX_SECONDS, "pace_s")
+        checks.particle_total(self)
         least = {"first_step": 0, "period": 1, "particles_per_cell": 1, "rows": 1, "waves": 1}
         checks.at_least(self, least)
         checks.window(self)

@@ -27,6 +27,7 @@ from numpy.polynomial import Chebyshev, Polynomial
 
 from producers.radiation_sums import Binned, Complex128, Direct, Float64, Particles, Sum, View
 from workflow.errors import ConfigError, DataError
+from workflow.plugins import MAX_REPEATS, MAX_SIZE, at_most
 from workflow.types import Array
 
 
@@ -88,6 +89,8 @@ class Radiation:
     start: int | None = None  # first step that counts; None: one period before the first output
 
     def __post_init__(self) -> None:
+        at_most(self, MAX_SIZE, "frequencies")
+        at_most(self, MAX_REPEATS, "oversampling")
         for i, direction in enumerate(self.directions):
             if len(direction) != 3 or not 0 < math.hypot(*direction) < math.inf:
                 raise ConfigError(

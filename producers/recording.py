@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING
 
 from workflow import streams
 from workflow.errors import BillowError, ConfigError, DataError, StreamBroken
+from workflow.plugins import MAX_SIZE, at_most
 from workflow.protocols import Arrival, StreamReader
 from workflow.streams.series_files import engine_of, is_there
 from workflow.types import Frame, Hosting, Series, StreamState
@@ -46,6 +47,7 @@ class Recording:
     repeat: int = 1
 
     def __post_init__(self) -> None:
+        at_most(self, MAX_SIZE, "repeat")
         if not self.path:
             raise ConfigError("Recording.path: wanted the path of a series, got ''.")
         if not 0 <= self.rate_hz < float("inf"):

@@ -15,6 +15,7 @@ from producers.course import Run
 from producers.radiation import FarField, Radiation
 from workflow import wire
 from workflow.errors import ConfigError
+from workflow.plugins import MAX_COUNT, MAX_REPEATS, MAX_SECONDS, MAX_SIZE, at_most
 from workflow.types import Array, Grid, Hosting, Series, Unit
 
 
@@ -62,6 +63,11 @@ class Setup(abc.ABC):
     pace_s: float = 0.0  # shortest wall time between two outputs; 0: as fast as it goes
 
     def __post_init__(self) -> None:
+        at_most(self, MAX_COUNT, "first_step", "last_step", "period")
+        at_most(self, MAX_SIZE, "grid", "particles_per_cell")
+        at_most(self, MAX_REPEATS, "ranks", "threads", "hosts")
+        at_most(self, MAX_SECONDS, "join_s", "pace_s")
+        checks.particle_total(self)
         counts = {"first_step": 0} | dict.fromkeys(
             ("period", "particles_per_cell", "threads", "hosts"), 1
         )

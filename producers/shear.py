@@ -20,6 +20,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from workflow.errors import ConfigError
+from workflow.plugins import MAX_SIZE, at_most
 from workflow.types import Array
 
 
@@ -31,6 +32,7 @@ class Perturbation:
     amplitude: float = 1e-4  # [c] float32 rounding drowns 1e-6
 
     def __post_init__(self) -> None:
+        at_most(self, MAX_SIZE, "mode")
         if self.mode < 1:
             raise ConfigError(f"perturbation.mode: wanted 1 or more, got {self.mode}.")
 

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from workflow.errors import ConfigError
+from workflow.plugins import MAX_SIZE, at_most
 from workflow.types import Array, Frame
 
 NEAR = 2  # differences of neighbours on either side of the edge that may hold the step
@@ -33,6 +34,7 @@ class Edge:
     name: str = "edge"
 
     def __post_init__(self) -> None:
+        at_most(self, MAX_SIZE, "length", "reach")
         if not NEAR < self.reach <= min(self.at, self.length - self.at):
             raise ConfigError(
                 f"Edge: wanted {NEAR} < reach <= at <= length - reach, got reach {self.reach}, at "

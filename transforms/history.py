@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 import numpy as np
 
 from workflow.errors import ConfigError
+from workflow.plugins import MAX_SIZE, at_most
 from workflow.types import Array, Frame
 
 Past = deque[tuple[int, Array]]  # iteration, values; oldest first
@@ -33,6 +34,7 @@ class History:
     )
 
     def __post_init__(self) -> None:
+        at_most(self, MAX_SIZE, "length", "steps")
         if self.length < 1 or self.steps < 2:
             raise ConfigError(
                 f"History: wanted length >= 1 and steps >= 2, got {self.length} and {self.steps}."

@@ -9,6 +9,7 @@ from typing import Literal
 import numpy as np
 
 from workflow.errors import ConfigError, DataError
+from workflow.plugins import MAX_SIZE, at_most
 from workflow.types import Box, Dropped, Frame
 
 
@@ -29,6 +30,7 @@ class Boxes:
     indices: tuple[int, ...] | None = None
 
     def __post_init__(self) -> None:
+        at_most(self, MAX_SIZE, "grid")
         if self.region is None and self.indices is None:
             raise ConfigError("Boxes: wanted 'region' or 'indices', got neither.")
         if self.unit not in ("cells", "fraction"):

@@ -10,6 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from workflow.errors import ConfigError, DataError
+from workflow.plugins import MAX_SIZE, at_most
 from workflow.types import Array, Box, Frame
 
 Float64 = NDArray[np.float64]
@@ -40,6 +41,7 @@ class LogSpectrum:
     name: str = "spectrum"
 
     def __post_init__(self) -> None:
+        at_most(self, MAX_SIZE, "frequencies", "direction")
         if self.frequencies < 1:
             raise ConfigError(f"LogSpectrum.frequencies: wanted >= 1, got {self.frequencies}.")
         if self.direction < 0:

@@ -11,6 +11,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from workflow.errors import ConfigError, DataError
+from workflow.plugins import MAX_PARTICLES, MAX_SIZE, at_most
 from workflow.ranges import Spread
 from workflow.types import Array, Dropped, Frame
 
@@ -38,6 +39,8 @@ class Subsample:
     ranges: int | None = None  # None: the whole species is read, and the draw is uniform
 
     def __post_init__(self) -> None:
+        at_most(self, MAX_PARTICLES, "particles")
+        at_most(self, MAX_SIZE, "ranges")
         if self.particles < 1:
             raise ConfigError(f"Subsample.particles: wanted at least 1, got {self.particles}.")
         if not self.species:

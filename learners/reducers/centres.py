@@ -9,6 +9,7 @@ import numpy as np
 from learners.reducers.rules import check_offers, odds, weighted_sum
 from learners.reducers.spacing import products_from_middle, squared_distances
 from workflow.errors import ConfigError
+from workflow.plugins import MAX_REPEATS, at_most
 from workflow.types import Array
 
 ROUNDS = 1000  # of Weiszfeld's iteration, at most; a round takes microseconds
@@ -49,6 +50,7 @@ class CentredClipping:
     rounds: int = 3
 
     def __post_init__(self) -> None:
+        at_most(self, MAX_REPEATS, "rounds")
         if self.radius <= 0 or self.rounds < 1:
             raise ConfigError(f"CentredClipping: wanted radius > 0, rounds >= 1, got {self}.")
 

@@ -23,6 +23,7 @@ from learners.reducers.rules import (
 )
 from learners.reducers.spacing import refuse_non_finite, squared_distances
 from workflow.errors import ConfigError
+from workflow.plugins import MAX_REPEATS, at_most
 from workflow.protocols import Rule
 from workflow.types import Array
 
@@ -79,6 +80,7 @@ class Bucketing:
     size: int = 2
 
     def __post_init__(self) -> None:
+        at_most(self, MAX_REPEATS, "size")
         if self.size < 1:
             raise ConfigError(f"Bucketing: wanted a size of 1 or more, got {self.size}.")
 
