@@ -1,11 +1,14 @@
 """Reducers driven by hand, on one thread, whose answers can be held back."""
 
 import time
+from dataclasses import replace
 
 import numpy as np
 
 from learners.reducers.averager import Averager
-from workflow.adding import SeveralReducers
+from tests.fake_clock import FakeClock
+from workflow import adding
+from workflow.adding import Attempt, SeveralReducers
 from workflow.averaging import Direct
 from workflow.errors import NodeLost
 from workflow.graph import InlineHost
@@ -15,6 +18,14 @@ from workflow.reducing import Offered
 from workflow.types import Gradient
 
 NAMES = ["learner-0", "learner-1", "learner-2"]
+
+
+def use_fake_clock(monkeypatch):
+    """Put the reducers' timeouts on a clock that the test advances, and return that clock."""
+    clock = FakeClock().install(monkeypatch, SeveralReducers, Inbox, HeldHost)
+    monkeypatch.setattr(adding, "Attempt", lambda **kw: Attempt(began=clock.monotonic(), **kw))
+    monkeypatch.setattr(adding, "LEAST_S", 0.02)
+    return clock
 
 
 class HeldHost(InlineHost):
@@ -29,6 +40,9 @@ class HeldHost(InlineHost):
         if self.hold_new:
             self.held.add(node)
         return node, call
+
+    def call(self, *arguments, **options):
+        return replace(super().call(*arguments, **options), made_at=time.monotonic())
 
     def wait(self, calls, timeout_s):
         return [call for call in calls if self.answers(call)]

@@ -1,6 +1,5 @@
 """Crews of reducers that check each other: one stands still, is late, or dies as a whole."""
 
-import time
 from functools import partial
 
 import pytest
@@ -9,8 +8,7 @@ from learners.reducers import mean
 from learners.reducers.averager import Averager
 from learners.reducers.checked import CheckedReducer
 from learners.reducers.reducer import Reducer
-from tests.reducing_kit import NAMES, Reducing
-from workflow import adding
+from tests.reducing_kit import NAMES, Reducing, use_fake_clock
 from workflow.adding import SeveralReducers
 from workflow.averaging import Direct
 from workflow.checking import CheckedReducers
@@ -30,13 +28,17 @@ class Crews(Reducing):
 
 
 @pytest.fixture
-def crews(tmp_path, monkeypatch):
-    monkeypatch.setattr(adding, "LEAST_S", 0.02)
+def clock(monkeypatch):
+    return use_fake_clock(monkeypatch)
+
+
+@pytest.fixture
+def crews(tmp_path, clock):
     with Journal(tmp_path / "run.jsonl", "run") as journal:
         yield Crews(journal, 2)
 
 
-def test_nobody_waits_for_a_crew_that_stands_still(crews):
+def test_nobody_waits_for_a_crew_that_stands_still(crews, clock):
     still = set(crews.all.nodes[2:4])
     crews.host.held |= still
     for step in range(5, 11):
@@ -48,7 +50,7 @@ def test_nobody_waits_for_a_crew_that_stands_still(crews):
     crews.host.held |= {crews.all.nodes[0], crews.all.nodes[1]}
     crews.reduce(11)
     crews.turn()
-    time.sleep(0.1)
+    clock.sleep(0.1)
     crews.turn()
     assert crews.decided == list(range(12)), "the two others are enough"
     assert len(crews.all.nodes) == 6, "nobody was left out"
@@ -60,13 +62,14 @@ class Hasty(Crews):
     patience_s = 0.3
 
 
-def test_a_reducer_that_is_frozen_for_ever_is_replaced(tmp_path):
+def test_a_reducer_that_is_frozen_for_ever_is_replaced(tmp_path, clock):
     with Journal(tmp_path / "run.jsonl", "run") as journal:
         crews = Hasty(journal, 2)
         frozen, step = crews.all.nodes[2], 5
         crews.host.held.add(frozen)
-        until = time.monotonic() + 3
-        while frozen in crews.all.nodes and time.monotonic() < until:
+        until = clock.monotonic() + 3
+        while frozen in crews.all.nodes and clock.monotonic() < until:
+            clock.sleep(0.01)
             crews.reduce(step := step + 1)
             crews.turn()
         assert frozen not in crews.all.nodes

@@ -4,6 +4,7 @@ import time
 
 import pytest
 
+from tests.fake_clock import FakeClock
 from workflow.cluster import _Actor
 from workflow.errors import BillowError, CheckpointError, NodeLost
 from workflow.graph import InlineHost, Joined, Many, arrange, flatten
@@ -21,7 +22,8 @@ class Lasting:
         return ("new",)
 
 
-def test_what_takes_its_time_is_not_held_back_for_more():
+def test_what_takes_its_time_is_not_held_back_for_more(monkeypatch):
+    FakeClock().install(monkeypatch, _Actor, Lasting)
     assert [len(_Actor(Lasting, {"seconds": s}).gather("look", 9, 0, 1)[0]) for s in (0.05, 0)] == [
         1,
         9,

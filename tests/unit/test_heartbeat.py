@@ -2,11 +2,15 @@
 
 import time
 
+import pytest
+
+from tests.fake_clock import FakeClock
 from workflow import heartbeat
 from workflow.heartbeat import Heartbeat
 from workflow.journal import HEARTBEAT, Journal, read_journal
 
 
+@pytest.mark.serial
 def test_it_beats_by_itself_or_in_turns(tmp_path, monkeypatch):
     monkeypatch.setattr(heartbeat, "EVERY_S", 0.01)
 
@@ -23,6 +27,7 @@ def test_it_beats_by_itself_or_in_turns(tmp_path, monkeypatch):
         before = beats()
         time.sleep(0.1)
         assert beats() == before, "a loop that hangs is silent"
+        FakeClock(time.monotonic()).install(monkeypatch, Heartbeat)
         beat.turn()
         beat.turn()
         assert beats() == before + 1
