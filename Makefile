@@ -2,16 +2,27 @@
 PYTHON ?= python3
 BIN = .venv/bin
 CONFIG ?= configs/khi-laptop.yaml
+# Number of test processes. Use at most one per core: most tests start further processes.
+JOBS ?= 2
+# Tests start hundreds of interpreters, which must be allowed to cache their bytecode.
+TEST_PYTHON = env -u PYTHONDONTWRITEBYTECODE $(BIN)/python
+PYTEST = $(TEST_PYTHON) -m pytest
 
-.PHONY: run test lint bench clean
+.PHONY: run test test-slow kernels lint bench clean
 
 run: .venv/installed
-	$(BIN)/billow run $(CONFIG)
+	$(BIN)/billow run $(CONFIG) --page
 
-# Tests of whole runs strike at moments, and so have the machine to themselves.
-test: .venv/installed-test lint
-	$(BIN)/python -m pytest -n 2 --dist loadfile tests/unit tests/physics tests/contracts
-	$(BIN)/python -m pytest tests/integration tests/chaos
+# Together, `test` and `test-slow` run every test once. The markers are in tests/conftest.py.
+test: lint kernels
+	$(PYTEST) -n $(JOBS) --dist loadfile -m "not slow and not serial"
+
+test-slow: kernels
+	$(PYTEST) -n $(JOBS) --dist loadfile -m "slow and not serial"
+	$(PYTEST) -m serial
+
+kernels: .venv/installed-test
+	$(TEST_PYTHON) -m tests.compile_kernels
 
 lint: .venv/installed-test
 	$(BIN)/ruff check .

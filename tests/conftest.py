@@ -2,25 +2,35 @@
 
 from __future__ import annotations
 
+import gc
 import json
+import os
 import tarfile
 from collections.abc import Callable, Iterator, Mapping
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from typing import Any
 
 import pytest
 import yaml
-from hypothesis import settings
+from hypothesis import HealthCheck, settings
 
+from workflow import adding
 from workflow.config import Config, read_config
 from workflow.folder import describe_run, make_run_folder
 from workflow.journal import read_journal
 from workflow.plan import plan
 from workflow.run import Run
 
-settings.register_profile("billow", deadline=None)  # how fast the machine is proves nothing
+# Property tests must not depend on the speed or the load of the machine.
+settings.register_profile("billow", deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("billow")
+
+# Ray runs its workers at niceness 15. A test in another process would starve them of CPU time.
+os.environ.setdefault("RAY_worker_niceness", "0")
+# Idle OpenMP and OpenBLAS threads spin by default, which takes CPU time from other tests.
+os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")
+os.environ.setdefault("OPENBLAS_THREAD_TIMEOUT", "4")
 
 SMALL = """
 name: small
@@ -62,8 +72,29 @@ reducer: {rule: mean, quorum: 0.5, deadline_s: 60}
 """
 
 
+def with_numpy_learner(text: str) -> str:
+    """Replace the network in a config by a learner that starts without importing PyTorch."""
+    config = yaml.safe_load(text)
+    learners = config["learners"]
+    columns = learners["model"]["features"]
+    learners |= {
+        "use": "benchmarks.mean:Learner",
+        "model": {"use": "benchmarks.mean:Mean", "of": "particles", "columns": columns},
+        # With a small rate the final weights still depend on the earliest updates.
+        "optimizer": {"use": "benchmarks.mean:Step", "rate": 0.01},
+    }
+    return yaml.safe_dump(config)
+
+
 def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", "slow: run by `make test-slow` instead of `make test`")
+    config.addinivalue_line(
+        "markers", "serial: measures time or memory; run alone by `make test-slow`"
+    )
+
+
+def pytest_collection_finish() -> None:
+    gc.freeze()  # later garbage collections need not scan PyTorch and the other imported modules
 
 
 @pytest.fixture(scope="session")
@@ -131,7 +162,10 @@ def run_in(
     folder = make_run_folder(place / name, "small")
     describe_run(folder, built, inline=inline, command=["test"])
     run = Run(built, folder, inline=inline, on_turn=lambda: on_turn(run))
-    return Finished(folder, run.go(), run)
+    with pytest.MonkeyPatch.context() as patch:
+        if inline:  # an inline reducer cannot freeze, but on a busy machine it can appear late
+            patch.setattr(adding, "LEAST_S", adding.FIRST_S)
+        return Finished(folder, run.go(), run)
 
 
 @pytest.fixture
@@ -141,3 +175,31 @@ def run_small(tmp_path: Path) -> Any:
     `on_turn(run)` is called in every turn of its loop.
     """
     return partial(run_in, tmp_path)
+
+
+@pytest.fixture
+def run_light(tmp_path: Path) -> Callable[..., Finished]:
+    """Like `run_small`, with the NumPy learner. For tests in which the network plays no part."""
+
+    def run(*overrides: str, text: str = SMALL, **options: Any) -> Finished:
+        return run_in(tmp_path, *overrides, text=with_numpy_learner(text), **options)
+
+    return run
+
+
+@pytest.fixture(scope="session")
+def reference_run(tmp_path_factory: pytest.TempPathFactory) -> Callable[..., Finished]:
+    """Return an inline run to compare with: `reference_run("key=value", ..., light=False)`.
+
+    Tests that pass the same arguments share one run. Do not modify its folder, and call this
+    before patching anything. `light` selects the learner of `run_light`.
+    """
+
+    @cache
+    def run(*overrides: str, light: bool = False) -> Finished:
+        text = with_numpy_learner(SMALL) if light else SMALL
+        finished = run_in(tmp_path_factory.mktemp("reference"), *overrides, inline=True, text=text)
+        assert finished.summary["status"] != "failed", finished.explain()
+        return finished
+
+    return run

@@ -11,6 +11,8 @@ import pytest
 
 from workflow.journal import read_journal
 
+pytestmark = pytest.mark.slow
+
 CONFIG = """
 name: full
 seed: 3
@@ -56,6 +58,7 @@ def test_b36_a_full_object_store_slows_a_run_and_nothing_is_lost(tmp_path):
     assert summary["restarts"] == 0
 
 
+@pytest.mark.serial
 def test_b39_a_process_that_is_killed_for_its_memory_is_told_so_and_replaced(tmp_path):
     memory = {
         line.split(":")[0]: int(line.split()[1]) / 2**10

@@ -5,26 +5,26 @@ import random
 import subprocess
 import sys
 import time
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
+from conftest import with_numpy_learner
 
+from learners.learner import Learner
 from workflow.journal import read_journal
 from workflow.vitals import run_state
 
 pytestmark = pytest.mark.usefixtures("ray_session")
 
-LONGER = (  # 60 iterations of 2 boxes; some 100 training steps or more
-    "source.producer.last_step=128",
-    "replay.batches_per_sample=4",
-    "source.producer.pace_s=0.05",  # slow enough to be hit in mid-run
-)
+WORKLOAD = ("source.producer.last_step=128", "replay.batches_per_sample=2")  # 60 iterations
+LONGER = (*WORKLOAD, "source.producer.pace_s=0.05")  # slow enough to be hit in mid-run
 
 
 @pytest.fixture
 def moment():
     """A random training step in mid-run."""
-    return random.SystemRandom().randint(5, 60)
+    return random.SystemRandom().randint(5, 30)
 
 
 def kill(node, at_step, number="KILL"):
@@ -38,9 +38,16 @@ def check(finished, moment):
     return summary
 
 
-@pytest.mark.parametrize("node", ["rank-0", "rank-1", "producer"])
-def test_a_killed_producer_is_lost_and_never_an_end(run_small, node, moment):
-    finished = run_small(*LONGER, kill(node, moment), inline=False)
+@pytest.mark.parametrize(
+    "node",
+    [
+        pytest.param("rank-0", marks=pytest.mark.slow),
+        pytest.param("rank-1", marks=pytest.mark.slow),
+        "producer",
+    ],
+)
+def test_a_killed_producer_is_lost_and_never_an_end(run_light, node, moment):
+    finished = run_light(*LONGER, kill(node, moment), inline=False)
     summary = check(finished, moment)
     assert summary["status"] == "failed", finished.explain()
     assert "the producer was lost" in summary["reason"]
@@ -51,8 +58,9 @@ def test_a_killed_producer_is_lost_and_never_an_end(run_small, node, moment):
     assert list((finished.folder / "checkpoints").iterdir())
 
 
-def test_a_lost_producer_is_restarted_when_the_config_says_so(run_small, moment):
-    finished = run_small(*LONGER, kill("producer", moment), "source.on_lost=restart", inline=False)
+@pytest.mark.slow
+def test_a_lost_producer_is_restarted_when_the_config_says_so(run_light, moment):
+    finished = run_light(*LONGER, kill("producer", moment), "source.on_lost=restart", inline=False)
     summary = check(finished, moment)
     assert summary["status"] == "ended", finished.explain()
     assert summary["restarts"] == 1
@@ -60,8 +68,8 @@ def test_a_lost_producer_is_restarted_when_the_config_says_so(run_small, moment)
     assert epochs == {"khi", "khi#2"}
 
 
-def test_a_killed_transform_actor_is_replaced_and_its_boxes_go_to_the_survivor(run_small, moment):
-    finished = run_small(*LONGER, kill("transform-1", moment), inline=False)
+def test_a_killed_transform_actor_is_replaced_and_its_boxes_go_to_the_survivor(run_light, moment):
+    finished = run_light(*LONGER, kill("transform-1", moment), inline=False)
     summary = check(finished, moment)
     assert summary["status"] == "ended", finished.explain()
     assert summary["restarts"] == 1
@@ -72,7 +80,9 @@ def test_a_killed_transform_actor_is_replaced_and_its_boxes_go_to_the_survivor(r
     assert {"transform-0": [0, 1]} in deals  # the survivor took all boxes
 
 
-def test_a_killed_learner_is_replaced_and_ends_with_everybody_elses_weights(run_small, moment):
+def test_a_killed_learner_is_replaced_and_ends_with_everybody_elses_weights(
+    run_small, reference_run, moment
+):
     finished = run_small(*LONGER, "learners.count=3", kill("learner-1", moment), inline=False)
     summary = check(finished, moment)
     assert summary["status"] == "ended", finished.explain()
@@ -85,12 +95,17 @@ def test_a_killed_learner_is_replaced_and_ends_with_everybody_elses_weights(run_
     missed = [e for e in finished.events("reduce/update") if "learner-1" in e["missing"]]
     assert summary["updates_skipped"] == 0
     assert len(missed) <= 2
+    clean = reference_run(*WORKLOAD, "learners.count=3")
+    assert summary["training_steps"] == clean.summary["training_steps"]
+    assert summary["weights_digest"] == clean.summary["weights_digest"], moment
 
 
-def test_when_all_learners_die_the_run_goes_back_to_the_newest_checkpoint(run_small):
+@pytest.mark.slow
+def test_when_all_learners_die_the_run_goes_back_to_the_newest_checkpoint(run_small, monkeypatch):
     finished = run_small(
         *LONGER, "learners.checkpoint_every=20",
         "faults=[{at_step: 50, node: learner-0}, {at_step: 50, node: learner-1}]", inline=False,
+        on_turn=lambda run: run.keeper.wait(),  # checkpoint 40 is complete before the kill
     )  # fmt: skip
     summary = finished.summary
     assert summary["status"] == "ended", finished.explain()
@@ -101,9 +116,20 @@ def test_when_all_learners_die_the_run_goes_back_to_the_newest_checkpoint(run_sm
     assert summary["loss_last"] < summary["loss_first"]
     assert len(list((finished.folder / "checkpoints").iterdir())) == 3
 
+    # The result equals that of a run without faults that discards the same updates.
+    discarded, apply = range(40, rewound[0]["was"]), Learner.apply
 
-def test_a_frozen_producer_is_stalled_and_then_lost(run_small, moment):
-    finished = run_small(
+    def apply_unless_discarded(learner, update):
+        return apply(learner, replace(update, values=None) if update.step in discarded else update)
+
+    monkeypatch.setattr(Learner, "apply", apply_unless_discarded)
+    expected = run_small(*WORKLOAD, inline=True, name="expected")
+    assert summary["weights_digest"] == expected.summary["weights_digest"]
+
+
+@pytest.mark.slow
+def test_a_frozen_producer_is_stalled_and_then_lost(run_light, moment):
+    finished = run_light(
         *LONGER, "source.stream.silence_s=1", "source.stream.lost_deadline_s=2",
         kill("producer", moment, "STOP"), inline=False,
     )  # fmt: skip
@@ -114,9 +140,10 @@ def test_a_frozen_producer_is_stalled_and_then_lost(run_small, moment):
     assert states[-2:] == ["stalled", "producer_lost"]
 
 
-def test_with_all_transform_actors_dead_at_once_new_ones_take_the_stream_up(run_small):
-    finished = run_small(
-        "source.producer.last_step=400", "source.producer.pace_s=0.12",
+@pytest.mark.slow
+def test_with_all_transform_actors_dead_at_once_new_ones_take_the_stream_up(run_light):
+    finished = run_light(
+        "source.producer.last_step=200", "source.producer.pace_s=0.12",
         "faults=[{at_step: 20, node: transform-0}, {at_step: 20, node: transform-1}]",
         inline=False,
     )  # fmt: skip
@@ -130,17 +157,26 @@ def test_with_all_transform_actors_dead_at_once_new_ones_take_the_stream_up(run_
 
 
 @pytest.mark.parametrize("node", ["shard-0", "reducer"])
-def test_a_killed_shard_or_reducer_is_replaced_and_the_run_goes_on(run_small, node, moment):
-    finished = run_small(*LONGER, kill(node, moment), inline=False)
+def test_a_killed_shard_or_reducer_is_replaced_and_the_run_goes_on(
+    run_light, reference_run, node, moment
+):
+    finished = run_light(*LONGER, kill(node, moment), inline=False)
     summary = check(finished, moment)
     assert summary["status"] == "ended", finished.explain()
     assert summary["restarts"] == 1
     assert summary["weights_agree"]
+    if node == "reducer":  # a lost shard loses its samples, which changes the batches
+        clean = reference_run(*WORKLOAD, light=True)
+        assert summary["weights_digest"] == clean.summary["weights_digest"], moment
 
 
+@pytest.mark.serial  # the replacement has to start within the same short timeout
+@pytest.mark.slow
 @pytest.mark.parametrize("node", ["shard-0", "reducer"])
-def test_a_frozen_shard_or_reducer_is_taken_down_and_replaced(run_small, node, moment):
-    finished = run_small(
+def test_a_frozen_shard_or_reducer_is_taken_down_and_replaced(
+    run_light, reference_run, node, moment
+):
+    finished = run_light(
         *LONGER, "reducer.deadline_s=3", "learners.silent_s=3", kill(node, moment, "STOP"),
         inline=False,
     )  # fmt: skip
@@ -150,10 +186,13 @@ def test_a_frozen_shard_or_reducer_is_taken_down_and_replaced(run_small, node, m
     assert summary["weights_agree"]
     (lost,) = finished.events("shard/lost") + finished.events("reducer/lost")
     assert "no answer" in lost["why"]
+    if node == "reducer":  # a lost shard loses its samples, which changes the batches
+        clean = reference_run(*WORKLOAD, light=True)
+        assert summary["weights_digest"] == clean.summary["weights_digest"], moment
 
 
-def test_a_frozen_learner_misses_a_deadline_and_is_replaced(run_small, moment):
-    finished = run_small(
+def test_a_frozen_learner_misses_a_deadline_and_is_replaced(run_light, reference_run, moment):
+    finished = run_light(
         *LONGER, "learners.count=3", "reducer.deadline_s=3", "learners.silent_s=4",
         kill("learner-2", moment, "STOP"), inline=False,
     )  # fmt: skip
@@ -162,10 +201,13 @@ def test_a_frozen_learner_misses_a_deadline_and_is_replaced(run_small, moment):
     assert finished.events("learner/late")
     assert [e["learner"] for e in finished.events("learner/lost")] == ["learner-2"]
     assert summary["weights_agree"]
+    clean = reference_run(*WORKLOAD, "learners.count=3", light=True)
+    assert summary["weights_digest"] == clean.summary["weights_digest"], moment
 
 
-def test_a_frozen_transform_actor_is_evicted_so_that_the_simulation_goes_on(run_small, moment):
-    finished = run_small(
+@pytest.mark.slow
+def test_a_frozen_transform_actor_is_evicted_so_that_the_simulation_goes_on(run_light, moment):
+    finished = run_light(
         *LONGER, "transforms.silent_s=4", kill("transform-0", moment, "STOP"), inline=False
     )
     summary = check(finished, moment)
@@ -173,9 +215,10 @@ def test_a_frozen_transform_actor_is_evicted_so_that_the_simulation_goes_on(run_
     assert [e["node"] for e in finished.events("transform/lost")] == ["transform-0"]
 
 
+@pytest.mark.slow
 def test_a_killed_driver_leaves_no_process_behind_and_is_shown_as_lost(tmp_path, small_yaml):
     config = tmp_path / "small.yaml"
-    config.write_text(small_yaml)
+    config.write_text(with_numpy_learner(small_yaml))
     folder = tmp_path / "run"
     command = [sys.executable, "-m", "workflow.cli", "run", str(config), *LONGER]
     command += ["source.producer.last_step=100000", "--plain", "--out", str(folder)]

@@ -10,11 +10,14 @@ import sys
 import time
 from pathlib import Path
 
-from conftest import SMALL
+import pytest
+from conftest import SMALL, with_numpy_learner
 
 import workflow
 from workflow import resume
 from workflow.journal import read_journal
+
+pytestmark = pytest.mark.slow
 
 ENDS_S = 40  # five looks at the head, a second apart, and what it takes to end Ray without one
 
@@ -33,7 +36,7 @@ def children(parent, name):
 
 
 def test_a_run_whose_ray_loses_its_head_says_so_and_can_be_resumed(tmp_path):
-    (tmp_path / "small.yaml").write_text(SMALL)
+    (tmp_path / "small.yaml").write_text(with_numpy_learner(SMALL))
     folder = tmp_path / "runs" / "small"
     longer = ["source.producer.last_step=4000", "learners.checkpoint_every=5"]
     billow = Path(sys.executable).with_name("billow")

@@ -6,7 +6,7 @@ import pytest
 
 from benchmarks import kill_producers, kill_readers
 
-pytestmark = pytest.mark.usefixtures("ray_session")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("ray_session")]
 
 
 @pytest.mark.parametrize(

@@ -2,6 +2,8 @@
 
 import subprocess
 import sys
+import time
+from itertools import pairwise
 from pathlib import Path
 
 import numpy as np
@@ -228,12 +230,21 @@ def test_the_writer_counts_and_refuses_a_put_after_its_goodbye(tmp_path):
         streams.open_writer("zarr", tmp_path / "x.zarr", kit.series()),
     ):
         assert isinstance(writer, StreamWriter)
+        began = time.monotonic()
+        blocked_s = [writer.stats()["blocked_s"]]
         for iteration in kit.ITERATIONS:
             writer.put(kit.frames(iteration))
+            blocked_s.append(writer.stats()["blocked_s"])
+        elapsed_s = time.monotonic() - began
         stats = writer.stats()
         assert stats["iterations"] == len(kit.ITERATIONS)
         assert stats["bytes"] > 0
-        assert stats["blocked_s"] >= 0
+        if isinstance(writer, streams.MemoryStream):  # it does no I/O and never waits
+            assert set(blocked_s) == {0}
+        else:
+            assert all(before < after for before, after in pairwise(blocked_s))
+            assert blocked_s[0] == 0
+            assert blocked_s[-1] <= elapsed_s
         writer.close()
         with pytest.raises(StreamError, match="closed"):
             writer.put(kit.frames(60))

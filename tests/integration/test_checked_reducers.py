@@ -16,9 +16,9 @@ def liars(*which):
 
 
 @pytest.mark.parametrize("votes", [(), ("replay.parts=2", "reducer.redundancy=3")])
-def test_one_of_three_lies_and_is_left_out(run_small, votes):
+def test_one_of_three_lies_and_is_left_out(run_small, reference_run, votes):
     common = ("learners.count=4", SHORT, *votes)
-    clean = run_small(*common, inline=True, name="clean")
+    clean = reference_run(*common)
     lied_to = run_small(*common, "reducer.copies=3", liars(0), inline=True, name="lied-to")
     assert lied_to.summary["status"] == "ended", lied_to.explain()
     assert lied_to.summary["weights_digest"] == clean.summary["weights_digest"]
@@ -34,10 +34,10 @@ def test_one_of_three_lies_and_is_left_out(run_small, votes):
         (("replay.parts=2", "reducer.redundancy=3"), "reducer-1"),
     ],
 )
-def test_a_crew_with_a_liar_is_left_out(run_small, more, left_out):
+def test_a_crew_with_a_liar_is_left_out(run_small, reference_run, more, left_out):
     """Three crews of two, each of which shares the work of a whole update."""
     common = ("learners.count=4", SHORT, *more)
-    clean = run_small(*common, inline=True, name="clean")
+    clean = reference_run(*common)
     lied_to = run_small(
         *common, "reducer.count=2", "reducer.copies=3", liars(int(left_out[-1])),
         inline=True, name="lied-to",
@@ -49,11 +49,12 @@ def test_a_crew_with_a_liar_is_left_out(run_small, more, left_out):
     assert {e["step"] for e in lied_to.events("reducer/excluded")} == {0}
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("ray_session")
-def test_of_three_crews_one_lies_one_loses_a_reducer_and_no_bit_changes(run_small):
+def test_of_three_crews_one_lies_one_loses_a_reducer_and_no_bit_changes(run_small, reference_run):
     faults = "faults=[{at_step: 5, node: reducer-4}]"
     crews = ("reducer.count=2", "reducer.copies=3", liars(1), faults)
-    clean = run_small(SHORT, inline=True, name="clean")
+    clean = reference_run(SHORT)
     struck = run_small(SHORT, *crews, inline=False, name="struck")
     assert struck.summary["status"] == "ended", struck.explain()
     assert struck.summary["weights_digest"] == clean.summary["weights_digest"]
@@ -62,10 +63,11 @@ def test_of_three_crews_one_lies_one_loses_a_reducer_and_no_bit_changes(run_smal
     assert [e["node"] for e in struck.events("reducer/lost")] == ["reducer-4"]
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("ray_session")
-def test_one_lies_one_is_killed_and_no_bit_changes(run_small):
+def test_one_lies_one_is_killed_and_no_bit_changes(run_small, reference_run):
     faults = "faults=[{at_step: 5, node: reducer-2}]"
-    clean = run_small(SHORT, inline=True, name="clean")
+    clean = reference_run(SHORT)
     struck = run_small(SHORT, "reducer.copies=3", liars(1), faults, inline=False, name="struck")
     assert struck.summary["status"] == "ended", struck.explain()
     assert struck.summary["weights_digest"] == clean.summary["weights_digest"]
@@ -74,9 +76,9 @@ def test_one_lies_one_is_killed_and_no_bit_changes(run_small):
     assert [e["node"] for e in struck.events("reducer/lost")] == ["reducer-2"]
 
 
-def test_one_that_blames_an_honest_learner_is_left_out_itself(run_small):
+def test_one_that_blames_an_honest_learner_is_left_out_itself(run_small, reference_run):
     common = ("learners.count=4", "replay.parts=2", "reducer.redundancy=3", SHORT)
-    clean = run_small(*common, inline=True, name="clean")
+    clean = reference_run(*common)
     framed = run_small(
         *common, "reducer.copies=3", "reducer.use=tests.odd_reducers:Framer", inline=True, name="f"
     )

@@ -9,7 +9,7 @@ import yaml
 
 from benchmarks import trials
 
-pytestmark = pytest.mark.usefixtures("ray_session")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("ray_session")]
 
 WRITER = """
 import sys, time
@@ -99,11 +99,11 @@ def test_a_run_learns_from_a_stream_that_another_code_writes(run_small, tmp_path
     assert summary["loss_last"] < 0.7 * summary["loss_first"]
 
 
-def test_another_code_that_dies_is_not_an_end(run_small, tmp_path):
+def test_another_code_that_dies_is_not_an_end(run_light, tmp_path):
     path = tmp_path / "theirs.sst"
     writer = start_writer(path, iterations=12, encoding="variable_based", end="die")
     try:
-        finished = run_small(inline=False, text=CONFIG.format(contact=path))
+        finished = run_light(inline=False, text=CONFIG.format(contact=path))
     finally:
         writer.kill()
         said, _ = writer.communicate()
@@ -125,12 +125,12 @@ time.sleep(600)
 """
 
 
-def test_b34_a_simulation_that_never_sends_its_first_iteration_is_told(run_small, tmp_path):
+def test_b34_a_simulation_that_never_sends_its_first_iteration_is_told(run_light, tmp_path):
     path = tmp_path / "theirs.sst"
     writer = subprocess.Popen([sys.executable, "-c", SILENT, str(path)])
     short = ("source.stream.silence_s=1", "source.stream.lost_deadline_s=3")
     try:
-        finished = run_small(*short, inline=False, text=CONFIG.format(contact=path))
+        finished = run_light(*short, inline=False, text=CONFIG.format(contact=path))
         assert writer.poll() is None
     finally:
         writer.kill()

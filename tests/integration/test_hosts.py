@@ -24,6 +24,8 @@ from workflow import wire
 from workflow.errors import ConfigError, StreamTimeout
 from workflow.types import Hosting
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).parents[2]
 LAPTOP = str(ROOT / "configs" / "khi-laptop.yaml")
 TOKEN = "the token of this test"

@@ -34,10 +34,11 @@ def test_inline_and_ray_end_with_the_same_weights(run_small):
         assert inline.summary[name] == on_ray.summary[name]
 
 
-def test_a_single_reader_that_takes_iterations_unasked_gives_the_same_weights(run_small):
+@pytest.mark.slow
+def test_a_single_reader_that_takes_iterations_unasked_gives_the_same_weights(run_light):
     overrides = ("transforms.count=1", "source.producer.last_step=40")
-    inline = run_small(*overrides, inline=True, name="inline")
-    on_ray = run_small(*overrides, "transforms.ahead=16", inline=False, name="ray")
+    inline = run_light(*overrides, inline=True, name="inline")
+    on_ray = run_light(*overrides, "transforms.ahead=16", inline=False, name="ray")
     assert on_ray.summary["status"] == "ended", on_ray.explain()
     assert on_ray.summary["ledger_closed"], on_ray.summary["ledger"]["open"]
     assert sorted(trained_rows(inline)) == sorted(trained_rows(on_ray))
@@ -46,6 +47,7 @@ def test_a_single_reader_that_takes_iterations_unasked_gives_the_same_weights(ru
         assert inline.summary[name] == on_ray.summary[name]
 
 
+@pytest.mark.slow
 def test_losses_come_back_to_replay_at_the_same_step_on_ray(run_small):
     overrides = (
         "source.producer.last_step=40", "replay.reservoir=3", "replay.keep=Everyone",
@@ -58,6 +60,7 @@ def test_losses_come_back_to_replay_at_the_same_step_on_ray(run_small):
     assert inline.summary["weights_digest"] == on_ray.summary["weights_digest"]
 
 
+@pytest.mark.slow
 def test_a_run_on_ray_over_sst_closes_its_ledger_and_learns(run_small):
     """Of each box it has only what it learns from sent: 64 electrons, in 8 ranges."""
     finished = run_small(
@@ -82,8 +85,9 @@ def test_a_run_on_ray_over_sst_closes_its_ledger_and_learns(run_small):
         assert (finished.folder / name).exists()
 
 
-def test_a_stop_that_is_asked_for_ends_between_steps_with_a_checkpoint(run_small):
-    finished = run_small("limits.max_steps=20", inline=False)
+@pytest.mark.slow
+def test_a_stop_that_is_asked_for_ends_between_steps_with_a_checkpoint(run_light):
+    finished = run_light("limits.max_steps=20", inline=False)
     summary = finished.summary
     assert summary["status"] == "stopped"
     assert summary["training_steps"] == 20

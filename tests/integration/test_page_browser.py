@@ -14,20 +14,29 @@ from playwright.sync_api import sync_playwright
 
 from workflow.journal import Journal, read_journal
 
+pytestmark = pytest.mark.slow
+
 CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser")
 MARKUP = "<img src=x onerror=alert(1)>"
 PANELS = ("learning", "physics", "forgetting", "stream", "replay", "learners", "reducer", "events")
 EMPTY = {"Queue"}  # charts of what the small run does without
 
-pytestmark = pytest.mark.skipif(CHROMIUM is None, reason="needs chromium: apt-get install chromium")
-
 
 @pytest.fixture(scope="module")
 def chromium():
+    if CHROMIUM is None:
+        message = "Chromium is not installed. Install it with `apt-get install chromium`."
+        if os.environ.get("BILLOW_REQUIRE_BROWSER"):  # set by .ci/run
+            pytest.fail(message)
+        pytest.skip(message)
     with sync_playwright() as driver:
         browser = driver.chromium.launch(
             executable_path=CHROMIUM,
-            args=["--disable-background-networking", "--disable-component-update"],
+            args=[
+                "--disable-background-networking",
+                "--disable-component-update",
+                "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1, EXCLUDE localhost",
+            ],
         )
         yield browser
         browser.close()
@@ -120,6 +129,7 @@ def test_by_keyboard_a_chart_is_zoomed_and_saved(finished, tab):
             assert saving.value.path().read_bytes().startswith(begins)
 
 
+@pytest.mark.serial
 def test_a_run_is_followed_within_two_seconds_and_lost_within_five_of_its_death(
     tab, tmp_path, small_yaml
 ):

@@ -72,6 +72,7 @@ def one_stream(learn, tmp_path):
     return learn(tmp_path / "all.bp5", inline=True, name="one", stream=stream)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("ray_session")
 def test_two_live_streams_teach_what_one_teaches(learn, one_stream, tmp_path):
     plasma = kit.start(tmp_path, "--late", "--radiation", RADIATION)
@@ -88,6 +89,7 @@ def test_two_live_streams_teach_what_one_teaches(learn, one_stream, tmp_path):
     assert two.summary["partners"]["radiation"]["unmatched"] == 0
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("ray_session")
 def test_a_recorded_run_keeps_its_partner_too_and_is_learnt_from_again(learn, tmp_path):
     plasma = kit.start(tmp_path, "--recorded", "--radiation", RADIATION)
@@ -137,6 +139,7 @@ def test_radiation_in_hdf5_belongs_to_the_particles_of_its_iteration(learn, pico
     }  # fmt: skip
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("ray_session")
 def test_a_simulation_that_is_started_again_brings_both_streams_again(learn, tmp_path):
     """The first one dies without a goodbye."""
@@ -174,6 +177,7 @@ def test_two_live_streams_are_refused_where_there_is_one_thread(learn):
         learn("particles.sst", {"radiation": "radiation.sst"}, inline=True)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("ray_session")
 def test_a_partner_that_is_not_there_is_named(learn, tmp_path):
     plasma = kit.start(tmp_path, "--readers", 2)

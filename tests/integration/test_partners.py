@@ -149,6 +149,7 @@ def assert_samples(rig, iterations, wanted):
             np.testing.assert_array_equal(array, wanted[key][name], err_msg=f"{key} {name}")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "particles", "radiation"),
     [
@@ -173,6 +174,7 @@ def test_two_streams_opened_in_turn_are_matched_by_iteration(
     assert rig.counts["matched"] == len(has & lights)
 
 
+@pytest.mark.slow
 def test_a_simulation_that_dies_is_lost_on_both_streams(tmp_path, wanted):
     rig, balance = run(tmp_path / "run", "--die", 32)
     assert rig.intake.standing.state is StreamState.PRODUCER_LOST
@@ -181,6 +183,7 @@ def test_a_simulation_that_dies_is_lost_on_both_streams(tmp_path, wanted):
     assert balance.fates["lost"] + balance.fates["dropped"] <= 2 * 3
 
 
+@pytest.mark.slow
 def test_a_stream_that_breaks_alone_is_told_and_the_other_goes_on(tmp_path, wanted):
     radiation = ["--streams", "radiation", "--die", 32]  # a process of its own, which dies
     rig, balance = run(tmp_path / "run", "--streams", "particles", beside=radiation)
@@ -191,6 +194,7 @@ def test_a_stream_that_breaks_alone_is_told_and_the_other_goes_on(tmp_path, want
     assert "its partner 'radiation' was lost after iteration" in rig.intake.matching.lost()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGSTOP], ids=["killed", "frozen"])
 def test_a_partners_reader_that_is_gone_is_replaced_and_nothing_stands_still(
     tmp_path, wanted, number

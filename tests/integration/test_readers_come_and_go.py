@@ -1,13 +1,15 @@
 """Transform actors that join and leave while the simulation runs: nothing is lost by it."""
 
+import time
+
 import pytest
 
-pytestmark = pytest.mark.usefixtures("ray_session")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("ray_session")]
 
 RUNS_ON = ("source.producer.last_step=128", "source.producer.pace_s=0.05")
 
 
-def test_an_actor_that_comes_gets_boxes_and_one_that_leaves_hands_its_own_over(run_small):
+def test_an_actor_that_comes_gets_boxes_and_one_that_leaves_hands_its_own_over(run_light):
     come, gone = [], []
 
     def on_turn(run):
@@ -19,8 +21,10 @@ def test_an_actor_that_comes_gets_boxes_and_one_that_leaves_hands_its_own_over(r
         if not gone and newcomer is not None and newcomer.level:
             gone.append(intake.iterations)
             intake.dismiss("transform-0")
+        if come and not gone:
+            time.sleep(0.25)  # hold the stream back, or it may end before the new actor has started
 
-    finished = run_small(*RUNS_ON, inline=False, on_turn=on_turn)
+    finished = run_light(*RUNS_ON, inline=False, on_turn=on_turn)
     summary = finished.summary
     assert summary["status"] == "ended", finished.explain()
     assert summary["ledger_closed"], summary["ledger"]["open"]

@@ -23,15 +23,10 @@ def learn_from(archive):
     return SMALL[:start] + source + SMALL[end:]
 
 
-@pytest.fixture(scope="module")
-def digests():
-    """Of all runs of this file: they saw the same stream."""
-    return set()
-
-
+@pytest.mark.slow
 @pytest.mark.usefixtures("ray_session")
 def test_a_run_on_ray_learnt_from_again_out_of_its_recording_ends_with_the_same_weights(
-    run_small, digests
+    run_small, reference_run
 ):
     first = run_small("source.record=true", inline=False, name="first")
     (told,) = first.summary["recording"]
@@ -42,15 +37,18 @@ def test_a_run_on_ray_learnt_from_again_out_of_its_recording_ends_with_the_same_
     again = run_small(inline=True, text=learn_from(archive), name="again")
     assert again.summary["status"] == "ended", again.explain()
     assert again.summary["frames_seen"] == first.summary["frames_seen"] == 60
-    digests |= {first.summary["weights_digest"], again.summary["weights_digest"]}
-    assert len(digests) == 1
+    assert again.summary["weights_digest"] == first.summary["weights_digest"]
+    assert first.summary["weights_digest"] == reference_run().summary["weights_digest"]
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("ray_session")
-def test_a_killed_recorder_is_told_and_the_run_ends_as_if_there_had_been_none(run_small, digests):
+def test_a_killed_recorder_is_told_and_the_run_ends_as_if_there_had_been_none(
+    run_light, reference_run
+):
     fault = "faults=[{at_step: 5, node: recorder}]"
     slowly = "source.producer.pace_s=0.1"  # a recorder that has seen the end cannot be lost
-    done = run_small("source.record=true", slowly, fault, inline=False)
+    done = run_light("source.record=true", slowly, fault, inline=False)
     assert done.summary["status"] == "ended", done.explain()
     assert done.summary["ledger_closed"]
     (told,) = done.summary["recording"]
@@ -62,8 +60,7 @@ def test_a_killed_recorder_is_told_and_the_run_ends_as_if_there_had_been_none(ru
     assert reader.state() is StreamState.PRODUCER_LOST
     reader.close()
     assert 0 < told["iterations"] <= len(seen) < 30
-    digests.add(done.summary["weights_digest"])
-    assert len(digests) == 1
+    assert done.summary["weights_digest"] == reference_run(light=True).summary["weights_digest"]
 
 
 def test_a_run_in_one_thread_records_the_same_and_stops_where_it_stops(run_small):

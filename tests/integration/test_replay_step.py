@@ -14,9 +14,12 @@ SPARSE = (
 )
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("ray_session")
 @pytest.mark.parametrize("rule", ["mean", "median"])
-def test_a_step_of_a_run_on_ray_that_lost_a_learner_comes_out_the_same(run_small, capsys, rule):
+def test_a_step_of_a_run_on_ray_that_lost_a_learner_comes_out_the_same(
+    run_small, reference_run, capsys, rule
+):
     """One before the first checkpoint and one after it.
 
     With the mean another learner makes the offers of the killed one, with the median none does.
@@ -27,7 +30,7 @@ def test_a_step_of_a_run_on_ray_that_lost_a_learner_comes_out_the_same(run_small
     used = [len(event["used"]) for event in run.events("reduce/update")]
     struck = next(e["step"] for e in run.events("learner/lost"))
     if rule == "mean":
-        clean = run_small(SHORT, inline=True, name="clean")
+        clean = reference_run(SHORT)
         assert clean.summary["weights_digest"] == run.summary["weights_digest"]
         assert {e["instead_of"] for e in run.events("learner/loss") if "instead_of" in e} == {
             "learner-1"

@@ -73,7 +73,7 @@ def assert_same(whole, summary, folder):
 
 
 @pytest.mark.timeout(600)  # three runs, one with a Ray of its own
-@pytest.mark.parametrize("host", ["--inline", "--ray"])
+@pytest.mark.parametrize("host", ["--inline", pytest.param("--ray", marks=pytest.mark.slow)])
 def test_a_run_that_was_stopped_and_killed_ends_as_one_that_never_was(
     whole, config, tmp_path, caplog, host, request
 ):
@@ -156,6 +156,7 @@ def test_a_stage_that_remembers_iterations_and_replay_that_remembers_losses_go_o
     assert_same(whole, go_on(folder, "--inline"), folder)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("ray_session")
 def test_a_live_stream_goes_on_with_what_comes_and_the_gap_is_counted(tmp_path):
     """The simulation computes on, whoever reads: 2 boxes every second step."""

@@ -16,15 +16,21 @@ SHORT = "source.producer.last_step=30"
 MESH = "{use: 'workflow.averaging:Mesh', rows: 2, columns: 2}"
 
 
-def test_however_they_add_up_the_weights_are_those_of_one_reducer(run_small):
-    one = run_small("learners.count=4", SHORT, inline=True, name="one")
-    for choice in ("Grid", MESH):
-        four = run_small(
-            "learners.count=4", "reducer.count=4", f"reducer.averaging={choice}", SHORT,
-            inline=True, name=choice[:4],
-        )  # fmt: skip
-        assert four.summary["status"] == "ended", four.explain()
-        assert four.summary["weights_digest"] == one.summary["weights_digest"]
+@pytest.mark.parametrize(
+    ("averaging", "plan"),
+    [("Direct", "direct"), ("Ring", "ring"), ("Grid", "grid"), (MESH, "ring")],
+    ids=["direct", "ring", "grid", "mesh"],
+)
+def test_however_they_add_up_the_weights_are_those_of_one_reducer(
+    run_small, reference_run, averaging, plan
+):
+    one = reference_run("learners.count=4", SHORT)
+    four = run_small(
+        "learners.count=4", "reducer.count=4", f"reducer.averaging={averaging}", SHORT, inline=True
+    )
+    assert four.summary["status"] == "ended", four.explain()
+    assert four.summary["weights_digest"] == one.summary["weights_digest"]
+    assert {e["plan"] for e in four.events("reduce/update")} == {plan}
 
 
 def test_a_rule_for_each_value_by_itself_is_shared_out_too(run_small):
@@ -60,16 +66,17 @@ def test_one_offer_of_another_size_is_set_aside_whoever_gets_it(run_small, rule)
     assert set(two.summary["suspects"]) == {"learner-2"}
 
 
-def test_they_check_what_was_voted_for(run_small):
+def test_they_check_what_was_voted_for(run_small, reference_run):
     votes = ("learners.count=3", "replay.parts=3", "reducer.redundancy=3", SHORT)
     lie = "attack: {use: 'learners.attacks:SignFlip'}"
     forger = f"learners.attacks.1={{use: 'learners.attacks:Forged', {lie}}}"
-    clean = run_small("learners.count=3", SHORT, inline=True, name="clean")
+    clean = reference_run("learners.count=3", SHORT)
     forged = run_small(*votes, forger, "reducer.count=2", inline=True, name="forged")
     assert forged.summary["weights_digest"] == clean.summary["weights_digest"]
     assert set(forged.summary["suspects"]) == {"learner-1"}
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("ray_session")
 def test_a_killed_and_a_frozen_one_cost_no_step_and_no_bit(tmp_path):
     """On 2 x 2; `Rounds` checks that each update is the exact mean."""
@@ -84,10 +91,11 @@ def test_a_killed_and_a_frozen_one_cost_no_step_and_no_bit(tmp_path):
     assert events >= {("reducer/lost", "reducer-3"), ("reducer/late", "reducer-1")}
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("ray_session")
-def test_in_a_run_a_killed_one_is_replaced(run_small):
+def test_in_a_run_a_killed_one_is_replaced(run_small, reference_run):
     kill = "faults=[{at_step: 5, node: reducer-1}]"
-    clean = run_small(SHORT, inline=True, name="clean")
+    clean = reference_run(SHORT)
     killed = run_small(SHORT, "reducer.count=2", kill, inline=False, name="killed")
     assert killed.summary["status"] == "ended", killed.explain()
     assert killed.summary["weights_digest"] == clean.summary["weights_digest"]

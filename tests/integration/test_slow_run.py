@@ -14,7 +14,7 @@ ITERATIONS, BOXES = 24, 2
 
 
 @pytest.fixture
-def run_slow(run_small, small_yaml):
+def run_slow(run_light, small_yaml):
     """run_slow(on_full=..., ...): a fast producer of 24 iterations in front of slow transforms."""
 
     def _run(*overrides, seconds=0.1, pace_s=0.0, iterations=ITERATIONS, on_turn=None, **stream):
@@ -34,7 +34,7 @@ def run_slow(run_small, small_yaml):
         config["transforms"]["normaliser"]["groups"] = {"particles": [[0, 1, 2]]}
         config["learners"]["model"]["features"] = 3
         looks = {"on_turn": on_turn} if on_turn else {}
-        return run_small(*overrides, inline=False, text=yaml.safe_dump(config), **looks)
+        return run_light(*overrides, inline=False, text=yaml.safe_dump(config), **looks)
 
     return _run
 
@@ -63,6 +63,7 @@ def test_a_slow_transform_loses_nothing_where_the_choice_is_to_spill(run_slow):
     assert list((finished.folder / "stream").glob("spool*")) == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("on_full", ["drop_oldest", "latest"])
 def test_a_slow_transform_leaves_every_dropped_iteration_in_journal_and_ledger(run_slow, on_full):
     bound = {} if on_full == "latest" else {"queue": 2}
@@ -82,6 +83,7 @@ def test_a_slow_transform_leaves_every_dropped_iteration_in_journal_and_ledger(r
     assert summary["stream_queue"]["dropped"] == len(dropped)
 
 
+@pytest.mark.slow
 def test_b10_a_frozen_transform_is_evicted_and_the_simulation_goes_on(run_slow):
     struck, last = [], 349
 
@@ -113,13 +115,13 @@ def test_b10_a_frozen_transform_is_evicted_and_the_simulation_goes_on(run_slow):
     assert sorted(learnt + passed_by) == list(range(after + 1, last + 1))
 
 
-def test_readers_wait_for_replay_however_many_they_are(run_small):
+def test_readers_wait_for_replay_however_many_they_are(run_light):
     waiting = []
 
     def look(run):
         waiting.append(len(run.intake.ready))
 
     several = ("transforms.count=2", "transforms.ahead=4", "limits.max_steps=40")
-    run = run_small(*several, "source.producer.last_step=600", inline=True, on_turn=look)
+    run = run_light(*several, "source.producer.last_step=600", inline=True, on_turn=look)
     assert run.summary["training_steps"] == 40, run.explain()
     assert 0 < max(waiting) <= 4

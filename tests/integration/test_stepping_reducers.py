@@ -16,9 +16,9 @@ WEIGHTS = "reducer.sends=weights"
 
 
 @pytest.mark.parametrize("count", [1, 3])
-def test_however_many_take_the_step_the_weights_are_the_same(run_small, count):
+def test_however_many_take_the_step_the_weights_are_the_same(run_small, reference_run, count):
     learners = ("learners.count=3", "learners.checkpoint_every=3", SHORT)
-    own = run_small(*learners, inline=True, name="own")
+    own = reference_run(*learners)
     shared = run_small(*learners, WEIGHTS, f"reducer.count={count}", inline=True, name="shared")
     assert shared.summary["status"] == "ended", shared.explain()
     assert shared.summary["training_steps"] == own.summary["training_steps"] > 5
@@ -28,14 +28,15 @@ def test_however_many_take_the_step_the_weights_are_the_same(run_small, count):
     assert all(np.array_equal(one[name], other[name]) for name in one)  # moments, too
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("ray_session")
 @pytest.mark.parametrize(
     "fault",
     ["node: reducer-1", "node: reducer-0, signal: STOP, for_s: 4"],
     ids=["killed", "frozen"],
 )
-def test_a_lost_one_costs_no_step_and_no_bit(run_small, fault):
-    clean = run_small("limits.max_steps=12", inline=True, name="clean")
+def test_a_lost_one_costs_no_step_and_no_bit(run_small, reference_run, fault):
+    clean = reference_run("limits.max_steps=12")
     struck = run_small(
         WEIGHTS, "reducer.count=2", "limits.max_steps=12", f"faults=[{{at_step: 5, {fault}}}]",
         inline=False, name="struck",

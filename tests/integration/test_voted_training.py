@@ -21,8 +21,8 @@ def faults(finished):
 
 
 @pytest.mark.usefixtures("ray_session")
-def test_on_ray_a_liar_and_a_kill_change_no_bit_and_the_liar_is_named(run_small):
-    clean = run_small("replay.parts=1", SHORT, inline=True, name="clean")  # without votes
+def test_on_ray_a_liar_and_a_kill_change_no_bit_and_the_liar_is_named(run_small, reference_run):
+    clean = reference_run("replay.parts=1", SHORT)  # without votes
     kill = "faults=[{at_step: 8, node: learner-2}]"
     lied = run_small(*VOTES, SHORT, LIAR, kill, inline=False, name="lied")
     assert lied.summary["status"] == "ended", lied.explain()
@@ -36,10 +36,13 @@ def test_on_ray_a_liar_and_a_kill_change_no_bit_and_the_liar_is_named(run_small)
     assert [e["learner"] for e in lied.events("vote/excluded")] == ["learner-1"]
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("ray_session")
-def test_of_nine_learners_two_lie_one_dies_and_one_freezes_and_no_bit_changes(run_small):
+def test_of_nine_learners_two_lie_one_dies_and_one_freezes_and_no_bit_changes(
+    run_small, reference_run
+):
     nine = ("replay.parts=3", SHORT)
-    clean = run_small(*nine, "learners.count=3", inline=True, name="clean")  # without votes
+    clean = reference_run(*nine, "learners.count=3")  # without votes
     hostile = run_small(
         *nine, "learners.count=9", "reducer.redundancy=3", "reducer.quorum=1",
         "learners.attacks={3: {use: 'learners.attacks:SignFlip'}, "
@@ -57,12 +60,14 @@ def test_of_nine_learners_two_lie_one_dies_and_one_freezes_and_no_bit_changes(ru
 
 
 @pytest.mark.parametrize(("copies", "count"), [(1, 1), (3, 1), (1, 2), (3, 2)])
-def test_who_sends_another_gradient_than_it_voted_for_is_caught(run_small, copies, count):
+def test_who_sends_another_gradient_than_it_voted_for_is_caught(
+    run_small, reference_run, copies, count
+):
     """By the reducer, or by those that check each other. Of three parts learner-1 sends one."""
     three = ("learners.count=3", "replay.parts=3", SHORT)
     reducers = f"reducer={{redundancy: 3, copies: {copies}, count: {count}}}"
     forger = (reducers, FORGED)
-    clean = run_small(*three, inline=True, name="clean")  # without votes
+    clean = reference_run(*three)  # without votes
     forged = run_small(*three, *forger, inline=True, name="forged")
     assert forged.summary["status"] == "ended", forged.explain()
     assert forged.summary["weights_digest"] == clean.summary["weights_digest"]
@@ -72,7 +77,7 @@ def test_who_sends_another_gradient_than_it_voted_for_is_caught(run_small, copie
     assert len(forged.events("vote/deal")) == forged.summary["training_steps"] > 10
 
 
-def test_whose_weights_went_wrong_once_is_replaced_and_not_blamed(run_small):
+def test_whose_weights_went_wrong_once_is_replaced_and_not_blamed(run_small, reference_run):
     def spoil(run):
         if run.training.steps == 3 and run.training.between_steps() and not spoilt:
             learner = run.team.members["learner-1"].node.engine
@@ -81,7 +86,7 @@ def test_whose_weights_went_wrong_once_is_replaced_and_not_blamed(run_small):
 
     spoilt = []
     three = ("learners.count=3", "replay.parts=3", SHORT)
-    clean = run_small(*three, inline=True, name="clean")  # without votes
+    clean = reference_run(*three)  # without votes
     once = run_small(*three, "reducer.redundancy=3", inline=True, name="once", on_turn=spoil)
     assert once.summary["weights_digest"] == clean.summary["weights_digest"]
     assert faults(once) == {("learner-1", "weights desynchronised")}
@@ -89,8 +94,8 @@ def test_whose_weights_went_wrong_once_is_replaced_and_not_blamed(run_small):
     assert once.summary["restarts"] == 1
 
 
-def test_who_says_again_and_again_that_it_has_other_weights_is_left_out(run_small):
-    clean = run_small("replay.parts=1", SHORT, inline=True, name="clean")  # without votes
+def test_who_says_again_and_again_that_it_has_other_weights_is_left_out(run_small, reference_run):
+    clean = reference_run("replay.parts=1", SHORT)  # without votes
     impure = "learners.use=tests.odd_learners:Impure"
     four = run_small(*VOTES, "learners.count=4", SHORT, impure, inline=True, name="impure")
     assert four.summary["status"] == "ended", four.explain()
@@ -99,7 +104,9 @@ def test_who_says_again_and_again_that_it_has_other_weights_is_left_out(run_smal
     assert four.summary["restarts"] == 3
 
 
-def test_two_liars_do_not_say_which_weights_are_right_while_others_are_away(run_small, monkeypatch):
+def test_two_liars_do_not_say_which_weights_are_right_while_others_are_away(
+    run_small, reference_run, monkeypatch
+):
     def conspire(run):
         if run.training.steps == 3 and run.training.between_steps() and not Conspiring.impure:
             monkeypatch.setattr(Conspiring, "impure", {0, 1})
@@ -107,14 +114,15 @@ def test_two_liars_do_not_say_which_weights_are_right_while_others_are_away(run_
                 run.team.lose(run.team.members[name].node, NodeLost("killed by a test"))
 
     five = ("learners.count=5", "replay.parts=1", "reducer.redundancy=3", SHORT)
-    clean = run_small(*five, inline=True, name="clean")
+    clean = reference_run(*five)
     use = "learners.use=tests.odd_learners:Conspiring"
     lied = run_small(*five, use, inline=True, on_turn=conspire, name="lied")
     assert lied.summary["weights_digest"] == clean.summary["weights_digest"], lied.explain()
     assert {name for name, _ in faults(lied)} <= {"learner-0", "learner-1"}
 
 
-def test_for_learners_that_find_no_place_nobody_waits_twice(run_small, monkeypatch):
+@pytest.mark.serial
+def test_for_learners_that_find_no_place_nobody_waits_twice(run_small, reference_run, monkeypatch):
     """The cluster has room for two of five: these are the majority of those who are there."""
 
     def strand(run):
@@ -128,7 +136,7 @@ def test_for_learners_that_find_no_place_nobody_waits_twice(run_small, monkeypat
 
     waiting = []
     five = ("learners.count=5", "replay.parts=1", "reducer.redundancy=3", "limits.max_steps=9")
-    clean = run_small(*five, inline=True, name="clean")
+    clean = reference_run(*five)
     patience = ("reducer.deadline_s=0.5", "learners.silent_s=0.5")
     few = run_small(*five, *patience, inline=True, on_turn=strand, name="few")
     assert few.summary["weights_digest"] == clean.summary["weights_digest"], few.explain()
@@ -148,11 +156,12 @@ def test_nobody_is_waited_for_where_no_gradient_is_a_number(run_small):
     assert at[4] - at[3] < run.run.config.learners.silent_s / 2
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("ray_session")
-def test_a_frozen_learner_holds_up_no_step(run_small):
+def test_a_frozen_learner_holds_up_no_step(run_small, reference_run):
     """A real SIGSTOP: the two others are a majority. It is replaced once it was silent too long."""
     short = "source.producer.last_step=30"
-    clean = run_small("replay.parts=1", short, inline=True, name="clean")
+    clean = reference_run("replay.parts=1", short)
     stop = "faults=[{at_step: 8, node: learner-2, signal: STOP}]"
     deadlines = ("reducer.deadline_s=5", "learners.silent_s=5")
     frozen = run_small(*VOTES, short, stop, *deadlines, inline=False, name="frozen")
@@ -168,10 +177,10 @@ def computed(finished):
     return len(finished.events("learner/loss")) / sum(len(deal["parts"]) for deal in deals)
 
 
-def test_audits_cost_little_and_a_disagreement_raises_r(run_small):
+def test_audits_cost_little_and_a_disagreement_raises_r(run_small, reference_run):
     three = ("learners.count=3", "replay.parts=3", SHORT)
     seldom = "reducer.redundancy={use: 'workflow.votes.redundancy:Adaptive', audits: 0.2}"
-    clean = run_small(*three, inline=True, name="clean")  # without votes
+    clean = reference_run(*three)  # without votes
     honest = run_small(*three, seldom, inline=True, name="honest")
     assert honest.summary["weights_digest"] == clean.summary["weights_digest"]
     assert 1 < computed(honest) < 1.5
@@ -221,13 +230,15 @@ def test_a_part_that_too_few_made_goes_through_a_rule_that_bears_a_lie(run_small
 @pytest.mark.parametrize(
     ("placement", "learners", "parts"), [("Redrawn", 6, 2), ("Fixed", 6, 2), ("Latin", 15, 25)]
 )
-def test_who_computes_the_same_part_is_a_choice(run_small, placement, learners, parts):
+def test_who_computes_the_same_part_is_a_choice(
+    run_small, reference_run, placement, learners, parts
+):
     votes = (
         f"learners.count={learners}", f"replay.parts={parts}", "reducer.redundancy=3",
         f"reducer.placement={placement}", "reducer.quorum=1", "limits.max_steps=3",
         "source.producer.last_step=600",
     )  # fmt: skip
-    clean = run_small(*votes, inline=True, name="clean")
+    clean = reference_run(*votes)
     liar = "learners.attacks={1: {use: 'learners.attacks:SignFlip'}}"
     voted = run_small(*votes, liar, inline=True, name="voted")
     assert voted.summary["weights_digest"] == clean.summary["weights_digest"]

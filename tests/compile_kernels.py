@@ -1,0 +1,36 @@
+"""Fill Numba's cache with the kernels that many tests use: `python -m tests.compile_kernels`.
+
+Without this, parallel test processes compile the same kernels at the same time, and the first test
+that needs a kernel spends its timeouts on the compilation.
+"""
+
+from concurrent.futures import ProcessPoolExecutor
+
+from producers import course, flow_course
+from producers.khi import KelvinHelmholtz
+from producers.pic import Shape
+from producers.radiation import Radiation
+
+
+def compile_simulation() -> None:
+    for shape in (Shape.CIC, Shape.TSC):
+        course.warm_up(KelvinHelmholtz(last_step=1, period=1, shape=shape).plasma)
+
+
+def compile_reducers_and_flow() -> None:
+    # These kernels declare their signatures, so importing them compiles them.
+    from learners.reducers import kernels, sorting  # noqa: F401
+
+    flow_course.warm_up()
+
+
+def compile_radiation() -> None:
+    setup = KelvinHelmholtz(last_step=1, period=1, shape=Shape.CIC, radiation=Radiation())
+    course.warm_up(setup.plasma, setup.far_field())
+
+
+if __name__ == "__main__":
+    with ProcessPoolExecutor(2) as pool:
+        jobs = (compile_simulation, compile_reducers_and_flow, compile_radiation)
+        for future in [pool.submit(job) for job in jobs]:
+            future.result()
