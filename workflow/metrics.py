@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-import math
 import threading
 import time
 from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
 from pathlib import Path
 from typing import get_args, get_type_hints
+
+from prometheus_client import Metric, generate_latest
 
 from workflow.batches import tail
 from workflow.journal import RESUME
@@ -45,18 +47,22 @@ Labels = Mapping[str, str]
 
 def text_of(tally: Tally, state: RunState, *, run: str) -> str:
     """All that is known of a run, with the label `run` on everything."""
-    lines: list[str] = []
-    last = ""
+    families: dict[str, Metric] = {}
     for name, labels, value in _samples(tally, state):
-        if name != last:
-            kind, meaning = METRICS[name]
-            lines += [f"# HELP {name} {meaning}", f"# TYPE {name} {kind}"]
-            last = name
-        inner = ",".join(
-            f'{key}="{_escaped(text)}"' for key, text in {"run": run, **labels}.items()
-        )
-        lines.append(f"{name}{{{inner}}} {_number(value)}")
-    return "\n".join(lines) + "\n"
+        kind, meaning = METRICS[name]
+        family = families.setdefault(name, Metric(name.removesuffix("_total"), meaning, kind))
+        family.add_sample(name, {"run": run, **labels}, float(value))
+    return generate_latest(_Snapshot(list(families.values()))).decode()
+
+
+@dataclass
+class _Snapshot:
+    """A Prometheus collector with fixed values."""
+
+    families: list[Metric]
+
+    def collect(self) -> list[Metric]:
+        return self.families
 
 
 class Endpoint:
@@ -127,13 +133,3 @@ def _of_learning(tally: Tally, learners: int) -> Iterator[tuple[str, Labels, flo
     for learner in sorted(tally.suspects):
         yield "billow_suspect", {"learner": learner}, 1
     yield "billow_restarts_total", {}, tally.restarts
-
-
-def _escaped(text: str) -> str:
-    return text.replace("\\", r"\\").replace('"', r"\"").replace("\n", r"\n")
-
-
-def _number(value: float) -> str:
-    if math.isfinite(value):
-        return repr(int(value)) if float(value).is_integer() else repr(float(value))
-    return "NaN" if math.isnan(value) else "+Inf" if value > 0 else "-Inf"

@@ -5,11 +5,23 @@ from __future__ import annotations
 import os
 import socket
 import sys
+from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
+import psutil
+
 PYTHON = (sys.executable, "-P")  # which imports nothing from the folder where it starts
 EXITING = 0x4  # flag of a process that is about to end (PF_EXITING)
+LETTERS: dict[str, str] = {
+    psutil.STATUS_RUNNING: "R",
+    psutil.STATUS_DISK_SLEEP: "D",
+    psutil.STATUS_STOPPED: "T",
+    psutil.STATUS_TRACING_STOP: "t",
+    psutil.STATUS_ZOMBIE: "Z",
+    psutil.STATUS_DEAD: "X",
+}
+GONE = (psutil.Error, ValueError, TypeError)  # the last two: a damaged file gave no process id
 
 
 def python_environment() -> dict[str, str]:
@@ -36,49 +48,46 @@ def stat_of(pid: int) -> Path:
     return Path(f"/proc/{pid}/stat")
 
 
-def _facts_in(stat: str) -> list[str]:
-    """From the state on; the name before it may have anything in it."""
-    return stat.rpartition(")")[2].split()
-
-
-def _stat(pid: int) -> list[str]:
-    try:
-        return _facts_in(stat_of(pid).read_text(errors="replace"))
-    except OSError:
-        return []
-
-
 def letter_of(pid: int) -> str:
-    """Its state, as one letter; "" of one that is gone."""
-    return (_stat(pid) or [""])[0]
+    """Return a process's state as the letter that `ps` shows, or "" if it is gone."""
+    try:
+        return LETTERS.get(psutil.Process(int(pid)).status(), "S")
+    except GONE:
+        return ""
 
 
 def birth_of(pid: int) -> str | None:
-    """When a living process started, in clock ticks; a process id alone may be used anew."""
+    """Return a process's start time in clock ticks since boot, or None if it is gone or exiting.
+
+    Process ids are reused; together with this value they identify a process.
+    """
     try:
-        return birth_in(stat_of(pid).read_text(errors="replace"))
-    except OSError:
+        process = psutil.Process(int(pid))
+        # An exiting process releases its memory before its peers see its sockets close.
+        return _start_ticks(process) if process.memory_info().vms else None
+    except GONE:
         return None
 
 
+@lru_cache(maxsize=256)  # a Process compares by id and start time
+def _start_ticks(process: psutil.Process) -> str:
+    booted = psutil.boot_time()
+    return str(round((process.create_time() - booted) * os.sysconf("SC_CLK_TCK")))
+
+
 def birth_in(stat: str) -> str | None:
-    """The same of what Linux tells; None of one that is gone, or about to end."""
-    facts = _facts_in(stat)
+    """Return `birth_of` from the text of `stat_of(pid)`.
+
+    A stream's writer checks each reader twice per iteration, and keeps that file open to do so.
+    """
+    facts = stat.rpartition(")")[2].split()  # the name before them may contain anything
     return None if not facts or facts[0] in "ZX" or int(facts[6]) & EXITING else facts[19]
 
 
 def lives(pid: int, born: str | None = None) -> bool:
-    """Whether a process of this machine runs, since `born` if that is known; a zombie does not."""
-    if Path("/proc/self").exists():
-        birth = birth_of(pid)
-        return birth is not None and born in (None, birth)
-    try:  # no Linux
-        os.kill(pid, 0)
-    except PermissionError:
-        return True
-    except (OverflowError, OSError):
-        return False
-    return pid > 0  # to kill() the others mean whole groups
+    """Return whether a local process is running and, if `born` is given, started at that time."""
+    birth = birth_of(pid)
+    return birth is not None and born in (None, birth)
 
 
 def stands_still(pid: int) -> bool:

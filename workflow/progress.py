@@ -6,6 +6,7 @@ import sys
 import time
 from collections.abc import Callable
 
+import rich.progress
 from rich.console import Console
 from rich.markup import escape
 
@@ -18,7 +19,15 @@ class Progress:
 
     def __init__(self, *, plain: bool) -> None:
         self._console = Console()
-        self._status = self._console.status("") if self._console.is_terminal and not plain else None
+        self._live = self._console.is_terminal and not plain
+        self._bar = rich.progress.Progress(
+            rich.progress.SpinnerColumn(),
+            rich.progress.TextColumn("{task.description}", markup=False),
+            rich.progress.TimeElapsedColumn(),
+            console=self._console,
+            transient=True,
+        )
+        self._task = self._bar.add_task("", total=None)
         self._shown_at = time.monotonic()
 
     def say(self, text: str) -> None:
@@ -29,19 +38,19 @@ class Progress:
     def turn(self, words: Callable[[], str]) -> None:
         """Show where things stand, if the last time is long enough ago."""
         now = time.monotonic()
-        if now - self._shown_at < (LINE_S if self._status is None else REFRESH_S):
+        if now - self._shown_at < (REFRESH_S if self._live else LINE_S):
             return
         self._shown_at = now
-        if self._status is None:
-            self.say(words())
+        if self._live:
+            self._bar.update(self._task, description=words())
         else:
-            self._status.update(escape(words()))
+            self.say(words())
 
     def __enter__(self) -> Progress:
-        if self._status is not None:
-            self._status.start()
+        if self._live:
+            self._bar.start()
         return self
 
     def __exit__(self, *error: object) -> None:
-        if self._status is not None:
-            self._status.stop()
+        if self._live:
+            self._bar.stop()

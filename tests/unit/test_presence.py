@@ -6,7 +6,7 @@ import socket
 import threading
 import time
 
-from workflow.processes import birth_of
+from workflow.processes import birth_in, birth_of, stat_of
 from workflow.streams.reader_note import Presence
 
 
@@ -15,6 +15,10 @@ def hold(end):
         threading.Thread(target=time.sleep, args=(1000,), daemon=True).start()
     end.send(b"!")
     time.sleep(1000)
+
+
+def test_start_times_equal_the_kernel_ticks_that_stored_journals_hold():
+    assert birth_of(os.getpid()) == birth_in(stat_of(os.getpid()).read_text()) is not None
 
 
 def test_a_process_whose_sockets_closed_is_not_taken_for_a_living_one():

@@ -130,7 +130,7 @@ def test_a_scrape_has_what_came_since_the_last(tmp_path):
         endpoint = Endpoint(tmp_path)
         for steps in (1, 2, 3):
             journal.write("reduce/update", step=steps - 1)
-            assert f'billow_training_steps_total{{run="{tmp_path.name}"}} {steps}\n' in (
+            assert f'billow_training_steps_total{{run="{tmp_path.name}"}} {steps}.0\n' in (
                 endpoint.answer()
             )
 
@@ -140,10 +140,10 @@ def test_scrapes_count_once_what_a_resumed_run_does_again(tmp_path):
         endpoint = Endpoint(tmp_path)
         since = journal.size()
         journal.write("sample/insert", value=50)
-        assert f'billow_samples_total{{run="{tmp_path.name}"}} 50\n' in endpoint.answer()
+        assert f'billow_samples_total{{run="{tmp_path.name}"}} 50.0\n' in endpoint.answer()
         journal.write("run/resume", since=since, after=0, stream="khi")
         journal.write("sample/insert", value=70)
-        assert f'billow_samples_total{{run="{tmp_path.name}"}} 70\n' in endpoint.answer()
+        assert f'billow_samples_total{{run="{tmp_path.name}"}} 70.0\n' in endpoint.answer()
 
 
 def test_a_long_curve_keeps_its_peaks():
