@@ -18,16 +18,15 @@ from typing import Any
 
 import ray
 import ray.exceptions
-from ray.job_config import JobConfig
 from ray.util.metrics import Counter
 
+from workflow import ray_start
 from workflow.config import Config
 from workflow.errors import ClusterLost, ConfigError, NodeLost, PayloadLost
 from workflow.graph import Call, Handle, arrange, flatten, process_facts
 from workflow.head import Head
 from workflow.journal import Journal
-from workflow.processes import python_environment
-from workflow.streams.tuning import for_readers
+from workflow.ray_start import start_ray as start_ray
 
 log = logging.getLogger(__name__)
 
@@ -131,43 +130,6 @@ class _Actor:
         return (receipts or None, *found)
 
 
-def start_ray(address: str | None, object_store_mb: int) -> None:
-    """Join the cluster at `address`, or start Ray on this machine; ConfigError if it cannot be."""
-    os.environ.update(for_readers(os.environ))  # which Ray's processes inherit
-    os.environ["RAY_USAGE_STATS_ENABLED"] = "0"  # nothing phones home
-    os.environ["RAY_IGNORE_UNHANDLED_ERRORS"] = "1"  # of a call that nobody waits for any more
-    os.environ.setdefault("RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO", "0")
-    options: dict[str, Any] = {"log_to_driver": False, "logging_level": logging.ERROR}
-    if address is None:
-        os.environ.setdefault("RAY_AUTH_MODE", "token")  # other users of this machine have none
-        os.environ |= python_environment()
-        options |= {
-            "job_config": _modules_as_here(),
-            "_node_ip_address": "127.0.0.1",
-            "include_dashboard": False,
-            "object_store_memory": object_store_mb * 2**20,
-            "num_cpus": os.cpu_count() or 1,
-        }
-    _keep_ray_quiet()
-    try:
-        ray.init(address=address or "local", **options)  # never somebody's that happens to be here
-    except (ConnectionError, ValueError, RuntimeError) as e:
-        raise ConfigError(
-            f"cluster.address: cannot reach Ray at {address or 'this machine'}: {e}. "
-            "Leave the address out to start Ray here."
-        ) from e
-
-
-def _modules_as_here() -> JobConfig:
-    """Ray has its workers look for modules in the current folder first, before what is installed.
-
-    Unless there is a folder made for them: theirs is the search path of this process.
-    """
-    config = JobConfig()
-    config._runtime_env_has_working_dir = lambda: True  # type: ignore[method-assign]
-    return config
-
-
 def make_host(config: Config, journal: Journal) -> RayHost:
     """The host that a config asks for; ConfigError if this machine is too small for its nodes.
 
@@ -197,13 +159,6 @@ def whole_gpus(share: float, nodes: int) -> float:
     return math.ceil(nodes / int(1 / share + 1e-9)) if 0 < share < 1 else share * nodes
 
 
-def _keep_ray_quiet() -> None:
-    """Ray prints a page on the driver's screen for an actor that dies; our journal has a line."""
-    module = ray._private.worker
-    if hasattr(module, "print_to_stdstream"):
-        module.print_to_stdstream = lambda data, **_: log.debug("ray: %s", data)
-
-
 class RayHost:
     """Starts Ray on this machine, or joins a cluster, and runs nodes as its actors."""
 
@@ -218,10 +173,8 @@ class RayHost:
         """`cpus` and `gpus` are what a node of each kind reserves."""
         self._cpus, self._gpus = cpus, gpus
         self._nodes: list[Handle] = []
-        self._ours = not ray.is_initialized()
+        self._ours = ray_start.acquire(address, object_store_mb)
         self._alone = self._ours and address is None  # then nobody collects Ray's metrics
-        if self._ours:
-            start_ray(address, object_store_mb)
         service = ray.get_runtime_context().gcs_address
         self._head: Head | None = Head(service, own=address is None)
 
@@ -338,7 +291,8 @@ class RayHost:
         if self._head is not None:
             self._head.close()
         if self._ours:
-            ray.shutdown()
+            self._ours = False
+            ray_start.release()
 
 
 def _why(error: Exception) -> str:

@@ -3,61 +3,86 @@
 from __future__ import annotations
 
 import signal
+import threading
+import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from types import FrameType
-from typing import TypeVar
+from typing import Any, TypeVar
 
 T = TypeVar("T")
-STOPS = (signal.SIGINT, signal.SIGTERM)
+STOPS = (signal.SIGINT, signal.SIGTERM, signal.SIGUSR1)
+REPEAT_S = 0.2  # `timeout` signals a process and then its group: that is one request
+
+
+class StopWaiting(KeyboardInterrupt):
+    """A stop request ended a wait."""
 
 
 class StopRequests:
-    """SIGINT and SIGTERM ask for a stop; the second one, or one that comes in a wait, is at once.
+    """Turn SIGINT, SIGTERM and SIGUSR1 into a request to stop at the next safe point.
 
-    then: what is done when the first one comes, such as not to wait for readers any more.
+    A further SIGINT raises KeyboardInterrupt. The other signals never escalate, because schedulers
+    send them repeatedly.
+
+    Attributes:
+        then: Called on the first request, for example to stop waiting for readers.
+        waiting: Nothing would be lost right now, so a request raises `StopWaiting` at once.
     """
 
     def __init__(self) -> None:
-        self.asked = False
+        self.asked = self.waiting = False
+        self.name = ""  # of the first signal
         self.then: Callable[[], None] = lambda: None
-        self._waiting = False
+        self._asked_at = 0.0
 
     def ask(self, number: int, frame: FrameType | None) -> None:
-        again, self.asked = self.asked, True
-        if self._waiting or again:
-            raise KeyboardInterrupt
+        """Handle a signal."""
+        if self.asked:
+            if number == signal.SIGINT and time.monotonic() - self._asked_at > REPEAT_S:
+                raise KeyboardInterrupt
+            return
+        self.asked, self.name, self._asked_at = True, signal.Signals(number).name, time.monotonic()
+        if self.waiting:
+            raise StopWaiting
         self.then()
 
     def wait_for(self, items: Iterator[T]) -> T | None:
         """The next item; None at the end, or when a stop is asked for meanwhile."""
-        self._waiting = True
+        self.waiting = True
         try:
             return None if self.asked else next(items, None)
         except KeyboardInterrupt:
             return None
         finally:
-            self._waiting = False
+            self.waiting = False
+
+
+@contextmanager
+def handling(handler: Callable[[int, FrameType | None], Any] | signal.Handlers) -> Iterator[None]:
+    """Handle the stop signals while the body runs, then restore the previous handlers.
+
+    Outside the main thread this does nothing, since only that thread receives signals.
+    """
+    main = threading.current_thread() is threading.main_thread()
+    before = {number: signal.signal(number, handler) for number in STOPS if main}
+    try:
+        yield
+    finally:
+        for number, previous in before.items():
+            signal.signal(number, signal.SIG_DFL if previous is None else previous)
 
 
 @contextmanager
 def stop_requests() -> Iterator[StopRequests]:
-    """Signals ask while the body runs."""
+    """Collect stop requests while the body runs."""
     stop = StopRequests()
-    before = {n: signal.signal(n, stop.ask) for n in STOPS}
-    try:
+    with handling(stop.ask):
         yield stop
-    finally:
-        for number, handler in before.items():
-            signal.signal(number, handler)
 
 
 @contextmanager
 def at_once() -> Iterator[None]:
-    """Signals end the process while the body waits in an engine, where no handler of ours runs."""
-    before = {n: signal.signal(n, signal.SIG_DFL) for n in STOPS}
-    try:
+    """Let signals end the process while the body blocks in ADIOS2, where no handler can run."""
+    with handling(signal.SIG_DFL):
         yield
-    finally:
-        for number, handler in before.items():
-            signal.signal(number, handler)

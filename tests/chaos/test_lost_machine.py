@@ -14,6 +14,9 @@ from ray.cluster_utils import Cluster
 
 import workflow
 from workflow.journal import read_journal
+from workflow.ray_start import without_api_server
+
+pytestmark = pytest.mark.slow
 
 MANY = {"num_cpus": 8, "object_store_memory": 100 * 2**20}
 BIG = ["learners.model.encoder=[256, 512]", "learners.model.decoder=[512]"]  # too big for a receipt
@@ -24,7 +27,8 @@ NOTICED = {"health_check_period_ms": 500, "health_check_failure_threshold": 4}
 def cluster():
     """A head with little room, so that most of a run is on the machine that will die."""
     small = MANY | {"num_cpus": 1, "include_dashboard": False, "_system_config": NOTICED}
-    made = Cluster(initialize_head=True, head_node_args=small)
+    with without_api_server():
+        made = Cluster(initialize_head=True, head_node_args=small)
     yield made
     made.shutdown()
 
