@@ -102,13 +102,15 @@ class Recording:
                     f"{self.path}: no iteration from {self.first_step} to {self.last_step}. "
                     "Set first_step and last_step to what the recording holds."
                 )
+            seen.sort()
             gap = seen[-1] - seen[-2] if len(seen) > 1 else 1
             shift += seen[-1] - seen[0] + gap
 
     def _once(self) -> Iterator[tuple[Frame, ...]]:
         reader = self._open()
         try:
-            taken = 0
+            taken, total = 0, sum(map(self._wants, self._described.iterations))
+            passed_last = False
             for arrival in _arrivals(reader, self.path):
                 wanted = self._wants(arrival.iteration)
                 if wanted and taken % self.period == 0:
@@ -118,7 +120,8 @@ class Recording:
                 else:
                     arrival.release()
                 taken += wanted
-                if self.last_step is not None and arrival.iteration >= self.last_step:
+                passed_last |= self.last_step is not None and arrival.iteration >= self.last_step
+                if passed_last and taken >= total:
                     return  # what follows, or that nobody closed it, is of no interest
         finally:
             reader.close()

@@ -36,6 +36,7 @@ log = logging.getLogger(__name__)
 T = TypeVar("T")
 
 FACTS, FOLDER = "checkpoint.json", "checkpoints"
+FORMAT = 2  # 2 lists the iterations read ahead and counts unnumbered boxes; 1 has no version key
 MOMENTS, RESUME = "moments", "resume"
 UNDONE = "undone-"  # before the name of one that a run went back from
 ASIDE = ".old"  # ending of a checkpoint whose place a newer one of the same step takes
@@ -78,9 +79,10 @@ def write_checkpoint(
         parts[RESUME] = dict(rest.arrays)
     final = folder / f"step-{step:06d}"
     try:
-        _write(final, parts, rest, {"step": step, **facts})
+        _write(final, parts, rest, {"format": FORMAT, "step": step, **facts})
         _prune(folder, step=step, keep=keep)
     except (OSError, SafetensorError) as e:
+        _clear(folder)  # on a full disk, the summary needs the space
         raise CheckpointError(
             f"{final}: cannot write it: {e}. The last good one stays; free some disk space."
         ) from e
@@ -240,6 +242,8 @@ def _facts(path: Path) -> dict[str, Any]:
         raise _torn(path, str(e)) from e
     if not isinstance(facts, dict) or not isinstance(facts.get("files"), dict):
         raise _torn(path, f"a {FACTS} that does not say which files there are")
+    if facts.get("format", 1) not in range(1, FORMAT + 1):
+        raise CheckpointError(f"{path} has format {facts['format']!r}, which needs a newer Billow.")
     return facts
 
 

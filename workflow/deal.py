@@ -53,23 +53,21 @@ class HeldOut:
     def __init__(self, every: int) -> None:
         self._every = every
         self._seen = 0
-        self._newest = -1
+        self.known: set[int] = set()  # iteration numbers that have been decided
         self._chosen: set[int] = set()
 
     def choose(self, iteration: int) -> bool:
         """Whether this one is kept aside."""
-        if iteration > self._newest and is_held_out(self._seen, self._every):
+        if iteration not in self.known and is_held_out(self._seen, self._every):
             self._chosen.add(iteration)
-        self._newest = max(self._newest, iteration)
+        self.known.add(iteration)
         self._seen += 1
         return iteration in self._chosen
 
     def state(self, *, ahead: int) -> dict[str, Any]:
         """The last few, so many as are `ahead`, will be chosen from again."""
-        return {
-            "seen": self._seen - ahead, "newest": self._newest, "chosen": sorted(self._chosen)
-        }  # fmt: skip
+        return {"seen": self._seen - ahead, "chosen": sorted(self._chosen)}
 
     def load_state(self, state: Mapping[str, Any]) -> None:
-        self._seen, self._newest = state["seen"], state["newest"]
+        self._seen = state["seen"]
         self._chosen = set(state["chosen"])

@@ -56,6 +56,12 @@ class Epochs:
 
     # ------------------------------------------------------------ one turn
 
+    def produce(self) -> None:
+        """Step an inline producer. Its compile and compute time is not spent waiting for it."""
+        began = time.monotonic()
+        self.source.turn()
+        self._due += time.monotonic() - began
+
     def watch(self) -> None:
         """The way to the stream, the producer's life, a stall that lasts, training meanwhile."""
         intake = self._intake

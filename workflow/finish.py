@@ -81,14 +81,22 @@ def checkpoint_facts(plan: Plan, digest: str) -> dict[str, Any]:
 def write_summary(run: Run) -> dict[str, Any]:
     """Settle the ledger with the producer's own journal, and write summary.json."""
     summary = summarise(run)
-    write_json(run.folder / "summary.json", summary)
+    try:
+        write_json(run.folder / "summary.json", summary)
+    except OSError as e:
+        run.fail(f"summary.json could not be written: {e}")
+        summary |= {"status": run.status, "reason": run.reason}
     return summary
 
 
 def summarise(run: Run) -> dict[str, Any]:
     """The summary of a run; it is whole for a run that failed on its first step, too."""
+    _enter_unread(run)
+    run.ledger.reconcile()
     produced = produced_facts(run)
     balance = settle(run)
+    if run.status != "failed" and (problem := _problem(run, balance)):
+        run.fail(problem)
     wall_s = time.time() - run.began
     training, intake = getattr(run, "training", None), getattr(run, "intake", None)
     losses = run.losses
@@ -102,6 +110,7 @@ def summarise(run: Run) -> dict[str, Any]:
     return {
         "status": run.status,
         "reason": run.reason,
+        "signal": run.stop_asked or None,
         "stream_state": state.value if state else None,
         "frames_produced": balance.produced,
         "frames_seen": balance.received,
@@ -144,6 +153,50 @@ def summarise(run: Run) -> dict[str, Any]:
     }
 
 
+def _problem(run: Run, balance: Balance) -> str:
+    """Return why a run that raised no error has failed all the same, or an empty string."""
+    if not balance.closed:
+        return f"The ledger does not close: {'; '.join(balance.open[:3])}."
+    if run.digests and 2 * max(Counter(run.digests.values()).values()) <= len(run.digests):
+        return f"The learners ended with different weights: {run.digests}."
+    if run.stop_asked or run.training.steps > run.training.skipped:
+        return ""
+    if run.training.steps:
+        return f"Nothing was learned: all {run.training.steps} updates were skipped."
+    return f"No training step was taken: {_why_untrained(run, balance)}"
+
+
+def _why_untrained(run: Run, balance: Balance) -> str:
+    pacing = run.feed.pacing
+    if not balance.produced:
+        return "the source delivered no boxes."
+    missing = Counter({r: n for r, n in balance.reasons.items() if not r.startswith("untrained")})
+    text = f"{pacing.samples} of {balance.produced} boxes became training samples"
+    text += "".join(f"; {boxes} were {reason}" for reason, boxes in missing.most_common(2))
+    if not pacing.samples:
+        return f"{text}."
+    if pacing.warm:
+        return f"{text}, too few for a step. Raise replay.batches_per_sample."
+    return (
+        f"{text}. Each of the {pacing.parts} replay shards needs {pacing.first_samples} samples to "
+        f"start, and one has {min(pacing.per_shard)}. Use more data, or lower learners.count or "
+        "replay.batch_size."
+    )
+
+
+def _enter_unread(run: Run) -> None:
+    """Enter the boxes that readers had seen but not read when the run ended."""
+    if (intake := getattr(run, "intake", None)) is None:
+        return
+    for key in intake.under_way.order.unassigned():
+        run.ledger.produced(key)
+    for key in intake.under_way.unread():
+        run.ledger.produced(key)
+        entry = run.ledger.entries[key]
+        if run.status == "stopped" and not (entry.received or entry.fates):
+            run.ledger.end(key, Fate.UNREAD)
+
+
 def rates(
     run: Run, balance: Balance, produced: Mapping[str, Any], wall_s: float, training_s: float
 ) -> dict[str, float | None]:
@@ -175,7 +228,7 @@ def produced_facts(run: Run) -> dict[str, Any]:
                 for box in event["boxes"] if event["event"] in OF_BOXES else ():
                     key = Key(run.source.name_of(epoch), int(event["step"]), int(box))
                     if (fate := OF_BOXES[event["event"]]) is None:
-                        run.ledger.produced(key)
+                        run.ledger.published(key)
                     else:
                         run.ledger.told(key, fate, why=event["why"])
                 last = event if "wall_s" in event else last
@@ -197,15 +250,14 @@ def produced_facts(run: Run) -> dict[str, Any]:
 def settle(run: Run) -> Balance:
     """Bring every box of the run to its end."""
     intake = getattr(run, "intake", None)
-    for iteration in intake.under_way.pending() if intake is not None else ():
-        for box in (box for boxes in iteration.waiting.values() for box in boxes):
-            run.ledger.produced(Key(iteration.stream, iteration.number, box.index))
     whys = {
         StreamState.PRODUCER_LOST: "the producer died before it was read",
         StreamState.ENDED: PASSED_OVER,
     }
     ends = intake.standing.ends if intake is not None else {}
+    left = run.status == "stopped" and ends.get(run.source.name) not in whys
     run.ledger.settle(
+        unread=run.source.name if left else None,
         default_why="the run ended before it was read",
         by_stream={stream: whys[state] for stream, state in ends.items() if state in whys},
     )

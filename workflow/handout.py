@@ -52,7 +52,7 @@ class Handout:
             frames, why = self._inlet.read(boxes, self._wanted(held.offers(), offered=()))
             if keep:
                 self._copies[held.iteration] = Whole(held.boxes, frames, why)
-            for old in sorted(self._copies)[: -self._window]:
+            for old in list(self._copies)[: -self._window]:
                 del self._copies[old]
         return self._inlet.look()
 
@@ -74,10 +74,10 @@ class Handout:
             frames, why = self._inlet.read(list(needed.values()), records)
             there, size = dict(zip(needed, frames, strict=not why)), size_of(frames)
         else:
-            whole = self._copies.pop(iteration)
+            whole = self._copies[iteration]
             theirs, why = counterparts(wanted, whole.boxes, boxes), whole.why
             there = {b.index: f for b, f in zip(whole.boxes, whole.frames, strict=not why)}
-        self._copies = {n: whole for n, whole in self._copies.items() if n > iteration}
+        self._copies = {n: self._copies[n] for n in following(list(self._copies), iteration)}
         rows = {
             box.index: self._row(box, iteration, theirs.get(box.index), there, why)
             for box in wanted
@@ -111,6 +111,11 @@ class Handout:
             return dataclasses.replace(found, box=box)
         reason = found.reason if found is not None else why or "it has other boxes"
         return Dropped(key=Key(stream, iteration, box.index), by=f"stream {stream}", reason=reason)
+
+
+def following(copies: list[int], iteration: int) -> list[int]:
+    """Return the copied iterations that arrived after one; none follow the one still held open."""
+    return copies[copies.index(iteration) + 1 :] if iteration in copies else []
 
 
 def counterparts(boxes: Sequence[Box], theirs: Sequence[Box], count: int) -> dict[int, Box]:

@@ -58,6 +58,10 @@ class Inbox:
         """Whether one of these nodes has yet to answer."""
         return any(call.node in nodes for call in self._waiting)
 
+    def busy(self) -> bool:
+        """Return whether a call is outstanding, other than the start of a new actor."""
+        return any(call.method != "start" or call.node.host for call in self._waiting)
+
     def turn(self, timeout_s: float) -> None:
         """Wait until something is there, then deal with all that is, oldest call first."""
         self._answer(self._host.wait(list(self._waiting), timeout_s))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import time
+from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -26,6 +27,8 @@ class Inlet:
         self._reader: StreamReader | None = None
         self.arrival: Arrival | None = None  # the iteration that is held open
         self._said: StreamState | None = None
+        self._occurrences: Counter[int] = Counter()  # by iteration number
+        self._boxes = 0  # seen since the stream was opened: the ledger is reconciled with it
 
     @property
     def reader(self) -> StreamReader:
@@ -37,22 +40,31 @@ class Inlet:
         self.close()
         began = time.monotonic()
         self._reader = self._make_reader(stream, contact)
-        self._said = None
+        self._said, self._occurrences, self._boxes = None, Counter(), 0
         return {"name": self._name, "opened_s": time.monotonic() - began}
 
     def look(self) -> dict[str, Any] | None:
         """The next iteration's metadata, a change of the stream's state, or None: nothing new."""
         if self.arrival is None:
             self.arrival = self.reader.poll()
+            if self.arrival is not None:
+                self._occurrences[self.arrival.iteration] += 1
+                self._boxes += len(self.arrival.boxes)
         state = self.reader.state()
         arrival = self.arrival
         if arrival is None and state is self._said:
             return None
         self._said = state
+        stats = self.reader.stats()
         if arrival is None:
-            return {"state": state.value, "stats": dict(self.reader.stats())}
+            return {"state": state.value, "stats": dict(stats), "boxes_seen": self._boxes}
+        step = int(stats.get("step", -1))
         return {
             "state": StreamState.RUNNING.value,
+            "boxes_seen": self._boxes,
+            "occurrence": self._occurrences[arrival.iteration],
+            "position": int(stats["position"]) if "position" in stats else None,
+            "steps": range(max(0, step - int(stats.get("empty_steps", 0))), step + 1),
             "iteration": arrival.iteration,
             "time_s": arrival.time_s,
             "boxes": arrival.boxes,

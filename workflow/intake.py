@@ -54,8 +54,10 @@ class Intake:
         open_deadline_s: float,
         sign_of_life: Callable[[], str],
         partners: Sequence[Partner] = (),
+        foreign: bool = False,
     ) -> None:
         self._host, self._inbox = driver.host, driver.inbox
+        self._ledger = driver.ledger
         self._journal, self._restarts = driver.journal, driver.restarts
         self._start, self._open_deadline_s = start, open_deadline_s
         self._sign_of_life = sign_of_life  # of the producer, in words
@@ -65,7 +67,7 @@ class Intake:
         self.readers: dict[str, Reader] = {}
         self.under_way = UnderWay(
             driver.ledger, driver.journal, assignment=assignment, transforms=transforms,
-            shards=shards, held_out_every=held_out_every,
+            shards=shards, held_out_every=held_out_every, foreign=foreign,
         )  # fmt: skip
         deadlines = {"silent_s": transforms.silent_s, "open_deadline_s": open_deadline_s}
         self.matching = Matching(driver, self.under_way, partners, **deadlines)
@@ -224,7 +226,7 @@ class Intake:
         self.under_way.hand_over(
             reader.name,
             str(error),
-            seen={name: heir.seen for name, heir in heirs.items()},
+            seen={name: heir.position for name, heir in heirs.items()},
             hosts={name: heir.host for name, heir in heirs.items()},
         )
         self._restarts.note(reader.name, str(error))
@@ -303,6 +305,8 @@ class Intake:
             raise error
         if call.method in ("look", "look_and_take") and isinstance(error, DataError):
             reader.unreadable += 1
+            reader.unreadable_total += 1
+            self.under_way.order.unreadable(reader.unreadable_total)
             readers.pass_over(reader.name, reader.unreadable, error, self._journal)
             return
         self.lose(reader, error)
@@ -323,10 +327,12 @@ class Intake:
         reader.call, reader.empty = None, answer is None or "iteration" not in answer
         if answer is None:
             return
+        self._ledger.reader_counted(self.stream, answer["boxes_seen"])
         if "iteration" in answer:
             self.standing.news()
             self.standing.say(StreamState.RUNNING, self._last())
-            self.under_way.passed(reader.name, answer["iteration"])
+            reader.position = self.under_way.arrived(answer)
+            self.under_way.passed(reader.name, reader.position)
             reader.seen, reader.unreadable = answer["iteration"], 0
             if "receipt" in answer:
                 readers.note_seen(self._journal, answer["receipt"])
@@ -353,17 +359,19 @@ class Intake:
     def _go_on(self) -> None:
         """Have the actors that hold an iteration take of it what they are dealt."""
         holding = [r for r in self.readers.values() if r.held is not None]
-        for reader in sorted(holding, key=lambda r: r.seen):
+        for reader in sorted(holding, key=lambda r: r.position):
             assert reader.held is not None
-            if self.under_way.is_new(reader.seen):
+            repeat = self.under_way.order.is_repeat(reader.position)
+            if not repeat and self.under_way.is_new(reader.seen):
                 if not readers.may_deal(reader, self.readers.values()):
                     continue
-                members = readers.members(reader.seen, self.readers.values())
+                members = readers.members(reader.position, self.readers.values())
                 self.under_way.deal(reader.held, members)
                 self.matching.settle()  # of what has no partner nothing is read
                 self._away = False
             hosts = {r.name: r.host for r in self.readers.values()}
             boxes, shards, held_out = self.under_way.share(reader.held, reader.name, hosts)
+            boxes = [] if repeat else boxes
             reader.held, reader.level = None, True
             if self.matching.partners:
                 waiting = [it.number for it in self.under_way.pending()]
@@ -397,4 +405,4 @@ class Intake:
 
     def _last(self) -> int:
         """The newest iteration that a reader has seen; -1 without one."""
-        return max((r.seen for r in self.readers.values()), default=-1)
+        return max(((r.position, r.seen) for r in self.readers.values()), default=(-1, -1))[1]

@@ -335,9 +335,10 @@ def _is_ahead(event: Event | None, resume: Event) -> bool:
     if event is None or event["event"].partition("/")[0] not in ("stream", "frame"):
         return False
     step = number(event.get("step"))
-    return (
-        event.get("stream") == resume.get("stream") and step is not None and step > resume["after"]
-    )
+    if event.get("stream") != resume.get("stream") or step is None:
+        return False
+    ahead = resume.get("ahead")  # absent in checkpoints of format 1, where numbers only rise
+    return step in ahead if isinstance(ahead, list) else bool(step > resume["after"])
 
 
 def read_journal(path: Path, *, undone: bool = False) -> Events:

@@ -68,6 +68,7 @@ class Keeper:
         self._thread = ThreadPoolExecutor(max_workers=1)
         self._writing: Future[None] | None = None
         self._refused = False  # the last one
+        self.error = ""  # why the last checkpoint was not written
 
     def due(self) -> bool:
         """Whether nothing new may be begun: a checkpoint is due, and the last one is written."""
@@ -89,6 +90,7 @@ class Keeper:
         """The last checkpoint, of a run that has stopped."""
         self._until_answered()  # the one before
         self.wait()
+        self.error = "no learner or replay shard delivered its state"
         for _ in range(3):  # again, if a learner's weights are wrong, or a node died unnoticed
             if not self._run.team.able():
                 break
@@ -141,6 +143,10 @@ class Keeper:
                 "training": run.training.state(),
                 "feed": run.feed.state(),
                 "position": run.intake.under_way.position(),
+                "unnumbered": [
+                    (stream, fate.value, why, boxes)
+                    for (stream, fate, why), boxes in run.ledger.unnumbered.items()
+                ],
                 "wall_s": time.time() - run.began,
                 "restarts": run.replaced(),
                 "journal": run.journal.size(),
@@ -202,8 +208,9 @@ class Keeper:
         except BillowError as e:
             run.journal.write("checkpoint/refused", why=str(e))
             log.error("%s", e)
+            self.error = str(e)
             return
-        self._refused = False
+        self._refused, self.error = False, ""
         run.journal.write(
             "checkpoint/written", value=path.name, step=cut.step, wait_s=cut.wait_s,
             busy_s=time.monotonic() - began,

@@ -4,13 +4,15 @@ Every box that the run heard of ends in exactly one of these:
 
     before_join   the stream carried it before any reader of ours was there
     lost          it was produced and never came, or died with its reader (by whom, why)
+    unread        it was still in the stream when the run was stopped
     dropped       it came and was set aside on purpose (by whom, why)
     held_out      it became a sample of the held-out window
     trained       it became a sample that at least one applied update was computed from
     untrained     it became a sample that no update ever used (why)
 
 and on the way it is counted: produced, received, transformed, drawn (rows of batches), replayed
-(rows from the reservoir). A box without an end, or with two, keeps the ledger from closing.
+(rows from the reservoir). A box without an end, or with two, keeps the ledger from closing. So does
+a box that a stream's reader counted and the ledger never heard of.
 
 Beside the boxes stands how much data was offered, read and kept.
 """
@@ -31,6 +33,7 @@ PASSED_OVER = "its queue dropped it, or no reader was there"
 class Fate(enum.Enum):
     BEFORE_JOIN = "before_join"
     LOST = "lost"
+    UNREAD = "unread"
     DROPPED = "dropped"
     HELD_OUT = "held_out"
     TRAINED = "trained"
@@ -116,6 +119,11 @@ class Ledger:
     def __init__(self) -> None:
         self.entries: dict[Key, Entry] = {}
         self.bytes = Bytes()  # of the iterations that were handed on
+        # Boxes whose iteration number is unknown or repeated, by (stream, fate, why).
+        self.unnumbered: Counter[tuple[str, Fate, str]] = Counter()
+        self._reader_counts: dict[str, int] = {}  # stream -> most boxes that one reader counted
+        self._mismatches: list[str] = []
+        self._published: dict[str, dict[int, int]] = {}  # stream -> iteration -> place in it
         self._told: dict[Key, tuple[Fate, str]] = {}
         self._changed: set[Key] = set()  # since the last checkpoint
 
@@ -138,6 +146,30 @@ class Ledger:
 
     def produced(self, key: Key) -> None:
         self._entry(key).produced = True
+
+    def published(self, key: Key) -> None:
+        """Enter a box from its producer's journal. Call this in the order of the stream."""
+        self.produced(key)
+        places = self._published.setdefault(key.stream, {})
+        places.setdefault(key.iteration, len(places))
+
+    def reader_counted(self, stream: str, boxes: int) -> None:
+        """Record how many boxes one reader has seen since it opened the stream."""
+        self._reader_counts[stream] = max(self._reader_counts.get(stream, 0), boxes)
+
+    def reconcile(self) -> None:
+        """Compare the entries with the readers' own counts; a shortfall keeps the ledger open.
+
+        Call this before entering the producer's journal, which would fill the holes.
+        """
+        known = Counter(key.stream for key in self.entries)
+        for (stream, fate, _), boxes in self.unnumbered.items():
+            known[stream] += boxes if fate is Fate.DROPPED else 0  # no reader saw the others
+        self._mismatches = [
+            f"{stream}: a reader counted {boxes} boxes, but the ledger has {known[stream]}"
+            for stream, boxes in self._reader_counts.items()
+            if boxes > known[stream]
+        ]
 
     def told(self, key: Key, fate: Fate, *, why: str) -> None:
         """Its producer says that no reader gets it, and why: so it ends if it never comes."""
@@ -176,43 +208,62 @@ class Ledger:
         """Boxes that have not come to an end yet."""
         return [key for key, entry in self.entries.items() if not entry.fates]
 
-    def settle(self, *, default_why: str, by_stream: Mapping[str, str] | None = None) -> None:
+    def settle(
+        self,
+        *,
+        default_why: str,
+        by_stream: Mapping[str, str] | None = None,
+        unread: str | None = None,
+    ) -> None:
         """At the end of a run: boxes that were produced but never came, and samples never drawn.
 
         `by_stream`, else `default_why`, says why what a stream had after the last received
         iteration never came ("the producer died"). What the producer told of a box comes first. A
         box below the first received iteration of its stream was there before we were; one in
-        between was dropped by the stream's queue, or nobody read then.
+        between was dropped by the stream's queue, or nobody read then. `unread` names the stream
+        that a cleanly stopped run left: its remaining boxes are unread, not lost.
         """
         first: dict[str, int] = {}
         last: dict[str, int] = {}
         for key, entry in self.entries.items():
             if entry.received:
-                first[key.stream] = min(first.get(key.stream, key.iteration), key.iteration)
-                last[key.stream] = max(last.get(key.stream, key.iteration), key.iteration)
+                place = self._place(key)
+                first[key.stream] = min(first.get(key.stream, place), place)
+                last[key.stream] = max(last.get(key.stream, place), place)
         for key in self.without_end():
-            entry = self.entries[key]
+            entry, place = self.entries[key], self._place(key)
+            gap = place < last.get(key.stream, place)
+            fate, why = self._told.get(key, (Fate.LOST, ""))
             if entry.transformed:
                 self.end(
                     key, Fate.UNTRAINED, by="run", why="no update had used it when the run ended"
                 )
             elif entry.received:
                 continue  # no end for a box that came: the ledger stays open and says so
+            elif key.stream == unread and fate is Fate.LOST and not gap:
+                self.end(key, Fate.UNREAD)
             elif key in self._told:
-                fate, why = self._told[key]
                 self.end(key, fate, by="stream", why=why)
-            elif key.iteration < first.get(key.stream, key.iteration):
+            elif place < first.get(key.stream, place):
                 self.end(key, Fate.BEFORE_JOIN)
             else:
                 why = (by_stream or {}).get(key.stream, default_why)
-                gap = key.iteration < last.get(key.stream, key.iteration)
                 self.end(key, Fate.LOST, by="stream", why=PASSED_OVER if gap else why)
+
+    def _place(self, key: Key) -> int:
+        """Return a box's place in the producer's order, or else its iteration number."""
+        places = self._published.get(key.stream)
+        return key.iteration if places is None else places.get(key.iteration, len(places))
 
     def balance(self) -> Balance:
         """The sums, and every box for which they do not close."""
         fates = Counter({fate.value: 0 for fate in Fate})
         reasons: Counter[str] = Counter()
-        wrong: list[str] = []
+        wrong = [*self._mismatches]
+        for (_, fate, why), boxes in self.unnumbered.items():
+            fates[fate.value] += boxes
+            if why and boxes:
+                reasons[f"{fate.value}: stream: {why}"] += boxes
         for key, entry in self.entries.items():
             for fate, by, why in entry.fates:
                 fates[fate.value] += 1
@@ -222,7 +273,7 @@ class Ledger:
                 wrong.append(f"{key.stream} iteration {key.iteration} box {key.box}: {problem}")
         entries = self.entries.values()
         return Balance(
-            produced=sum(e.produced for e in entries),
+            produced=sum(e.produced for e in entries) + self.unnumbered.total(),
             received=sum(e.received for e in entries),
             transformed=sum(e.transformed for e in entries),
             drawn=sum(e.drawn for e in entries),

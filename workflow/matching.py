@@ -25,6 +25,7 @@ from typing import Any
 
 from workflow.errors import BillowError, DataError, NodeLost, StreamBroken
 from workflow.graph import Call, Handle, Joined
+from workflow.handout import following
 from workflow.inbox import Driver
 from workflow.ledger import Bytes
 from workflow.readers import AGAIN_S, LOOK_S, STUCK_S, Reader, pass_over
@@ -53,6 +54,7 @@ class Partner:
     why_not: str = ""  # it could not be opened
     try_at: float = 0.0  # when that is tried again
     at: int = -1  # newest iteration that it reported
+    highest: int = -1  # of the iteration numbers that it reported
     held: bool = False  # its node holds that one open
     copies: list[int] = field(default_factory=list)  # iterations that its node has in memory
     vain_at: float = 0.0  # asked then, it had nothing new; time.monotonic()
@@ -78,6 +80,7 @@ class Partner:
         self.opened, self.why_not, self.try_at, self.state = False, "", 0.0, None
         self.at, self.held, self.silent, self.told, self.unreadable = -1, False, False, False, 0
         self.copies.clear()
+        self.highest = -1
 
 
 class Matching:
@@ -122,7 +125,7 @@ class Matching:
         partners_follow = all(len(self._waiting(p)) <= p.window for p in self.partners)
         room = partners_follow and self._under_way.room()
         reader.empty = reader.empty and room
-        return room or self._under_way.needs(reader.name, reader.seen)
+        return room or self._under_way.needs(reader.name, reader.position)
 
     def patience_s(self) -> float:
         """How long to look for something new of the main stream: a partner may wait for it."""
@@ -178,7 +181,8 @@ class Matching:
 
     def _why_alone(self, partner: Partner, waiting: Sequence[Iteration]) -> str:
         """Why the oldest of these will never have this partner; nothing if it may."""
-        if partner.at > waiting[0].number:
+        position, oldest = self._under_way.order.first.get(partner.at), waiting[0]
+        if partner.at > oldest.number if position is None else position > oldest.position:
             return "has no such iteration"
         if partner.state is not None:
             return "has ended" if partner.state is StreamState.ENDED else "was lost"
@@ -202,8 +206,11 @@ class Matching:
                 return
         if partner.state is not None or (self._over and not len(self._under_way)):
             return
-        ahead = partner.held and partner.at > self._under_way.newest and not self._over
-        if ahead and not empty:
+        later = partner.at > self._under_way.newest
+        unordered = partner.at < partner.highest  # then its number says nothing about its place
+        expected = (later or unordered) and self._under_way.is_new(partner.at)
+        ahead = partner.held and expected and not self._over
+        if ahead and not empty and not self._waiting(partner):
             return  # the main stream may be about to come to it
         if ahead:
             partner.copies = [*partner.copies, partner.at][-partner.window :]
@@ -259,6 +266,7 @@ class Matching:
             partner.vain_at = call.made_at
         elif "iteration" in answer:
             partner.at, partner.held, partner.silent = answer["iteration"], True, False
+            partner.highest = max(partner.highest, partner.at)
             offered = Bytes(offered=answer["bytes"])
             self._under_way.count_bytes(offered, partner.at, partner.name)
             partner.seen, partner.unreadable = partner.seen + 1, 0
@@ -286,7 +294,7 @@ class Matching:
         call: Call, receipt: Any,
     ) -> None:  # fmt: skip
         partner.held = partner.held and partner.at != iteration.number
-        partner.copies = [number for number in partner.copies if number > iteration.number]
+        partner.copies = following(partner.copies, iteration.number)
         read = Bytes(read=receipt["bytes"])
         self._under_way.count_bytes(read, iteration.number, partner.name)
         self._under_way.read_s += receipt["read_s"]

@@ -42,6 +42,7 @@ def main(argv: Sequence[str] | None = None) -> None:
     options = parser.parse_args(argv)
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(name)s: %(message)s")
     end_with_parent()
+    signal.signal(signal.SIGUSR1, signal.SIG_IGN)  # a scheduler's warning is for the driver
     code = 3
     try:
         with Journal(

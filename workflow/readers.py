@@ -34,7 +34,8 @@ class Reader:
     node: Handle
     host: str | None = None
     call: Call | None = None  # the one call under way
-    seen: int = -1  # newest iteration it reported
+    seen: int = -1  # number of the last iteration it reported
+    position: int = -1  # of that iteration in the stream
     held: Mapping[str, Any] | None = None  # the iteration that it holds open, until it takes of it
     held_at: float = 0.0  # time.monotonic()
     empty: bool = False  # it was asked for a new iteration and found none
@@ -45,6 +46,7 @@ class Reader:
     newcomer: bool = False  # it came when the stream was under way: nobody waits for it
     leaving: bool = False  # it was asked to leave while the stream runs
     unreadable: int = 0  # steps in a row that were not as they should be
+    unreadable_total: int = 0  # in this stream
     left: bool = False  # at the end of the run
     refused_at: float | None = None  # since when nobody answers its open; time.monotonic()
     try_at: float = 0.0  # when it opens again
@@ -53,6 +55,7 @@ class Reader:
         """For another stream."""
         self.refused_at, self.try_at = None, 0.0
         self.seen, self.held, self.level = -1, None, False
+        self.position, self.unreadable_total = -1, 0
         self.state, self.opened, self.newcomer = None, False, False
 
     def may_open(self) -> bool:
@@ -101,14 +104,18 @@ def may_deal(reader: Reader, there: Iterable[Reader]) -> bool:
         return True
     reading = [r for r in there if r.reads()]
     if any(r.level for r in reading):
-        return not any(r.level and r.seen < reader.seen for r in reading)
+        return not any(r.level and r.position < reader.position for r in reading)
     waited_s = time.monotonic() - reader.held_at
     return all(r.held is not None for r in reading) or waited_s > LEVEL_S
 
 
 def members(number: int, there: Iterable[Reader]) -> dict[str, str | None]:
-    """Who holds this iteration or will come to it (name -> host); leaving ones stand back."""
-    come = [r for r in there if r.reads() and ((r.level and r.seen < number) or r.seen == number)]
+    """Return the hosts, by name, of readers that hold the position `number` or will reach it."""
+    come = [
+        r
+        for r in there
+        if r.reads() and (r.position == number or (r.level and r.position < number))
+    ]
     staying = [r for r in come if not r.leaving]
     return {r.name: r.host for r in staying or come}
 

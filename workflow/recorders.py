@@ -134,7 +134,7 @@ class InProcesses:
                 newest = last_recorded(journal_of(self._folder, epoch, self._partner))
                 if seen is not None and newest >= seen:
                     break
-                if newest > last:
+                if newest != last:
                     last, moved_at = newest, time.monotonic()
                 process.wait_gone(LOOK_S)
             process.stop()

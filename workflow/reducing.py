@@ -57,6 +57,8 @@ class Sent:
     missed: list[Any] = field(default_factory=list)
     applied: bool = False  # by somebody
     again: set[str] = field(default_factory=set)  # who got it a second time
+    in_sync: set[str] = field(default_factory=set)  # learners that had equal weights before it
+    digests: dict[Handle, str] = field(default_factory=dict)  # of their weights after it
 
     def left_for(self, name: str, host: Host) -> bool:
         """Whether there are several copies, and some are left: they are sent once more."""

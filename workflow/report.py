@@ -6,6 +6,7 @@ import math
 import shlex
 import sys
 import time
+from collections import Counter
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from types import TracebackType
@@ -14,7 +15,6 @@ from typing import TYPE_CHECKING, Any
 from rich.console import Console
 from rich.live import Live
 from rich.markup import escape
-from rich.table import Table
 
 from workflow import chain as chains
 from workflow import mirror, streams
@@ -114,12 +114,11 @@ class Screen:
 def print_summary(summary: Mapping[str, Any], folder: Path) -> None:
     """How a run ended, in a few lines."""
     console = Console()
-    table = Table(show_header=False, box=None, pad_edge=False)
     ledger = summary["ledger"]
     ends = ", ".join(
         f"{ledger[name]} {name.replace('_', ' ')}"
-        for name in ("trained", "held_out", "untrained", "dropped", "lost", "before_join")
-        if ledger[name]
+        for name in ("trained", "held_out", "untrained", "dropped", "lost", "unread", "before_join")
+        if ledger.get(name)
     )
     rows = {
         "status": summary["status"] + (f" ({summary['reason']})" if summary["reason"] else ""),
@@ -128,6 +127,7 @@ def print_summary(summary: Mapping[str, Any], folder: Path) -> None:
         f"first step after {_number(summary['first_step_s'])} s, {summary['wall_s']:.1f} s in all",
         "ledger": ("closed: " if summary["ledger_closed"] else "OPEN: ")
         + f"{ledger['produced']} boxes = {ends or '0'}",
+        **{fate: text for fate in ("dropped", "lost") if (text := _reasons(ledger, fate))},
         "data": str(Bytes(**summary["bytes"])),
         **{
             f"with {name}": f"{told['matched']} of its {told['iterations']} iterations matched, "
@@ -145,9 +145,18 @@ def print_summary(summary: Mapping[str, Any], folder: Path) -> None:
         rows["to go on"] = f"billow run --resume {folder}"
         if summary["reason"].startswith("limits.max_steps"):
             rows["to go on"] += f" limits.max_steps={2 * summary['training_steps']}"
-    for name, text in rows.items():
-        table.add_row(f"[bold]{name}[/bold]", escape(clean(text, 2000)))
-    console.print(table, soft_wrap=True)
+    width = max(map(len, rows))
+    for name, text in rows.items():  # not a table, which would cut long paths short
+        line = f"[bold]{escape(name):{width}}[/bold]  {escape(clean(text, 2000))}"
+        console.print(line, soft_wrap=True, highlight=False, emoji=False)
+
+
+def _reasons(ledger: Mapping[str, Any], fate: str) -> str:
+    """Return the most frequent reasons for one fate, with their numbers of boxes."""
+    prefix = f"{fate}: "
+    found = Counter({why: n for why, n in ledger["reasons"].items() if why.startswith(prefix)})
+    shown = [f"{n} by {why.removeprefix(prefix)}" for why, n in found.most_common(3)]
+    return "; ".join(shown + ["more in summary.json"] * (len(found) > len(shown)))
 
 
 def _recorded(facts: Mapping[str, Any]) -> str:

@@ -70,6 +70,13 @@ class Saved:
         position = self.rest.plain["position"]
         return epoch_of(position["stream"]), position["after"]
 
+    def includes(self, key: Key) -> bool:
+        """Return whether a box of the stored ledger had reached replay, or was only read ahead."""
+        position = self.rest.plain["position"]
+        if key.stream == position["stream"] and "ahead" in position:
+            return key.iteration not in position["ahead"]
+        return place(key) <= self.position
+
 
 def find(place: Path) -> Saved:
     """The newest whole checkpoint of a run folder; torn ones are passed over with a warning."""
@@ -223,8 +230,10 @@ def goes_on_elsewhere(plan: Plan) -> bool:
 def restore(run: Run, saved: Saved) -> None:
     """Bring a run that was just built to where the checkpoint was taken."""
     plain, position = saved.rest.plain, saved.rest.plain["position"]
-    until = saved.position
-    fill(run.ledger, part(saved, "ledger"), until=lambda key: place(key) <= until)
+    fill(run.ledger, part(saved, "ledger"), until=saved.includes)
+    for stream, fate, why, boxes in plain.get("unnumbered", ()):
+        if epoch_of(stream) < run.source.first:  # the others are read and counted again
+            run.ledger.unnumbered[stream, Fate(fate), why] = boxes
     run.ledger.bytes -= Bytes(**position["bytes_ahead"])
     if goes_on_elsewhere(run.plan):
         forget(run, saved)
@@ -253,6 +262,7 @@ def said(saved: Saved) -> dict[str, Any]:
         "since": saved.rest.plain["journal"],
         "stream": position["stream"],
         "after": position["after"],
+        "ahead": position.get("ahead"),
     }
 
 
@@ -266,7 +276,7 @@ def forget(run: Run, saved: Saved) -> None:
         else:
             continue
         for key in (Key(event["stream"], event["step"], box) for box in boxes):
-            if place(key) > saved.position and key not in run.ledger.entries:
+            if key not in run.ledger.entries:
                 run.ledger.produced(key)
                 run.ledger.end(key, Fate.LOST, by="run", why=FORGOTTEN)
 

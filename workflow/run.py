@@ -13,7 +13,7 @@ import signal
 import socket
 import time
 from collections.abc import Callable
-from functools import partial
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -37,6 +37,7 @@ from workflow.plan import Plan
 from workflow.processes import own_process
 from workflow.reducers import make_reducers
 from workflow.reducing import Reducers
+from workflow.stopping import StopRequests, StopWaiting, handling
 from workflow.team import Team
 from workflow.training import Training
 from workflow.types import StreamState
@@ -65,6 +66,7 @@ class Run:
         on_turn: Callable[[], None] = lambda: None,
         saved: resume.Saved | None = None,
         past: Past | None = None,
+        signals: bool = False,
     ) -> None:
         self.plan, self.folder, self.inline = plan, folder, inline
         self._on_turn, self._saved, self._past = on_turn, saved, past
@@ -75,7 +77,7 @@ class Run:
         self.exam = Exam(
             self.config.held_out, plan.learner, normaliser=plan.normaliser, journal=self.journal
         )
-        self.stop_asked = ""
+        self._signals, self._stop = signals, StopRequests()
         self.status, self.reason = "failed", ""
         self.losses: dict[str, dict[str, float]] = {}
         self.digests: dict[str, str] = {}
@@ -88,6 +90,10 @@ class Run:
 
     def go(self) -> dict[str, Any]:
         """Run to the end; the summary is returned and written whatever happens."""
+        with handling(self._stop.ask) if self._signals else nullcontext():
+            return self._execute()
+
+    def _execute(self) -> dict[str, Any]:
         if self._saved is not None:
             self.journal.write(RESUME, **resume.said(self._saved))
         self.journal.write("run/start", **own_process(), name=self.config.name, inline=self.inline)
@@ -103,14 +109,22 @@ class Run:
         host: Host | None = None
         self._heartbeat = Heartbeat(self.journal)
         try:
+            # Loading an inline producer, or connecting to a cluster, can block for minutes.
+            self._stop.waiting = self.inline
             self.source.start()
+            self._stop.waiting = self.config.cluster.address is not None
             host = self._make_host()
+            self._stop.waiting = False
             self._build(host)
             self._loop()
+            if self.team.initial_state is None and self.stop_asked:
+                raise StopWaiting  # the learners may never get their resources
             self._last_answers()
             self._measure()
             if self.status == "ended":
                 self.reason = self.epochs.after_the_end()
+        except StopWaiting:
+            self.status, self.reason = "stopped", f"by {self.stop_asked}, before training began"
         except BillowError as e:
             self.status, self.reason = "failed", f"{type(e).__name__}: {e}"
             log.error("%s", self.reason)
@@ -118,6 +132,7 @@ class Run:
             self.status, self.reason = "failed", repr(e)
             raise
         finally:
+            self._stop.waiting = False
             self._heartbeat.by_itself = True
             try:
                 summary = self._close(host)
@@ -134,17 +149,31 @@ class Run:
         self.source.stop()
         if self.keeper is not None:
             self.keeper.close()
-        summary = self._summary()
-        if host is not None:
-            host.close()
-        shutil.rmtree(self.folder / "replay", ignore_errors=True)  # samples beyond memory_mb
-        return summary
+        try:
+            return self._summary()
+        finally:
+            if host is not None:
+                host.close()
+            shutil.rmtree(self.folder / "replay", ignore_errors=True)  # samples beyond memory_mb
 
     def ask_to_stop(self, number: int = signal.SIGINT, frame: Any = None) -> None:
-        """Stop at the next step boundary, with a checkpoint; a second time, at once."""
-        if self.stop_asked:
-            raise KeyboardInterrupt
-        self.stop_asked = signal.Signals(number).name
+        """Stop at the next step boundary with a checkpoint, or at once on a repeated SIGINT."""
+        self._stop.ask(number, frame)
+
+    @property
+    def stop_asked(self) -> str:
+        """The name of the signal that requested a stop, or an empty string."""
+        return self._stop.name
+
+    @stop_asked.setter
+    def stop_asked(self, name: str) -> None:
+        self._stop.name = name
+
+    def fail(self, reason: str) -> None:
+        """Mark the run as failed, keeping the reason of an earlier failure."""
+        log.error("%s", reason)
+        earlier = self.reason if self.status == "failed" else ""
+        self.status, self.reason = "failed", "; ".join(filter(None, [earlier, reason]))
 
     # ------------------------------------------------------------ building
 
@@ -181,6 +210,7 @@ class Run:
             start=nodes.learner,
             names=[f"learner-{i}" for i in range(config.learners.count)],
             silent_s=config.learners.silent_s,
+            compare_weights=not config.reducer.votes,
         )
         reducers = make_reducers(plan, driver, nodes.reducer, self.team)
         self.training = Training(
@@ -211,6 +241,7 @@ class Run:
             open_deadline_s=config.source.stream.open_deadline_s,
             sign_of_life=self.source.sign_of_life,
             partners=nodes.partners(),
+            foreign=plan.producer is None,
         )
         self.epochs = Epochs(self.source, self.intake, self.training, config, self.journal)
         self.epochs.begin()
@@ -241,11 +272,15 @@ class Run:
         assert self.keeper is not None
         self._heartbeat.by_itself = False
         while not self._finished():
-            self.source.turn()
+            # Inline, compiling and opening the stream block this thread before there is any state.
+            fresh = not (self.intake.iterations or self.training.steps)
+            self._stop.waiting = self.inline and fresh
+            self.epochs.produce()
             if not self.keeper.due():
                 self.feed.turn(self.intake.ready)
                 self.training.turn()
             self.intake.turn()
+            self._stop.waiting = False
             self.inbox.turn(TURN_S)
             self.keeper.turn()
             self._look_after()
@@ -330,6 +365,8 @@ class Run:
         self.team.close()
         until = time.monotonic() + DRAIN_S
         while len(self.inbox) and time.monotonic() < until:
+            if self.stop_asked and self.team.able() and not self.inbox.busy():
+                break  # a replacement may never get its resources
             self.inbox.turn(TURN_S)
             self.team.watch()
             self.training.watch()
@@ -352,10 +389,14 @@ class Run:
         if not self.team.prepared():
             return
         self.digests = finish.digests(self.host, learners)
-        if not learners or self.team.initial_state is None:
+        if self.team.initial_state is None:
             return
         assert self.keeper is not None
         self.keeper.finish()  # first: whoever goes on from it knows of no last exam
+        if self.keeper.error:
+            self.fail(f"The final weights were not saved: {self.keeper.error}")
+        if not learners:
+            return
         self.losses = self.exam.conclude(
             self.host, learners[0].node, self.training.steps, self.feed.moments,
             self.team.initial_state,
@@ -388,8 +429,5 @@ def make_run(
     on_turn: Callable[[], None] = lambda: None,
     saved: resume.Saved | None = None,
 ) -> Run:
-    """A run whose SIGINT and SIGTERM stop it at a step boundary, with a checkpoint."""
-    run = Run(plan, folder, inline=inline, on_turn=on_turn, saved=saved)
-    for number in (signal.SIGINT, signal.SIGTERM):
-        signal.signal(number, partial(Run.ask_to_stop, run))
-    return run
+    """Return a run that SIGINT, SIGTERM and SIGUSR1 stop with a checkpoint while it executes."""
+    return Run(plan, folder, inline=inline, on_turn=on_turn, saved=saved, signals=True)

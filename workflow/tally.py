@@ -73,7 +73,8 @@ class Tally:
         self.checkpoint = ""
         self.notes: deque[str] = deque(maxlen=NOTES)
         self._epoch: int | None = None  # of the simulation
-        self._made: dict[int | None, int] = {}  # epoch -> its newest iteration
+        self._made: dict[int | None, int] = {}  # epoch -> number of iterations produced
+        self._in_this_life = 0  # iterations since the producer last started
         self._losses: dict[str, float] = {}  # of the learners, at step `_loss_step`
         self._loss_step: int | None = None
 
@@ -159,10 +160,10 @@ class Tally:
 
     def _producer_iteration(self, event: Event) -> None:
         """Boxes that a resumed run's simulation makes once more count once."""
-        step, made = step_of(event), self._made.get(self._epoch, -1)
-        if step is None or step > made:
+        self._in_this_life += 1
+        if self._in_this_life > self._made.get(self._epoch, 0):
             self.produced += _count(event)
-            self._made[self._epoch] = made if step is None else step
+            self._made[self._epoch] = self._in_this_life
 
     def _producer_load(self, event: Event) -> None:
         if self.stream_state == NOT_OPEN:
@@ -170,6 +171,7 @@ class Tally:
 
     def _producer_start(self, event: Event) -> None:
         self.producer, self._epoch = "running", whole(event.get("epoch"))
+        self._in_this_life = 0
         if self.stream_state == COMPILING:
             self.stream_state = NOT_OPEN
 
@@ -346,7 +348,7 @@ _QUIET = {"frame/lost", "frame/dropped"}  # counted; one line each would bury th
 _LOUD = {
     "run/state", "run/end", "stream/state", "reduce/skipped", "fault/inject", "fault/missed",
     "checkpoint/written", "checkpoint/refused", "learner/doubted", "learner/late",
-    "learner/rewound", "reducer/excluded", "vote/excluded", "cluster/small",
+    "learner/rewound", "reducer/excluded", "vote/excluded", "cluster/small", "learner/diverged",
 }  # fmt: skip
 _LOUD_VERBS = {"lost", "join", "start", "restart", "resume", "end", "torn", "broken"}
 

@@ -46,7 +46,11 @@ class Team:
         start: Callable[[str], tuple[Handle, Call]],
         names: list[str],
         silent_s: float,
+        compare_weights: bool = True,
     ) -> None:
+        """Start the learners. Turn `compare_weights` off where voting already compares them."""
+        self._compare_weights = compare_weights
+        self.diverged: set[Handle] = set()  # their gradients must not be used
         self._host, self._inbox, self._journal = driver.host, driver.inbox, driver.journal
         self._restarts, self._start, self._silent_s = driver.restarts, start, silent_s
         self.initial_state: Any = None  # payload: the state before the first step
@@ -122,6 +126,7 @@ class Team:
         if isinstance(update, Weights):
             self._newest = update
         sent = Sent(update=update, step=self.steps, waiting={m.name for m in self.able()})
+        sent.in_sync = set(self.in_step())
         for member in self.able():
             self._send(member, sent)
 
@@ -352,7 +357,36 @@ class Team:
             self._said[member.name] = sent.step, receipt["digest"]
         if member.name in sent.again:
             member.behind = None
+        if self._compare_weights and member.name in sent.in_sync and member.behind is None:
+            sent.digests[member.node] = receipt["digest"]
         self._settle(sent, member)
+
+    def _check_divergence(self, sent: Sent) -> None:
+        """Replace learners whose weights differ from the majority's after an update.
+
+        Raises:
+            QuorumError: The weights differ and there is no majority.
+        """
+        counts = Counter(sent.digests.values())
+        if len(counts) < 2:
+            return
+        (most, count), outstanding = counts.most_common(1)[0], sent.waiting & sent.in_sync
+        step = sent.step - 1
+        if 2 * count > len(sent.digests) + len(outstanding):
+            why = "its weights diverged from those of the majority"
+            for node in {n for n, digest in sent.digests.items() if digest != most} - self.diverged:
+                self.diverged.add(node)
+                self._journal.write("learner/diverged", learner=node.name, step=step, why=why)
+                self._said.pop(node.name, None)
+                self.lose(node, QuorumError(why))
+        elif not outstanding:
+            why = ", ".join(sorted(f"{n.name} has {d[:8]}" for n, d in sent.digests.items()))
+            self._journal.write("learner/diverged", step=step, why=why)
+            raise QuorumError(
+                f"The learners' weights diverged at step {step} and no majority agrees ({why}). "
+                "Check that the model and optimizer are deterministic and change weights only in "
+                "the optimizer step. On mixed hardware, set reducer.sends=weights."
+            )
 
     def _not_applied(self, sent: Sent, member: Member, call: Call, error: BillowError) -> None:
         """It is lost; or it lives, and the update is gone with a machine before it came here."""
@@ -373,6 +407,7 @@ class Team:
         If nobody got it, all still have the same weights: it is as if there had been none.
         """
         sent.waiting.discard(member.name)
+        self._check_divergence(sent)
         missed: list[Member] = [m for m in sent.missed if m in self.members.values()]
         if sent.waiting or not missed:
             return

@@ -191,6 +191,9 @@ class Training:
 
     def _go_on(self, step: Step) -> None:
         """Have what is owed computed, as far as somebody is there; reduce once all has come."""
+        for name in [n for n, call in step.offers.items() if call.node in self.team.diverged]:
+            del step.offers[name]
+            step.owed.add(name)
         there = self.team.in_step()
         for name in sorted(step.owed):
             others = there if self._stand_in else ()
@@ -241,7 +244,7 @@ class Training:
             **({} if by == name else {"instead_of": name}),
         )  # fmt: skip
         if not (step.waiting or step.owed):
-            self._reduce(step)
+            self._go_on(step)
 
     def _no_offer(self, step: Step, name: str, error: BillowError) -> None:
         call = step.waiting.pop(name)

@@ -11,6 +11,7 @@ samples once the records of all streams are there; see workflow/matching.py.
 
 from __future__ import annotations
 
+import logging
 import time
 from bisect import bisect
 from collections import deque
@@ -22,10 +23,14 @@ from workflow import assignments, deal
 from workflow.journal import Journal
 from workflow.ledger import Bytes, Fate, Ledger
 from workflow.protocols import Assignment
+from workflow.reconcile import ArrivalOrder
 from workflow.sections import Transforms
 from workflow.transit import BY_CHOICE
 from workflow.types import Array, Box, Dropped, Key
 
+log = logging.getLogger(__name__)
+
+MAX_WARNINGS = 5  # distinct drop reasons that are logged; the summary has all of them
 BEYOND = "beyond transforms.boxes_per_actor"
 NO_PARTNER = "partner"  # who drops boxes that another stream of the simulation has nothing of
 TWICE = "came a second time, together with others that others had made"
@@ -55,6 +60,8 @@ class Iteration:
     rows: dict[str, dict[str, Rows]] = field(default_factory=dict)  # by partner and reader
     dealt_at: float = field(default_factory=time.monotonic)
     alone: bool = False  # a partner does not have it: nothing is made of it
+    position: int = 0  # in the stream
+    highest_before: int = -1  # highest iteration number that preceded it
 
     def to_come(self) -> bool:
         """Whether a reader has yet to take or copy boxes."""
@@ -92,6 +99,7 @@ class UnderWay:
         transforms: Transforms,
         shards: int,
         held_out_every: int,
+        foreign: bool = False,
     ) -> None:
         self._ledger, self._journal = ledger, journal
         self._assignment, self._per_actor = assignment, transforms.boxes_per_actor
@@ -105,8 +113,12 @@ class UnderWay:
         self.iterations = self.received = self.spoilt = 0  # spoilt: boxes dropped, not by choice
         self.read_s = self.compute_s = 0.0
         self._pending: dict[int, Iteration] = {}
-        self._finished = -1  # newest iteration handed on
-        self.newest = -1  # dealt
+        self._foreign = foreign
+        self.order = ArrivalOrder("", ledger, foreign=foreign)
+        self._taken: set[int] = set()  # iteration numbers that were assigned, also before a resume
+        self.newest = self._highest = -1  # of these: the last, and the highest
+        self._skip_until = -1  # a resumed run skips everything up to this iteration
+        self._warned: set[tuple[str, str]] = set()
         self.earlier = 0  # iterations before the run was resumed
         self._recent: deque[int] = deque(maxlen=1000)  # iterations handed on
         self._recalled: frozenset[int] = frozenset()  # of before the resume: stages remember them
@@ -115,19 +127,44 @@ class UnderWay:
 
     def begin(self, stream: str) -> None:
         """Another stream: its iterations are counted anew."""
-        self.stream, self._finished, self.newest, self.begun = stream, -1, -1, False
+        for key in self.order.unassigned():
+            self._ledger.produced(key)
+        self.order = ArrivalOrder(stream, self._ledger, foreign=self._foreign)
+        self.stream, self.begun = stream, False
+        self.newest = self._highest = self._skip_until = -1
         self._recent.clear()
+        self._taken.clear()
+
+    def arrived(self, answer: Mapping[str, Any]) -> int:
+        """Record an iteration that a reader found, and return its position in the stream."""
+        position, number = self.order.report(answer), answer["iteration"]
+        if number <= self._skip_until:
+            self._taken.add(number)
+        if number >= self._skip_until:
+            self._skip_until = -1
+        return position
+
+    def unread(self) -> list[Key]:
+        """Return the boxes that readers have seen and not yet read."""
+        waiting = (
+            self._key(it, box)
+            for it in self.pending()
+            for own in it.waiting.values()
+            for box in own
+        )
+        unassigned = (key for key in self.order.unassigned() if self.is_new(key.iteration))
+        return [*waiting, *unassigned]
 
     def position(self) -> dict[str, Any]:
         """Up to where replay has the stream; what is ahead of that comes again after a resume."""
-        ahead = [*self.ready, *self._pending.values()]
-        stream, after = self.stream, self._finished
-        if self.ready:
-            stream, after = self.ready[0].stream, self.ready[0].number - 1
+        ahead = [*self.ready, *self.pending()]
+        stream = ahead[0].stream if ahead else self.stream
+        again = [it.number for it in ahead if it.stream == stream]
         return {
             "stream": stream,
-            "after": after,
-            "recent": [number for number in self._recent if number <= after],
+            "after": ahead[0].highest_before if ahead else self._highest,
+            "ahead": again,
+            "recent": [number for number in self._recent if number not in again],
             "iterations": self.earlier + self.iterations - len(ahead),
             "held_out": self._held_out.state(ahead=sum(it.held_out is not None for it in ahead)),
             "bytes_ahead": vars(sum((it.bytes for it in self.ready), Bytes())),
@@ -137,8 +174,13 @@ class UnderWay:
 
     def go_on(self, position: Mapping[str, Any], *, remembers: int) -> None:
         """Take of this stream what comes behind the position; the chain `remembers` so many."""
+        keys = self._ledger.entries
+        self._held_out.known = {key.iteration for key in keys}
+        self.order.counts_before_join = not keys
         if position["stream"] == self.stream:
-            self._finished = position["after"]
+            self._highest = self._skip_until = position["after"]
+            self._taken = {key.iteration for key in keys if key.stream == self.stream}
+            self._taken.update(position["recent"])
             self._recent.extend(position["recent"])
             self._recalled = frozenset([*self._recent][-remembers:] if remembers else ())
         self.earlier = position["iterations"]
@@ -155,19 +197,19 @@ class UnderWay:
 
     def is_new(self, number: int) -> bool:
         """Whether it still has to be dealt."""
-        return number > self._finished and number not in self._pending
+        return number not in self._taken
 
     def pending(self) -> list[Iteration]:
         """Iterations that are dealt and not finished, oldest first."""
-        return [self._pending[number] for number in sorted(self._pending)]
+        return sorted(self._pending.values(), key=lambda it: it.position)
 
     def waits_for(self, reader: str) -> bool:
         """Whether boxes are still to come from a reader."""
         return any(reader in it.waiting for it in self._pending.values())
 
     def needs(self, reader: str, seen: int) -> bool:
-        """Whether a reader that is at `seen` has to look on, to come to what it was dealt."""
-        later = [it for it in self._pending.values() if it.number > seen]
+        """Whether a reader at position `seen` has to look on, to come to what it was dealt."""
+        later = [it for it in self._pending.values() if it.position > seen]
         return any(reader in it.waiting and reader not in it.copied for it in later)
 
     def room(self) -> bool:
@@ -194,10 +236,14 @@ class UnderWay:
             offers=answer["offers"],
             shards=deal.shards_of(self.stream, number, boxes, self.shards),
             bytes=Bytes(offered=answer["bytes"]),
+            position=self.order.report(answer),
+            highest_before=self._highest,
         )
+        self.order.assigned(number)
+        self._taken.add(number)
         self.iterations += 1
         self.begun, self.offers = True, answer["offers"]
-        self.newest = max(self.newest, number)
+        self.newest, self._highest = number, max(self._highest, number)
         if not self.partnered:
             self.count(iteration)
         self._share_out(iteration, boxes, readers)
@@ -231,12 +277,12 @@ class UnderWay:
     def hand_over(self, reader: str, why: str, seen: Mapping[str, int], hosts: Hosts) -> None:
         """A reader is gone: what it was dealt goes to readers that have yet to come there.
 
-        `seen` is the newest iteration of each reader that stays. What none of them can still
+        `seen` is the position of each reader that stays. What none of them can still
         reach is lost.
         """
         for iteration in self._pending.values():
             boxes = iteration.left_by(reader)
-            heirs = {name: hosts[name] for name, at in seen.items() if at < iteration.number}
+            heirs = {name: hosts[name] for name, at in seen.items() if at < iteration.position}
             if boxes and heirs:
                 self._share_out(iteration, boxes, heirs)
                 self._journal.write(
@@ -339,25 +385,23 @@ class UnderWay:
         self.received += 1
 
     def passed(self, reader: str, number: int | None) -> None:
-        """A reader is at `number` (None: at the end): what it was dealt before never came."""
+        """A reader is at position `number` (None: the end): its earlier boxes never came."""
         for iteration in self._pending.values():
             if reader in iteration.copied:
                 continue  # it waits for the partners
-            if number is None or iteration.number < number:
+            if number is None or iteration.position < number:
                 boxes = iteration.left_by(reader)
                 self._lose(iteration, boxes, reader, "the stream passed it over")
         self.hand_on()
 
     def hand_on(self) -> None:
         """Move finished iterations to `ready`, oldest first."""
-        while self._pending:
-            oldest = min(self._pending)
-            if self._pending[oldest].waiting:
+        for iteration in self.pending():
+            if iteration.waiting:
                 return
-            self._finished = oldest
-            iteration = self._pending.pop(oldest)
-            self._recent.append(oldest)
-            self.count_bytes(iteration.bytes, oldest, self.stream)
+            del self._pending[iteration.number]
+            self._recent.append(iteration.number)
+            self.count_bytes(iteration.bytes, iteration.number, self.stream)
             if not iteration.alone:
                 self.ready.append(iteration)
 
@@ -389,6 +433,10 @@ class UnderWay:
             self.spoilt += item.by not in (BY_CHOICE, NO_PARTNER)
             by_reason.setdefault((item.by, item.reason), []).append(item)
         for (by, why), items in by_reason.items():
+            news = (by, why) not in self._warned and len(self._warned) < MAX_WARNINGS
+            if news and by not in (BY_CHOICE, NO_PARTNER):
+                self._warned.add((by, why))
+                log.warning("%s drops boxes of iteration %d: %s", by, items[0].key.iteration, why)
             self._journal.write(
                 "frame/dropped",
                 value=len(items),

@@ -225,7 +225,7 @@ def test_what_does_not_fit_together_is_refused_before_anything_starts(
     assert not (tmp_path / "run").exists()
 
 
-def test_boxes_that_were_dealt_when_the_run_was_stopped_are_counted_lost(run_small):
+def test_boxes_that_were_dealt_when_the_run_was_stopped_are_counted_unread(run_small):
     """Of a simulation that is not ours there is no other word of them."""
     box, key = Box(index=0, offset=(0, 0), extent=(1, 1)), Key("khi", 10**6, 0)
 
@@ -236,7 +236,7 @@ def test_boxes_that_were_dealt_when_the_run_was_stopped_are_counted_lost(run_sma
             under_way.deal({**seen, "offers": ()}, {"transform-0": None})
 
     stopped = run_small("limits.max_steps=2", inline=True, on_turn=deal)
-    assert stopped.run.ledger.entries[key].fates[0][0] is Fate.LOST
+    assert stopped.run.ledger.entries[key].fates[0][0] is Fate.UNREAD
     assert stopped.summary["ledger_closed"], stopped.explain()
 
 

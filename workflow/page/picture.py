@@ -42,6 +42,7 @@ ENDS = {  # of a box, in the ledger of summary.json
     "untrained": "made into samples, not learnt from",
     "dropped": "set aside",
     "lost": "lost",
+    "unread": "unread when the run stopped",
     "before_join": "before the run joined",
 }
 

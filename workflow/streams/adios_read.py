@@ -21,10 +21,10 @@ import numpy as np
 from workflow.errors import ConfigError, DataError, StreamBroken, StreamError
 from workflow.streams.adios import EngineStep, message_of
 from workflow.streams.adios_engine import engine_room
-from workflow.streams.adios_index import Recall
+from workflow.streams.adios_index import CHANGED, Recall
 from workflow.streams.adios_open import Opened, open_bp, open_sst
 from workflow.streams.contact import Contact, contact_name
-from workflow.streams.openpmd import RANK_TABLE, hosts_of
+from workflow.streams.openpmd import GROUPS, RANK_TABLE, hosts_of
 from workflow.streams.openpmd_contents import Contents
 from workflow.streams.openpmd_read import Iteration
 from workflow.streams.openpmd_step import Notices, iterations_of, software_of
@@ -36,6 +36,7 @@ from workflow.types import StreamState
 
 log = logging.getLogger(__name__)
 Status = engine_room.StepStatus
+PER_STEP = 2**16  # positions reserved for the iterations of one engine step
 
 
 class AdiosReader:
@@ -77,6 +78,7 @@ class AdiosReader:
         self._last: tuple[int, Contents | None] = -1, None  # mark of its names, what it had
         self._hosts: list[str] = []
         self._last_step: int | None = None
+        self._empty_steps = 0  # since the last iteration
         self._stats = dict.fromkeys(("iterations", "bytes_read", "gaps", "missed_before_join"), 0.0)
         self._stats["last_iteration"] = -1.0
         self._wait_s = -1.0 if waits else 0.0  # of a begin_step: for ever, or not at all
@@ -126,6 +128,7 @@ class AdiosReader:
                 return None
             if not self._waiting:
                 self._end_step()  # a step without an iteration, such as one of root attributes
+                self._empty_steps += 1
                 continue
             assert self._step is not None
             number, base = self._waiting.pop(0)
@@ -147,8 +150,20 @@ class AdiosReader:
                 ) from e
             self._stats["iterations"] += 1
             self._stats["last_iteration"] = float(number)
+            self._note_position(self._step)
             return self._held
         return None
+
+    def _note_position(self, step: EngineStep) -> None:
+        """Record where the held iteration is in a live stream; all its readers agree on this."""
+        if self._last_step is None:
+            return
+        number, empty, self._empty_steps = self._last_step, self._empty_steps, 0
+        self._stats["position"] = float((number + 1) * PER_STEP - len(self._waiting))
+        if step.attribute(CHANGED) is not None:
+            # Billow's writer counts its iterations, leaving out steps that only admit readers.
+            number, empty = int(step.attribute(GROUPS + "/")), 0
+        self._stats["step"], self._stats["empty_steps"] = float(number), float(empty)
 
     def _like(self, base: str) -> Contents | None:
         """What the last iteration had, if this one has the same."""
@@ -319,7 +334,11 @@ class AdiosReader:
                 log.warning("%s: closing failed: %s", self.name, message_of(e))
 
     def stats(self) -> Mapping[str, float]:
-        """iterations, bytes_read, gaps, missed_before_join, last_iteration (-1: none), quiet_s."""
+        """iterations, bytes_read, gaps, missed_before_join, last_iteration (-1: none), quiet_s.
+
+        A live stream adds, for the last iteration: its `position`, the writer's `step`, and the
+        `empty_steps` directly before it.
+        """
         quiet = 0.0 if self._quiet_since is None else self._clock() - self._quiet_since
         now = 0 if self._step is None else self._step.bytes_read
         return {**self._stats, "bytes_read": self._stats["bytes_read"] + now, "quiet_s": quiet}

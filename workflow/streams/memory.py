@@ -51,6 +51,7 @@ class MemoryStream:
         self._early: deque[Frames] = deque()  # block: put before all readers came
         self._backlog: Backlog[Frames | Path] = Backlog(pressure)  # the other choices
         self._spool: Spool | None = None
+        self.delivered = 0  # iterations put into the readers' queues
         self._size = 0  # of the newest iteration
         self._missed: list[Missed] = []
         self.ending: StreamState | None = None
@@ -87,6 +88,7 @@ class MemoryStream:
         self._stats["last_iteration"] = float(copies[0].iteration)
         self._stats["bytes"] += self._size
         if self._pressure.on_full == "block":
+            self.delivered += 1
             for queue in self._all_queues():
                 queue.append(copies)
         else:
@@ -122,6 +124,7 @@ class MemoryStream:
             and (waiting := self._backlog.take()) is not None
         ):
             frames = self._frames(waiting.item)
+            self.delivered += 1
             for queue in self._queues:
                 queue.append(frames)
         if self.ending is not None and not self.waiting():
@@ -324,6 +327,7 @@ class MemoryReader:
             self._state = ended or StreamState.RUNNING
             return None
         self.held = MemoryArrival(self._queue.popleft(), self)
+        self._stats["position"] = float(self._stream.delivered - len(self._queue))
         self._stats["iterations"] += 1
         self._stats["last_iteration"] = float(self.held.iteration)
         return self.held
