@@ -35,12 +35,13 @@ from rich.table import Table
 from workflow import chain as chains
 from workflow import streams
 from workflow.config import read_config
+from workflow.examples import EXAMPLES_FOLDER
 from workflow.folder import make_run_folder
 from workflow.plan import plan
 from workflow.run import Run
 from workflow.types import Array, Frame, Hosting
 
-CONFIG = Path(__file__).parents[1] / "configs" / "khi-forgetting.yaml"
+CONFIG = EXAMPLES_FOLDER / "khi-forgetting.yaml"
 SEEDS = (1, 2, 3, 4, 5)
 QUICK = ["source.producer.last_step=1200", "source.producer.period=40"]
 STRATEGIES: dict[str, list[str]] = {

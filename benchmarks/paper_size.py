@@ -11,16 +11,16 @@ from __future__ import annotations
 import argparse
 import resource
 import time
-from pathlib import Path
 
 import numpy as np
 
 from learners.learner import Learner
 from workflow.config import read_config
+from workflow.examples import EXAMPLES_FOLDER
 from workflow.plan import plan
 from workflow.types import Batch, Key, Update
 
-CONFIG = Path(__file__).parents[1] / "configs" / "paper-size.yaml"
+CONFIG = EXAMPLES_FOLDER / "paper-size.yaml"
 PARTICLES = 30_000
 
 

@@ -28,6 +28,7 @@ from benchmarks.processes import ROOT
 from benchmarks.rows import row, show
 from workflow import streams
 from workflow.config import read_config
+from workflow.examples import EXAMPLES_FOLDER
 from workflow.plan import plan
 from workflow.ranges import Draw, Spread, cut
 from workflow.types import Array, Box, Frame, Grid, Hosting, Series, StreamState, Unit
@@ -168,7 +169,7 @@ def _picongpu() -> Iterator[Array]:
 def _ours() -> Iterator[Array]:
     """Of the last iteration of the laptop's plasma."""
     steps = ["source.producer.first_step=1000", "source.producer.last_step=1000"]
-    config = read_config(ROOT / "configs" / "khi-laptop.yaml", steps)
+    config = read_config(EXAMPLES_FOLDER / "khi-laptop.yaml", steps)
     producer = plan(config).producer
     assert producer is not None
     for frames in producer.iterations(config.seed, hosting=Hosting.PROCESSES):

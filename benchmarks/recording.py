@@ -28,6 +28,7 @@ from benchmarks.rows import row, show
 from producers.khi import KelvinHelmholtz
 from workflow import streams
 from workflow.copies import POLL_S, Copies
+from workflow.examples import EXAMPLES_FOLDER
 from workflow.record import Recorder
 from workflow.streams.adios_write import AdiosWriter
 from workflow.streams.archive_write import ArchiveWriter
@@ -36,7 +37,7 @@ from workflow.streams.openpmd_layout import lay_out
 from workflow.types import Hosting
 
 ROOT = Path(__file__).parents[1]
-REAL = ROOT / "configs" / "data" / "picongpu_khi2d_growth.bp5"
+REAL = EXAMPLES_FOLDER / "data" / "picongpu_khi2d_growth.bp5"
 MIB = 2**20
 GRIDS = {"small": (32, 48), "large": (192, 192)}  # cells, 25 particles of each species in each
 ITERATIONS = {"small": 20, "large": 5}

@@ -19,8 +19,10 @@ from typing import Any
 from rich.console import Console
 from rich.table import Table
 
+from workflow.examples import EXAMPLES_FOLDER
+
 ROOT = Path(__file__).parents[1]
-CONFIG = ROOT / "configs" / "khi-laptop.yaml"
+CONFIG = EXAMPLES_FOLDER / "khi-laptop.yaml"
 QUICK = ["source.producer.last_step=700"]
 MIB = 2**20
 

@@ -9,16 +9,20 @@ import inspect
 import json
 import logging
 import os
+import signal
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
 from workflow import doctor, evaluate_command, plugins, replay_step, template, watch_command
 from workflow.config import Config, read_config
 from workflow.errors import BillowError, CheckpointError, ConfigError, DataError, harmless
-from workflow.plan import Plan, plan
+from workflow.examples import example_names, example_text
+from workflow.install import version
 from workflow.report_command import add_report_commands
+from workflow.stopping import handling
 from workflow.types import StreamState
 
 DONE, BAD_INPUT, FAILED, INTERRUPTED, UNREAD = 0, 2, 3, 130, 141
@@ -145,6 +149,7 @@ def _parser() -> argparse.ArgumentParser:
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     parser.add_argument("--verbose", action="store_true", help="say more on standard error")
+    parser.add_argument("--version", action="version", version=f"billow {version()}")
     commands = parser.add_subparsers(required=True, metavar="COMMAND")
 
     def add(
@@ -186,8 +191,8 @@ def _parser() -> argparse.ArgumentParser:
     simulate.add_argument(
         "--radiation", type=Path, metavar="PATH", help="on a stream of its own, as PIConGPU's"
     )
-    simulate.add_argument("--plot", action="store_true", help="draw a PNG; needs billow[plot]")
-    simulate.add_argument("--movie", action="store_true", help="draw a GIF; needs billow[plot]")
+    simulate.add_argument("--plot", action="store_true", help="draw a PNG; needs matplotlib")
+    simulate.add_argument("--movie", action="store_true", help="draw a GIF; needs matplotlib")
     simulate.add_argument("--plain", action="store_true", help="lines instead of a progress bar")
     record = add("record", _record, "keep a stream as a zarr archive", RECORD_EXAMPLES)
     record.add_argument("source", type=Path, metavar="STREAM")
@@ -231,7 +236,8 @@ def _parser() -> argparse.ArgumentParser:
         add("watch", watch_command.run, watch_command.WHAT, watch_command.EXAMPLES)
     )
     add("doctor", lambda _: doctor.report(), "what this machine can do, in words", "")
-    add("init", _init, "print a commented config template", "example: billow init > my.yaml")
+    init = add("init", _init, "print a commented config", "example: billow init > my.yaml")
+    init.add_argument("--example", metavar="NAME", help=f"one of {', '.join(example_names())}")
     add("schema", _schema, "print the JSON schema of the config, for editors", "")
     bench = add("bench", _bench, "measure against peers, in one run", "example: billow bench pic")
     bench.add_argument("name", help=f"one of {', '.join(_benchmarks())}")
@@ -247,46 +253,42 @@ def _add_config(command: argparse.ArgumentParser) -> None:
     command.add_argument("overrides", nargs="*", metavar="key=value", help=OVERRIDES)
 
 
-def _read(options: argparse.Namespace) -> tuple[Config, Plan]:
-    overrides = list(options.overrides)
-    if getattr(options, "address", None):
-        overrides.append(f"cluster.address={json.dumps(options.address)}")
-    config = read_config(Path(options.config), overrides)
-    try:
-        return config, plan(config)
-    except ConfigError as e:
-        raise ConfigError(f"{options.config}: {e}") from e
-
-
 def _run(options: argparse.Namespace) -> int:
-    from workflow import folder as folders
-    from workflow import report, resume
-    from workflow.run import make_run
-
-    saved = None
-    if options.resume is not None:
-        saved = resume.find(options.resume.resolve())
-        given = [] if options.config is None else [options.config]
-        options.overrides, options.config = given + options.overrides, saved.home / "config.yaml"
-    elif options.config is None:
-        raise ConfigError("run: wanted CONFIG, or --resume RUNFOLDER, got neither.")
-    config, built = _read(options)
-    if saved is None:
-        folder = folders.make_run_folder(options.out, config.name)
-    else:
-        resume.fits(built, saved)
-        folder = resume.take_up(saved, options.out)
-        print(f"goes on from {saved.path.name} of {saved.home}", flush=True)
-    folders.describe_run(folder, built, inline=options.inline, command=sys.argv)
-    view = report.Screen(folder, plain=options.plain)
-    watch_command.start_page(folder, options)
-    run = make_run(built, folder, inline=options.inline, on_turn=view.turn, saved=saved)
-    with view:
-        summary = run.go()
-    report.print_summary(summary, folder)
+    with handling(signal.default_int_handler):  # until the run has state worth saving
+        summary = _launch(options)
     if summary["status"] == "failed":
         return FAILED
-    return INTERRUPTED if run.stop_asked else DONE
+    return INTERRUPTED if summary["signal"] else DONE
+
+
+def _launch(options: argparse.Namespace) -> dict[str, Any]:
+    from workflow import report, resume
+    from workflow.launch import launch
+
+    config, overrides, saved = options.config, list(options.overrides), None
+    if options.resume is not None:
+        saved = resume.find(options.resume.expanduser().resolve())
+        overrides = overrides if config is None else [config, *overrides]
+        config = saved.home / "config.yaml"
+    elif config is None:
+        raise ConfigError("run: wanted CONFIG, or --resume RUNFOLDER, got neither.")
+    if options.address:
+        overrides.append(f"cluster.address={json.dumps(options.address)}")
+
+    @contextmanager
+    def observer(folder: Path) -> Iterator[Callable[[], None]]:
+        if saved is not None:
+            print(f"goes on from {saved.path.name} of {saved.home}", flush=True)
+        view = report.Screen(folder, plain=options.plain)
+        watch_command.start_page(folder, options)
+        with view:
+            yield view.turn
+
+    folder, summary = launch(
+        config, *overrides, out=options.out, inline=options.inline, saved=saved, observer=observer
+    )
+    report.print_summary(summary, folder)
+    return summary
 
 
 def _simulate(options: argparse.Namespace) -> int:
@@ -351,14 +353,15 @@ def _export(options: argparse.Namespace) -> int:
 
 def _check(options: argparse.Namespace) -> int:
     from workflow import report
+    from workflow.launch import load_plan
 
-    config, built = _read(options)
-    report.print_estimate(config, built)
+    built = load_plan(options.config, *options.overrides)
+    report.print_estimate(built.config, built)
     return DONE
 
 
 def _init(options: argparse.Namespace) -> int:
-    print(template.TEMPLATE, end="")
+    print(example_text(options.example) if options.example else template.TEMPLATE, end="")
     return DONE
 
 

@@ -17,6 +17,7 @@ from typing import Any
 import numpy as np
 
 from workflow.folder import PACKAGES, _version
+from workflow.install import install_command
 from workflow.types import Box, Frame, Grid, Series, StreamState, Unit
 
 STEPS = 3
@@ -173,5 +174,5 @@ def _torch() -> str:
 def _tensorboard() -> str:
     version = _version("tensorboard")
     if version is None:
-        raise ImportError("curves are not mirrored; pip install 'billow[tensorboard]'")
+        raise ImportError(f"not installed. Run: {install_command('tensorboard')}")
     return f"curves are mirrored, tensorboard {version}"

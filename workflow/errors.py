@@ -10,11 +10,14 @@
     │   └── PayloadLost             it lives; what it needed is gone with the machine that held it
     ├── ClusterLost                 the head of the cluster is gone, and all nodes with it
     ├── QuorumError                 too few learners are left for the run to go on
+    ├── RunFailed                   `billow.run` or `billow.resume` ended in failure
     └── CheckpointError             a checkpoint is missing, torn, or not fit to use
 
 A message gives name, wanted, got, and what to do. Errors of third-party engines are translated
 into these in the one room where that engine lives.
 """
+
+from pathlib import Path
 
 
 def harmless(text: object) -> str:
@@ -60,6 +63,14 @@ class ClusterLost(BillowError):
 
 class QuorumError(BillowError):
     """Too few learners are left for the run to go on."""
+
+
+class RunFailed(BillowError):
+    """A run started and failed. `billow.load_run(error.folder)` reads what it left."""
+
+    def __init__(self, message: str, folder: Path | None = None) -> None:
+        super().__init__(message)
+        self.folder = folder
 
 
 class CheckpointError(BillowError):

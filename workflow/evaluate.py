@@ -22,6 +22,7 @@ from workflow.checkpoint import newest_whole, read_checkpoint
 from workflow.config import Config, read_config
 from workflow.copies import POLL_S
 from workflow.errors import ConfigError, DataError
+from workflow.install import install_command
 from workflow.new_files import new_place
 from workflow.progress import Progress
 from workflow.protocols import Transform
@@ -154,7 +155,7 @@ def evaluate(
     if draws < 1:
         raise ConfigError(f"--draws: wanted 1 or more, got {draws}.")
     if plot and importlib.util.find_spec("matplotlib") is None:
-        raise ConfigError("--plot: wanted matplotlib, got none. pip install 'billow[plot]'.")
+        raise ConfigError(f"--plot: matplotlib is not installed. Run: {install_command('plot')}")
     trained = find(source)
     run = trained.checkpoint.resolve().parents[1]
     folder = new_place(out or run / f"evaluation-{time.strftime('%Y%m%d-%H%M%S')}")

@@ -27,7 +27,7 @@ def add_options(command: argparse.ArgumentParser) -> None:
     )  # fmt: skip
     command.add_argument("--out", type=Path, help="a new folder (default: in the run folder)")
     command.add_argument("--draws", type=int, default=20, help="of the posterior, per box (20)")
-    command.add_argument("--plot", action="store_true", help="draw PNGs; needs billow[plot]")
+    command.add_argument("--plot", action="store_true", help="draw PNGs; needs matplotlib")
     command.add_argument("--plain", action="store_true", help="lines instead of a live one")
 
 

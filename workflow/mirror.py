@@ -16,6 +16,7 @@ from functools import lru_cache
 from importlib.util import find_spec
 from pathlib import Path
 
+from workflow.install import install_command
 from workflow.journal import Event, number
 from workflow.tally import step_of
 from workflow.tfevents import ScalarFile
@@ -50,7 +51,7 @@ class Mirror:
                 self._files[name].add(some, step=step, t=event["t"])
             if time.monotonic() - self._flushed > FLUSH_S:
                 self.flush()
-        except OSError as e:
+        except Exception as e:  # a full disk, or a broken TensorBoard installation
             self._off = True
             log.error("%s: TensorBoard is no longer written: %s. See the journal.", self._folder, e)
 
@@ -84,7 +85,7 @@ class Mirror:
 def mirror_or_none(folder: Path) -> Mirror | None:
     """A mirror into the run folder, or None (and a line in the log) where TensorBoard is not."""
     if find_spec("tensorboard") is None:
-        log.info("no TensorBoard mirror: install 'billow[tensorboard]' to have one.")
+        log.info("For TensorBoard curves, run: %s", install_command("tensorboard"))
         return None
     return Mirror(folder)
 

@@ -204,6 +204,7 @@ def load(path: str, where: str) -> Any:
             raise ConfigError(
                 f"{where}: '{module_name}' needs the missing module '{e.name}'."
             ) from e
+        _check_hidden(module_name, where)
         raise ConfigError(
             f"{where}: there is no module '{module_name}' (from '{path}'). "
             "Install the package, or start billow in the folder that holds it."
@@ -211,11 +212,28 @@ def load(path: str, where: str) -> Any:
     except Exception as e:  # the plug-in's own code can raise anything
         raise ConfigError(f"{where}: importing '{module_name}' failed: {e!r}.") from e
     if not hasattr(module, attribute):
+        _check_hidden(module_name, where)
         public = [n for n in vars(module) if not n.startswith("_")]
         raise ConfigError(
             f"{where}: module '{module_name}' has no '{attribute}'.{nearest(attribute, public)}"
         )
     return getattr(module, attribute)
+
+
+def _check_hidden(module_name: str, where: str) -> None:
+    """Raise ConfigError if one of Billow's packages hides a module in the current folder."""
+    top = module_name.partition(".")[0]
+    if (
+        top not in (*SHIPPED, "billow", "benchmarks")
+        or Path.cwd() == Path(__file__).resolve().parents[1]
+    ):
+        return
+    for own in (Path.cwd() / f"{top}.py", Path.cwd() / top):
+        if own.exists():
+            raise ConfigError(
+                f"{where}: {own} has the same name as Billow's package '{top}', which is imported "
+                f"instead. Rename it, for example to my_{own.name}."
+            )
 
 
 def _check_place(module_name: str, where: str) -> None:

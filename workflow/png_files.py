@@ -10,6 +10,7 @@ from typing import Any
 
 from workflow.batches import events_of
 from workflow.errors import ConfigError
+from workflow.install import install_command
 from workflow.page.charts import UNITS_OF_X, WIDEST, Chart, Told
 from workflow.page.picture import Picture
 from workflow.pictures import pixels_of
@@ -20,7 +21,7 @@ COLOURS = ("#0067b0", "#c24e00", "#00835c", "#a8408a", "#7a6a00", "#2f8fc4", "#6
 def write_png(folder: Path, out: Path) -> list[Path]:
     """A file for each chart of the page that has anything; they are light, whatever the screen."""
     if importlib.util.find_spec("matplotlib") is None:
-        raise ConfigError("--png: wanted matplotlib, got none. pip install 'billow[plot]'.")
+        raise ConfigError(f"--png: matplotlib is not installed. Run: {install_command('plot')}")
     known = Picture(folder)
     for event in events_of(folder):
         known.take(event)

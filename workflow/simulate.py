@@ -29,6 +29,7 @@ from rich.table import Table
 from workflow import plugins, streams
 from workflow.config import Config
 from workflow.errors import BillowError, ConfigError
+from workflow.install import install_command
 from workflow.new_files import new_place
 from workflow.protocols import Producer, StreamWriter
 from workflow.stopping import at_once, stop_requests
@@ -71,7 +72,7 @@ def places(
     """All paths, before anything is started; ConfigError when one is taken or cannot be drawn."""
     if (plot or movie) and importlib.util.find_spec("matplotlib") is None:
         raise ConfigError(
-            "--plot, --movie: wanted matplotlib, got none. pip install 'billow[plot]'."
+            f"--plot, --movie: matplotlib is not installed. Run: {install_command('plot')}"
         )
     if out is not None and stream is not None:
         raise ConfigError("--out and --stream: wanted one of the two, got both.")

@@ -141,7 +141,7 @@ def test_without_tensorboard_there_is_no_mirror_and_the_log_says_why(tmp_path, m
     monkeypatch.setattr("workflow.mirror.find_spec", lambda name: None)
     with caplog.at_level(logging.INFO, logger="workflow.mirror"):
         assert mirror_or_none(tmp_path) is None
-    assert "billow[tensorboard]" in caplog.text
+    assert "[tensorboard]" in caplog.text
 
 
 def test_a_mirror_that_cannot_write_is_switched_off_and_says_so(tmp_path, caplog):

@@ -18,18 +18,20 @@ import time
 from pathlib import Path
 
 from workflow.page.reader import Reader
-from workflow.page.server import HERE, Server, listen
+from workflow.page.server import HERE, Server, listen, read_assets
 from workflow.processes import PYTHON, python_environment
 
 log = logging.getLogger(__name__)
 
 URL = "page.url"  # in the run folder, while the page is there
+LOG = "logs/page.log"
 LOOKED_S = 90.0  # a browser in the background asks once a minute
 NO_PAGE = -1  # in place of a socket
 
 
 def start(folder: Path) -> tuple[subprocess.Popen[bytes], str]:
     """Start the page of a run; its process and its address."""
+    read_assets()
     listening, _, url = listen()
     with listening:
         (folder / URL).write_text(url + "\n")
@@ -39,10 +41,25 @@ def start(folder: Path) -> tuple[subprocess.Popen[bytes], str]:
 def start_or_none(folder: Path) -> str | None:
     """The address of the page; None (and a line in the log) where it cannot start."""
     try:
-        return start(folder)[1]
+        process, url = start(folder)
     except Exception as e:  # whatever it is, the run matters more
         log.warning("the run has no page: %s. `billow watch %s --page` shows it.", e, folder)
         return None
+    threading.Thread(target=_report_exit, args=(process, folder), daemon=True).start()
+    return url
+
+
+def _report_exit(process: subprocess.Popen[bytes], folder: Path) -> None:
+    """Log an error when the server exits, which it should only do after this process."""
+    code = process.wait()
+    (folder / URL).unlink(missing_ok=True)
+    how = f"was killed by signal {-code}" if code < 0 else f"exited with code {code}"
+    log.error(
+        "The page server %s (log: %s). The run continues; `billow watch %s --page` shows it.",
+        how,
+        folder / LOG,
+        folder,
+    )
 
 
 def keep_up(folder: Path) -> None:
@@ -55,15 +72,17 @@ def keep_up(folder: Path) -> None:
 
 
 def _process(folder: Path, listening: int) -> subprocess.Popen[bytes]:
-    return subprocess.Popen(
-        [*PYTHON, "-m", __name__, str(listening), str(folder), str(os.getpid())],
-        pass_fds=[] if listening == NO_PAGE else [listening],
-        stdin=subprocess.DEVNULL,
-        stdout=subprocess.DEVNULL,
-        stderr=subprocess.DEVNULL,
-        env={**python_environment(), "OMP_NUM_THREADS": "1"},
-        start_new_session=True,  # Ctrl-C is for the run
-    )
+    (folder / LOG).parent.mkdir(exist_ok=True)
+    with (folder / LOG).open("ab") as errors:
+        return subprocess.Popen(
+            [*PYTHON, "-m", __name__, str(listening), str(folder), str(os.getpid())],
+            pass_fds=[] if listening == NO_PAGE else [listening],
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.DEVNULL,
+            stderr=errors,
+            env={**python_environment(), "OMP_NUM_THREADS": "1"},
+            start_new_session=True,  # Ctrl-C is for the run
+        )
 
 
 def serve(listening: socket.socket, folder: Path, run: int) -> None:

@@ -53,6 +53,15 @@ HEADERS = {
 }
 
 
+def read_assets() -> dict[str, tuple[bytes, str]]:
+    """Return the content and type of each static file by route; ConfigError if one is missing."""
+    place = Path(__file__).parent
+    try:
+        return {route: ((place / name).read_bytes(), kind) for route, (name, kind) in FILES.items()}
+    except OSError as e:
+        raise ConfigError(f"A file of the page cannot be read: {e}. Reinstall Billow.") from e
+
+
 class Server(ThreadingHTTPServer):
     """Serves the page of a run on a socket that listens already; with the losses of `others`."""
 
@@ -67,14 +76,13 @@ class Server(ThreadingHTTPServer):
         others: Sequence[Path] = (),
         keeps_up: bool = False,
     ) -> None:
+        self.files = read_assets()
         super().__init__(listening.getsockname()[:2], Answer, bind_and_activate=False)
         self.socket.close()
         self.socket, self.token = listening, token
         self.reader = Together(folder, others, keeps_up=keeps_up)
         self.reader.start()
         self.metrics = Endpoint(folder)
-        place = Path(__file__).parent
-        self.files = {at: ((place / name).read_bytes(), kind) for at, (name, kind) in FILES.items()}
 
     def server_close(self) -> None:
         self.reader.stop()

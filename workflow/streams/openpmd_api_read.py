@@ -22,6 +22,7 @@ from typing import Any
 import numpy as np
 
 from workflow.errors import ConfigError, DataError, StreamError, StreamTimeout
+from workflow.install import install_command
 from workflow.processes import PYTHON, python_environment
 from workflow.streams.openpmd_read import Iteration
 from workflow.streams.openpmd_step import Notices, Span, software_of
@@ -54,7 +55,7 @@ class Room:
         if find_spec("openpmd_api") is None:
             raise ConfigError(
                 "engines hdf5 and json: wanted the package openpmd-api, got none. Install it: "
-                "pip install 'billow[hdf5]'."
+                f"Run: {install_command('hdf5')}"
             )
         self._process: subprocess.Popen[bytes] | None = None
 

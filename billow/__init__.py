@@ -1,0 +1,152 @@
+"""Train models on a simulation while it runs.
+
+    import billow
+
+    run = billow.run("my.yaml", "learners.count=4")
+    print(run.summary["loss_last"])
+
+Names are imported on first use, so `import billow` loads neither PyTorch nor Ray.
+"""
+
+from pkgutil import resolve_name
+from typing import TYPE_CHECKING, Any
+
+from billow._conflicts import check_conflicts
+
+if TYPE_CHECKING:
+    from learners.protocols import Model, Optimizer
+    from learners.surrogate import Surrogate
+    from learners.surrogate import load as load_model
+    from workflow.config import Config, load_config
+    from workflow.errors import (
+        BillowError,
+        CheckpointError,
+        ClusterLost,
+        ConfigError,
+        DataError,
+        QuorumError,
+        RunFailed,
+        StreamBroken,
+        StreamError,
+        StreamTimeout,
+    )
+    from workflow.launch import resume, run
+    from workflow.load import load_run
+    from workflow.protocols import (
+        Assignment,
+        Attack,
+        Compression,
+        Normaliser,
+        Producer,
+        Rule,
+        Transform,
+    )
+    from workflow.types import (
+        Batch,
+        Box,
+        Dropped,
+        Frame,
+        Gradient,
+        Grid,
+        Hosting,
+        Key,
+        Sample,
+        Series,
+        Unit,
+        Update,
+    )
+
+_EXPORTS = {
+    "run": "workflow.launch:run",
+    "resume": "workflow.launch:resume",
+    "Config": "workflow.config:Config",
+    "load_config": "workflow.config:load_config",
+    "load_run": "workflow.load:load_run",
+    "Batch": "workflow.types:Batch",
+    "Box": "workflow.types:Box",
+    "Dropped": "workflow.types:Dropped",
+    "Frame": "workflow.types:Frame",
+    "Gradient": "workflow.types:Gradient",
+    "Grid": "workflow.types:Grid",
+    "Hosting": "workflow.types:Hosting",
+    "Key": "workflow.types:Key",
+    "Sample": "workflow.types:Sample",
+    "Series": "workflow.types:Series",
+    "Unit": "workflow.types:Unit",
+    "Update": "workflow.types:Update",
+    "Assignment": "workflow.protocols:Assignment",
+    "Attack": "workflow.protocols:Attack",
+    "Compression": "workflow.protocols:Compression",
+    "Normaliser": "workflow.protocols:Normaliser",
+    "Producer": "workflow.protocols:Producer",
+    "Rule": "workflow.protocols:Rule",
+    "Transform": "workflow.protocols:Transform",
+    "Model": "learners.protocols:Model",
+    "Optimizer": "learners.protocols:Optimizer",
+    "Surrogate": "learners.surrogate:Surrogate",
+    "BillowError": "workflow.errors:BillowError",
+    "CheckpointError": "workflow.errors:CheckpointError",
+    "ClusterLost": "workflow.errors:ClusterLost",
+    "ConfigError": "workflow.errors:ConfigError",
+    "DataError": "workflow.errors:DataError",
+    "QuorumError": "workflow.errors:QuorumError",
+    "RunFailed": "workflow.errors:RunFailed",
+    "StreamBroken": "workflow.errors:StreamBroken",
+    "StreamError": "workflow.errors:StreamError",
+    "StreamTimeout": "workflow.errors:StreamTimeout",
+    "load_model": "learners.surrogate:load",
+}
+__all__ = [
+    "Assignment",
+    "Attack",
+    "Batch",
+    "BillowError",
+    "Box",
+    "CheckpointError",
+    "ClusterLost",
+    "Compression",
+    "Config",
+    "ConfigError",
+    "DataError",
+    "Dropped",
+    "Frame",
+    "Gradient",
+    "Grid",
+    "Hosting",
+    "Key",
+    "Model",
+    "Normaliser",
+    "Optimizer",
+    "Producer",
+    "QuorumError",
+    "Rule",
+    "RunFailed",
+    "Sample",
+    "Series",
+    "StreamBroken",
+    "StreamError",
+    "StreamTimeout",
+    "Surrogate",
+    "Transform",
+    "Unit",
+    "Update",
+    "load_config",
+    "load_model",
+    "load_run",
+    "resume",
+    "run",
+]
+
+
+def __getattr__(name: str) -> Any:
+    if name == "__version__":
+        return resolve_name("workflow.install:version")()
+    if name not in _EXPORTS:
+        raise AttributeError(f"module 'billow' has no attribute '{name}'")
+    check_conflicts()
+    value = globals()[name] = resolve_name(_EXPORTS[name])
+    return value
+
+
+def __dir__() -> list[str]:
+    return [*__all__, "__version__"]

@@ -1,0 +1,35 @@
+"""The example configs that ship with Billow."""
+
+from __future__ import annotations
+
+import json
+import re
+from pathlib import Path
+
+from workflow import plugins
+from workflow.errors import ConfigError
+
+# In a checkout, billow/configs is a link to configs/; a wheel holds the files themselves.
+EXAMPLES_FOLDER = (Path(plugins.__file__).parents[1] / "billow" / "configs").resolve()
+
+
+def example_names() -> list[str]:
+    """Return the names that `billow init --example` accepts."""
+    return sorted(file.stem for file in EXAMPLES_FOLDER.glob("*.yaml"))
+
+
+def example_text(name: str) -> str:
+    """Return an example's YAML, with absolute paths to its data so that it can be saved anywhere.
+
+    Raises:
+        ConfigError: There is no such example.
+    """
+    name, known = name.removesuffix(".yaml"), example_names()
+    if name not in known:
+        raise ConfigError(f"There is no example '{name}'. Choose from: {', '.join(known)}.")
+    text = (EXAMPLES_FOLDER / f"{name}.yaml").read_text(encoding="utf-8")
+    return re.sub(
+        r"(?<=path: )data/[\w.-]+",
+        lambda found: json.dumps(str(EXAMPLES_FOLDER / found[0]), ensure_ascii=False),
+        text,
+    )
