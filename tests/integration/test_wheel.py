@@ -1,0 +1,106 @@
+"""The built wheel, installed and used outside the checkout."""
+
+import json
+import os
+import shutil
+import subprocess
+import sys
+import sysconfig
+import venv
+import zipfile
+from pathlib import Path
+
+import pytest
+
+import billow
+from tests.command_line import started, wait_for_event
+from tests.integration.test_page_browser import chromium as chromium
+
+pytestmark = pytest.mark.slow
+
+ROOT = Path(billow.__file__).parents[1]
+PACKAGES = ("billow", "workflow", "producers", "transforms", "learners", "benchmarks")
+PIP = (sys.executable, "-m", "pip", "--quiet", "--disable-pip-version-check")
+
+
+def clean_environment():
+    return {name: value for name, value in os.environ.items() if name != "PYTHONPATH"}
+
+
+@pytest.fixture(scope="module")
+def wheel(tmp_path_factory):
+    source = tmp_path_factory.mktemp("source")
+    for name in (*PACKAGES, "configs"):
+        shutil.copytree(ROOT / name, source / name, symlinks=True)
+    for name in ("pyproject.toml", "README.md", "LICENSE"):
+        shutil.copy(ROOT / name, source)
+    build = [*PIP, "wheel", "--no-deps", "--no-build-isolation", "--no-index", "."]
+    subprocess.run(build, cwd=source, env=clean_environment(), check=True)
+    return next(source.glob("*.whl"))
+
+
+@pytest.fixture(scope="module")
+def executable(wheel, tmp_path_factory):
+    """`billow` in a new environment that borrows only the dependencies of this one."""
+    home = tmp_path_factory.mktemp("environment")
+    venv.create(home, symlinks=True)
+    install = [*PIP, "--python", home / "bin/python", "install", "--no-deps", "--no-index", wheel]
+    subprocess.run(install, env=clean_environment(), check=True)
+    (next(home.glob("lib/*/site-packages")) / "shared.pth").write_text(
+        sysconfig.get_path("purelib")
+    )
+    return home / "bin/billow"
+
+
+def test_the_wheel_has_every_file_of_the_packages_and_no_caches(wheel):
+    expected = {
+        os.path.relpath(Path(folder, name), ROOT)
+        for package in PACKAGES
+        for folder, _, names in os.walk(ROOT / package, followlinks=True)
+        for name in names
+        if "__pycache__" not in folder and not name.startswith(".")
+    }
+    with zipfile.ZipFile(wheel) as archive:
+        assert {name for name in archive.namelist() if ".dist-info/" not in name} == expected
+
+
+def test_a_run_with_a_live_page_is_terminated_and_resumes_exactly(executable, tmp_path, chromium):
+    options = {"command": [executable], "cwd": tmp_path, "env": clean_environment()}
+
+    def complete(*arguments):
+        with started(tmp_path, *arguments, **options) as process:
+            assert process.wait() == 0, process.output()
+        return process.output()
+
+    def summary(name):
+        return json.loads((tmp_path / name / "summary.json").read_text())
+
+    assert complete("--version").split() == ["billow", billow.__version__]
+    example = complete("init", "--example", "picongpu-recording")
+    assert str(executable.parents[1]) in example
+    (tmp_path / "my.yaml").write_text(example)
+
+    paced = "source.producer.rate_hz=0.5"  # so that the signal arrives in mid-stream
+    with (
+        chromium.new_page() as tab,
+        started(tmp_path, "run", "my.yaml", paced, "--page", "--out", "run", **options) as run,
+    ):
+        errors = []
+        tab.on("pageerror", lambda error: errors.append(error))
+        tab.set_default_timeout(120_000)
+        wait_for_event("run/start", tmp_path / "run", run)
+        tab.goto((tmp_path / "run/page.url").read_text().strip())
+        wait_for_event("reduce/update", tmp_path / "run", run)
+        tab.wait_for_selector("#learning canvas")
+        run.terminate()
+        assert run.wait() == 130, run.output()
+        assert errors == []
+    stopped = summary("run")
+
+    complete("run", "--resume", "run", "source.producer.rate_hz=0")
+    complete("run", "my.yaml", "--inline", "--out", "unbroken")
+    resumed, unbroken = summary("run"), summary("unbroken")
+    assert 0 < stopped["training_steps"] < resumed["training_steps"]
+    assert stopped["frames_lost"] == 0
+    assert resumed["weights_digest"] == unbroken["weights_digest"]
+    assert resumed["loss_last"] < resumed["loss_first"]

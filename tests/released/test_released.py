@@ -1,0 +1,102 @@
+"""Programs written for a release keep working, and the data it stored still opens.
+
+Each subfolder holds fixtures made by the version it is named after. They are never edited.
+"""
+
+import inspect
+import json
+import re
+import tarfile
+from pathlib import Path
+from pkgutil import resolve_name
+
+import pytest
+
+import billow
+
+HERE = Path(__file__).parent
+RELEASE = HERE / "3158c13"
+API = json.loads((RELEASE / "api.json").read_text())
+
+
+def command(*arguments):
+    return resolve_name("workflow.cli:main")([*map(str, arguments)])
+
+
+@pytest.fixture(params=sorted(HERE.glob("*/stored.tar.xz")), ids=lambda path: path.parent.name)
+def stored(request, tmp_path):
+    with tarfile.open(request.param) as archive:
+        archive.extractall(tmp_path, filter="data")
+    return tmp_path
+
+
+def test_every_name_imports_and_takes_its_arguments():
+    missing = {}
+    for path, arguments in API["names"].items():
+        found = resolve_name(path)
+        if arguments and (lost := set(arguments) - set(inspect.signature(found).parameters)):
+            missing[path] = lost
+    assert missing == {}
+
+
+@pytest.mark.parametrize("name", API["flags"])
+def test_every_flag_exists(name, capsys):
+    with pytest.raises(SystemExit, match="0"):
+        command(name, "--help")
+    assert set(API["flags"][name]) <= set(
+        re.findall(r"(?m)^  (?:-\w, )?(--[\w-]+)", capsys.readouterr().out)
+    )
+
+
+@pytest.mark.parametrize("config", sorted(RELEASE.glob("configs/*")), ids=lambda path: path.stem)
+def test_every_config_is_valid(config, monkeypatch):
+    monkeypatch.chdir(HERE.parents[1])
+    assert command("check", config) == 0
+
+
+def test_the_journal_and_the_export_open(stored):
+    assert len(billow.load_run(stored / "run").learner.loss.value) == 30
+    assert command("report", stored / "run", "--out", stored / "report.html") == 0
+    assert command("export", stored / "run", "--out", stored / "again.safetensors") == 0
+    old, new = (
+        billow.load_model(stored / f"{name}.safetensors").network for name in ("model", "again")
+    )
+    assert sum(weights.numel() for weights in old.parameters()) == 2324
+    assert all(a.equal(b) for a, b in zip(old.parameters(), new.parameters(), strict=True))
+
+
+def assert_complete(run):
+    summary = run.summary
+    assert (summary["training_steps"], summary["samples"], summary["ledger_closed"]) == (
+        34,
+        18,
+        True,
+    )
+    assert summary["loss_last"] == pytest.approx(
+        0.6273, abs=0.02
+    )  # the last bits depend on the CPU
+
+
+def test_the_run_resumes(stored):
+    assert_complete(billow.resume(stored / "run", "limits.max_steps=1000", inline=True))
+
+
+def test_the_archive_trains_the_same_model(stored):
+    overrides = (
+        "source.producer=null",
+        "source.record=false",
+        "source.stream.engine=zarr",
+        f"source.contact={stored}/run/recording/epoch-1.zarr",
+        "limits.max_steps=1000",
+    )
+    assert_complete(
+        billow.run(stored / "run/config.yaml", *overrides, out=stored / "new", inline=True)
+    )
+
+
+def test_a_checkpoint_of_a_future_format_is_refused(stored, caplog):
+    (file,) = stored.glob("run/checkpoints/*/checkpoint.json")
+    file.write_text(json.dumps(json.loads(file.read_text()) | {"format": 99}))
+    with pytest.raises(billow.CheckpointError):
+        billow.resume(stored / "run", inline=True)
+    assert "needs a newer Billow" in caplog.text
