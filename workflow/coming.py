@@ -31,6 +31,8 @@ def what_comes(config: Config, producer: Producer | None) -> Coming:
     source, engine = config.source, config.source.stream.engine
     try:
         if producer is not None:
+            if hasattr(producer, "iteration_bytes"):
+                producer.iteration_bytes()  # overflows now, rather than after the start
             outputs = getattr(producer, "outputs", None)
             return Coming(
                 offers=producer.offers(),
@@ -55,6 +57,10 @@ def what_comes(config: Config, producer: Producer | None) -> Coming:
         return replace(known, offers=tuple(sorted(offers)))
     except ConfigError:
         raise
+    except ArithmeticError as e:
+        raise ConfigError(
+            f"source: a setting is too large or too small to compute with: {e!r}."
+        ) from e
     except BillowError as e:
         raise ConfigError(f"source: {e}") from e
 

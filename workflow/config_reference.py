@@ -91,6 +91,7 @@ The tables under [Keys](#keys) give the range of each key. In addition:
 | Cells per axis, frequencies, bins, layer width, repeats of a recording | {MAX_SIZE:,} |
 | Simulated particles per species | 10¹⁰ |
 | Particles per sample | {MAX_PARTICLES:,} |
+| Cells of a `Mesh` all-reduce; dimensions of a `Grid` | 256; 16 |
 | Model parameters | 2³¹, and at most one per 8 bytes of the driver machine's memory |
 
 Your own plug-ins set their own ranges; only the limit on model parameters applies to them. A config

@@ -16,7 +16,7 @@ import numpy as np
 from workflow import chain as chains
 from workflow import plugins
 from workflow.assignments import Balanced, Everyone, RoundRobin
-from workflow.averaging import Averaging, Cheapest, Direct
+from workflow.averaging import Averaging, Cheapest, Direct, Grid, Mesh
 from workflow.averaging.plans import Links
 from workflow.coming import Coming, what_comes
 from workflow.config import Config
@@ -32,10 +32,14 @@ from workflow.protocols import (
     Transform,
     Weighing,
 )
+from workflow.reducer_section import MAX_REDUCERS
 from workflow.sections import PlugIn
 from workflow.votes.evidence import Evidence
 from workflow.votes.placements import Placement
 from workflow.votes.redundancy import Always, Redundancy
+
+MAX_MESSAGE_LENGTH = 1200  # plug-ins quote config values, which can be of any length
+MAX_GRID_DIMENSIONS = 16
 
 # Modules in which plug-ins given by a bare name are looked up.
 RULES = "learners.reducers"
@@ -94,6 +98,14 @@ class Plan:
 
 def plan(config: Config) -> Plan:
     """Build every plug-in of a config and check that they fit together; ConfigError if not."""
+    try:
+        return _plan(config)
+    except ConfigError as e:
+        e.args = (plugins.shorten(str(e), MAX_MESSAGE_LENGTH),)
+        raise
+
+
+def _plan(config: Config) -> Plan:
     source = config.source
     producer = None
     if source.producer is not None:
@@ -211,6 +223,10 @@ def _averaging(config: Config, rule: Rule) -> Averaging:
             f"{asked.count} reducers, so replicas cannot be compared bit for bit. Remove "
             "reducer.replicas or reducer.count."
         )
+    if isinstance(averaging, Grid) and averaging.dimensions > MAX_GRID_DIMENSIONS:
+        raise ConfigError(f"{where}: dimensions must be at most {MAX_GRID_DIMENSIONS}.")
+    if isinstance(averaging, Mesh) and averaging.rows * averaging.columns > MAX_REDUCERS:
+        raise ConfigError(f"{where}: rows x columns must be at most {MAX_REDUCERS}.")
     averaging.plan(range(asked.count), size=1, links=Links())
     return averaging
 

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from typing import Annotated, Literal
 
-from pydantic import Field, model_validator
+from pydantic import Field, field_validator, model_validator
 
+from workflow.plugins import parse_number
 from workflow.sections import PlugIn, Seconds, Section, SmallCount, Steps
 
 MAX_REDUCERS = 256  # the size of an all-reduce schedule is quadratic in this
@@ -81,6 +82,11 @@ class Reducer(Section):
     max_skipped: Steps = Field(
         20, description="Maximum number of consecutive training steps without an update."
     )
+
+    @field_validator("redundancy", mode="before")
+    @classmethod
+    def _quoted_number(cls, value: object) -> object:
+        return parse_number(value) if isinstance(value, str) else value
 
     @model_validator(mode="after")
     def _checked(self) -> Reducer:

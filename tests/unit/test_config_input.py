@@ -64,6 +64,10 @@ def test_non_numbers_are_refused(file, key, text):
     assert ".".join(key.split(".")[:2]) in refusal(file, f"{key}={text}")
 
 
+def test_quoted_redundancy_is_a_count(file):
+    assert load_config(file, "learners.count=3", "reducer.redundancy='3'").reducer.redundancy == 3
+
+
 def test_yes_and_off_are_booleans(file):
     built = plan(load_config(file, "source.record=yes", "source.producer.fields=off"))
     assert (built.config.source.record, built.producer.fields) == (True, False)
@@ -114,6 +118,8 @@ def test_oversized_yaml_gets_a_short_answer(file, text, says):
     [
         ("learners.count=1e9", "4096"),
         ("replay.parts=1e9", "4096"),
+        ("reducer={count: 2, averaging: {use: workflow.averaging:Grid, dimensions: 1e9}}", "16"),
+        ("source.producer.cell_m=1e300", "too large"),
         ("replay.rows=1e9", "1048576"),
         ("source.producer.last_step=1e12", "1,000,000,000"),
         ("source.producer.grid=[1e6, 1e6]", "10,000,000,000"),
@@ -123,6 +129,10 @@ def test_oversized_yaml_gets_a_short_answer(file, text, says):
 )
 def test_huge_counts_are_refused_with_their_limit(file, override, limit):
     assert limit in refusal(file, override)
+
+
+def test_plugin_errors_are_shortened(file):
+    assert "x...x" in refusal(file, f"transforms.chain.0.species={'x' * 9000}")
 
 
 def test_model_size_is_limited(file, monkeypatch):
