@@ -1,6 +1,7 @@
 """A clock for tests of timeouts, so that they neither wait nor depend on the machine's load."""
 
 import sys
+import time
 
 
 class FakeClock:
@@ -20,3 +21,10 @@ class FakeClock:
         for cls in classes:
             monkeypatch.setattr(sys.modules[cls.__module__], "time", self)
         return self
+
+
+class ShiftedClock(FakeClock):
+    """Runs at the speed of the real clock, ahead of it by the given number of seconds."""
+
+    def monotonic(self):
+        return time.monotonic() + super().monotonic()

@@ -158,6 +158,7 @@ def test_an_interrupted_run_checkpoints_and_exits_with_130(tmp_path):
     assert list((out / "checkpoints").iterdir())
 
 
+@pytest.mark.slow
 def test_the_doctor_finds_this_machine_fit():
     done = subprocess.run(
         [sys.executable, "-m", "workflow.cli", "doctor"],

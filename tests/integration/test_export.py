@@ -43,6 +43,7 @@ def trained(tmp_path_factory):
     return finished, place / "khi.safetensors"
 
 
+@pytest.mark.slow
 def test_the_example_of_the_docs_runs_without_ray_adios2_and_run_folder(trained):
     _, file = trained
     (example,) = re.findall(r"```python\n(.*?)```", (ROOT / "docs/resuming.md").read_text(), re.S)

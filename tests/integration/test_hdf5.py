@@ -100,6 +100,7 @@ def test_picongpu_s_radiation_in_hdf5_becomes_a_spectrum(picongpu):
         assert spectrum.max() > spectrum.min() + 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ending", ["h5", "json"])
 @pytest.mark.parametrize("pattern", ["simData_%06T.{}", "short_%T.{}", "simData_%06T"])
 def test_a_pattern_names_a_file_per_iteration(series, ending, pattern):
@@ -139,6 +140,7 @@ def outcome(path, engine="hdf5"):
     return "dropped" if dropped else reader.state().value
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ending", ["h5", "json"])
 def test_a_file_that_was_cut_off_is_refused_wherever_the_cut_is(series, tmp_path, ending):
     whole = (series / f"all.{ending}").read_bytes()
@@ -151,6 +153,7 @@ def test_a_file_that_was_cut_off_is_refused_wherever_the_cut_is(series, tmp_path
             streams.describe(cut, engine)
 
 
+@pytest.mark.slow
 def test_flipped_bits_never_take_the_reader_down(series, tmp_path, monkeypatch):
     monkeypatch.setitem(openpmd_api_read.Room.ask.__kwdefaults__, "within_s", 5.0)
     whole = (series / "all.h5").read_bytes()

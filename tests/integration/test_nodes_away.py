@@ -2,11 +2,12 @@
 
 import os
 import signal
-import time
 
 import pytest
 import yaml
 from conftest import SMALL
+
+from tests.fake_clock import ShiftedClock
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("ray_session")]
 
@@ -41,19 +42,19 @@ def slow_flow(**producer):
     return config
 
 
-def test_the_only_transform_may_die_long_after_the_stream_was_opened(run_light):
-    config = slow_flow(last_step=60, pace_s=0.5)
-    begun, struck = [], []
+def test_the_only_transform_may_die_long_after_the_stream_was_opened(run_light, monkeypatch):
+    config = slow_flow(last_step=60, pace_s=0.05)
+    advanced, struck = [], []
 
     def strike(run):
-        if run.intake.under_way.begun and not begun:
-            begun.append(time.monotonic())
-        if begun and not struck and time.monotonic() - begun[0] > 21:
+        if advanced and not struck:  # one turn later, so the run has seen the new time
             (reader,) = run.intake.readers.values()
             struck.append(os.kill(reader.node.pid, signal.SIGKILL))
+        elif run.intake.under_way.begun and not advanced:
+            offset_s = run.config.source.stream.open_deadline_s + 1
+            advanced.append(ShiftedClock(offset_s).install(monkeypatch, type(run.epochs)))
 
-    one = ("transforms.count=1", "source.stream.open_deadline_s=20")
-    run = run_light(*one, text=yaml.safe_dump(config), inline=False, on_turn=strike)
+    run = run_light("transforms.count=1", text=yaml.safe_dump(config), inline=False, on_turn=strike)
     assert struck
     assert run.summary["status"] == "ended", run.explain()
     assert len(run.events("transform/lost")) == 1

@@ -23,6 +23,8 @@ from producers.khi import KelvinHelmholtz
 from workflow import streams
 from workflow.types import Hosting
 
+pytestmark = pytest.mark.slow
+
 PATIENCE_S = 60.0
 KHI = KelvinHelmholtz(
     grid=(8, 16), ranks=2, particles_per_cell=4, last_step=4, period=2, momentum_prev=True

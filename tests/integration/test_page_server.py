@@ -202,6 +202,7 @@ def test_a_killed_run_is_lost_as_soon_as_its_process_is_gone(tmp_path):
         assert (state["state"], str(run.pid) in state["why"]) == ("lost", True)
 
 
+@pytest.mark.slow
 def test_a_run_has_its_page_in_a_process_that_ends_with_it(tmp_path, small_yaml):
     (tmp_path / "small.yaml").write_text(small_yaml)
     command = [

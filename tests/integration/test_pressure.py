@@ -17,6 +17,8 @@ from workflow.errors import ConfigError
 from workflow.streams.pressure import Pressure
 from workflow.types import StreamState
 
+pytestmark = pytest.mark.slow
+
 NOBODY = "nobody read the stream"
 BROKE = "the stream broke while it waited in the producer's queue"
 READER = """

@@ -19,6 +19,8 @@ from workflow import chain as chains
 from workflow import streams
 from workflow.types import Frame, Hosting, StreamState
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).parents[2]
 CONFIG = KelvinHelmholtz(
     grid=(8, 16), ranks=4, particles_per_cell=4, first_step=2, last_step=6, period=2,

@@ -13,6 +13,8 @@ import zarr
 from workflow import streams
 from workflow.types import StreamState
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).parents[2]
 
 

@@ -16,6 +16,8 @@ from workflow.cli import main
 from workflow.streams.writer_note import Life, WriterNote
 from workflow.types import Frame, StreamState
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).parents[2]
 LAPTOP = str(ROOT / "configs" / "khi-laptop.yaml")
 RECORDING = str(ROOT / "configs" / "picongpu-recording.yaml")

@@ -1,6 +1,10 @@
 """A receiver holds what it reads and no more, however much has passed through it."""
 
+import pytest
+
 from benchmarks import stream_memory
+
+pytestmark = pytest.mark.slow
 
 MB = 1e6
 CONSTANT = 4 * MB  # sizes of malloc's pieces, and what is small

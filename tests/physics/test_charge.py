@@ -21,6 +21,7 @@ SPECIES = (
 LIMIT = {"float32": 1e-5, "float64": 1e-12}
 GRIDS = {"2D": (12, 14), "3D": (6, 12, 5)}
 OMEGA_DT, PER_CELL = 0.1, 10
+GRID_CASES = ["2D", pytest.param("3D", marks=pytest.mark.slow)]  # 3-D compiles six more kernels
 
 
 def hot(grid, dtype, shape, slabs):
@@ -46,7 +47,7 @@ def gauss(slabs):
 @pytest.mark.parametrize("slabs", [1, 3])
 @pytest.mark.parametrize("shape", list(pic.Shape))
 @pytest.mark.parametrize("dtype", list(LIMIT))
-@pytest.mark.parametrize("grid", list(GRIDS))
+@pytest.mark.parametrize("grid", GRID_CASES)
 def test_every_step_conserves_charge_in_every_cell(grid, dtype, shape, slabs):
     slabs = hot(grid, dtype, shape, slabs)
     for _ in range(2):
@@ -61,7 +62,7 @@ def test_every_step_conserves_charge_in_every_cell(grid, dtype, shape, slabs):
 
 @pytest.mark.parametrize("shape", list(pic.Shape))
 @pytest.mark.parametrize("dtype", list(LIMIT))
-@pytest.mark.parametrize("grid", list(GRIDS))
+@pytest.mark.parametrize("grid", GRID_CASES)
 def test_gauss_law_does_not_drift_in_300_steps(grid, dtype, shape):
     slabs = hot(grid, dtype, shape, 2)
     start = gauss(slabs)
@@ -71,7 +72,7 @@ def test_gauss_law_does_not_drift_in_300_steps(grid, dtype, shape):
 
 
 @pytest.mark.parametrize("dtype", list(LIMIT))
-@pytest.mark.parametrize("grid", list(GRIDS))
+@pytest.mark.parametrize("grid", GRID_CASES)
 def test_the_mean_current_is_the_charge_times_the_mean_velocity(grid, dtype):
     slabs = hot(grid, dtype, pic.Shape.TSC, 1)
     pic.step(slabs)

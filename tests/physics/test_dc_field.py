@@ -23,6 +23,8 @@ from producers.setup import Start
 from producers.shear import Perturbation
 from workflow.types import Hosting
 
+pytestmark = pytest.mark.slow
+
 NX, NY, CELL_M = 20, 56, 187e-9  # one wavelength, fastest, of 0.11 c/omega_pe cells
 GAMMA = 1.021  # the default
 LOW, HIGH = NY // 4, 3 * NY // 4

@@ -7,6 +7,8 @@ from plasma import field, lattice, make, particles, put
 from producers import pic
 from producers.layout import LANES
 
+pytestmark = pytest.mark.slow
+
 SPECIES = (pic.Species(name="e", charge=-1.0, mass=1.0),)
 
 

@@ -9,6 +9,8 @@ from plasma import energy, make, put
 
 from producers import pic
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("shape", list(pic.Shape))
 @pytest.mark.parametrize("dtype", ["float32", "float64"])

@@ -19,6 +19,8 @@ from shear_wave import FASTEST, PROTONS, ratio, wavenumber
 from producers import pic, shear
 from producers.pic import Shape
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize(("gamma", "shape"), [(1.5, Shape.CIC), (1.3, Shape.TSC)])
 def test_a_wave_of_a_flow_as_fast_as_is_allowed_grows_at_its_rate(gamma, shape):

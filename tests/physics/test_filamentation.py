@@ -18,6 +18,8 @@ from producers.shear import Perturbation
 from workflow.errors import ConfigError
 from workflow.types import Hosting
 
+pytestmark = pytest.mark.slow
+
 
 def theory(k, gamma):
     b = shear.beta(gamma)

@@ -6,6 +6,8 @@ from plasma import make, particles, put
 
 from producers import pic
 
+pytestmark = pytest.mark.slow
+
 SPECIES = (pic.Species(name="e", charge=-1.0, mass=1.0),)
 EACH, STEPS, AIM = 20, 30, 14  # all of them are in cell AIM after that many steps
 STEP = 0.7  # c dt [cells]

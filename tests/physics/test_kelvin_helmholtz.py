@@ -16,6 +16,8 @@ from shear_wave import FASTEST, GAMMA, PAIRS, PROTONS, amplitudes, ratio, wavenu
 from producers import shear
 from producers.pic import Pusher, Shape
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("mass_ratio", [PROTONS, PAIRS])
 def test_a_seeded_wave_grows_at_the_cold_fluid_rate(mass_ratio):

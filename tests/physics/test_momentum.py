@@ -18,6 +18,8 @@ from plasma import field, make, particles, put
 
 from producers import pic
 
+pytestmark = pytest.mark.slow
+
 SPECIES = (
     pic.Species(name="e", charge=-1.0, mass=1.0),
     pic.Species(name="i", charge=1.0, mass=4.0),

@@ -23,6 +23,8 @@ from plasma import field, lattice, make, mode, put
 
 from producers import pic, shear
 
+pytestmark = pytest.mark.slow
+
 GAMMA, STEP, NZ, SEED = 1.2, 0.5, 32, 1e-6
 SPECIES = (
     pic.Species(name="e", charge=-1.0, mass=1.0),

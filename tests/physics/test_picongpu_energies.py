@@ -25,6 +25,8 @@ from producers.recording import Recording
 from producers.units import EPS0, C
 from workflow.types import Hosting
 
+pytestmark = pytest.mark.slow
+
 DATA = Path(__file__).parents[1] / "data"
 NAMES = {"B/z": "Bz_J", "E/x": "Ex_J", "E/y": "Ey_J"}
 

@@ -26,6 +26,8 @@ from producers.khi import KelvinHelmholtz
 from producers.radiation import Window
 from producers.shear import Perturbation
 
+pytestmark = pytest.mark.slow
+
 DEPTH, PER_CELL = 4, 9
 APART = 12  # columns: a quarter of the wave
 

@@ -29,6 +29,8 @@ from producers.radiation import (
 from producers.radiation_sums import Binned, View
 from workflow.errors import DataError
 
+pytestmark = pytest.mark.slow
+
 DIRECTIONS = ((1, 0, 0), (-1, 0, 0), (0, 1, 0), (0, 0, 1), (0.48, -0.6, 0.64))
 CELL = (1.7, 1.2, 0.9)
 LENGTH = (30.0, 20.0, 10.0)

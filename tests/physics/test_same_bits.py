@@ -16,6 +16,8 @@ from producers.khi import KelvinHelmholtz
 from producers.setup import Start
 from workflow.types import Hosting
 
+pytestmark = pytest.mark.slow
+
 SPECIES = (
     pic.Species(name="e", charge=-1.0, mass=1.0),
     pic.Species(name="i", charge=1.0, mass=3.0),

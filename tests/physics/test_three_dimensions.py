@@ -14,6 +14,8 @@ from producers.khi import KelvinHelmholtz
 from producers.pic import Shape
 from producers.shear import Perturbation
 
+pytestmark = pytest.mark.slow
+
 NX, NY, NZ = 16, 24, 4
 
 

@@ -23,6 +23,8 @@ from plasma import field, lattice, make, mode, put
 
 from producers import pic
 
+pytestmark = pytest.mark.slow
+
 ELECTRONS = pic.Species(name="e", charge=-1.0, mass=1.0)
 CELLS, STEP = 16, 0.5  # per wavelength; c dt [cells]
 

@@ -7,6 +7,8 @@ from benchmarks.attack import ATTACKS, HONEST, RULES, save, trained
 from benchmarks.attack_tasks import Classifier, Task
 from learners.optimizers import Adam
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(scope="module")
 def task():

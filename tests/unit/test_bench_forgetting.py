@@ -8,6 +8,8 @@ import pytest
 from benchmarks import forgetting
 from benchmarks.forgetting import OFFLINE, STRATEGIES, Learnt
 
+pytestmark = pytest.mark.slow
+
 TINY = [
     "source.producer.grid=[16, 32]", "source.producer.ranks=2", "source.producer.last_step=500",
     "source.producer.period=20",

@@ -224,6 +224,7 @@ def trained(model, samples, *, steps):
     return network, generator
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("flow", "more", "off"),
     [
@@ -252,6 +253,7 @@ def test_it_learns_the_way_there_and_the_way_back(flow, more, off):
     assert (spectrum - unseen["spectrum"])[:, :2].square().mean().sqrt() < off
 
 
+@pytest.mark.slow
 def test_what_only_a_hint_tells_is_learnt_and_not_predicted():
     """The spectrum has the square of the drift, and so no direction."""
     model = SpectrumInversion(

@@ -99,6 +99,7 @@ def test_the_pictures_shown_begin_where_there_is_something_to_see():
     assert len(pictures.instants(album[:1])) == 1
 
 
+@pytest.mark.slow
 def test_pictures_and_a_film_are_drawn_of_whatever_there_is(whole, tmp_path):
     from PIL import Image
 

@@ -6,8 +6,12 @@ import socket
 import threading
 import time
 
+import pytest
+
 from workflow.processes import birth_in, birth_of, stat_of
 from workflow.streams.reader_note import Presence
+
+pytestmark = pytest.mark.slow
 
 
 def hold(end):
