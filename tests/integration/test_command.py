@@ -64,7 +64,8 @@ def test_a_missing_recording_is_named(capsys, tmp_path):
 def test_a_file_that_is_not_openpmd_is_named(capsys, tmp_path):
     plain = tmp_path / "plain.bp5"
     script = (
-        "import adios2, numpy as np, sys\n"
+        "import sys; sys.modules['torch'] = None\n"  # adios2 would import it, which takes seconds
+        "import adios2, numpy as np\n"
         "with adios2.Stream(sys.argv[1], 'w') as s:\n"
         "    s.begin_step(); s.write('x', np.arange(4.0)); s.end_step()\n"
     )

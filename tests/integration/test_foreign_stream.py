@@ -116,6 +116,7 @@ def test_another_code_that_dies_is_not_an_end(run_light, tmp_path):
 
 SILENT = """
 import sys, time
+sys.modules["torch"] = None  # adios2 would import it, which takes seconds
 import adios2
 io = adios2.Adios().declare_io("silent")
 io.set_engine("SST")

@@ -177,6 +177,7 @@ def test_two_live_streams_are_refused_where_there_is_one_thread(learn):
         learn("particles.sst", {"radiation": "radiation.sst"}, inline=True)
 
 
+@pytest.mark.serial  # the actors have to start within a short timeout
 @pytest.mark.slow
 @pytest.mark.usefixtures("ray_session")
 def test_a_partner_that_is_not_there_is_named(learn, tmp_path):

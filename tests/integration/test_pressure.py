@@ -36,7 +36,9 @@ time.sleep(1000)
 
 
 FOREIGN = """
-import sys, adios2
+import sys
+sys.modules["torch"] = None  # adios2 would import it, which takes seconds
+import adios2
 io = adios2.Adios().declare_io("reader")
 io.set_engine("SST")
 io.set_parameters({"DataTransport": "WAN"})
