@@ -5,10 +5,12 @@ Every use of Ray's private interfaces is in this module, is guarded, and has a t
 
 from __future__ import annotations
 
+import atexit
 import logging
 import os
 import secrets
 import signal
+import sys
 import threading
 from collections.abc import Iterator
 from concurrent.futures import Future
@@ -61,14 +63,15 @@ def start_ray(address: str | None, object_store_mb: int) -> None:
     # SIGTERM, which is an ordinary way to stop a run.
     _replace(ray._private.worker, "print_to_stdstream", lambda data, **_: log.debug("%s", data))
     _replace(ray._private.ray_constants, "RAY_DISABLE_FAILURE_SIGNAL_HANDLER", True)
-    with without_api_server():
-        try:
-            _init_in_thread(address=address or "local", **options)
-        except (ConnectionError, ValueError, RuntimeError) as e:
-            raise ConfigError(
-                f"cluster.address: cannot reach Ray at {address or 'this machine'}: {e}. "
-                "Leave the address out to start Ray here."
-            ) from e
+    try:
+        _init_in_thread(address=address or "local", **options)
+    except ConfigError:
+        raise
+    except (ConnectionError, ValueError, RuntimeError) as e:
+        raise ConfigError(
+            f"cluster.address: cannot reach Ray at {address or 'this machine'}: {e}. "
+            "Leave the address out to start Ray here."
+        ) from e
     # The head's processes block SIGTERM, so Ray would wait a second for each at shutdown.
     node = getattr(ray._private.worker, "_global_node", None)
     for started in getattr(node, "all_processes", {}).values():
@@ -145,7 +148,8 @@ def _init_in_thread(**options: Any) -> None:
     def initialise() -> None:
         signal.pthread_sigmask(signal.SIG_BLOCK, STOPS)
         try:
-            ray.init(**options)
+            with without_api_server():
+                ray.init(**options)
         except BaseException as e:
             result.set_exception(e)
         else:
@@ -154,7 +158,18 @@ def _init_in_thread(**options: Any) -> None:
 
     _stopped.clear()
     threading.Thread(target=initialise, name="ray", daemon=True).start()
-    result.result()
+    try:
+        result.result()
+    except KeyboardInterrupt:
+        atexit.register(_exit_if_connecting, result)
+        raise
+
+
+def _exit_if_connecting(result: Future[None]) -> None:
+    """Exit as interrupted. `ray.init` cannot be cancelled, and crashes a finalising interpreter."""
+    if not result.done():
+        sys.stdout.flush()
+        os._exit(128 + signal.SIGINT)
 
 
 def _require_token() -> None:
