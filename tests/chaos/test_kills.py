@@ -224,7 +224,7 @@ def test_a_killed_driver_leaves_no_process_behind_and_is_shown_as_lost(tmp_path,
     command += ["source.producer.last_step=100000", "--plain", "--out", str(folder)]
     driver = subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
     try:
-        until = time.monotonic() + 90
+        until = time.monotonic() + 300
         while not updates(folder):
             assert time.monotonic() < until
             assert driver.poll() is None

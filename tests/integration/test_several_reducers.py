@@ -106,7 +106,7 @@ def test_in_a_run_a_killed_one_is_replaced(run_small, reference_run):
 @pytest.mark.parametrize(
     ("overrides", "says"),
     [
-        (["reducer.rule=bulyan", "learners.count=7"], "each of 4 reducers sees only a shard"),
+        (["reducer.rule=bulyan", "learners.count=7"], "each of the 4 reducers sees only a shard"),
         (["reducer.rule=median", "reducer.averaging=Ring"], "partial sums, but Median"),
         (["reducer.averaging={use: 'workflow.averaging:Mesh', rows: 1, columns: 3}"], "at most 1"),
         (["reducer.averaging=Rings"], "Did you mean 'Ring'"),
