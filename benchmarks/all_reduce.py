@@ -68,10 +68,15 @@ def run(*, quick: bool) -> list[dict[str, Any]]:
     finally:
         host.close()
     rows = [
-        row(f"{LEARNERS} x {size} MB", "ms", 1e3 * statistics.median(ours), "gloo all_reduce",
-             1e3 * statistics.median(theirs))
+        row(
+            f"{LEARNERS} x {size} MB",
+            "ms",
+            1e3 * statistics.median(ours),
+            "gloo all_reduce",
+            1e3 * statistics.median(theirs),
+        )
         for size, (ours, theirs) in times.items()
-    ]  # fmt: skip
+    ]
     show("until all have the mean", rows, 1)
     return rows
 

@@ -85,29 +85,45 @@ def digits() -> Task:
     data = load_digits()
     image, digit = data.data.astype(np.float32) / 16, np.eye(10, dtype=np.float32)[data.target]
     return Task(
-        name="digits: share of wrong answers", score="wrong", model=Classifier(),
-        optimizer=Adam(lr=5e-3), arrays={"image": image, "digit": digit}, rows=16, steps=150,
-    )  # fmt: skip
+        name="digits: share of wrong answers",
+        score="wrong",
+        model=Classifier(),
+        optimizer=Adam(lr=5e-3),
+        arrays={"image": image, "digit": digit},
+        rows=16,
+        steps=150,
+    )
 
 
 def plasma() -> Task:
     """Particles' momentum and its change, through the growth of the instability."""
     producer = KelvinHelmholtz(
-        grid=(48, 96), particles_per_cell=9, ranks=4, first_step=500, last_step=1300, period=10,
+        grid=(48, 96),
+        particles_per_cell=9,
+        ranks=4,
+        first_step=500,
+        last_step=1300,
+        period=10,
         momentum_prev=True,
-    )  # fmt: skip
+    )
     rng = np.random.default_rng(1)
-    clouds = np.stack([
-        _cloud(frame, rng)
-        for frames in producer.iterations(1, hosting=Hosting.INLINE)
-        for frame in frames
-    ])  # fmt: skip
+    clouds = np.stack(
+        [
+            _cloud(frame, rng)
+            for frames in producer.iterations(1, hosting=Hosting.INLINE)
+            for frame in frames
+        ]
+    )
     clouds = (clouds - clouds.mean(axis=(0, 1))) / clouds.std(axis=(0, 1))
     return Task(
-        name="plasma: loss of the autoencoder", score="distance",
-        model=PointCloudVAE(points=POINTS, features=6), optimizer=Adam(lr=3e-3),
-        arrays={"particles": clouds.astype(np.float32)}, rows=4, steps=100,
-    )  # fmt: skip
+        name="plasma: loss of the autoencoder",
+        score="distance",
+        model=PointCloudVAE(points=POINTS, features=6),
+        optimizer=Adam(lr=3e-3),
+        arrays={"particles": clouds.astype(np.float32)},
+        rows=4,
+        steps=100,
+    )
 
 
 def _cloud(frame: Frame, rng: np.random.Generator) -> Array:

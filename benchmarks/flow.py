@@ -78,7 +78,7 @@ def run(*, quick: bool) -> list[dict[str, Any]]:
         _row(f"frames in memory, {RANKS} ranks", "GB/s", rate["ranks"], together, rate["copies"]),
         _row("SST to one reader, vortex", "GB/s", rate["sst vortex"], alone, rate["copy"]),
         _row("SST to one reader, frozen", "GB/s", rate["sst frozen"], "TCP socket", rate["tcp"]),
-    ]  # fmt: skip
+    ]
     _print(rows, rounds, size)
     return rows
 
@@ -198,8 +198,9 @@ def _print(rows: list[dict[str, Any]], rounds: int, size: int) -> None:
     title = f"load generator, frames of {size / 1e6:.0f} MB: median of {rounds} round(s)"
     table = Table(title=title)
     for column in ("case", "unit", "billow", "peer", "peer's", "ratio"):
-        table.add_column(column, justify="right" if column in ("billow", "peer's", "ratio")
-                         else "left")  # fmt: skip
+        table.add_column(
+            column, justify="right" if column in ("billow", "peer's", "ratio") else "left"
+        )
     for row in rows:
         peer = ("", "", "")
         if row["peer"] is not None:

@@ -92,9 +92,13 @@ def run(*, quick: bool) -> list[dict[str, Any]]:
 
 
 def _study(
-    pool: ProcessPoolExecutor, seeds: Sequence[int], overrides: list[str],
-    strategies: Mapping[str, list[str]], *, after: str,
-) -> list[dict[str, Any]]:  # fmt: skip
+    pool: ProcessPoolExecutor,
+    seeds: Sequence[int],
+    overrides: list[str],
+    strategies: Mapping[str, list[str]],
+    *,
+    after: str,
+) -> list[dict[str, Any]]:
     """Record, learn, compare; `after` the strategies' names in the rows."""
     with tempfile.TemporaryDirectory(prefix="billow-bench-") as folder:
         archives = {seed: Path(folder) / f"{seed}.zarr" for seed in seeds}

@@ -123,8 +123,14 @@ def _rows(
     def rate(wave: Array) -> float:
         return float(np.polyfit(time[window], np.log(wave[window]), 1)[0] / theory)
 
-    row = {"case": f"{case}: growth rate over the cold-fluid rate", "unit": "1",
-           "billow": rate(ours), "peer": None, "peer_value": None, "ratio": None}  # fmt: skip
+    row = {
+        "case": f"{case}: growth rate over the cold-fluid rate",
+        "unit": "1",
+        "billow": rate(ours),
+        "peer": None,
+        "peer_value": None,
+        "ratio": None,
+    }
     if theirs is None:
         return [row]
     # closeness to an independent code, not a contest: no ratio

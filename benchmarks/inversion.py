@@ -57,8 +57,13 @@ class Lesson:
                 spectra=dict.fromkeys(case.spectra, case.frequencies),
                 hints={case.edge.name: 1} if case.edge else {},
                 autoencoder=PointCloudVAE(
-                    encoder=(32, 64), pool="mean", heads=(128,), latent=8, decoder=(64,),
-                    points=256, distance=Sliced(random=4),
+                    encoder=(32, 64),
+                    pool="mean",
+                    heads=(128,),
+                    latent=8,
+                    decoder=(64,),
+                    points=256,
+                    distance=Sliced(random=4),
                 ),
                 flow=Conditional(hidden=64, summary=8, layers=()),
                 spectrum_noise=self.noise,
@@ -70,7 +75,7 @@ class Lesson:
             ),
             rows=self.rows,
             phases=((steps * 6 // 10, 2e-3), (steps * 9 // 10, 5e-4), (steps, 1e-4)),
-        )  # fmt: skip
+        )
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -277,9 +282,12 @@ def compared(case: str, rows: Sequence[Row], peer: str) -> list[dict[str, Any]]:
     wrong = [1.0 - one["direction"] for one in (ours, theirs)]
     return [
         *found,
-        {**row(case, "draws in the wrong direction", 1.0, peer, wrong[1]), "billow": wrong[0],
-         "ratio": wrong[1] / wrong[0] if wrong[0] else None},
-    ]  # fmt: skip
+        {
+            **row(case, "draws in the wrong direction", 1.0, peer, wrong[1]),
+            "billow": wrong[0],
+            "ratio": wrong[1] / wrong[0] if wrong[0] else None,
+        },
+    ]
 
 
 def run(*, quick: bool, data: Path | None = None) -> list[dict[str, Any]]:

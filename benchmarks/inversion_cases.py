@@ -80,21 +80,35 @@ class Case:
             window=self.window,
         )
         return KelvinHelmholtz(
-            grid=self.grid, last_step=self.dumps[-1], period=1, threads=threads,
-            particles_per_cell=self.per_cell, start=self.start, radiation=radiation,
+            grid=self.grid,
+            last_step=self.dumps[-1],
+            period=1,
+            threads=threads,
+            particles_per_cell=self.per_cell,
+            start=self.start,
+            radiation=radiation,
             perturbation=Perturbation(mode=1, amplitude=self.wave) if self.wave else None,
-        )  # fmt: skip
+        )
 
     def simulate(self, seed: int, threads: int = 1) -> dict[str, Array]:
         """particles (dumps, boxes, electrons, 6), power (dumps, boxes, directions, frequencies)."""
         config = self.config(threads)
         assert config.radiation is not None
         run = radiating.ours(
-            config, functools.partial(fill, config, seed), name=str(seed), shifts=self.shifts,
-            rows=self.rows, mirrored=self.mirrored,
-            omega=config.radiation.omega(OMEGA_PE), dumps=self.dumps, every=self.every,
-            boxes=self.boxes, length=self.length, column=self.column, clouds=self.electrons,
-        )  # fmt: skip
+            config,
+            functools.partial(fill, config, seed),
+            name=str(seed),
+            shifts=self.shifts,
+            rows=self.rows,
+            mirrored=self.mirrored,
+            omega=config.radiation.omega(OMEGA_PE),
+            dumps=self.dumps,
+            every=self.every,
+            boxes=self.boxes,
+            length=self.length,
+            column=self.column,
+            clouds=self.electrons,
+        )
         assert run.clouds is not None
         return {
             "particles": run.clouds.astype(np.float32),
@@ -132,9 +146,12 @@ class Case:
                     continue
                 offset = (self.column + column * size[0], row * size[1], 0)
                 yield self.sample(
-                    f"{self.name}-{seed}", int(step), Box(index=n, offset=offset, extent=size),
-                    cloud, np.log(power[i, n] * self.deeper + FLOOR),
-                )  # fmt: skip
+                    f"{self.name}-{seed}",
+                    int(step),
+                    Box(index=n, offset=offset, extent=size),
+                    cloud,
+                    np.log(power[i, n] * self.deeper + FLOOR),
+                )
 
     def sample(self, stream: str, step: int, box: Box, particles: Array, spectra: Array) -> Sample:
         """Of one box; spectra (directions, frequencies)."""
@@ -142,9 +159,12 @@ class Case:
         if self.edge is not None:
             named[self.edge.name] = self.edge.measure(named[self.edge.of])
         return Sample(
-            stream=stream, iteration=step, time_s=step * 1.79e-16, box=box,
+            stream=stream,
+            iteration=step,
+            time_s=step * 1.79e-16,
+            box=box,
             arrays={"particles": particles, **named},
-        )  # fmt: skip
+        )
 
 
 def fill(config: KelvinHelmholtz, seed: int, slab: pic.Slab) -> None:

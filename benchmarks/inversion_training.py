@@ -62,9 +62,14 @@ def train(
     """
     now = len(samples) if recipe.now is None else recipe.now
     shard = Shard(
-        part=0, seed=recipe.seed, now=now, reservoir=len(known), rows=recipe.rows,
-        normaliser=recipe.normaliser, arrays=tuple(recipe.model.needs()),
-    )  # fmt: skip
+        part=0,
+        seed=recipe.seed,
+        now=now,
+        reservoir=len(known),
+        rows=recipe.rows,
+        normaliser=recipe.normaliser,
+        arrays=tuple(recipe.model.needs()),
+    )
     moments: Mapping[str, Array] = {}
     coming = [*known, *samples]
     taken = 0
@@ -88,9 +93,13 @@ def train(
         on_step(step + 1, receipt["loss"])
         if (step + 1) % recipe.save_every == 0 or step + 1 == recipe.steps:
             write_checkpoint(
-                folder, step=step + 1, state=learner.state(), moments=moments,
-                facts={"recipe": repr(recipe), "samples": len(coming)}, keep=10_000,
-            )  # fmt: skip
+                folder,
+                step=step + 1,
+                state=learner.state(),
+                moments=moments,
+                facts={"recipe": repr(recipe), "samples": len(coming)},
+                keep=10_000,
+            )
 
 
 def _learner(
@@ -108,9 +117,7 @@ def _learner(
 
 def _update(step: int, values: Array | None) -> Update:
     """What a reducer with one learner answers."""
-    return Update(
-        step=step, values=values, heard=("learner",), missing=(), suspects={}, reason=""
-    )  # fmt: skip
+    return Update(step=step, values=values, heard=("learner",), missing=(), suspects={}, reason="")
 
 
 def checkpoints(folder: Path) -> dict[int, Path]:

@@ -149,8 +149,15 @@ def made(events: int) -> Iterator[Event]:
             yield {**about, "event": "weights/digest", "learner": "learner-0", "value": f"{n:032x}"}
             continue
         terms = {"total": total, "distance": distance, "kl": kl}
-        yield {**about, "event": "learner/loss", "learner": f"learner-{n % 2}", "part": n % 2,
-               "value": total, "terms": terms, "busy_s": busy_s}  # fmt: skip
+        yield {
+            **about,
+            "event": "learner/loss",
+            "learner": f"learner-{n % 2}",
+            "part": n % 2,
+            "value": total,
+            "terms": terms,
+            "busy_s": busy_s,
+        }
 
 
 def _by_hand(file: Path, events: int) -> dict[tuple[str, str], np.ndarray]:

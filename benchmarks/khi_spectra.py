@@ -66,9 +66,14 @@ def published() -> tuple[Spectra, Spectra]:
 def ours(steps: list[int], seeds: int, threads: int, window: Window, *, own: bool) -> list[Spectra]:
     """Of all seeds' boxes, by step. own: the window lies over our box, not the published run's."""
     config = KelvinHelmholtz(
-        grid=GRID, last_step=steps[-1], period=1, threads=threads, particles_per_cell=9,
-        start=Start.RANDOM, radiation=Radiation(directions=((1.0, 0.0, 0.0),), window=window),
-    )  # fmt: skip
+        grid=GRID,
+        last_step=steps[-1],
+        period=1,
+        threads=threads,
+        particles_per_cell=9,
+        start=Start.RANDOM,
+        radiation=Radiation(directions=((1.0, 0.0, 0.0),), window=window),
+    )
     assert config.radiation is not None
     omega = config.radiation.omega(OMEGA_PE)
     runs = []

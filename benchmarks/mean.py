@@ -62,16 +62,22 @@ class Learner:
         began = time.perf_counter()
         away = self._weights - _mean(batch.arrays[self._of])
         offer = Gradient(
-            learner=name or self.name, step=batch.step, part=batch.part, values=away,
+            learner=name or self.name,
+            step=batch.step,
+            part=batch.part,
+            values=away,
             rows=batch.rows,
             digest=digest_of({"values": away}),
-        )  # fmt: skip
+        )
         told = {"learner": self.name, "step": batch.step, "part": batch.part, "finite": True}
         return {
-            **told, "rows": len(batch.rows), "loss": {"total": _half_square(away)},
-            "norm": float(np.linalg.norm(away)), "digest": offer.digest,
+            **told,
+            "rows": len(batch.rows),
+            "loss": {"total": _half_square(away)},
+            "norm": float(np.linalg.norm(away)),
+            "digest": offer.digest,
             "busy_s": time.perf_counter() - began,
-        }, offer  # fmt: skip
+        }, offer
 
     def apply(self, update: Update) -> dict[str, Any]:
         fresh = update.values is not None and update.step > self._last_step

@@ -46,12 +46,21 @@ def by_part(options: Any) -> dict[str, float]:
     from producers.setup import Start
 
     config = KelvinHelmholtz(
-        last_step=1, period=1, grid=(options.grid, options.grid), cell_m=case.CELL_M,
-        dt_s=case.DT_S, density_m3=case.DENSITY_M3, gamma=case.GAMMA,
-        temperature_ev=case.TEMPERATURE_EV, mass_ratio=case.MASS_RATIO,
-        particles_per_cell=options.per_cell, start=Start.RANDOM, shape=pic.Shape(options.shape),
-        dtype=options.dtype, fields=True,
-    )  # fmt: skip
+        last_step=1,
+        period=1,
+        grid=(options.grid, options.grid),
+        cell_m=case.CELL_M,
+        dt_s=case.DT_S,
+        density_m3=case.DENSITY_M3,
+        gamma=case.GAMMA,
+        temperature_ev=case.TEMPERATURE_EV,
+        mass_ratio=case.MASS_RATIO,
+        particles_per_cell=options.per_cell,
+        start=Start.RANDOM,
+        shape=pic.Shape(options.shape),
+        dtype=options.dtype,
+        fields=True,
+    )
     each = options.grid**2 * options.per_cell
     (slab,) = slabs = pic.allocate(config.plasma, particles=each, zeros=pic.private_zeros)
     course.fill(config, 1, slab)
@@ -103,19 +112,41 @@ def _loops(slab: Any) -> dict[str, Callable[[], None]]:
     def loop(deposits: bool) -> None:
         for species, mine in zip(plasma.species, slab.particles, strict=True):
             _loop(
-                mine.block, mine.starts, mine.count, plasma.width, slab.fields, current, slab.shape,
-                scalar(0.5 * species.charge / species.mass), scalar(1e-9), scalar(plasma.step),
-                *plasma.order, plasma.pusher.code, deposits,
-            )  # fmt: skip
+                mine.block,
+                mine.starts,
+                mine.count,
+                plasma.width,
+                slab.fields,
+                current,
+                slab.shape,
+                scalar(0.5 * species.charge / species.mass),
+                scalar(1e-9),
+                scalar(plasma.step),
+                *plasma.order,
+                plasma.pusher.code,
+                deposits,
+            )
 
     return {"gather and push": lambda: loop(False), "deposition": lambda: loop(True)}
 
 
 @njit(error_model="numpy")
 def _loop(
-    block, first, count, width, fields, current, shape, half_kick, amount, step, order, depth,
-    pusher, deposits,
-):  # fmt: skip
+    block,
+    first,
+    count,
+    width,
+    fields,
+    current,
+    shape,
+    half_kick,
+    amount,
+    step,
+    order,
+    depth,
+    pusher,
+    deposits,
+):
     """`kernels.advance` without what is done for particles that leave their cell."""
     rows, columns = np.uintp(shape[1]), np.uintp(shape[2])
     work = np.zeros(WORK, block.dtype)

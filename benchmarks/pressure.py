@@ -158,9 +158,13 @@ def _same(put: Sequence[Frame], taken: Sequence[Frame]) -> None:
 def _series() -> Series:
     unit = Unit(si=1.0)
     return Series(
-        grid=Grid(shape=(64, 64), spacing_m=(1e-6, 1e-6)), dt_s=1e-15, software="benchmark",
-        software_version="1", units=dict.fromkeys(NUMBERS, unit), constants={},
-    )  # fmt: skip
+        grid=Grid(shape=(64, 64), spacing_m=(1e-6, 1e-6)),
+        dt_s=1e-15,
+        software="benchmark",
+        software_version="1",
+        units=dict.fromkeys(NUMBERS, unit),
+        constants={},
+    )
 
 
 def _frames(iteration: int, size: int) -> tuple[Frame, ...]:
@@ -170,11 +174,15 @@ def _frames(iteration: int, size: int) -> tuple[Frame, ...]:
     box = Box(index=0, offset=(0, 0), extent=(64, 64))
     return (
         Frame(
-            stream="bench", iteration=iteration, time_s=0.0, dt_s=1e-15, box=box,
+            stream="bench",
+            iteration=iteration,
+            time_s=0.0,
+            dt_s=1e-15,
+            box=box,
             arrays={name: rng.random(count, np.float32) for name in NUMBERS},
             units=dict.fromkeys(NUMBERS, Unit(si=1.0)),
         ),
-    )  # fmt: skip
+    )
 
 
 def main() -> None:

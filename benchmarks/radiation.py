@@ -59,22 +59,49 @@ def _of_box(electrons: int, height: int, repetitions: int) -> list[dict[str, Any
     direct_s = _direct(config, slabs[0], max(2, repetitions // 10))  # per particle
     size = f"{electrons:,} electrons"
     return [
-        row(f"{size}: to bins", "ns/(particle, direction)",
-             1e9 * add_s / electrons / n_directions),
+        row(f"{size}: to bins", "ns/(particle, direction)", 1e9 * add_s / electrons / n_directions),
         row(f"{size}: transform of all directions", "ms", 1e3 * transform_s),
-        row(f"{size}: direct sum", "ns/(particle, direction, frequency)",
-             1e9 * direct_s / n_directions / n_frequencies),
-        row(f"{size}: a step and its output", "ms", 1e3 * (add_s + transform_s),
-             "direct sum", 1e3 * direct_s * electrons),
-        row(f"{size}: a step, output every step", "ms", 1e3 * (add_s + transform_s),
-             "particle step", 1e3 * step_s),
-        row(f"{size}: a step, output every step", "ms", 1e3 * (add_s + transform_s),
-             "particle step, CIC", 1e3 * coarse_s),
-        row(f"{size}: a step, output every 10 steps", "ms", 1e3 * (add_s + 0.1 * transform_s),
-             "particle step", 1e3 * step_s),
-        row(f"{size}: a step, output every 10 steps", "ms", 1e3 * (add_s + 0.1 * transform_s),
-             "particle step, CIC", 1e3 * coarse_s),
-    ]  # fmt: skip
+        row(
+            f"{size}: direct sum",
+            "ns/(particle, direction, frequency)",
+            1e9 * direct_s / n_directions / n_frequencies,
+        ),
+        row(
+            f"{size}: a step and its output",
+            "ms",
+            1e3 * (add_s + transform_s),
+            "direct sum",
+            1e3 * direct_s * electrons,
+        ),
+        row(
+            f"{size}: a step, output every step",
+            "ms",
+            1e3 * (add_s + transform_s),
+            "particle step",
+            1e3 * step_s,
+        ),
+        row(
+            f"{size}: a step, output every step",
+            "ms",
+            1e3 * (add_s + transform_s),
+            "particle step, CIC",
+            1e3 * coarse_s,
+        ),
+        row(
+            f"{size}: a step, output every 10 steps",
+            "ms",
+            1e3 * (add_s + 0.1 * transform_s),
+            "particle step",
+            1e3 * step_s,
+        ),
+        row(
+            f"{size}: a step, output every 10 steps",
+            "ms",
+            1e3 * (add_s + 0.1 * transform_s),
+            "particle step, CIC",
+            1e3 * coarse_s,
+        ),
+    ]
 
 
 def _started(config: KelvinHelmholtz, electrons: int) -> tuple[pic.Slab, ...]:

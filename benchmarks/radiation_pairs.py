@@ -253,9 +253,12 @@ def main() -> None:
     options = parser.parse_args()
     reference, direction, omega = picongpu()
     config = KelvinHelmholtz(
-        grid=GRID, last_step=DUMPS[-1], period=EVERY, threads=options.threads,
+        grid=GRID,
+        last_step=DUMPS[-1],
+        period=EVERY,
+        threads=options.threads,
         radiation=settings(direction, len(omega), options.window),
-    )  # fmt: skip
+    )
     runs = []
     for seed in range(1, options.seeds + 1):
         fill = functools.partial(course.fill, config, seed)

@@ -96,18 +96,25 @@ def _draw(ranges: int) -> Draw:
 
 def _produce(path: str, size: str, steps: str) -> None:
     series = Series(
-        grid=Grid(shape=(48, 32), spacing_m=(1e-7, 1e-7)), dt_s=1e-16, software="benchmark",
+        grid=Grid(shape=(48, 32), spacing_m=(1e-7, 1e-7)),
+        dt_s=1e-16,
+        software="benchmark",
         units=UNITS,
-    )  # fmt: skip
+    )
     rng = np.random.default_rng(1)
     arrays = {name: rng.random(int(size), np.float32) for name in NAMES}
     box = Box(index=0, offset=(0, 0), extent=(48, 32))
     with streams.open_writer("sst", path, series) as writer:
         for step in range(int(steps)):
             frame = Frame(
-                stream="bench", iteration=step, time_s=0.0, dt_s=1e-16, box=box, arrays=arrays,
+                stream="bench",
+                iteration=step,
+                time_s=0.0,
+                dt_s=1e-16,
+                box=box,
+                arrays=arrays,
                 units=UNITS,
-            )  # fmt: skip
+            )
             writer.put([frame])
 
 

@@ -64,13 +64,22 @@ def run(*, quick: bool) -> list[dict[str, Any]]:
             for name in (f"archive written, {kind}" for kind in COMPRESSIONS)
         ]
         rows += [
-            row(f"{what}: archive read", "CPU ms", 1e3 * one["archive read"], "BP5",
-                1e3 * one["BP5 read"]),
-            row(f"{what}: recorded live", "CPU ms", 1e3 * one["recorded live"], "only read",
-                1e3 * one["only read"]),
-            row(f"{what}: size, lz4", "MiB", one["size, lz4"] / MIB, "BP5",
-                one["size, BP5"] / MIB),
-        ]  # fmt: skip
+            row(
+                f"{what}: archive read",
+                "CPU ms",
+                1e3 * one["archive read"],
+                "BP5",
+                1e3 * one["BP5 read"],
+            ),
+            row(
+                f"{what}: recorded live",
+                "CPU ms",
+                1e3 * one["recorded live"],
+                "only read",
+                1e3 * one["only read"],
+            ),
+            row(f"{what}: size, lz4", "MiB", one["size, lz4"] / MIB, "BP5", one["size, BP5"] / MIB),
+        ]
     show("a recording, for each iteration", rows, 2)
     return rows
 
@@ -190,8 +199,9 @@ def _simulation(grid: tuple[int, int], count: int) -> Iterator[Path]:
 def _simulate(path: str, x: str, y: str, count: str) -> None:
     """The simulation's process: one iteration, put as often and as fast as the stream takes it."""
     layout = _layout((int(x), int(y)))
-    _put(AdiosWriter("SST", path, None, parameters={}, encoding="variable_based"), layout,
-         int(count))  # fmt: skip
+    _put(
+        AdiosWriter("SST", path, None, parameters={}, encoding="variable_based"), layout, int(count)
+    )
 
 
 def _weight(path: Path) -> float:

@@ -48,10 +48,13 @@ def run(*, quick: bool) -> list[dict[str, Any]]:
         rows += [
             row("clean round", "ms", mine["clean_ms"], peer, 1e3 * its["clean_s"]),
             row(
-                f"slowest after a kill, {lost}", "ms", mine["slowest_ms"], peer,
+                f"slowest after a kill, {lost}",
+                "ms",
+                mine["slowest_ms"],
+                peer,
                 1e3 * its["slowest_s"],
             ),
-        ]  # fmt: skip
+        ]
     if not peers:
         rows.append(row("clean round", "ms", mine["clean_ms"]))
         rows.append(row("slowest after a kill", "ms", mine["slowest_ms"]))

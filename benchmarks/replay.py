@@ -66,11 +66,14 @@ def _samples(shapes: Mapping[str, tuple[int, ...]], many: int = SAMPLES) -> list
     rng, box = np.random.default_rng(1), Box(index=0, offset=(0,), extent=(1,))
     return [
         Sample(
-            stream="bench", iteration=i, time_s=float(i), box=box,
+            stream="bench",
+            iteration=i,
+            time_s=float(i),
+            box=box,
             arrays={name: rng.random(shape, np.float32) for name, shape in shapes.items()},
         )
         for i in range(many)
-    ]  # fmt: skip
+    ]
 
 
 def _ways(samples: list[Sample]) -> Ways:
@@ -149,11 +152,22 @@ def _replayed() -> dict[str, float]:
 
 
 def _row(
-    case: str, unit: str, ours: str, peer: str | None, values: Mapping[str, float],
-    *, less: bool = False,
-) -> dict[str, Any]:  # fmt: skip
+    case: str,
+    unit: str,
+    ours: str,
+    peer: str | None,
+    values: Mapping[str, float],
+    *,
+    less: bool = False,
+) -> dict[str, Any]:
     """Of a rate, or of something of which less is better."""
     value, other = values[ours], values[peer] if peer else None
     ratio = None if other is None else (other / value if less else value / other)
-    return {"case": case, "unit": unit, "billow": value, "peer": peer, "peer_value": other,
-            "ratio": ratio}  # fmt: skip
+    return {
+        "case": case,
+        "unit": unit,
+        "billow": value,
+        "peer": peer,
+        "peer_value": other,
+        "ratio": ratio,
+    }

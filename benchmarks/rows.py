@@ -22,8 +22,14 @@ def row(
 ) -> dict[str, Any]:
     """Of a cost: the ratio is the peer's over ours."""
     ratio = None if peer_value is None else peer_value / value
-    return {"case": case, "unit": unit, "billow": value, "peer": peer, "peer_value": peer_value,
-            "ratio": ratio}  # fmt: skip
+    return {
+        "case": case,
+        "unit": unit,
+        "billow": value,
+        "peer": peer,
+        "peer_value": peer_value,
+        "ratio": ratio,
+    }
 
 
 def show(title: str, rows: Sequence[dict[str, Any]], digits: int) -> None:

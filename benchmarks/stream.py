@@ -91,19 +91,44 @@ def _choices(rounds: int) -> list[dict[str, Any]]:
     read = partial(two_ends, "produce", "read")
     pairs: list[tuple[str, Way, str, Way, float]] = [
         *(
-            (f"{BIG:g} MB in 4 boxes, {n} readers", partial(billow, boxes=4, readers=n),
-             "1 reader", partial(billow, boxes=4), BIG)
+            (
+                f"{BIG:g} MB in 4 boxes, {n} readers",
+                partial(billow, boxes=4, readers=n),
+                "1 reader",
+                partial(billow, boxes=4),
+                BIG,
+            )
             for n in READERS[1:]
         ),
-        (f"{BIG:g} MB, 32 % of it wanted", billow, "all of it sent",
-         partial(billow, parameters=PUSHED), BIG),
-        (f"bare loop, {SMALL:g} MB in 7 requests, prompt", partial(loop, (*selected, "prompt")),
-         "Nagle's algorithm", partial(loop, selected), SMALL),
-        (f"bare loop, {BIG:g} MB, memory kept", partial(loop, ("kept",)),
-         "given back", partial(loop, ()), BIG),
-        (f"reader, {LONG} steps of {TINY:g} MB, variables stay", partial(read, ("placed",)),
-         "they move", partial(read, ()), TINY),
-    ]  # fmt: skip
+        (
+            f"{BIG:g} MB, 32 % of it wanted",
+            billow,
+            "all of it sent",
+            partial(billow, parameters=PUSHED),
+            BIG,
+        ),
+        (
+            f"bare loop, {SMALL:g} MB in 7 requests, prompt",
+            partial(loop, (*selected, "prompt")),
+            "Nagle's algorithm",
+            partial(loop, selected),
+            SMALL,
+        ),
+        (
+            f"bare loop, {BIG:g} MB, memory kept",
+            partial(loop, ("kept",)),
+            "given back",
+            partial(loop, ()),
+            BIG,
+        ),
+        (
+            f"reader, {LONG} steps of {TINY:g} MB, variables stay",
+            partial(read, ("placed",)),
+            "they move",
+            partial(read, ()),
+            TINY,
+        ),
+    ]
     rows = []
     for case, way, other_name, other, size in pairs:
         steps = LONG if size == TINY else steps_of(size)
@@ -172,8 +197,9 @@ def two_ends(
             told = receiving.communicate()[0]
             sending.communicate()
     if sending.returncode or receiving.returncode:
-        raise RuntimeError(f"{writer} and {reader} ended with {sending.returncode}, "
-                           f"{receiving.returncode}")  # fmt: skip
+        raise RuntimeError(
+            f"{writer} and {reader} ended with {sending.returncode}, {receiving.returncode}"
+        )
     return float(told)
 
 

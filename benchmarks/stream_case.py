@@ -82,10 +82,14 @@ class Repeated:
                 )
             arrays[f"{kind}/weighting"] = np.ones(n, np.float32)
         return Frame(
-            stream="bench", iteration=0, time_s=0.0, dt_s=self.system.dt_s,
+            stream="bench",
+            iteration=0,
+            time_s=0.0,
+            dt_s=self.system.dt_s,
             box=Box(index=index, offset=(0, CELLS * index), extent=(CELLS, CELLS)),
-            arrays=arrays, units=self.series().units,
-        )  # fmt: skip
+            arrays=arrays,
+            units=self.series().units,
+        )
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -130,7 +134,9 @@ def config(
         "seed": 1,
         "source": {
             "producer": {
-                "use": f"{here}:Repeated", "megabytes": megabytes, "last": steps - 1,
+                "use": f"{here}:Repeated",
+                "megabytes": megabytes,
+                "last": steps - 1,
                 "count": boxes,
             },
             "stream": {"parameters": dict(p.split("=") for p in parameters)},
@@ -146,7 +152,9 @@ def config(
         "held_out": {"every": 1_000_000},
         "replay": {"batches_per_sample": 1e-9},
         "learners": {
-            "count": 1, "use": f"{here}:Idle", "model": {"use": f"{here}:Nothing"},
+            "count": 1,
+            "use": f"{here}:Idle",
+            "model": {"use": f"{here}:Nothing"},
             "optimizer": {"use": f"{here}:Nothing"},
         },
-    }  # fmt: skip
+    }

@@ -76,9 +76,13 @@ def _peak() -> int:
 def _drain(path: str) -> int:
     """Take every iteration of a stream; how many came."""
     transit = Transit(
-        name="receiver", chain=[Everything()], normaliser=None, seed=1, shards=1,
+        name="receiver",
+        chain=[Everything()],
+        normaliser=None,
+        seed=1,
+        shards=1,
         make_reader=lambda name, contact: streams.open_reader("sst", contact.path, name=name),
-    )  # fmt: skip
+    )
     transit.open("s", Contact(path=path))
     count, state = 0, StreamState.RUNNING.value
     while state not in (StreamState.ENDED.value, StreamState.PRODUCER_LOST.value):

@@ -45,13 +45,29 @@ def profile(way: str, megabytes: float, steps: int) -> list[Counter[str]]:
         files = [Path(place) / end for end in WAYS[way]]
         ends = [
             subprocess.Popen(
-                ["perf", "record", "-q", "-e", "cpu-clock", "-F", str(HZ), "-o", file,
-                 sys.executable, "-m", "benchmarks.stream_ways", file.name,
-                 str(Path(place) / "s"), str(megabytes), str(steps)],
-                cwd=ROOT, stdout=subprocess.DEVNULL,
+                [
+                    "perf",
+                    "record",
+                    "-q",
+                    "-e",
+                    "cpu-clock",
+                    "-F",
+                    str(HZ),
+                    "-o",
+                    file,
+                    sys.executable,
+                    "-m",
+                    "benchmarks.stream_ways",
+                    file.name,
+                    str(Path(place) / "s"),
+                    str(megabytes),
+                    str(steps),
+                ],
+                cwd=ROOT,
+                stdout=subprocess.DEVNULL,
             )
             for file in files
-        ]  # fmt: skip
+        ]
         if any(codes := [end.wait() for end in ends]):
             raise RuntimeError(f"{way}: its ends ended with {codes}")
         return [_counted(call(["perf", "script", "-F", "ip,sym,dso", "-i", f])) for f in files]

@@ -102,8 +102,9 @@ def read(path: str, megabytes: float, steps: int, settings: Sequence[str]) -> No
     from workflow.streams.tuning import TUNABLES, for_readers
 
     if "placed" in settings and TUNABLES not in os.environ:
-        os.execve(sys.executable, [sys.executable, "-m", MODULE, *sys.argv[1:]],
-                  for_readers(os.environ))  # fmt: skip
+        os.execve(
+            sys.executable, [sys.executable, "-m", MODULE, *sys.argv[1:]], for_readers(os.environ)
+        )
     reader, ends = streams.open_reader("sst", path, name="read"), []
     while reader.state() not in (StreamState.ENDED, StreamState.PRODUCER_LOST):
         arrival = reader.poll()

@@ -64,7 +64,11 @@ class Ticker:
         arrays["e/weighting"] = np.ones(size, np.float32)
         arrays["e/mass"] = np.broadcast_to(ELECTRON_KG, size)
         return Frame(
-            stream="ticker", iteration=iteration, time_s=iteration * DT_S, dt_s=DT_S,
-            box=Box(index=index, offset=(0, 16 * index), extent=(16, 16)), arrays=arrays,
+            stream="ticker",
+            iteration=iteration,
+            time_s=iteration * DT_S,
+            dt_s=DT_S,
+            box=Box(index=index, offset=(0, 16 * index), extent=(16, 16)),
+            arrays=arrays,
             units=units,
-        )  # fmt: skip
+        )

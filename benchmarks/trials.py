@@ -160,9 +160,10 @@ def main(
 ) -> int:
     """The command line of a kind of trials; 1 if any failed."""
     parser = argparse.ArgumentParser(
-        prog=f"benchmarks.{name}", description=description,
+        prog=f"benchmarks.{name}",
+        description=description,
         formatter_class=argparse.RawDescriptionHelpFormatter,
-    )  # fmt: skip
+    )
     parser.add_argument("--trials", type=int, default=100)
     parser.add_argument("--first", type=int, default=0, help="number of the first trial")
     parser.add_argument("--seed", type=int, default=1)

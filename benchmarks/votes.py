@@ -110,11 +110,15 @@ def costs(values: int) -> None:
         rng = np.random.default_rng(parts)
         offers = [
             Gradient(
-                learner=f"learner-{part}", step=0, part=part, rows=(), digest="",
+                learner=f"learner-{part}",
+                step=0,
+                part=part,
+                rows=(),
+                digest="",
                 values=rng.standard_normal(values, dtype=np.float32),
             )
             for part in range(parts)
-        ]  # fmt: skip
+        ]
         voted = {f"part-{o.part:03}": digest_of({"values": o.values}) for o in offers}
         reducer, taken = VotedReducer(rule=median, quorum=parts), []
         for _ in range(15):

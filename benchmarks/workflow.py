@@ -114,8 +114,14 @@ def _row(
 
 def _alone(case: str, unit: str, values: list[float]) -> dict[str, Any]:
     median = statistics.median(values)
-    return {"case": case, "unit": unit, "billow": median, "peer": None, "peer_value": None,
-            "ratio": None}  # fmt: skip
+    return {
+        "case": case,
+        "unit": unit,
+        "billow": median,
+        "peer": None,
+        "peer_value": None,
+        "ratio": None,
+    }
 
 
 def _print(rows: list[dict[str, Any]], rounds: int) -> None:

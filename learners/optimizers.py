@@ -116,9 +116,20 @@ class AdamSteps(Steps):
         )
         beta1, beta2 = self._settings.betas
         adamw(
-            some, gradients, averages, squares, [], steps, amsgrad=False, beta1=beta1, beta2=beta2,
-            lr=lr, weight_decay=self._settings.weight_decay, eps=self._settings.eps, maximize=False,
-        )  # fmt: skip
+            some,
+            gradients,
+            averages,
+            squares,
+            [],
+            steps,
+            amsgrad=False,
+            beta1=beta1,
+            beta2=beta2,
+            lr=lr,
+            weight_decay=self._settings.weight_decay,
+            eps=self._settings.eps,
+            maximize=False,
+        )
 
 
 class SGDSteps(Steps):
@@ -132,9 +143,16 @@ class SGDSteps(Steps):
         momentum = self._settings.momentum
         buffers = [self.state[p].get("momentum_buffer") for p in some]
         sgd(
-            some, gradients, buffers, weight_decay=self._settings.weight_decay, momentum=momentum,
-            lr=lr, dampening=0.0, nesterov=False, maximize=False,
-        )  # fmt: skip
+            some,
+            gradients,
+            buffers,
+            weight_decay=self._settings.weight_decay,
+            momentum=momentum,
+            lr=lr,
+            dampening=0.0,
+            nesterov=False,
+            maximize=False,
+        )
         if momentum:
             for p, buffer in zip(some, buffers, strict=True):
                 self.state[p]["momentum_buffer"] = buffer

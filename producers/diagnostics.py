@@ -150,11 +150,13 @@ def places(frame: Frame, species: str) -> Array:
     unknown = any(are_lengths(frame.arrays[f"{species}/positionOffset/{a}"]) for a in axes)
     if len(axes) < len(frame.box.extent) or unknown:
         raise DataError(f"the stream does not say in which cells the particles of {species} are")
-    return np.stack([
-        np.asarray(frame.arrays[f"{species}/position/{a}"], np.float64)
-        + frame.arrays[f"{species}/positionOffset/{a}"]
-        for a in axes
-    ])  # fmt: skip
+    return np.stack(
+        [
+            np.asarray(frame.arrays[f"{species}/position/{a}"], np.float64)
+            + frame.arrays[f"{species}/positionOffset/{a}"]
+            for a in axes
+        ]
+    )
 
 
 def density(frames: Sequence[Frame], series: Series, species: str) -> Array:

@@ -26,8 +26,10 @@ def half_step_b(fields, half_step, up):
     ex, ey, ez, bx, by, bz = fields[0], fields[1], fields[2], fields[3], fields[4], fields[5]
     up = np.uintp(up)
     planes, rows, columns = (
-        np.uintp(ex.shape[0]) - up, np.uintp(ex.shape[1]) - _1, np.uintp(ex.shape[2]) - _1,
-    )  # fmt: skip
+        np.uintp(ex.shape[0]) - up,
+        np.uintp(ex.shape[1]) - _1,
+        np.uintp(ex.shape[2]) - _1,
+    )
     for k in range(planes):
         m = k + up
         for j in range(rows):
@@ -50,8 +52,10 @@ def step_e(fields, current, step, up):
     guard, up = np.uintp(GUARD), np.uintp(up)
     first = guard * up
     planes, rows, columns = (
-        np.uintp(ex.shape[0]) - first, np.uintp(ex.shape[1]) - guard, np.uintp(ex.shape[2]) - guard,
-    )  # fmt: skip
+        np.uintp(ex.shape[0]) - first,
+        np.uintp(ex.shape[1]) - guard,
+        np.uintp(ex.shape[2]) - guard,
+    )
     for k in range(first, planes):
         m = k - up
         for j in range(guard, rows):

@@ -100,12 +100,18 @@ def gather(setup: Setup, seed: int) -> Team:
         joined = _wait_for_hosts(setup, listener, secret, undo)
         for number, host in enumerate(joined, start=1):
             above = joined[number] if number < len(joined) else None
-            _say(host.line, Kind.SETUP, {
-                "host": number,
-                "setup": plugins.spec(setup),
-                "seed": seed,
-                "above": None if above is None else f"{_bracket(above.line.there)}:{above.port}",
-            })  # fmt: skip
+            _say(
+                host.line,
+                Kind.SETUP,
+                {
+                    "host": number,
+                    "setup": plugins.spec(setup),
+                    "seed": seed,
+                    "above": None
+                    if above is None
+                    else f"{_bracket(above.line.there)}:{above.port}",
+                },
+            )
         team = _connect(joined, listener, secret, undo)
         undo.pop_all()
     log.info("%s: %d hosts are connected", type(setup).__name__, setup.hosts)
@@ -120,8 +126,12 @@ def _wait_for_hosts(
     command = invitation(listener, secret)
     log.warning(
         "%s: waiting for %d more host%s of %d. On each, run: %s",
-        type(setup).__name__, missing, "s" * (missing > 1), setup.hosts, command,
-    )  # fmt: skip
+        type(setup).__name__,
+        missing,
+        "s" * (missing > 1),
+        setup.hosts,
+        command,
+    )
     patience = wire.until(
         setup.join_s,
         f"{type(setup).__name__}: wanted {setup.hosts} hosts, {missing} to join within "
@@ -153,8 +163,10 @@ def _wait_for_hosts(
             log.warning(
                 "host %s has another processor (%s, here %s): its compiled loops may round "
                 "otherwise, and the run need not repeat bit for bit on one host",
-                name, facts["cpu"], get_host_cpu_name(),
-            )  # fmt: skip
+                name,
+                facts["cpu"],
+                get_host_cpu_name(),
+            )
     return [
         dataclasses.replace(host, name=f"host {number} {host.name}")
         for number, host in enumerate(joined, start=1)

@@ -75,9 +75,10 @@ def join(address: str, *, token: str, wait_s: float, say: Say) -> None:
         except BaseException as e:
             with contextlib.suppress(StreamError):
                 line.send(
-                    Kind.FAILED, (str(e) or type(e).__name__)[: wire.TEXT // 4].encode(),
+                    Kind.FAILED,
+                    (str(e) or type(e).__name__)[: wire.TEXT // 4].encode(),
                     idle=wire.until(hosts.GOODBYE_S, "no goodbye"),
-                )  # fmt: skip
+                )
             raise
 
 
@@ -134,9 +135,14 @@ def _connect(
     for end, number in ((line, 0), (outputs, 0), (below, host - 1), (above, beside)):
         end.peer = f"host {number} ({end.there})"
     return Part(
-        host=host, setup=setup, seed=int(given["seed"]), line=line, outputs=outputs, below=below,
+        host=host,
+        setup=setup,
+        seed=int(given["seed"]),
+        line=line,
+        outputs=outputs,
+        below=below,
         above=above,
-    )  # fmt: skip
+    )
 
 
 def _compute(part: Part) -> str:
@@ -148,9 +154,12 @@ def _compute(part: Part) -> str:
         slabs, range(own.start * threads, own.stop * threads), below=part.below, above=part.above
     )
     program = link.linked(
-        functools.partial(course.program, setup, part.seed, slabs, slots), own, threads, edges,
+        functools.partial(course.program, setup, part.seed, slabs, slots),
+        own,
+        threads,
+        edges,
         (part.line, part.outputs, part.below, part.above),
-    )  # fmt: skip
+    )
     local = ranks.ProcessRanks(program, len(own), name=part.name)
     watch = hosts.Watch((part.line,), (part.below, part.above))
     sent, error = 0, None

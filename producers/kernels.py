@@ -204,9 +204,25 @@ def hand_over(to, at, apart, inside, work, lane, block, base, width, depth):
 
 @njit(cache=True, error_model="numpy", nogil=True)
 def advance(
-    block, first, count, incoming, width, fields, current, grid, targets, numbers, gone, half_kick,
-    amount, step, keep, order, depth, pusher,
-):  # fmt: skip
+    block,
+    first,
+    count,
+    incoming,
+    width,
+    fields,
+    current,
+    grid,
+    targets,
+    numbers,
+    gone,
+    half_kick,
+    amount,
+    step,
+    keep,
+    order,
+    depth,
+    pusher,
+):
     """Push one species of a slab by one step and add its current.
 
     block, first, count, incoming: see above. grid: (planes, rows, columns, rows of the slab below,

@@ -217,11 +217,15 @@ class FarField:
         self._coherence = coherence(radiation.form_factor, omega, normals, np.array(cell))
         windowed = radiation.window is not Window.NONE
         view = View.of(
-            normals=normals, omega=omega, cell=np.array(cell), lag=lag, nyquist=radiation.nyquist,
+            normals=normals,
+            omega=omega,
+            cell=np.array(cell),
+            lag=lag,
+            nyquist=radiation.nyquist,
             total=radiation.acceleration is Acceleration.TOTAL,
             slopes=np.append(2.0 / np.array(length), (0.0, 0.0))[:3] * windowed,
             window=powers_of(radiation.window),
-        )  # fmt: skip
+        )
         self._sum: Sum = Direct(view)
         if radiation.method is Method.BINNED:
             self._sum = Binned(view, oversampling=radiation.oversampling)

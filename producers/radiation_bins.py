@@ -160,9 +160,22 @@ def emit(work, lane, slow, lows, parts, at, wide, to, aims, aim, place):
 
 @njit(error_model="numpy", nogil=True)
 def assign(
-    bins, start, alive, slow, lows, parts, lowest, last, row, of_slot, limits, table, slots, quick,
+    bins,
+    start,
+    alive,
+    slow,
+    lows,
+    parts,
+    lowest,
+    last,
+    row,
+    of_slot,
+    limits,
+    table,
+    slots,
+    quick,
     to,
-):  # fmt: skip
+):
     """Where in the bins each particle's first number goes; 0, LOST, or a count without a slot + 1.
 
     start: of the particles in slow, lows, parts and to; lowest: low bin 0, less 1; row: of the bins
@@ -188,9 +201,7 @@ def approach(c, grid, corner, slopes, paths, starts, reach, height, lowest, plac
     """The window and the retarded times of cell c: height (3,), lowest and place (directions,)."""
     c, rows, columns = np.uint32(c), np.uint32(grid[1]), np.uint32(grid[2])
     line = c // columns
-    x, y, z = (
-        corner[0] + (c - line * columns), corner[1] + line % rows, corner[2] + line // rows
-    )  # fmt: skip
+    x, y, z = (corner[0] + (c - line * columns), corner[1] + line % rows, corner[2] + line // rows)
     for i, at in enumerate((x, y, z)):
         height[i] = slopes[i] * at - (1.0 if slopes[i] > 0.0 else 0.0)
     for d in range(len(paths)):
@@ -201,9 +212,29 @@ def approach(c, grid, corner, slopes, paths, starts, reach, height, lowest, plac
 
 @njit(cache=True, error_model="numpy", nogil=True)
 def add_binned(
-    state, cells, block, first, count, width, grid, corner, slopes, window, aims, paths, starts,
-    reach, age, mix, total, limits, table, slots, quick, bins,
-):  # fmt: skip
+    state,
+    cells,
+    block,
+    first,
+    count,
+    width,
+    grid,
+    corner,
+    slopes,
+    window,
+    aims,
+    paths,
+    starts,
+    reach,
+    age,
+    mix,
+    total,
+    limits,
+    table,
+    slots,
+    quick,
+    bins,
+):
     """Spread what particles radiate over bins of retarded time with a cubic B-spline.
 
     cells (n,): which; block, first, count, width: see `producers.kernels`; grid: (planes, rows,
@@ -248,15 +279,37 @@ def add_binned(
                     d = begin + i
                     for lane in range(N0, alive, U_AT_ONCE):
                         emit(
-                            work, lane, slow, lows, parts, i * U_LANES + lane, wide,
-                            i * U_WIDE + lane, flat_aims, d * U_AIM, place[d],
-                        )  # fmt: skip
+                            work,
+                            lane,
+                            slow,
+                            lows,
+                            parts,
+                            i * U_LANES + lane,
+                            wide,
+                            i * U_WIDE + lane,
+                            flat_aims,
+                            d * U_AIM,
+                            place[d],
+                        )
                 for i in range(some):
                     d = begin + i
                     missing = assign(
-                        flat, i * U_LANES, alive, slow, lows, parts, lowest[d] - 1, last,
-                        d * length, of_slot, limits, table, slots, quick, to,
-                    )  # fmt: skip
+                        flat,
+                        i * U_LANES,
+                        alive,
+                        slow,
+                        lows,
+                        parts,
+                        lowest[d] - 1,
+                        last,
+                        d * length,
+                        of_slot,
+                        limits,
+                        table,
+                        slots,
+                        quick,
+                        to,
+                    )
                     if missing != 0:
                         state[0], state[1], state[2] = index, b, begin
                         return missing

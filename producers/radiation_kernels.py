@@ -94,9 +94,27 @@ def passing(s, limits, table):
 
 @njit(cache=True, nogil=True, error_model="numpy")
 def add_direct(
-    cells, block, first, count, width, grid, corner, slopes, window, normals, drifts, paths, when,
-    age, mix, total, omega, limits, table, amplitude,
-):  # fmt: skip
+    cells,
+    block,
+    first,
+    count,
+    width,
+    grid,
+    corner,
+    slopes,
+    window,
+    normals,
+    drifts,
+    paths,
+    when,
+    age,
+    mix,
+    total,
+    omega,
+    limits,
+    table,
+    amplitude,
+):
     """Add sum_k V_k exp(i w tau_k) to amplitude (directions, frequencies, 3), term by term.
 
     cells (n,): which; block, first, count, width: see `producers.kernels`; grid: (planes, rows,
@@ -144,9 +162,7 @@ def add_direct(
 
 
 @njit(cache=True, nogil=True, error_model="numpy")
-def transform(
-    bins, order, counts, first_bin, used, per_step, omega, levels, amplitude
-):  # fmt: skip
+def transform(bins, order, counts, first_bin, used, per_step, omega, levels, amplitude):
     """Add sum_m bins[m] exp(i w m / per_step) to amplitude, and empty the bins.
 
     amplitude (directions, frequencies, 2). levels (frequencies,), falling: how often the bins are
@@ -166,9 +182,14 @@ def transform(
             if above > low:
                 part = slice(low, above)
                 _descend(
-                    total, first_bin[d], per_step, omega[part], levels[part], amplitude[d, part],
+                    total,
+                    first_bin[d],
+                    per_step,
+                    omega[part],
+                    levels[part],
+                    amplitude[d, part],
                     work,
-                )  # fmt: skip
+                )
             above = low
             if i < len(order):
                 _pour(bins, order[i], d, total)

@@ -89,10 +89,17 @@ class View:
 
     @classmethod
     def of(
-        cls, *, normals: Float64, omega: Float64, cell: Float64, lag: float,
-        nyquist: float | None, total: bool, slopes: Float64 | None = None,
+        cls,
+        *,
+        normals: Float64,
+        omega: Float64,
+        cell: Float64,
+        lag: float,
+        nyquist: float | None,
+        total: bool,
+        slopes: Float64 | None = None,
         window: Float64 | None = None,
-    ) -> Self:  # fmt: skip
+    ) -> Self:
         """cell (d,): lengths of the unit of position [c dt]; lag [dt]: how much u is older."""
         aside = np.cross(normals, np.eye(3)[np.abs(normals).argmin(axis=1)])
         aside /= np.linalg.norm(aside, axis=1, keepdims=True)
@@ -138,10 +145,27 @@ class Direct:
         """See Sum."""
         v, p = self._view, particles
         kernels.add_direct(
-            p.which, p.block, p.first, p.count, p.width, p.grid, p.corner, v.slopes, v.window,
-            v.normals, v.drifts, v.paths, float(step), v.age, v.mix, v.total, v.omega, v.limits,
-            v.table, self._amplitude,
-        )  # fmt: skip
+            p.which,
+            p.block,
+            p.first,
+            p.count,
+            p.width,
+            p.grid,
+            p.corner,
+            v.slopes,
+            v.window,
+            v.normals,
+            v.drifts,
+            v.paths,
+            float(step),
+            v.age,
+            v.mix,
+            v.total,
+            v.omega,
+            v.limits,
+            v.table,
+            self._amplitude,
+        )
 
     def take(self) -> Complex128:
         """See Sum."""
@@ -208,10 +232,29 @@ class Binned:
         reach = np.maximum(paths * p.span, 0.0).sum(axis=1) + age
         state = np.zeros(3, np.int64)
         while missing := radiation_bins.add_binned(
-            state, p.which, p.block, p.first, p.count, p.width, p.grid, p.corner, v.slopes,
-            v.window, aims, paths, step * self._per_step - age - self._first, reach, age, v.mix,
-            v.total, v.limits, v.table, self._slots, self._quick, self._bins,
-        ):  # fmt: skip
+            state,
+            p.which,
+            p.block,
+            p.first,
+            p.count,
+            p.width,
+            p.grid,
+            p.corner,
+            v.slopes,
+            v.window,
+            aims,
+            paths,
+            step * self._per_step - age - self._first,
+            reach,
+            age,
+            v.mix,
+            v.total,
+            v.limits,
+            v.table,
+            self._slots,
+            self._quick,
+            self._bins,
+        ):
             if missing == radiation_bins.LOST:
                 raise DataError(f"radiation, step {step}: a momentum is not a number.")
             self._make_slot(missing - 1)
@@ -252,9 +295,16 @@ class Binned:
         v = self._view
         counts = np.flatnonzero(self._slots >= 0)[::-1].copy()
         kernels.transform(
-            self._bins, self._slots[counts], counts, self._first, self._used,
-            self._per_step, v.omega, self._levels, self._amplitude,
-        )  # fmt: skip
+            self._bins,
+            self._slots[counts],
+            counts,
+            self._first,
+            self._used,
+            self._per_step,
+            v.omega,
+            self._levels,
+            self._amplitude,
+        )
         self._used[:] = 0
 
     def take(self) -> Complex128:

@@ -135,11 +135,35 @@ def advance(first, last, cells, state, new_cells, new_state, row, flow, eps, ste
         for s in range(steps):
             now = (eps[s, 0], eps[s, 1])
             if s == steps - 1:
-                _step(count, old_cells, old_state, old_block, new_cells, new_state, block,
-                      row, flow, now, step, mass)  # fmt: skip
+                _step(
+                    count,
+                    old_cells,
+                    old_state,
+                    old_block,
+                    new_cells,
+                    new_state,
+                    block,
+                    row,
+                    flow,
+                    now,
+                    step,
+                    mass,
+                )
                 if new_state.shape[0] > 4:
                     _remember(count, old_state, old_block, new_state, block)
             else:
-                _step(count, old_cells, old_state, old_block, room_cells[s % 2], room_state[s % 2],
-                      0, row, flow, now, step, mass)  # fmt: skip
+                _step(
+                    count,
+                    old_cells,
+                    old_state,
+                    old_block,
+                    room_cells[s % 2],
+                    room_state[s % 2],
+                    0,
+                    row,
+                    flow,
+                    now,
+                    step,
+                    mass,
+                )
                 old_cells, old_state, old_block = room_cells[s % 2], room_state[s % 2], 0

@@ -193,10 +193,12 @@ class Survey:
             start = float(np.mean(np.log(waves[inside, mode]) - risen))
             told["growth"] = {
                 "omega_pe": self._omega_pe or None,
-                "mode": mode, "rate_per_s": growth.rate, "efoldings": growth.efoldings,
+                "mode": mode,
+                "rate_per_s": growth.rate,
+                "efoldings": growth.efoldings,
                 "steps": [int(steps[first]), int(steps[last])],
                 "line_T": [math.exp(start), math.exp(start + growth.efoldings)],
-            }  # fmt: skip
+            }
         return told
 
 

@@ -159,8 +159,10 @@ def _iteration(made, ways, number, step):
     for kind in [k for n, k in made.counts if n == number and made.patches != "none"]:
         for name, column in made.patch_columns(number, kind).items():
             arrays[f"{base}{species}{kind}/particlePatches/{name}"] = (
-                [len(column)], column.dtype, [((0,), column)],
-            )  # fmt: skip
+                [len(column)],
+                column.dtype,
+                [((0,), column)],
+            )
     if ways.groups:
         names = [name.split("/") for name in [*arrays, *said] if name.startswith(base)]
         paths = {"/".join(parts[:i]) for parts in names for i in range(2, len(parts))}

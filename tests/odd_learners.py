@@ -80,9 +80,12 @@ class Drifting(Unlike):
                 bits = state[name].view(np.uint32)
                 bits[...] = bits >> self._number << self._number
         return {
-            "learner": self._learner.name, "step": update.step, "applied": True, "busy_s": 0.0,
+            "learner": self._learner.name,
+            "step": update.step,
+            "applied": True,
+            "busy_s": 0.0,
             "digest": self._learner.load_state(state),
-        }  # fmt: skip
+        }
 
 
 class Impostor(Odd):

@@ -78,9 +78,11 @@ def main(options):
         readers = options.recorded + (1 if name == "radiation" else options.readers)
         parameters = {"RendezvousReaderCount": str(readers), "QueueLimit": "1"}
         return streams.open_writer(
-            options.engine, options.folder / f"{name}.{options.engine}", PLASMA.series(),
+            options.engine,
+            options.folder / f"{name}.{options.engine}",
+            PLASMA.series(),
             parameters=parameters if options.engine == "sst" else {},
-        )  # fmt: skip
+        )
 
     def writer(name):
         return Late(lambda: open_stream(name)) if options.late else open_stream(name)

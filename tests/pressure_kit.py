@@ -25,10 +25,19 @@ class Producer:
     def __init__(self, path, *, readers=1, parameters=(), **pressure):
         choice = {"spool": str(path) + ".spool", **pressure}
         self.process = subprocess.Popen(
-            [sys.executable, __file__, str(path), str(readers), json.dumps(choice),
-             json.dumps(dict(parameters))],
-            cwd=ROOT, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True,
-        )  # fmt: skip
+            [
+                sys.executable,
+                __file__,
+                str(path),
+                str(readers),
+                json.dumps(choice),
+                json.dumps(dict(parameters)),
+            ],
+            cwd=ROOT,
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            text=True,
+        )
 
     def begin(self, order):
         """Give an order; `answer` waits for what came of it."""
@@ -55,10 +64,12 @@ def main(path, readers, choice, parameters):
     choice = json.loads(choice)
     choice["spool"] = Path(choice["spool"])
     writer = streams.open_writer(
-        "sst", path, kit.series(),
+        "sst",
+        path,
+        kit.series(),
         parameters={"RendezvousReaderCount": readers, **json.loads(parameters)},
         pressure=Pressure(**choice),
-    )  # fmt: skip
+    )
     tell(writer)
     for line in sys.stdin:
         order, *numbers = line.split()

@@ -62,9 +62,13 @@ class Reducing:
         self.host, self.decided = HeldHost(), []
         self.inbox = Inbox(self.host)
         driver = Driver(
-            host=self.host, inbox=self.inbox, ledger=Ledger(), journal=journal,
-            restarts=Restarts(limit=99), patience_s=self.patience_s,
-        )  # fmt: skip
+            host=self.host,
+            inbox=self.inbox,
+            ledger=Ledger(),
+            journal=journal,
+            restarts=Restarts(limit=99),
+            patience_s=self.patience_s,
+        )
         self.all = self.reducers(driver, count)
         self.turn()
         for step in range(5):

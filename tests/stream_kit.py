@@ -147,10 +147,15 @@ def plenty(iteration: int) -> tuple[Frame, ...]:
         box = Box(index=index, offset=(0, 2 * index), extent=(10, 2))
         made.append(
             Frame(
-                stream="s", iteration=iteration, time_s=0.0, dt_s=DT_S, box=box, arrays=arrays,
+                stream="s",
+                iteration=iteration,
+                time_s=0.0,
+                dt_s=DT_S,
+                box=box,
+                arrays=arrays,
                 units=series().units,
             )
-        )  # fmt: skip
+        )
     return tuple(made)
 
 
@@ -192,8 +197,10 @@ def assert_equal_frames(got, wanted: Frame, told: Series) -> None:
     assert isinstance(got, Frame), got
     assert (got.iteration, got.time_s, got.dt_s) == (wanted.iteration, wanted.time_s, wanted.dt_s)
     assert (got.box.index, got.box.offset, got.box.extent) == (
-        wanted.box.index, wanted.box.offset, wanted.box.extent,
-    )  # fmt: skip
+        wanted.box.index,
+        wanted.box.offset,
+        wanted.box.extent,
+    )
     for name, array in wanted.arrays.items():
         assert got.arrays[name].dtype == array.dtype, name
         np.testing.assert_array_equal(got.arrays[name], array, err_msg=name)
@@ -249,9 +256,7 @@ def main(how, engine, path, encoding="variable_based", readers="1", *more):
     spill = None
     if how == "all_spilled":
         spill = streams.Pressure(on_full="spill", queue=1, spool=Path(path + ".spool"))
-    writer = _open(
-        engine, path, encoding, readers, spill, **dict(m.split("=") for m in more)
-    )  # fmt: skip
+    writer = _open(engine, path, encoding, readers, spill, **dict(m.split("=") for m in more))
     if how in ("all", "all_spilled"):
         for iteration in ITERATIONS:
             writer.put(frames(iteration))

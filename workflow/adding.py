@@ -205,12 +205,19 @@ class SeveralReducers(Reducers):
         offered, pieces = attempt.offered, attempt.plan.pieces
         expected, came = offered.expected, [name for name in names if name in offered.payloads]
         call = self._ask(
-            attempt, attempt.cell(share), "collect", offered.step,
-            Many([offered.payloads[name] for name in came]), came,
+            attempt,
+            attempt.cell(share),
+            "collect",
+            offered.step,
+            Many([offered.payloads[name] for name in came]),
+            came,
             {name: expected[name] for name in names} if isinstance(expected, Mapping) else names,
-            attempt.size, pieces, *([self._memory.get(share, {})] if self._compressed else []),
-            payloads=pieces + self._compressed, take=partial(self._collected, attempt, share),
-        )  # fmt: skip
+            attempt.size,
+            pieces,
+            *([self._memory.get(share, {})] if self._compressed else []),
+            payloads=pieces + self._compressed,
+            take=partial(self._collected, attempt, share),
+        )
         attempt.pieces[share] = call.payloads[:pieces]
         if self._compressed:
             attempt.memory[share] = call.payloads[-1]
@@ -246,10 +253,16 @@ class SeveralReducers(Reducers):
         out = about["out"]
         pieces, apart = (self._add_up(attempt), ()) if self._sums else self._apply(attempt, out)
         call = self._ask(
-            attempt, attempt.plan.members[0], "conclude", attempt.offered.step, about,
-            Many(pieces), Many(apart), payloads=1,
+            attempt,
+            attempt.plan.members[0],
+            "conclude",
+            attempt.offered.step,
+            about,
+            Many(pieces),
+            Many(apart),
+            payloads=1,
             take=lambda told: self._decide(attempt, {**about, **told}, call.payloads[0]),
-        )  # fmt: skip
+        )
 
     def _apply(self, attempt: Attempt, out: int) -> tuple[Sequence[Any], Sequence[Any]]:
         """A piece of all offers goes to each reducer, which makes the same piece of the update.

@@ -104,9 +104,11 @@ class CheckedReducers(Reducers):
     def _ask(self, poll: Poll, node: Handle) -> None:
         call = ask_to_reduce(self.driver, node, poll.offered)
         self.driver.inbox.expect(
-            call, partial(self._told, poll, call), partial(self._failed, poll, node),
+            call,
+            partial(self._told, poll, call),
+            partial(self._failed, poll, node),
             within_s=self.driver.patience_s,
-        )  # fmt: skip
+        )
 
     def _failed(self, poll: Poll, node: Handle, error: BillowError) -> None:
         if poll.void or poll.chosen:

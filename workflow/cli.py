@@ -169,22 +169,27 @@ def _parser() -> argparse.ArgumentParser:
     run.add_argument("config", nargs="?", help="a YAML file; with --resume none")
     run.add_argument("overrides", nargs="*", metavar="key=value", help=OVERRIDES)
     run.add_argument(
-        "--resume", type=Path, metavar="RUNFOLDER",
+        "--resume",
+        type=Path,
+        metavar="RUNFOLDER",
         help="go on from its newest whole checkpoint, with its config; or from one of its "
         "checkpoints/step-...",
-    )  # fmt: skip
+    )
     run.add_argument(
-        "--out", type=Path,
+        "--out",
+        type=Path,
         help="run folder (default: runs/<name>-<time>; with --resume the same one again)",
-    )  # fmt: skip
+    )
     run.add_argument("--inline", action="store_true", help="the same graph in one thread, no Ray")
     run.add_argument("--address", help="of a Ray cluster (default: start Ray on this machine)")
     run.add_argument("--plain", action="store_true", help="lines instead of a live view")
     watch_command.add_page_option(run)
     simulate = add(
-        "simulate", _simulate, "run the producer alone: energies, growth rate, pictures",
+        "simulate",
+        _simulate,
+        "run the producer alone: energies, growth rate, pictures",
         SIMULATE_EXAMPLES,
-    )  # fmt: skip
+    )
     _add_config(simulate)
     simulate.add_argument("--out", type=Path, help="write a BP5 series here (default: none)")
     simulate.add_argument("--stream", type=Path, help="publish on the config's stream, here")
@@ -204,9 +209,11 @@ def _parser() -> argparse.ArgumentParser:
     replay.add_argument("source", type=Path, metavar="RECORDING", help="an archive or a series")
     replay.add_argument("--stream", type=Path, required=True, help="path of the contact file")
     replay.add_argument(
-        "--every", type=float, metavar="S",
+        "--every",
+        type=float,
+        metavar="S",
         help="seconds between iterations, 0: as fast as readers take them (default: as recorded)",
-    )  # fmt: skip
+    )
     replay.add_argument("--readers", type=int, default=1, help="to wait for at the start (1)")
     replay.add_argument(
         "--interface", metavar="eth0", help="of the network with readers on other machines"
@@ -296,9 +303,13 @@ def _simulate(options: argparse.Namespace) -> int:
 
     config = read_config(options.config, options.overrides)
     where = simulate.places(
-        config, out=options.out, stream=options.stream, plot=options.plot, movie=options.movie,
+        config,
+        out=options.out,
+        stream=options.stream,
+        plot=options.plot,
+        movie=options.movie,
         radiation=options.radiation,
-    )  # fmt: skip
+    )
     whole = simulate.simulate(config, where, plain=options.plain)
     return DONE if whole else INTERRUPTED
 
@@ -307,9 +318,12 @@ def _record(options: argparse.Namespace) -> int:
     from workflow.record import record
 
     ended = record(
-        options.source, options.out, records=options.records, wait_s=options.wait,
+        options.source,
+        options.out,
+        records=options.records,
+        wait_s=options.wait,
         plain=options.plain,
-    )  # fmt: skip
+    )
     return END_OF_STREAM[ended]
 
 
@@ -317,9 +331,14 @@ def _replay(options: argparse.Namespace) -> int:
     from workflow.replay import replay
 
     ended = replay(
-        options.source, options.stream, every_s=options.every, readers=options.readers,
-        records=options.records, plain=options.plain, interface=options.interface,
-    )  # fmt: skip
+        options.source,
+        options.stream,
+        every_s=options.every,
+        readers=options.readers,
+        records=options.records,
+        plain=options.plain,
+        interface=options.interface,
+    )
     return END_OF_STREAM[ended]
 
 

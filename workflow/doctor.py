@@ -127,9 +127,13 @@ def _write_steps(path: Path) -> None:
 
     unit = Unit(si=1.0)
     series = Series(
-        grid=Grid(shape=(4, 4), spacing_m=(1.0, 1.0)), dt_s=1.0, software="billow doctor",
-        units={"E/x": unit}, meshes=frozenset({"E"}), mesh_position={"E/x": (0.5, 0.0)},
-    )  # fmt: skip
+        grid=Grid(shape=(4, 4), spacing_m=(1.0, 1.0)),
+        dt_s=1.0,
+        software="billow doctor",
+        units={"E/x": unit},
+        meshes=frozenset({"E"}),
+        mesh_position={"E/x": (0.5, 0.0)},
+    )
     writer = streams.open_writer("sst", path, series)
     for step in range(STEPS):
         writer.put([_doctor_frame(step, unit)])
@@ -138,10 +142,14 @@ def _write_steps(path: Path) -> None:
 
 def _doctor_frame(step: int, unit: Unit) -> Frame:
     return Frame(
-        stream="doctor", iteration=step, time_s=float(step), dt_s=1.0,
+        stream="doctor",
+        iteration=step,
+        time_s=float(step),
+        dt_s=1.0,
         box=Box(index=0, offset=(0, 0), extent=(4, 4)),
-        arrays={"E/x": np.full((4, 4), step, np.float32)}, units={"E/x": unit},
-    )  # fmt: skip
+        arrays={"E/x": np.full((4, 4), step, np.float32)},
+        units={"E/x": unit},
+    )
 
 
 def _ray() -> str:

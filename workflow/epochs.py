@@ -107,9 +107,12 @@ class Epochs:
             self.comebacks += 1
         self._intake.reach(contact)
         self._journal.write(
-            "stream/reach", value=self.source.epoch, stream=self.source.name,
-            waited_s=time.monotonic() - self._joined_at, age_s=contact.age_s(),
-        )  # fmt: skip
+            "stream/reach",
+            value=self.source.epoch,
+            stream=self.source.name,
+            waited_s=time.monotonic() - self._joined_at,
+            age_s=contact.age_s(),
+        )
 
     def _watch_producer(self) -> None:
         """A producer that is gone before anything of it came: nobody else would tell."""
@@ -203,9 +206,11 @@ class Epochs:
         """Go on to the next epoch; what has come of the last one stays in the ledger."""
         how, self._extra = self.source.again(), 0
         self._journal.write(
-            f"producer/{how}", epoch=self.source.epoch, stream=self.source.name,
+            f"producer/{how}",
+            epoch=self.source.epoch,
+            stream=self.source.name,
             value=self.source.patience_s,
-        )  # fmt: skip
+        )
         self._join(self.source.patience_s)
 
     def _join(self, patience_s: float) -> None:

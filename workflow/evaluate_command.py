@@ -22,9 +22,13 @@ def add_options(command: argparse.ArgumentParser) -> None:
     command.add_argument("source", type=Path, metavar="RUNFOLDER|CHECKPOINT")
     command.add_argument("--on", type=Path, nargs="+", required=True, metavar="DATA")
     command.add_argument(
-        "--trained-on", type=Path, nargs="+", default=[], metavar="DATA",
+        "--trained-on",
+        type=Path,
+        nargs="+",
+        default=[],
+        metavar="DATA",
         help="what the run learnt from, for the baselines (default: its own recording)",
-    )  # fmt: skip
+    )
     command.add_argument("--out", type=Path, help="a new folder (default: in the run folder)")
     command.add_argument("--draws", type=int, default=20, help="of the posterior, per box (20)")
     command.add_argument("--plot", action="store_true", help="draw PNGs; needs matplotlib")
@@ -36,7 +40,12 @@ def run(options: argparse.Namespace) -> int:
     from workflow.evaluate import evaluate  # only now: it opens streams
 
     evaluate(
-        options.source, options.on, trained_on=options.trained_on, out=options.out,
-        draws=options.draws, plot=options.plot, plain=options.plain,
-    )  # fmt: skip
+        options.source,
+        options.on,
+        trained_on=options.trained_on,
+        out=options.out,
+        draws=options.draws,
+        plot=options.plot,
+        plain=options.plain,
+    )
     return 0

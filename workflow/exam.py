@@ -98,9 +98,13 @@ class Exam:
         return ready, partial(self._show, step, window, raw, dict(moments))
 
     def _show(
-        self, step: int, window: str, raw: Mapping[str, Array], moments: Mapping[str, Array],
+        self,
+        step: int,
+        window: str,
+        raw: Mapping[str, Array],
+        moments: Mapping[str, Array],
         told: Mapping[str, Any],
-    ) -> None:  # fmt: skip
+    ) -> None:
         """Particles of a held-out window beside those that the model makes in their place."""
         if "clouds" not in told:
             self._journal.write(MISSING, value="model", why=told["way"])

@@ -194,9 +194,12 @@ class Feed:
         """Where the pace follows the queue, the sequence can be read in the journal."""
         if self.pacing.most:
             self._journal.write(
-                "replay/pace", value=self._batches_made - self._batches_before,
-                step=self._batches_made, iteration=iteration.number, waiting=waiting,
-            )  # fmt: skip
+                "replay/pace",
+                value=self._batches_made - self._batches_before,
+                step=self._batches_made,
+                iteration=iteration.number,
+                waiting=waiting,
+            )
             self._batches_before = self._batches_made
 
     def _enter(self, iteration: Iteration) -> None:
@@ -217,9 +220,12 @@ class Feed:
 
     def _inserted(self, part: int, receipt: Mapping[str, Any]) -> None:
         self._journal.write(
-            "replay/fill", value=receipt["reservoir"], part=part, now=receipt["now"],
+            "replay/fill",
+            value=receipt["reservoir"],
+            part=part,
+            now=receipt["now"],
             seen=receipt["seen"],
-        )  # fmt: skip
+        )
         if "ages" in receipt:
             self._journal.write("replay/ages", part=part, **receipt["ages"])
         self._ledger.untrained(

@@ -66,9 +66,14 @@ class Intake:
         self._silent_s = transforms.silent_s
         self.readers: dict[str, Reader] = {}
         self.under_way = UnderWay(
-            driver.ledger, driver.journal, assignment=assignment, transforms=transforms,
-            shards=shards, held_out_every=held_out_every, foreign=foreign,
-        )  # fmt: skip
+            driver.ledger,
+            driver.journal,
+            assignment=assignment,
+            transforms=transforms,
+            shards=shards,
+            held_out_every=held_out_every,
+            foreign=foreign,
+        )
         deadlines = {"silent_s": transforms.silent_s, "open_deadline_s": open_deadline_s}
         self.matching = Matching(driver, self.under_way, partners, **deadlines)
         self.standing = Standing(driver.journal, silence_s=silence_s)
@@ -253,9 +258,14 @@ class Intake:
         readers.depart(reader, self._host, self._inbox, within_s=self._silent_s)
 
     def _ask(
-        self, reader: Reader, take: Callable[[Reader, Any], None], method: str, *arguments: Any,
-        payloads: int = 0, wait_s: float = 0.0,
-    ) -> None:  # fmt: skip
+        self,
+        reader: Reader,
+        take: Callable[[Reader, Any], None],
+        method: str,
+        *arguments: Any,
+        payloads: int = 0,
+        wait_s: float = 0.0,
+    ) -> None:
         reader.empty = reader.empty and method == "look"
         call = self._host.call(reader.node, method, *arguments, payloads=payloads, wait_s=wait_s)
         self._expect(reader, take, call)
@@ -379,9 +389,16 @@ class Intake:
                 continue
             on = self.matching.may_look(reader) and not reader.runs_on(self.readers)
             self._ask(
-                reader, self._took, "take", reader.seen, boxes, shards, held_out, on,
+                reader,
+                self._took,
+                "take",
+                reader.seen,
+                boxes,
+                shards,
+                held_out,
+                on,
                 payloads=self.under_way.shards + 1,
-            )  # fmt: skip
+            )
 
     def _took(self, reader: Reader, receipt: Mapping[str, Any]) -> None:
         call, reader.call = reader.call, None

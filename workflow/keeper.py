@@ -212,9 +212,12 @@ class Keeper:
             return
         self._refused, self.error = False, ""
         run.journal.write(
-            "checkpoint/written", value=path.name, step=cut.step, wait_s=cut.wait_s,
+            "checkpoint/written",
+            value=path.name,
+            step=cut.step,
+            wait_s=cut.wait_s,
             busy_s=time.monotonic() - began,
-        )  # fmt: skip
+        )
 
     def _rest(self, cut: Cut) -> Rest:
         fetch = self._run.host.fetch

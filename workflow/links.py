@@ -76,7 +76,8 @@ class LinkTimes:
         usual = statistics.median(quickest.values())
         slower = {pair: took / usual for pair, took in quickest.items()}
         self._driver.journal.write(
-            "reducer/links", value=PROBE_BYTES / usual,
+            "reducer/links",
+            value=PROBE_BYTES / usual,
             slower={f"{a}>{b}": ratio for (a, b), ratio in slower.items()},
-        )  # fmt: skip
+        )
         self._measured(Links(bytes_per_s=PROBE_BYTES / usual, slower=slower))

@@ -151,9 +151,10 @@ class Matching:
     def _waiting(self, partner: Partner) -> list[Iteration]:
         """Iterations of the main stream that this partner has yet to come to."""
         return [
-            it for it in self._under_way.pending()
+            it
+            for it in self._under_way.pending()
             if it.waiting and partner.name not in it.rows and not partner.has(it.number)
-        ]  # fmt: skip
+        ]
 
     def settle(self) -> None:
         """Set aside what has no partner."""
@@ -170,14 +171,21 @@ class Matching:
             partner.told = True
             log.warning(
                 "partner '%s' %s after iteration %d: what '%s' has of later ones is set aside",
-                partner.name, why, partner.at, self._under_way.stream,
-            )  # fmt: skip
+                partner.name,
+                why,
+                partner.at,
+                self._under_way.stream,
+            )
         if partner.alone == STRANGERS and not partner.matched:
             log.warning(
                 "none of %d iterations of '%s' was in its partner '%s' (newest: %d and %d). Have "
                 "the simulation write both at the same iterations",
-                STRANGERS, self._under_way.stream, partner.name, self._under_way.newest, partner.at,
-            )  # fmt: skip
+                STRANGERS,
+                self._under_way.stream,
+                partner.name,
+                self._under_way.newest,
+                partner.at,
+            )
 
     def _why_alone(self, partner: Partner, waiting: Sequence[Iteration]) -> str:
         """Why the oldest of these will never have this partner; nothing if it may."""
@@ -221,9 +229,14 @@ class Matching:
     # ------------------------------------------------------------ calls and answers
 
     def _ask(
-        self, partner: Partner, take: Callable[[Partner, Call, Any], None], method: str,
-        *arguments: Any, payloads: int = 0, wait_s: float = 0.0,
-    ) -> None:  # fmt: skip
+        self,
+        partner: Partner,
+        take: Callable[[Partner, Call, Any], None],
+        method: str,
+        *arguments: Any,
+        payloads: int = 0,
+        wait_s: float = 0.0,
+    ) -> None:
         assert partner.node is not None
         call = self._host.call(partner.node, method, *arguments, payloads=payloads, wait_s=wait_s)
         self._expect(partner, take, call)
@@ -285,14 +298,25 @@ class Matching:
         names = sorted(iteration.waiting)
         dealt = [iteration.waiting[name] for name in names]
         self._ask(
-            partner, partial(self._handed_out, iteration, names, dealt), "hand_out",
-            iteration.number, iteration.offers, len(iteration.shards), dealt, payloads=len(names),
-        )  # fmt: skip
+            partner,
+            partial(self._handed_out, iteration, names, dealt),
+            "hand_out",
+            iteration.number,
+            iteration.offers,
+            len(iteration.shards),
+            dealt,
+            payloads=len(names),
+        )
 
     def _handed_out(
-        self, iteration: Iteration, names: Sequence[str], dealt: Sequence[Any], partner: Partner,
-        call: Call, receipt: Any,
-    ) -> None:  # fmt: skip
+        self,
+        iteration: Iteration,
+        names: Sequence[str],
+        dealt: Sequence[Any],
+        partner: Partner,
+        call: Call,
+        receipt: Any,
+    ) -> None:
         partner.held = partner.held and partner.at != iteration.number
         partner.copies = following(partner.copies, iteration.number)
         read = Bytes(read=receipt["bytes"])

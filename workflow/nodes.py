@@ -56,9 +56,11 @@ class Nodes:
             way, make_reader = partner_reader(self._config.source, name)
             node = f"partner-{name}"
             arguments = {
-                "name": node, "make_reader": make_reader, "chain": self._plan.chain,
+                "name": node,
+                "make_reader": make_reader,
+                "chain": self._plan.chain,
                 "window": wanted.window,
-            }  # fmt: skip
+            }
             start = partial(self._host.start, node, "partner", Handout, arguments)
             found.append(Partner(name=name, way=way, window=wanted.window, start=start))
         return found
@@ -99,9 +101,10 @@ class Nodes:
         kind, arguments = self._reducer(name)
         if self._config.reducer.sends == "weights":
             arguments |= {
-                "use": kind, "optimizer": self._plan.optimizer,
+                "use": kind,
+                "optimizer": self._plan.optimizer,
                 "threads": self._config.learners.threads,
-            }  # fmt: skip
+            }
             kind = plugins.load(STEPPING, "reducer.sends")
         return self._host.start(name, "reducer", kind, arguments)
 

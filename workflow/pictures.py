@@ -38,10 +38,16 @@ def pictured(name: str, what: str, unit: str, values: Array, *, x: Axis, y: Axis
     whole = np.where(np.isfinite(values), values, low)
     steps = np.rint((whole - low) * (255.0 / ((high - low) or 1.0))).astype(np.uint8)
     return {
-        "name": name, "what": what, "unit": unit, "low": low, "high": high,
-        "x": list(x), "y": list(y),
-        "pixels": list(steps.shape), "base64": base64.b64encode(steps.tobytes()).decode(),
-    }  # fmt: skip
+        "name": name,
+        "what": what,
+        "unit": unit,
+        "low": low,
+        "high": high,
+        "x": list(x),
+        "y": list(y),
+        "pixels": list(steps.shape),
+        "base64": base64.b64encode(steps.tobytes()).decode(),
+    }
 
 
 def pixels_of(event: Mapping[str, Any]) -> Array | None:

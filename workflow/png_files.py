@@ -89,9 +89,13 @@ def _picture(figure: Any, axes: Any, picture: Told) -> None:
     most = max(abs(picture["low"]), abs(picture["high"]))
     ends = {"vmin": -most, "vmax": most, "cmap": "RdBu_r"} if both else {"cmap": "inferno"}
     image = axes.imshow(
-        values, origin="lower", extent=(left, right, bottom, top), interpolation="nearest",
-        aspect="equal" if "cells" in across else "auto", **ends,
-    )  # fmt: skip
+        values,
+        origin="lower",
+        extent=(left, right, bottom, top),
+        interpolation="nearest",
+        aspect="equal" if "cells" in across else "auto",
+        **ends,
+    )
     axes.set_xlabel(across, parse_math=False)
     axes.set_ylabel(up, parse_math=False)
     figure.colorbar(image, ax=axes, label=picture["unit"])

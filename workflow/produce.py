@@ -117,9 +117,12 @@ def write_missed(journal: Journal, writer: StreamWriter) -> None:
     for missed in writer.missed():
         event = "producer/dropped" if missed.fate == "dropped" else "producer/unread"
         journal.write(
-            event, step=missed.iteration, value=len(missed.boxes), boxes=list(missed.boxes),
+            event,
+            step=missed.iteration,
+            value=len(missed.boxes),
+            boxes=list(missed.boxes),
             why=missed.why,
-        )  # fmt: skip
+        )
 
 
 def _counters(writer: StreamWriter) -> dict[str, float]:

@@ -58,10 +58,14 @@ def _record(options: argparse.Namespace, journal: Journal) -> None:
     own = None if partner is None else partner.parameters
     with at_once():
         reader = streams.open_reader(
-            "sst", options.stream, name="recorder", silence_s=stream.silence_s,
+            "sst",
+            options.stream,
+            name="recorder",
+            silence_s=stream.silence_s,
             parameters=stream.parameters if own is None else own,
-            deadline_s=stream.open_deadline_s, apart=True,
-        )  # fmt: skip
+            deadline_s=stream.open_deadline_s,
+            apart=True,
+        )
     journal.write("recorder/join", pid=os.getpid(), epoch=options.epoch)
     # Only now: the producer waits for its readers, and not for what writes archives to be loaded.
     from workflow.copies import POLL_S

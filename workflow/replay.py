@@ -81,9 +81,13 @@ def replay(
     with stop_requests() as stop:
         with at_once():
             writer = AdiosWriter(
-                "SST", stream, None, parameters={"RendezvousReaderCount": str(readers), **route},
-                encoding="variable_based", waits_for_reader=True,
-            )  # fmt: skip
+                "SST",
+                stream,
+                None,
+                parameters={"RendezvousReaderCount": str(readers), **route},
+                encoding="variable_based",
+                waits_for_reader=True,
+            )
         stop.then = writer.stop_waiting
         copies, pace, count = Copies(reader, records=records), Pace(every_s), 0
         with screen:

@@ -110,10 +110,12 @@ def recorded(folder: Path, partners: Mapping[str, Partner]) -> list[str]:
             f"'source.record: true' keep, got {'several' if archive.exists() else 'none'}."
         )
     return [
-        f"source.contact={archive}", "source.stream={engine: zarr}", "source.on_lost=stop",
+        f"source.contact={archive}",
+        "source.stream={engine: zarr}",
+        "source.on_lost=stop",
         *(
             f"source.partners.{name}.contact={path}"
             for name in partners
             if (path := archive_of(folder, 1, name)).exists()
         ),
-    ]  # fmt: skip
+    ]

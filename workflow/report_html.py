@@ -118,9 +118,12 @@ def curves(run: Run) -> Iterator[str]:
     if held_out is not None:
         losses.append(_line("held out", held_out, "step", "value"))
     yield _titled(
-        "Loss of each learner, and on held-out data", losses, x="training step", y="loss",
+        "Loss of each learner, and on held-out data",
+        losses,
+        x="training step",
+        y="loss",
         marks=[*_faults(tables)],
-    )  # fmt: skip
+    )
     windows = tables.get("forgetting/loss")
     if windows is not None:
         names = [name for name in windows if name.startswith("terms/")]
@@ -247,8 +250,10 @@ def _titled(title: str, lines: Sequence[svg.Line], **axes: Any) -> str:
 
 
 def _table(rows: Iterable[tuple[str, str]]) -> str:
-    cells = (f"<tr><th>{escape(name)}</th><td>{escape(clean(text, 2000))}</td></tr>"
-             for name, text in rows)  # fmt: skip
+    cells = (
+        f"<tr><th>{escape(name)}</th><td>{escape(clean(text, 2000))}</td></tr>"
+        for name, text in rows
+    )
     return f"<table>{''.join(cells)}</table>"
 
 
@@ -256,9 +261,11 @@ def _notes(notes: Sequence[str]) -> str:
     """The first and the last of them, if there are very many."""
     half = MOST_NOTES // 2
     left_out = len(notes) - MOST_NOTES
-    shown = notes if left_out <= 0 else [
-        *notes[:half], f"... {left_out} more, in the journal ...", *notes[-half:]
-    ]  # fmt: skip
+    shown = (
+        notes
+        if left_out <= 0
+        else [*notes[:half], f"... {left_out} more, in the journal ...", *notes[-half:]]
+    )
     return f"<ul>{''.join(f'<li>{escape(note)}</li>' for note in shown)}</ul>"
 
 

@@ -398,9 +398,12 @@ class Run:
         if not learners:
             return
         self.losses = self.exam.conclude(
-            self.host, learners[0].node, self.training.steps, self.feed.moments,
+            self.host,
+            learners[0].node,
+            self.training.steps,
+            self.feed.moments,
             self.team.initial_state,
-        )  # fmt: skip
+        )
         self.peaks = finish.peak_memory(self.host, self._nodes())
 
     def replaced(self) -> int:

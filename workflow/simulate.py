@@ -172,10 +172,13 @@ def _writer(
         screen.say(f"waiting for a reader of {path} ({stream.engine})")
         with at_once():
             return streams.open_writer(
-                stream.engine, path, producer.series(),
-                parameters=stream.parameters, encoding=stream.encoding,
+                stream.engine,
+                path,
+                producer.series(),
+                parameters=stream.parameters,
+                encoding=stream.encoding,
                 pressure=stream.pressure(Path(f"{path}.spool")),
-            )  # fmt: skip
+            )
 
     path = where.series or where.stream
     if path is None:

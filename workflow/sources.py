@@ -67,9 +67,14 @@ def partner_reader(source: SourceConfig, name: str) -> tuple[Way, MakeReader]:
     inherited = dict(stream.parameters) if engine == stream.engine else {}
     parameters = inherited if partner.parameters is None else dict(partner.parameters)
     return Way(partner.contact, engine), partial(
-        open_stream, engine=engine, parameters=parameters, silence_s=stream.silence_s,
-        deadline_s=stream.open_deadline_s, lost_s=stream.lost_deadline_s, foreign=True,
-    )  # fmt: skip
+        open_stream,
+        engine=engine,
+        parameters=parameters,
+        silence_s=stream.silence_s,
+        deadline_s=stream.open_deadline_s,
+        lost_s=stream.lost_deadline_s,
+        foreign=True,
+    )
 
 
 def make_source(plan: Plan, folder: Path, *, inline: bool, first: int = 1) -> Source:
@@ -173,11 +178,16 @@ def open_stream(
     take long, and a reader that is killed meanwhile must not harm it: its end is held apart.
     """
     return streams.open_reader(
-        engine, Path(contact.path), contact=contact if contact.text else None, name=name,
-        parameters=parameters, silence_s=silence_s,
-        deadline_s=None if contact.late else deadline_s, lost_s=lost_s,
+        engine,
+        Path(contact.path),
+        contact=contact if contact.text else None,
+        name=name,
+        parameters=parameters,
+        silence_s=silence_s,
+        deadline_s=None if contact.late else deadline_s,
+        lost_s=lost_s,
         apart=engine == "sst" and (foreign or contact.late),
-    )  # fmt: skip
+    )
 
 
 def ends_as(note: WriterNote) -> StreamState | None:
@@ -366,10 +376,14 @@ class InThisThread(_Named):
             return
         self._stream.put(frames)
         self._journal.write(
-            "producer/iteration", step=frames[0].iteration, value=len(frames),
-            boxes=[frame.box.index for frame in frames], time_s=frames[0].time_s,
-            wall_s=time.monotonic() - self._began, **self._stream.stats(),
-        )  # fmt: skip
+            "producer/iteration",
+            step=frames[0].iteration,
+            value=len(frames),
+            boxes=[frame.box.index for frame in frames],
+            time_s=frames[0].time_s,
+            wall_s=time.monotonic() - self._began,
+            **self._stream.stats(),
+        )
         write_missed(self._journal, self._stream)
 
     def lost(self) -> str:

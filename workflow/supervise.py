@@ -39,11 +39,13 @@ class _EpochProcess:
         command = [*PYTHON, "-m", module, str(self._folder), "--epoch", str(self.epoch)]
         with self.log.open("ab") as log:
             self._process = subprocess.Popen(
-                [*command, *arguments], stdin=subprocess.DEVNULL, stdout=log,
+                [*command, *arguments],
+                stdin=subprocess.DEVNULL,
+                stdout=log,
                 stderr=subprocess.STDOUT,
                 start_new_session=True,  # Ctrl-C is for the run, which then stops it in order
                 env=python_environment(),
-            )  # fmt: skip
+            )
 
     def exit_code(self) -> int | None:
         """None while it runs; negative: the signal that ended it."""

@@ -341,9 +341,13 @@ class Team:
     def _join(self, member: Member, digest: str) -> None:
         member.active = True
         self._journal.write(
-            "learner/join", learner=member.name, pid=member.node.pid, host=member.node.host,
-            step=self.steps, digest=digest,
-        )  # fmt: skip
+            "learner/join",
+            learner=member.name,
+            pid=member.node.pid,
+            host=member.node.host,
+            step=self.steps,
+            digest=digest,
+        )
 
     def _caught_up(self, member: Member, digest: str) -> None:
         member.behind = None

@@ -239,10 +239,15 @@ class Training:
             return
         step.offers[name], step.losses[name] = call, receipt["loss"]["total"]
         self._journal.write(
-            "learner/loss", step=step.number, learner=by, part=step.parts[name],
-            value=receipt["loss"]["total"], terms=dict(receipt["loss"]), busy_s=receipt["busy_s"],
+            "learner/loss",
+            step=step.number,
+            learner=by,
+            part=step.parts[name],
+            value=receipt["loss"]["total"],
+            terms=dict(receipt["loss"]),
+            busy_s=receipt["busy_s"],
             **({} if by == name else {"instead_of": name}),
-        )  # fmt: skip
+        )
         if not (step.waiting or step.owed):
             self._go_on(step)
 

@@ -77,9 +77,13 @@ class Transit:
         return self._inlet.look()
 
     def take(
-        self, iteration: int, boxes: Sequence[Box], shards: Mapping[int, int], held_out: bool,
+        self,
+        iteration: int,
+        boxes: Sequence[Box],
+        shards: Mapping[int, int],
+        held_out: bool,
         on: bool = False,
-    ) -> tuple[Any, ...]:  # fmt: skip
+    ) -> tuple[Any, ...]:
         """Samples of these boxes of the iteration that `look` found.
 
         Returns the receipt, one list of samples per shard (`shards`: box index -> shard) and the
@@ -186,8 +190,12 @@ class Transit:
         """The receipt, and samples by shard."""
         began = time.monotonic()
         receipt = {
-            **told, "made": [], "dropped": [*copied.dropped], "lost": copied.lost, "moments": {},
-        }  # fmt: skip
+            **told,
+            "made": [],
+            "dropped": [*copied.dropped],
+            "lost": copied.lost,
+            "moments": {},
+        }
         packs: list[list[Sample]] = [[] for _ in range(self._shards + 1)]
         kept = 0
         for frame in copied.frames:

@@ -218,10 +218,19 @@ class Voting:
         except ConfigError:  # of squares, where somebody is missing
             manifest = deal(placement=(placement := Redrawn()))
         self._journal.write(
-            "vote/deal", step=step, weights=weights, key=key, parts=parts, copies=manifest.copies,
-            groups=manifest.groups, shadows=dict(manifest.shadows), manifest=manifest.digest,
-            among=among, placement=str(placement), unlike=sorted(set(used) - set(alike)),
-        )  # fmt: skip
+            "vote/deal",
+            step=step,
+            weights=weights,
+            key=key,
+            parts=parts,
+            copies=manifest.copies,
+            groups=manifest.groups,
+            shadows=dict(manifest.shadows),
+            manifest=manifest.digest,
+            among=among,
+            placement=str(placement),
+            unlike=sorted(set(used) - set(alike)),
+        )
         vote.round = Round(manifest, alike, liars=self.evidence.left())
         vote.since = time.monotonic()
         self._go_on(vote)
@@ -302,9 +311,13 @@ class Voting:
         agreed = [] if near is None else [tasks[i][0] for i in near.agreed]
         norm = 0.0 if near is None else vote.answers[tasks[near.chosen]][1]["norm"]
         self._journal.write(
-            "vote/near", step=vote.prepared.step, part=vote.parts[place], agreed=agreed,
-            value=None if near is None else near.farthest, slack=self._tolerance * norm,
-        )  # fmt: skip
+            "vote/near",
+            step=vote.prepared.step,
+            part=vote.parts[place],
+            agreed=agreed,
+            value=None if near is None else near.farthest,
+            slack=self._tolerance * norm,
+        )
         waiting.discard(place)
         if not waiting:
             self._conclude(vote)
@@ -330,9 +343,14 @@ class Voting:
         vote.answers[task] = vote.open.pop(task), receipt
         step = vote.prepared.step
         self._journal.write(
-            "learner/loss", step=step, learner=name, part=vote.parts[place],
-            value=receipt["loss"]["total"], terms=dict(receipt["loss"]), busy_s=receipt["busy_s"],
-        )  # fmt: skip
+            "learner/loss",
+            step=step,
+            learner=name,
+            part=vote.parts[place],
+            value=receipt["loss"]["total"],
+            terms=dict(receipt["loss"]),
+            busy_s=receipt["busy_s"],
+        )
         told = {key: receipt[key] for key in ("weights", "data", "environment", "digest", "finite")}
         vote.round.hear(Ballot(learner=name, step=step, part=place, **told))
         self._next(vote)
@@ -381,10 +399,13 @@ class Voting:
             verified = verdict.standing is Standing.VERIFIED or manifest.copies[verdict.part] == 1
             if verdict.faults or not verified:
                 self._journal.write(
-                    "vote/fault", step=manifest.step, part=vote.parts[verdict.part],
-                    standing=verdict.standing.value, votes=dict(verdict.votes),
+                    "vote/fault",
+                    step=manifest.step,
+                    part=vote.parts[verdict.part],
+                    standing=verdict.standing.value,
+                    votes=dict(verdict.votes),
                     faults={name: fault.value for name, fault in verdict.faults.items()},
-                )  # fmt: skip
+                )
         impure = {n: v.part for v in verdicts for n, f in v.faults.items() if f is Fault.WEIGHTS}
         for name, place in impure.items():
             self._unlike[name] += 1

@@ -26,14 +26,20 @@ def add_options(command: argparse.ArgumentParser) -> None:
     where.add_argument("--text", action="store_true", help="in the terminal: the default")
     where.add_argument("--page", action="store_true", help="in a browser, until Ctrl-C")
     command.add_argument(
-        "--beside", type=Path, nargs="+", default=[], metavar="RUNFOLDER",
+        "--beside",
+        type=Path,
+        nargs="+",
+        default=[],
+        metavar="RUNFOLDER",
         help="other runs, whose losses the page draws beside this one's",
-    )  # fmt: skip
+    )
     command.add_argument("--port", type=int, default=0, help="of the page (default: any free one)")
     command.add_argument(
-        "--host", default="127.0.0.1", metavar="ADDRESS",
+        "--host",
+        default="127.0.0.1",
+        metavar="ADDRESS",
         help="where the page listens; beyond 127.0.0.1 its address has a token",
-    )  # fmt: skip
+    )
 
 
 def run(options: argparse.Namespace) -> int:
@@ -71,9 +77,10 @@ def _serve(options: argparse.Namespace) -> None:
 def add_page_option(command: argparse.ArgumentParser) -> None:
     """`--page` and `--no-page` of a command that runs something."""
     command.add_argument(
-        "--page", action=argparse.BooleanOptionalAction,
+        "--page",
+        action=argparse.BooleanOptionalAction,
         help="show the run in a browser, too (default: on a terminal, without --plain)",
-    )  # fmt: skip
+    )
 
 
 def start_page(folder: Path, options: argparse.Namespace) -> None:

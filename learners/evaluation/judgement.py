@@ -83,11 +83,15 @@ def judge(
             "region": named[sample.key],
         }
         guesses = [guesser.guess(sample, named[sample.key]) for guesser in guessers]
-        yield sample, guesses[0], [
-            {**about, "of": guesser.name, **measured(guess, sample, cloud)}
-            for guesser, guess in zip(guessers, guesses, strict=True)
-            if guess.clouds is not None or guess.spectra
-        ]  # fmt: skip
+        yield (
+            sample,
+            guesses[0],
+            [
+                {**about, "of": guesser.name, **measured(guess, sample, cloud)}
+                for guesser, guess in zip(guessers, guesses, strict=True)
+                if guess.clouds is not None or guess.spectra
+            ],
+        )
 
 
 # ---------------------------------------------------------------- tables
@@ -137,8 +141,10 @@ def markdown(rows: Sequence[Row]) -> str:
         numbers = [COLUMNS[n][1].format(row[n]) if np.isfinite(row[n]) else "" for n in there]
         cells.append([*(str(row[name]) for name in plain), *numbers])
     wide = [max(len(line[i]) for line in cells) for i in range(len(cells[0]))]
-    lines = ["| " + " | ".join(c.ljust(w) for c, w in zip(line, wide, strict=True)) + " |"
-             for line in cells]  # fmt: skip
+    lines = [
+        "| " + " | ".join(c.ljust(w) for c, w in zip(line, wide, strict=True)) + " |"
+        for line in cells
+    ]
     return "\n".join([lines[0], "|" + "|".join("-" * (w + 2) for w in wide) + "|", *lines[1:]])
 
 

@@ -62,9 +62,7 @@ def cut(places: Array, values: Array, *, size: int, pieces: int) -> list[Sparse]
     begin, cuts = 0, []
     for end in ends.tolist():
         inside = slice(*np.searchsorted(places, [begin, end]))
-        cuts.append(
-            Sparse(size=end - begin, places=places[inside] - begin, values=values[inside])
-        )  # fmt: skip
+        cuts.append(Sparse(size=end - begin, places=places[inside] - begin, values=values[inside]))
         begin = end
     return cuts
 

@@ -40,9 +40,7 @@ class VotedReducer:
         """
         if wrong := forged(offers, voted):
             why = f"not what was voted for: {', '.join(wrong)}"
-            nothing = Update(
-                step=step, values=None, heard=(), missing=(), suspects={}, reason=why
-            )  # fmt: skip
+            nothing = Update(step=step, values=None, heard=(), missing=(), suspects={}, reason=why)
             return {"step": step, "forged": wrong, "reason": why, "suspects": {}}, nothing
         parts = as_parts(offers, voted)
         rule = bearing(self._rule, offers=len(parts), liars=len(unverified))

@@ -71,9 +71,13 @@ def test_b39_a_process_that_is_killed_for_its_memory_is_told_so_and_replaced(tmp
     greedy = f'{{use: "tests.greedy_stage:Greedy", most_mb: 6000, mark: {tmp_path / "mark"}}}'
     text = CONFIG.format(last=40, particles=400, more=f"\n    - {greedy}")
     summary, events = run(
-        tmp_path, text, "source.producer.pace_s=0.1", "transforms.silent_s=300",
-        RAY_memory_usage_threshold=f"{threshold:.4f}", RAY_memory_monitor_refresh_ms="100",
-    )  # fmt: skip
+        tmp_path,
+        text,
+        "source.producer.pace_s=0.1",
+        "transforms.silent_s=300",
+        RAY_memory_usage_threshold=f"{threshold:.4f}",
+        RAY_memory_monitor_refresh_ms="100",
+    )
     whys = [e["why"] for e in events if e["event"].endswith("/lost") and "why" in e]
     assert any("memory" in why for why in whys), whys
     assert summary["status"] == "ended", summary["reason"]

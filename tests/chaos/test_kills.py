@@ -103,10 +103,12 @@ def test_a_killed_learner_is_replaced_and_ends_with_everybody_elses_weights(
 @pytest.mark.slow
 def test_when_all_learners_die_the_run_goes_back_to_the_newest_checkpoint(run_small, monkeypatch):
     finished = run_small(
-        *LONGER, "learners.checkpoint_every=20",
-        "faults=[{at_step: 50, node: learner-0}, {at_step: 50, node: learner-1}]", inline=False,
+        *LONGER,
+        "learners.checkpoint_every=20",
+        "faults=[{at_step: 50, node: learner-0}, {at_step: 50, node: learner-1}]",
+        inline=False,
         on_turn=lambda run: run.keeper.wait(),  # checkpoint 40 is complete before the kill
-    )  # fmt: skip
+    )
     summary = finished.summary
     assert summary["status"] == "ended", finished.explain()
     assert summary["ledger_closed"], summary["ledger"]["open"]
@@ -130,9 +132,12 @@ def test_when_all_learners_die_the_run_goes_back_to_the_newest_checkpoint(run_sm
 @pytest.mark.slow
 def test_a_frozen_producer_is_stalled_and_then_lost(run_light, moment):
     finished = run_light(
-        *LONGER, "source.stream.silence_s=1", "source.stream.lost_deadline_s=2",
-        kill("producer", moment, "STOP"), inline=False,
-    )  # fmt: skip
+        *LONGER,
+        "source.stream.silence_s=1",
+        "source.stream.lost_deadline_s=2",
+        kill("producer", moment, "STOP"),
+        inline=False,
+    )
     summary = check(finished, moment)
     assert summary["status"] == "failed", finished.explain()
     assert "stalled for" in summary["reason"]
@@ -143,10 +148,11 @@ def test_a_frozen_producer_is_stalled_and_then_lost(run_light, moment):
 @pytest.mark.slow
 def test_with_all_transform_actors_dead_at_once_new_ones_take_the_stream_up(run_light):
     finished = run_light(
-        "source.producer.last_step=200", "source.producer.pace_s=0.12",
+        "source.producer.last_step=200",
+        "source.producer.pace_s=0.12",
         "faults=[{at_step: 20, node: transform-0}, {at_step: 20, node: transform-1}]",
         inline=False,
-    )  # fmt: skip
+    )
     summary = finished.summary
     assert summary["status"] == "ended", finished.explain()
     assert summary["ledger_closed"], summary["ledger"]["open"]
@@ -177,9 +183,12 @@ def test_a_frozen_shard_or_reducer_is_taken_down_and_replaced(
     run_light, reference_run, node, moment
 ):
     finished = run_light(
-        *LONGER, "reducer.deadline_s=3", "learners.silent_s=3", kill(node, moment, "STOP"),
+        *LONGER,
+        "reducer.deadline_s=3",
+        "learners.silent_s=3",
+        kill(node, moment, "STOP"),
         inline=False,
-    )  # fmt: skip
+    )
     summary = check(finished, moment)
     assert summary["status"] == "ended", finished.explain()
     assert summary["restarts"] == 1
@@ -193,9 +202,13 @@ def test_a_frozen_shard_or_reducer_is_taken_down_and_replaced(
 
 def test_a_frozen_learner_misses_a_deadline_and_is_replaced(run_light, reference_run, moment):
     finished = run_light(
-        *LONGER, "learners.count=3", "reducer.deadline_s=3", "learners.silent_s=4",
-        kill("learner-2", moment, "STOP"), inline=False,
-    )  # fmt: skip
+        *LONGER,
+        "learners.count=3",
+        "reducer.deadline_s=3",
+        "learners.silent_s=4",
+        kill("learner-2", moment, "STOP"),
+        inline=False,
+    )
     summary = check(finished, moment)
     assert summary["status"] == "ended", finished.explain()
     assert finished.events("learner/late")

@@ -48,9 +48,12 @@ def test_a_run_goes_on_when_a_machine_dies_with_all_that_it_held(cluster, tmp_pa
     (tmp_path / "small.yaml").write_text(SMALL)
     folder = tmp_path / "run"
     options = [
-        f"cluster.address={cluster.address}", "source.producer.last_step=300", *BIG, *how,
+        f"cluster.address={cluster.address}",
+        "source.producer.last_step=300",
+        *BIG,
+        *how,
         "cluster.cpus={learner: 1, shard: 1, transform: 1, reducer: 1}",
-    ]  # fmt: skip
+    ]
     billow = Path(sys.executable).with_name("billow")
     command = [billow, "run", tmp_path / "small.yaml", "--plain", "--out", folder, *options]
     with subprocess.Popen([*map(str, command)], stdout=subprocess.PIPE, text=True) as run:

@@ -30,11 +30,14 @@ def iterations(draw):
     count = draw(st.integers(0, 24))
     return [
         Box(
-            index=i, offset=draw(places), extent=draw(sizes), host=draw(HOSTS),
+            index=i,
+            offset=draw(places),
+            extent=draw(sizes),
+            host=draw(HOSTS),
             particles=draw(st.integers(0, 5000)) if told else None,
         )
         for i in range(count)
-    ]  # fmt: skip
+    ]
 
 
 READERS = st.dictionaries(st.sampled_from([f"transform-{i}" for i in range(7)]), HOSTS, min_size=1)
@@ -92,11 +95,14 @@ def test_one_reader_takes_everything(assignment):
 def even(count, *, particles=lambda i: None, hosts=(None,)):
     return [
         Box(
-            index=i, offset=(0, 8 * i), extent=(16, 8), host=hosts[i % len(hosts)],
+            index=i,
+            offset=(0, 8 * i),
+            extent=(16, 8),
+            host=hosts[i % len(hosts)],
             particles=particles(i),
         )
         for i in range(count)
-    ]  # fmt: skip
+    ]
 
 
 @given(count=st.integers(0, 40), readers=READERS, iteration=st.integers(0, 10**6))

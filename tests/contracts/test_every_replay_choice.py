@@ -43,9 +43,16 @@ SAMPLES = [sample(i) for i in range(400)]
 
 def shard(choices, *, seed=7, now=3, reservoir=12, rows=6, **more):
     return Shard(
-        part=0, seed=seed, now=now, reservoir=reservoir, rows=rows, normaliser=None,
-        arrays=("particles", "spectrum"), **choices, **more,
-    )  # fmt: skip
+        part=0,
+        seed=seed,
+        now=now,
+        reservoir=reservoir,
+        rows=rows,
+        normaliser=None,
+        arrays=("particles", "spectrum"),
+        **choices,
+        **more,
+    )
 
 
 def iterations(keys):
@@ -190,8 +197,9 @@ def test_bins_of_time_share_the_places_however_long_the_run_gets():
     made = shard(COMBINATIONS["time-balanced"], now=1, reservoir=40)
     times = np.cumsum(np.where(np.arange(400) // 50 % 2, 10, 1))
     for i, time in enumerate(times):
-        made.insert([Sample(stream="s", iteration=i, time_s=float(time), box=BOX,
-                            arrays=SAMPLES[0].arrays)])  # fmt: skip
+        made.insert(
+            [Sample(stream="s", iteration=i, time_s=float(time), box=BOX, arrays=SAMPLES[0].arrays)]
+        )
         held = times[iterations(made.contents()["reservoir"])]
         if i < 60:
             continue

@@ -26,9 +26,14 @@ class Case:
 
 def _khi(folder: Path) -> Producer:
     return KelvinHelmholtz(
-        grid=(8, 16), ranks=3, particles_per_cell=4, first_step=2, last_step=7, period=2,
+        grid=(8, 16),
+        ranks=3,
+        particles_per_cell=4,
+        first_step=2,
+        last_step=7,
+        period=2,
         momentum_prev=True,
-    )  # fmt: skip
+    )
 
 
 def _khi_without_fields(folder: Path) -> Producer:
@@ -39,16 +44,29 @@ def _khi_without_fields(folder: Path) -> Producer:
 
 def _khi_with_radiation(folder: Path) -> Producer:
     return KelvinHelmholtz(
-        grid=(8, 16), ranks=4, particles_per_cell=3, first_step=2, last_step=6, period=2,
+        grid=(8, 16),
+        ranks=4,
+        particles_per_cell=3,
+        first_step=2,
+        last_step=6,
+        period=2,
         radiation=Radiation(frequencies=12),
-    )  # fmt: skip
+    )
 
 
 def _flow(folder: Path) -> Producer:
     return VortexFlow(
-        grid=(12, 40), rows=5, ranks=2, waves=2, particles_per_cell=3, first_step=2, last_step=7,
-        period=2, momentum_prev=True, species=("e", "i"),
-    )  # fmt: skip
+        grid=(12, 40),
+        rows=5,
+        ranks=2,
+        waves=2,
+        particles_per_cell=3,
+        first_step=2,
+        last_step=7,
+        period=2,
+        momentum_prev=True,
+        species=("e", "i"),
+    )
 
 
 def _frozen_flow(folder: Path) -> Producer:

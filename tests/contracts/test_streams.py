@@ -165,8 +165,11 @@ def test_a_species_that_is_absent_is_a_reason_and_an_empty_box_is_an_empty_array
     offers = {iteration: set(offered) for iteration, offered, *_ in seen}
     assert all("e/momentum" in o and "E" in o for o in offers.values())
     assert {n: "i/momentum" in o and "i/mass" in o for n, o in offers.items()} == {
-        10: True, 20: False, 30: True, 50: True,
-    }  # fmt: skip
+        10: True,
+        20: False,
+        30: True,
+        50: True,
+    }
     for iteration, _, _, (first, empty) in seen:
         if iteration == 20:
             assert [d.reason for d in (first, empty)] == ["missing: i/momentum"] * 2

@@ -39,9 +39,13 @@ def test_a_crew_with_a_liar_is_left_out(run_small, reference_run, more, left_out
     common = ("learners.count=4", SHORT, *more)
     clean = reference_run(*common)
     lied_to = run_small(
-        *common, "reducer.count=2", "reducer.copies=3", liars(int(left_out[-1])),
-        inline=True, name="lied-to",
-    )  # fmt: skip
+        *common,
+        "reducer.count=2",
+        "reducer.copies=3",
+        liars(int(left_out[-1])),
+        inline=True,
+        name="lied-to",
+    )
     assert lied_to.summary["status"] == "ended", lied_to.explain()
     assert lied_to.summary["weights_digest"] == clean.summary["weights_digest"]
     assert left_out in lied_to.summary["suspects"]
@@ -97,9 +101,7 @@ def test_more_liars_than_it_can_stand_end_the_run_in_words(run_small):
 
 def test_an_update_unlike_its_digest_is_not_taken():
     def update(value, reason=""):
-        return Update(
-            step=1, values=value, heard=(), missing=(), suspects={}, reason=reason
-        )  # fmt: skip
+        return Update(step=1, values=value, heard=(), missing=(), suspects={}, reason=reason)
 
     nothing = update(None, "quorum")
     assert with_digest([update(None), nothing], digest_of_update(nothing)) is nothing

@@ -31,9 +31,15 @@ with streams.open_writer("sst", sys.argv[1], producer.series()) as writer:
 
 def generator(motion):
     return VortexFlow(
-        grid=(24, 48), rows=4, ranks=3, waves=2, last_step=6, period=2, momentum_prev=True,
+        grid=(24, 48),
+        rows=4,
+        ranks=3,
+        waves=2,
+        last_step=6,
+        period=2,
+        momentum_prev=True,
         motion=Motion(motion),
-    )  # fmt: skip
+    )
 
 
 @pytest.mark.parametrize("motion", ["vortex", "frozen"])

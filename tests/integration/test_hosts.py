@@ -199,9 +199,14 @@ def test_the_producer_prints_the_command_that_joins_it(endless, monkeypatch):
 def test_when_nobody_joins_the_command_is_in_the_error(port, monkeypatch):
     monkeypatch.delenv("BILLOW_TOKEN")
     setup = KelvinHelmholtz(
-        grid=(8, 16), ranks=2, hosts=2, last_step=2, period=1, join_s=0.2,
+        grid=(8, 16),
+        ranks=2,
+        hosts=2,
+        last_step=2,
+        period=1,
+        join_s=0.2,
         listen=f"127.0.0.1:{port}",
-    )  # fmt: skip
+    )
     command = rf"run `billow join 127\.0\.0\.1:{port} --token \w+`"
     with pytest.raises(StreamTimeout, match=rf"KelvinHelmholtz: wanted 2 hosts.*{command}"):
         next(setup.iterations(1, hosting=Hosting.PROCESSES))

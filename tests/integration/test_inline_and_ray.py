@@ -50,9 +50,12 @@ def test_a_single_reader_that_takes_iterations_unasked_gives_the_same_weights(ru
 @pytest.mark.slow
 def test_losses_come_back_to_replay_at_the_same_step_on_ray(run_small):
     overrides = (
-        "source.producer.last_step=40", "replay.reservoir=3", "replay.keep=Everyone",
-        "replay.draw=ByLoss", "replay.evict=ByLoss",
-    )  # fmt: skip
+        "source.producer.last_step=40",
+        "replay.reservoir=3",
+        "replay.keep=Everyone",
+        "replay.draw=ByLoss",
+        "replay.evict=ByLoss",
+    )
     inline = run_small(*overrides, inline=True, name="inline")
     on_ray = run_small(*overrides, "replay.memory_mb=0.005", inline=False, name="ray")
     assert on_ray.summary["status"] == "ended", on_ray.explain()
@@ -64,9 +67,11 @@ def test_losses_come_back_to_replay_at_the_same_step_on_ray(run_small):
 def test_a_run_on_ray_over_sst_closes_its_ledger_and_learns(run_small):
     """Of each box it has only what it learns from sent: 64 electrons, in 8 ranges."""
     finished = run_small(
-        "source.producer.last_step=120", "transforms.chain.0.ranges=8",
-        "transforms.look_at_plasma=false", inline=False,
-    )  # fmt: skip
+        "source.producer.last_step=120",
+        "transforms.chain.0.ranges=8",
+        "transforms.look_at_plasma=false",
+        inline=False,
+    )
     summary = finished.summary
     assert summary["status"] == "ended", finished.explain()
     assert summary["stream_state"] == "ended"

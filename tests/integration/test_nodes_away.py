@@ -33,9 +33,13 @@ def slow_flow(**producer):
     """The small workflow with frames at a steady pace."""
     config = yaml.safe_load(SMALL)
     config["source"]["producer"] = {
-        "use": "producers.flow:VortexFlow", "grid": [32, 32], "rows": 2, "ranks": 2,
-        "particles_per_cell": 2, **producer,
-    }  # fmt: skip
+        "use": "producers.flow:VortexFlow",
+        "grid": [32, 32],
+        "rows": 2,
+        "ranks": 2,
+        "particles_per_cell": 2,
+        **producer,
+    }
     config["transforms"]["chain"][1]["change"] = "never"
     config["transforms"]["normaliser"]["groups"] = {"particles": [[0, 1, 2]]}
     config["learners"]["model"]["features"] = 3

@@ -325,8 +325,10 @@ def test_we_read_what_openpmd_api_writes(tmp_path, engine, encoding):
     path = tmp_path / ("out.bp5" if engine == "bp5" else "out.sst")
     process = subprocess.Popen(
         [sys.executable, "-c", PEER_WRITER, str(path), encoding],
-        cwd=ROOT, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL,
-    )  # fmt: skip
+        cwd=ROOT,
+        stdout=subprocess.DEVNULL,
+        stderr=subprocess.DEVNULL,
+    )
     if engine == "bp5":
         assert process.wait(kit.PATIENCE_S) == 0
     reader = streams.open_reader(engine, path, name="s")

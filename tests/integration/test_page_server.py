@@ -71,9 +71,15 @@ def test_every_route_of_a_finished_run_answers_with_its_journal(finished):
         charts = {name: told(url, "chart", name=name, width=100) for name in news["charts"]}
         drawn = {name.split("/")[0] for name, chart in charts.items() if chart["curves"]}
         assert drawn == {
-            "learning", "forgetting", "stream", "replay", "learners", "reducer", "events",
+            "learning",
+            "forgetting",
+            "stream",
+            "replay",
+            "learners",
+            "reducer",
+            "events",
             "physics",
-        }  # fmt: skip
+        }
         shown = {name for name, chart in charts.items() if "picture" in chart}
         assert shown == {f"physics/{name}" for name in ("density", "field", "truth", "model")}
         kept = sum(sum(curve["y"]) for curve in charts["replay/ages"]["curves"])
@@ -183,8 +189,9 @@ def test_the_losses_of_other_runs_stand_beside_those_of_a_run(tmp_path):
         news_when(url, read)
         curves = told(url, "chart", name="learning/total")["curves"]
         assert {curve["name"]: curve["y"] for curve in curves} == {
-            "held out": [1.0], f"{tmp_path / 'two'}: held out": [2.0],
-        }  # fmt: skip
+            "held out": [1.0],
+            f"{tmp_path / 'two'}: held out": [2.0],
+        }
         assert len(told(url, "chart", name="reducer/heard")["curves"]) == 2
 
 

@@ -123,11 +123,13 @@ def test_radiation_in_hdf5_belongs_to_the_particles_of_its_iteration(learn, pico
     finished = learn(
         picongpu / "khi2d_range_varbased.bp5",
         {"radiation": str(picongpu / "radiation_h5")},
-        "transforms.chain.1.change=never", "learners.model.features=3",
+        "transforms.chain.1.change=never",
+        "learners.model.features=3",
         "transforms.normaliser.groups={particles: [[0, 1, 2]]}",
-        inline=True, stream={"engine": "bp5"},
+        inline=True,
+        stream={"engine": "bp5"},
         spectrum={**SPECTRUM, "record": "Amplitude", "frequencies": 64},
-    )  # fmt: skip
+    )
     summary = finished.summary
     assert summary["status"] == "ended", finished.explain()
     assert summary["ledger_closed"], summary["ledger"]["open"]
@@ -135,8 +137,11 @@ def test_radiation_in_hdf5_belongs_to_the_particles_of_its_iteration(learn, pico
     assert [e["step"] for e in finished.events("frame/dropped")] == [1200]
     assert summary["ledger"]["transformed"] == summary["ledger"]["dropped"] == 2
     assert summary["partners"]["radiation"] == {
-        "state": "ended", "iterations": 2, "matched": 1, "unmatched": 1,
-    }  # fmt: skip
+        "state": "ended",
+        "iterations": 2,
+        "matched": 1,
+        "unmatched": 1,
+    }
 
 
 @pytest.mark.slow
@@ -153,9 +158,10 @@ def test_a_simulation_that_is_started_again_brings_both_streams_again(learn, tmp
     thread.start()
     try:
         finished = learn(
-            tmp_path / "particles.sst", {"radiation": str(tmp_path / "radiation.sst")},
+            tmp_path / "particles.sst",
+            {"radiation": str(tmp_path / "radiation.sst")},
             on_lost="wait",
-        )  # fmt: skip
+        )
     finally:
         thread.join()
         for plasma in plasmas:
@@ -184,9 +190,10 @@ def test_a_partner_that_is_not_there_is_named(learn, tmp_path):
     plasma = kit.start(tmp_path, "--readers", 2)
     try:
         finished = learn(
-            tmp_path / "particles.sst", {"radiation": str(tmp_path / "elsewhere.sst")},
+            tmp_path / "particles.sst",
+            {"radiation": str(tmp_path / "elsewhere.sst")},
             stream={"silence_s": 1, "open_deadline_s": 3},
-        )  # fmt: skip
+        )
     finally:
         plasma.kill()
         plasma.wait()

@@ -40,9 +40,11 @@ class Rig:
     def __init__(self, folder, silent_s):
         (folder / "journal").mkdir(parents=True)
         values = {
-            "name": "partners", "seed": 5,
+            "name": "partners",
+            "seed": 5,
             "source": {
-                "name": "khi", "contact": str(folder / "particles.sst"),
+                "name": "khi",
+                "contact": str(folder / "particles.sst"),
                 "partners": {"radiation": str(folder / "radiation.sst")},
             },
             "transforms": {"count": 2, "chain": CHAIN, "silent_s": silent_s},
@@ -50,7 +52,7 @@ class Rig:
                 "model": {"use": "learners.autoencoder:PointCloudVAE", "points": 64, "features": 6},
                 "optimizer": {"use": "learners.optimizers:Adam", "lr": 0.001},
             },
-        }  # fmt: skip
+        }
         self.folder = folder
         self.plan = plan(validate(values, source="test", lines={}))
         self.ledger = Ledger()
@@ -63,16 +65,27 @@ class Rig:
         source = sources.make_source(self.plan, self.folder, inline=False)
         nodes = Nodes(self.host, self.plan, source.make_reader())
         driver = Driver(
-            host=self.host, inbox=self.inbox, ledger=self.ledger, journal=self.journal,
-            restarts=Restarts(limit=9), patience_s=60,
-        )  # fmt: skip
+            host=self.host,
+            inbox=self.inbox,
+            ledger=self.ledger,
+            journal=self.journal,
+            restarts=Restarts(limit=9),
+            patience_s=60,
+        )
         config = self.plan.config
         self.intake = intake = Intake(
-            driver, start=nodes.transform, transforms=config.transforms,
-            assignment=self.plan.assignment, live=source.live,
-            silence_s=config.source.stream.silence_s, shards=config.parts, held_out_every=5,
-            open_deadline_s=60, sign_of_life=source.sign_of_life, partners=nodes.partners(),
-        )  # fmt: skip
+            driver,
+            start=nodes.transform,
+            transforms=config.transforms,
+            assignment=self.plan.assignment,
+            live=source.live,
+            silence_s=config.source.stream.silence_s,
+            shards=config.parts,
+            held_out_every=5,
+            open_deadline_s=60,
+            sign_of_life=source.sign_of_life,
+            partners=nodes.partners(),
+        )
         source.start()
         intake.join(source.name)
         ends = time.monotonic() + stream_kit.PATIENCE_S * 2

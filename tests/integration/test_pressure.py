@@ -73,8 +73,11 @@ def cast(tmp_path):
             """A reader that takes one iteration and sits there."""
             process = subprocess.Popen(
                 [sys.executable, "-c", code, str(self.path), name, then],
-                cwd=pressure_kit.ROOT, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True,
-            )  # fmt: skip
+                cwd=pressure_kit.ROOT,
+                stdout=subprocess.PIPE,
+                stderr=subprocess.DEVNULL,
+                text=True,
+            )
 
             def end():
                 process.kill()
@@ -320,14 +323,20 @@ def test_an_abandoned_queue_is_lost_and_told(cast):
 def test_b08_a_queue_without_bound_is_refused_beside_a_choice_too(tmp_path):
     with pytest.raises(ConfigError, match="unbounded"):
         streams.open_writer(
-            "sst", tmp_path / "s", kit.series(), parameters={"QueueLimit": "0"},
+            "sst",
+            tmp_path / "s",
+            kit.series(),
+            parameters={"QueueLimit": "0"},
             pressure=Pressure(on_full="block"),
-        )  # fmt: skip
+        )
     with pytest.raises(ConfigError, match="QueueLimit"):
         streams.open_writer(
-            "sst", tmp_path / "s", kit.series(), parameters={"QueueLimit": "0"},
+            "sst",
+            tmp_path / "s",
+            kit.series(),
+            parameters={"QueueLimit": "0"},
             pressure=Pressure(on_full="latest"),
-        )  # fmt: skip
+        )
 
 
 def test_b07_what_adios2_discards_itself_is_the_newest_and_seen_only_as_gaps(cast):

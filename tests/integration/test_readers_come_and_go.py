@@ -30,7 +30,9 @@ def test_an_actor_that_comes_gets_boxes_and_one_that_leaves_hands_its_own_over(r
     assert summary["ledger_closed"], summary["ledger"]["open"]
     assert summary["frames_lost"] == summary["restarts"] == 0
     assert [e["node"] for e in finished.events("transform/leave")] == ["transform-0"]
-    deals = [{node for node, boxes in e["deal"].items() if boxes}
-             for e in finished.events("stream/iteration")]  # fmt: skip
+    deals = [
+        {node for node, boxes in e["deal"].items() if boxes}
+        for e in finished.events("stream/iteration")
+    ]
     assert deals[0] <= {"transform-0", "transform-1"}
     assert deals[-1] == {"transform-1", "transform-2"}

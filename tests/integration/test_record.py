@@ -26,9 +26,13 @@ class Processes:
 
     def _start(self, *command):
         process = subprocess.Popen(
-            [sys.executable, *map(str, command)], cwd=ROOT, stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True,
-        )  # fmt: skip
+            [sys.executable, *map(str, command)],
+            cwd=ROOT,
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+        )
         self._all.append(process)
         return process
 

@@ -75,10 +75,15 @@ def test_a_step_with_a_liar_that_remembers_comes_out_the_same(run_small):
 def test_a_step_with_a_part_that_too_few_made_comes_out_the_same(run_small):
     """Which part that was stands in the journal: here its makers are honest the second time."""
     run = run_small(
-        "learners.count=3", "replay.parts=3", "reducer.redundancy=3", "limits.max_steps=2",
-        "reducer.deadline_s=0.5", "learners.silent_s=0.5", "learners.use=tests.odd_learners:Absent",
+        "learners.count=3",
+        "replay.parts=3",
+        "reducer.redundancy=3",
+        "limits.max_steps=2",
+        "reducer.deadline_s=0.5",
+        "learners.silent_s=0.5",
+        "learners.use=tests.odd_learners:Absent",
         inline=True,
-    )  # fmt: skip
+    )
     assert [e["unverified"] for e in run.events("reduce/update")] == [["part-0"]] * 2
     config = run.folder / "config.yaml"
     config.write_text(

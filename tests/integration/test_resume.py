@@ -49,8 +49,9 @@ def test_an_epoch_that_is_undone_is_not_counted(whole, tmp_path):
     shutil.copy(journal / "producer-1.jsonl", journal / "producer-2.jsonl")
     folder = take_up(find(tmp_path / "run"), None)
     assert sorted(file.name for file in (folder / "journal").glob("producer-*")) == [
-        "producer-1.jsonl", "producer-2.undone",
-    ]  # fmt: skip
+        "producer-1.jsonl",
+        "producer-2.undone",
+    ]
 
 
 def go_on(folder, *arguments):

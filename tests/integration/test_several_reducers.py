@@ -125,9 +125,11 @@ def test_links_between_hosts_are_measured(tmp_path):
         for place, node in enumerate(rounds.reducers.nodes):
             node.host = f"host-{place // 2}"
         LinkTimes(
-            rounds.reducers.driver, rounds.reducers.nodes, measured=measured.append,
+            rounds.reducers.driver,
+            rounds.reducers.nodes,
+            measured=measured.append,
             lose=rounds.reducers.lose,
-        )  # fmt: skip
+        )
         while not measured:
             rounds.inbox.turn(0.1)
     between = {(a, b) for a in range(4) for b in range(4) if a // 2 != b // 2}

@@ -23,10 +23,15 @@ def run_slow(run_light, small_yaml):
             "name": "flow",
             "stream": stream,
             "producer": {
-                "use": "producers.flow:VortexFlow", "grid": [32, 32], "rows": 2, "ranks": BOXES,
-                "particles_per_cell": 2, "last_step": iterations - 1, "pace_s": pace_s,
+                "use": "producers.flow:VortexFlow",
+                "grid": [32, 32],
+                "rows": 2,
+                "ranks": BOXES,
+                "particles_per_cell": 2,
+                "last_step": iterations - 1,
+                "pace_s": pace_s,
             },
-        }  # fmt: skip
+        }
         stages = config["transforms"]["chain"]
         stages[1]["change"] = "never"
         stages.insert(0, {"use": "tests.slow_stage:Slow", "seconds": seconds})
@@ -93,10 +98,16 @@ def test_b10_a_frozen_transform_is_evicted_and_the_simulation_goes_on(run_slow):
             struck.append(time.time())
 
     finished = run_slow(
-        "transforms.silent_s=4", "transforms.ahead=1000",  # nobody waits for the learners to start
-        on_full="block", queue=2, max_stall_s=0.5, seconds=0.0, pace_s=0.04, iterations=last + 1,
+        "transforms.silent_s=4",
+        "transforms.ahead=1000",  # nobody waits for the learners to start
+        on_full="block",
+        queue=2,
+        max_stall_s=0.5,
+        seconds=0.0,
+        pace_s=0.04,
+        iterations=last + 1,
         on_turn=freeze,
-    )  # fmt: skip
+    )
     summary = check(finished)
     (lost,) = finished.events("transform/lost")
     assert lost["node"] == "transform-1"

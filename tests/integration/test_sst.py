@@ -27,9 +27,12 @@ class Writer:
     def __init__(self, how, engine, path, *more):
         self.process = subprocess.Popen(
             [sys.executable, kit.__file__, how, engine, str(path), *more],
-            cwd=ROOT, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL,
+            cwd=ROOT,
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.DEVNULL,
             text=True,
-        )  # fmt: skip
+        )
 
     def opened(self):
         assert self.process.stdout.readline() == "open\n"
@@ -178,8 +181,12 @@ def test_an_open_that_hangs_ends_its_process_with_a_reason(tmp_path, start):
     )
     child = subprocess.run(
         [sys.executable, "-c", code, str(path)],
-        cwd=ROOT, capture_output=True, text=True, timeout=kit.PATIENCE_S, check=False,
-    )  # fmt: skip
+        cwd=ROOT,
+        capture_output=True,
+        text=True,
+        timeout=kit.PATIENCE_S,
+        check=False,
+    )
     assert child.returncode == -signal.SIGKILL
     assert "stream 'a'" in child.stderr
     assert "another version of SST" in child.stderr
@@ -197,8 +204,10 @@ def test_two_readers_each_take_their_own_box(tmp_path, start):
     )
     other = subprocess.Popen(
         [sys.executable, "-c", code, str(tmp_path / "s")],
-        cwd=ROOT, stdout=subprocess.PIPE, text=True,
-    )  # fmt: skip
+        cwd=ROOT,
+        stdout=subprocess.PIPE,
+        text=True,
+    )
     reader = streams.open_reader("sst", tmp_path / "s", name="a")
     seen = kit.collect(reader, records=["e/momentum"], boxes=[1])
     said, _ = other.communicate(timeout=kit.PATIENCE_S)

@@ -39,10 +39,14 @@ def test_readers_that_sst_would_mix_up_get_their_own_data(tmp_path):
         stderr=subprocess.DEVNULL,
     )
     readers = [
-        subprocess.Popen([sys.executable, "-c", READ, path, name], text=True,
-                         stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+        subprocess.Popen(
+            [sys.executable, "-c", READ, path, name],
+            text=True,
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+        )
         for name in ("one", "two")
-    ]  # fmt: skip
+    ]
     try:
         for reader in readers:
             assert reader.stdout.readline() == "up\n"

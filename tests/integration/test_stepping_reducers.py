@@ -38,9 +38,13 @@ def test_however_many_take_the_step_the_weights_are_the_same(run_small, referenc
 def test_a_lost_one_costs_no_step_and_no_bit(run_small, reference_run, fault):
     clean = reference_run("limits.max_steps=12")
     struck = run_small(
-        WEIGHTS, "reducer.count=2", "limits.max_steps=12", f"faults=[{{at_step: 5, {fault}}}]",
-        inline=False, name="struck",
-    )  # fmt: skip
+        WEIGHTS,
+        "reducer.count=2",
+        "limits.max_steps=12",
+        f"faults=[{{at_step: 5, {fault}}}]",
+        inline=False,
+        name="struck",
+    )
     assert struck.events("fault/inject")
     assert struck.summary["weights_digest"] == clean.summary["weights_digest"], struck.explain()
     assert struck.summary["updates_skipped"] == 0
@@ -49,9 +53,14 @@ def test_a_lost_one_costs_no_step_and_no_bit(run_small, reference_run, fault):
 def test_machines_on_which_a_step_differs_have_equal_weights_and_vote(run_small):
     """As CPUs and GPUs: their gradients differ, and so would the weights after a step."""
     three = (
-        "learners.count=3", "replay.parts=1", "reducer.quorum=1", "reducer.redundancy=3",
-        "reducer.tolerance=1e-4", "learners.use=tests.odd_learners:Drifting", "limits.max_steps=9",
-    )  # fmt: skip
+        "learners.count=3",
+        "replay.parts=1",
+        "reducer.quorum=1",
+        "reducer.redundancy=3",
+        "reducer.tolerance=1e-4",
+        "learners.use=tests.odd_learners:Drifting",
+        "limits.max_steps=9",
+    )
     apart = run_small(*three, inline=True, name="apart")
     assert apart.summary["status"] == "failed"
     together = run_small(*three, WEIGHTS, inline=True, name="together")

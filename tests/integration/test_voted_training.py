@@ -44,13 +44,17 @@ def test_of_nine_learners_two_lie_one_dies_and_one_freezes_and_no_bit_changes(
     nine = ("replay.parts=3", SHORT)
     clean = reference_run(*nine, "learners.count=3")  # without votes
     hostile = run_small(
-        *nine, "learners.count=9", "reducer.redundancy=3", "reducer.quorum=1",
+        *nine,
+        "learners.count=9",
+        "reducer.redundancy=3",
+        "reducer.quorum=1",
         "learners.attacks={3: {use: 'learners.attacks:SignFlip'}, "
         "6: {use: 'learners.attacks:GaussianNoise', scale: 0.1}}",
         "faults=[{at_step: 4, node: learner-1}, "
         "{at_step: 8, node: learner-7, signal: STOP, for_s: 3}]",
-        inline=False, name="hostile",
-    )  # fmt: skip
+        inline=False,
+        name="hostile",
+    )
     assert hostile.summary["status"] == "ended", hostile.explain()
     assert hostile.summary["updates_skipped"] == 0
     assert hostile.summary["weights_digest"] == clean.summary["weights_digest"]
@@ -216,10 +220,15 @@ def test_within_a_tolerance_a_forger_is_found_and_not_who_voted_like_it(run_smal
 
 def test_a_part_that_too_few_made_goes_through_a_rule_that_bears_a_lie(run_small):
     few = run_small(
-        "learners.count=3", "replay.parts=3", "reducer.redundancy=3", "limits.max_steps=2",
-        "reducer.deadline_s=0.5", "learners.silent_s=0.5",
-        "learners.use=tests.odd_learners:Absent", inline=True,
-    )  # fmt: skip
+        "learners.count=3",
+        "replay.parts=3",
+        "reducer.redundancy=3",
+        "limits.max_steps=2",
+        "reducer.deadline_s=0.5",
+        "learners.silent_s=0.5",
+        "learners.use=tests.odd_learners:Absent",
+        inline=True,
+    )
     updates = few.events("reduce/update")
     assert [update["unverified"] for update in updates] == [["part-0"]] * 2, few.explain()
     assert [update["used"] for update in updates] == [["part-0", "part-1", "part-2"]] * 2
@@ -234,10 +243,14 @@ def test_who_computes_the_same_part_is_a_choice(
     run_small, reference_run, placement, learners, parts
 ):
     votes = (
-        f"learners.count={learners}", f"replay.parts={parts}", "reducer.redundancy=3",
-        f"reducer.placement={placement}", "reducer.quorum=1", "limits.max_steps=3",
+        f"learners.count={learners}",
+        f"replay.parts={parts}",
+        "reducer.redundancy=3",
+        f"reducer.placement={placement}",
+        "reducer.quorum=1",
+        "limits.max_steps=3",
         "source.producer.last_step=600",
-    )  # fmt: skip
+    )
     clean = reference_run(*votes)
     liar = "learners.attacks={1: {use: 'learners.attacks:SignFlip'}}"
     voted = run_small(*votes, liar, inline=True, name="voted")

@@ -32,11 +32,20 @@ def amplitudes(
     cell = 2 * math.pi / wavenumber(kv, gamma, mass_ratio) / cells  # [c/omega_pe]
     cell_m = cell * units.C / units.plasma_frequency(1e25)
     config = KelvinHelmholtz(
-        grid=(cells, height), cell_m=cell_m, dt_s=COURANT * cell_m / units.C, gamma=gamma,
-        temperature_ev=0.0, mass_ratio=mass_ratio, particles_per_cell=4,
-        perturbation=Perturbation(mode=1, amplitude=1e-6), shape=shape, pusher=pusher,
-        dtype="float64", last_step=math.ceil(duration / (COURANT * cell)), period=8,
-    )  # fmt: skip
+        grid=(cells, height),
+        cell_m=cell_m,
+        dt_s=COURANT * cell_m / units.C,
+        gamma=gamma,
+        temperature_ev=0.0,
+        mass_ratio=mass_ratio,
+        particles_per_cell=4,
+        perturbation=Perturbation(mode=1, amplitude=1e-6),
+        shape=shape,
+        pusher=pusher,
+        dtype="float64",
+        last_step=math.ceil(duration / (COURANT * cell)),
+        period=8,
+    )
     planes = [height // 4 - 1, height // 4, 3 * height // 4 - 1, 3 * height // 4]
     times, found = [], []
     for (frame,) in config.iterations(0, hosting=Hosting.INLINE):
@@ -47,9 +56,16 @@ def amplitudes(
 
 
 def ratio(
-    *, cells, shape, kv=FASTEST, gamma=GAMMA, mass_ratio=PROTONS, pusher=Pusher.BORIS, height=None,
+    *,
+    cells,
+    shape,
+    kv=FASTEST,
+    gamma=GAMMA,
+    mass_ratio=PROTONS,
+    pusher=Pusher.BORIS,
+    height=None,
     window=(4.0, 7.0),
-):  # fmt: skip
+):
     """Fitted rate over the cold-fluid rate, in a window of theory's e-foldings."""
     return _ratio(cells, shape, kv, gamma, mass_ratio, pusher, height, window)
 
@@ -59,9 +75,15 @@ def _ratio(cells, shape, kv, gamma, mass_ratio, pusher, height, window):
     """The same; tests share runs."""
     theory = shear.growth_rate(wavenumber(kv, gamma, mass_ratio), gamma, mass_ratio)
     t, found = amplitudes(
-        kv=kv, gamma=gamma, mass_ratio=mass_ratio, duration=(window[1] + 0.1) / theory,
-        cells=cells, shape=shape, pusher=pusher, height=height,
-    )  # fmt: skip
+        kv=kv,
+        gamma=gamma,
+        mass_ratio=mass_ratio,
+        duration=(window[1] + 0.1) / theory,
+        cells=cells,
+        shape=shape,
+        pusher=pusher,
+        height=height,
+    )
     inside = (t * theory > window[0]) & (t * theory < window[1])
     assert inside.sum() >= 8
     return np.polyfit(t[inside], np.log(found[inside]), 1)[0] / theory

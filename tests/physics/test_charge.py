@@ -27,9 +27,15 @@ GRID_CASES = ["2D", pytest.param("3D", marks=pytest.mark.slow)]  # 3-D compiles 
 def hot(grid, dtype, shape, slabs):
     """So hot that half of the particles leave their cell per step; positions drawn in float32."""
     made = make(
-        grid=GRIDS[grid], step=0.98 * len(GRIDS[grid]) ** -0.5, omega_dt=OMEGA_DT,
-        per_cell=PER_CELL, species=SPECIES, shape=shape, dtype=dtype, ranks=slabs,
-    )  # fmt: skip
+        grid=GRIDS[grid],
+        step=0.98 * len(GRIDS[grid]) ** -0.5,
+        omega_dt=OMEGA_DT,
+        per_cell=PER_CELL,
+        species=SPECIES,
+        shape=shape,
+        dtype=dtype,
+        ranks=slabs,
+    )
     rng = np.random.default_rng(5)
     n = math.prod(GRIDS[grid]) * PER_CELL
     for index in range(2):

@@ -34,10 +34,18 @@ LOW, HIGH = NY // 4, 3 * NY // 4
 def profile(request):
     """<B_z>(y) [beta sqrt(gamma) m_e c omega_pe / e], mean over t = 38 to 42 / omega_pe."""
     config = KelvinHelmholtz(
-        grid=(NX, NY), cell_m=CELL_M, dt_s=3.58e-16, particles_per_cell=9, start=Start.RANDOM,
-        perturbation=Perturbation(mode=1, amplitude=2e-2), pusher=request.param, dtype="float64",
-        first_step=600, last_step=660, period=10,
-    )  # fmt: skip
+        grid=(NX, NY),
+        cell_m=CELL_M,
+        dt_s=3.58e-16,
+        particles_per_cell=9,
+        start=Start.RANDOM,
+        perturbation=Perturbation(mode=1, amplitude=2e-2),
+        pusher=request.param,
+        dtype="float64",
+        first_step=600,
+        last_step=660,
+        period=10,
+    )
     frames = [frame.arrays["B/z"] for (frame,) in config.iterations(1, hosting=Hosting.INLINE)]
     means = [frame.astype(float).mean(axis=1) for frame in frames]
     unit = config.plasma.omega_dt * shear.beta(config.gamma) * math.sqrt(config.gamma)

@@ -18,9 +18,14 @@ def test_a_thermal_plasma_keeps_its_energy(dtype, shape):
     grid, per_cell = (12, 12), 64
     electrons = pic.Species(name="e", charge=-1.0, mass=1.0)
     slabs = make(
-        grid=grid, step=0.5, omega_dt=0.05, per_cell=per_cell, species=(electrons,), shape=shape,
+        grid=grid,
+        step=0.5,
+        omega_dt=0.05,
+        per_cell=per_cell,
+        species=(electrons,),
+        shape=shape,
         dtype=dtype,
-    )  # fmt: skip
+    )
     rng = np.random.default_rng(3)
     n = grid[0] * grid[1] * per_cell
     cells = np.stack([rng.integers(0, size, n) for size in grid]).astype(np.int32)

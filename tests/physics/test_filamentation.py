@@ -33,11 +33,19 @@ def rate(gamma, *, grid, along, field):
     cell = 2.0 * math.pi / k / grid[0]  # [c/omega_p]
     cell_m = cell * units.C / units.plasma_frequency(1e25)
     config = CounterBeams(
-        grid=grid, along=along, gamma=gamma, temperature_ev=0.0, particles_per_cell=16,
-        cell_m=cell_m, dt_s=0.5 * cell_m / units.C, mass_ratio=1e9, dtype="float64",
+        grid=grid,
+        along=along,
+        gamma=gamma,
+        temperature_ev=0.0,
+        particles_per_cell=16,
+        cell_m=cell_m,
+        dt_s=0.5 * cell_m / units.C,
+        mass_ratio=1e9,
+        dtype="float64",
         perturbation=Perturbation(mode=1, amplitude=1e-6),
-        last_step=math.ceil(9.0 / expected / (0.5 * cell)), period=5,
-    )  # fmt: skip
+        last_step=math.ceil(9.0 / expected / (0.5 * cell)),
+        period=5,
+    )
     times, amplitude = [], []
     for (frame,) in config.iterations(0, hosting=Hosting.INLINE):
         times.append(frame.iteration * config.plasma.omega_dt)

@@ -17,9 +17,15 @@ STEP = 0.7  # c dt [cells]
 @pytest.mark.parametrize(("axis", "ranks"), [(0, 1), (1, 1), (1, 2)])
 def test_a_cell_that_overflows_makes_room_and_loses_nobody(axis, ranks, dtype):
     slabs = make(
-        grid=(16, 16), step=STEP, omega_dt=1e-9, per_cell=2, species=SPECIES, dtype=dtype,
-        ranks=ranks, particles=400,
-    )  # fmt: skip
+        grid=(16, 16),
+        step=STEP,
+        omega_dt=1e-9,
+        per_cell=2,
+        species=SPECIES,
+        dtype=dtype,
+        ranks=ranks,
+        particles=400,
+    )
     from_cell = np.repeat(np.arange(12, dtype=np.int32), EACH)
     cells = np.full((2, from_cell.size), 2, np.int32)
     cells[axis] = from_cell

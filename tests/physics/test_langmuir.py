@@ -23,9 +23,14 @@ ELECTRONS = pic.Species(name="e", charge=-1.0, mass=1.0)
 def swinging(grid, axis, *, shape, dtype="float64", per_cell=(16, 2), omega_dt=0.1, ions=()):
     """A plasma whose electrons move as sin(k x) along one axis, ions against them."""
     slabs = make(
-        grid=grid, step=0.5, omega_dt=omega_dt, per_cell=int(np.prod(per_cell)),
-        species=(ELECTRONS, *ions), shape=shape, dtype=dtype,
-    )  # fmt: skip
+        grid=grid,
+        step=0.5,
+        omega_dt=omega_dt,
+        per_cell=int(np.prod(per_cell)),
+        species=(ELECTRONS, *ions),
+        shape=shape,
+        dtype=dtype,
+    )
     cells, inside = lattice(grid, *per_cell)
     u = np.zeros((3, cells.shape[1]))
     u[axis] = 1e-3 * np.sin(2 * np.pi / grid[axis] * (cells[axis] + inside[axis]))
@@ -82,9 +87,13 @@ def test_warm_electrons_make_it_faster_as_bohm_and_gross_say():
     quantiles = [NormalDist().inv_cdf((n + 0.5) / speeds) for n in range(speeds)]
     thermal = kv / (k * step) * np.array(quantiles) / np.std(quantiles)  # [c]
     slabs = make(
-        grid=(cells, 4), step=step, omega_dt=omega_dt, per_cell=8 * speeds, species=(ELECTRONS,),
+        grid=(cells, 4),
+        step=step,
+        omega_dt=omega_dt,
+        per_cell=8 * speeds,
+        species=(ELECTRONS,),
         shape=pic.Shape.TSC,
-    )  # fmt: skip
+    )
     u = np.zeros((3, places.shape[1] * speeds))
     u[0] = np.tile(thermal, places.shape[1])
     at, inside = (np.repeat(a, speeds, axis=1) for a in (places, inside))

@@ -43,9 +43,14 @@ def momentum(slabs, before):
 def course(shape, dtype):
     """Momentum (steps, 3) of a plasma that starts at random, neutral everywhere, in N m v_th."""
     slabs = make(
-        grid=GRID, step=0.5, omega_dt=OMEGA_DT, per_cell=PER_CELL, species=SPECIES, shape=shape,
+        grid=GRID,
+        step=0.5,
+        omega_dt=OMEGA_DT,
+        per_cell=PER_CELL,
+        species=SPECIES,
+        shape=shape,
         dtype=dtype,
-    )  # fmt: skip
+    )
     rng = np.random.default_rng(6)
     n = math.prod(GRID) * PER_CELL
     cells = np.stack([rng.integers(0, size, n) for size in GRID]).astype(np.int32)

@@ -44,9 +44,13 @@ def flow(k, ny):
     """Slabs with a seeded wave of NZ cells along z, alike along x; omega_p dt."""
     grid, cell = (4, ny, NZ), 2 * math.pi / k / NZ  # [c/omega_pe]
     slabs = make(
-        grid=grid, step=STEP, omega_dt=STEP * cell, per_cell=2, species=SPECIES,
+        grid=grid,
+        step=STEP,
+        omega_dt=STEP * cell,
+        per_cell=2,
+        species=SPECIES,
         shape=pic.Shape.CIC,
-    )  # fmt: skip
+    )
     cells, inside = lattice(grid, 1, 2, 1)
     _, y, z = cells + inside
     ions = np.zeros((3, y.size))

@@ -21,9 +21,14 @@ POSITRON = pic.Species(name="p", charge=1.0, mass=1.0)
 def lone(pusher, u, electric=(0, 0, 0), magnetic=(0, 0, 0), grid=(8, 8)):
     """A test charge of some u in uniform fields [m_e c / (e dt)]."""
     slabs = make(
-        grid=grid, step=0.5, omega_dt=0.0, per_cell=1, species=(POSITRON,), particles=1,
+        grid=grid,
+        step=0.5,
+        omega_dt=0.0,
+        per_cell=1,
+        species=(POSITRON,),
+        particles=1,
         pusher=pusher,
-    )  # fmt: skip
+    )
     for component, value in enumerate((*electric, *magnetic)):
         slabs[0].fields[component] = value
     d = len(grid)

@@ -36,10 +36,13 @@ def seeded(window):
     """A run of ours in PIConGPU's size, observed through a window."""
     _, direction, omega = pairs.picongpu()
     config = KelvinHelmholtz(
-        grid=(*pairs.GRID[:2], DEPTH), last_step=300, period=pairs.EVERY,
-        particles_per_cell=PER_CELL, perturbation=Perturbation(mode=1, amplitude=3e-3),
+        grid=(*pairs.GRID[:2], DEPTH),
+        last_step=300,
+        period=pairs.EVERY,
+        particles_per_cell=PER_CELL,
+        perturbation=Perturbation(mode=1, amplitude=3e-3),
         radiation=pairs.settings(direction, len(omega), window),
-    )  # fmt: skip
+    )
 
     def fill(slab):
         for row in slab.rows:
@@ -49,9 +52,15 @@ def seeded(window):
             pic.place(slab, course.ION, at, inside, ions)
 
     run = pairs.ours(
-        config, fill, name="seeded", omega=omega, dumps=range(180, 301, pairs.EVERY),
-        every=pairs.EVERY, boxes=pairs.BOXES, clouds=40,
-    )  # fmt: skip
+        config,
+        fill,
+        name="seeded",
+        omega=omega,
+        dumps=range(180, 301, pairs.EVERY),
+        every=pairs.EVERY,
+        boxes=pairs.BOXES,
+        clouds=40,
+    )
     deeper = pairs.GRID[2] / DEPTH
     for clock in (pairs.Clock.BZ, pairs.Clock.EX):
         run.grown[clock][...] *= deeper

@@ -61,13 +61,24 @@ def summed(field, parts, weighting=1.0):
 def test_the_amplitude_is_the_sum_that_the_formula_says(lowest, axes, acceleration, method):
     parts, omega = many_steps(axes), waves(12, lowest=lowest)
     field = field_of(
-        DIRECTIONS, omega, axes, lag=0.5, cell=CELL[:axes], length=LENGTH[:axes], method=method,
-        acceleration=acceleration, oversampling=16,
-    )  # fmt: skip
+        DIRECTIONS,
+        omega,
+        axes,
+        lag=0.5,
+        cell=CELL[:axes],
+        length=LENGTH[:axes],
+        method=method,
+        acceleration=acceleration,
+        oversampling=16,
+    )
     wanted = expected(
-        parts, np.array(DIRECTIONS), omega, cell=np.array(CELL[:axes]), cut=CUT,
+        parts,
+        np.array(DIRECTIONS),
+        omega,
+        cell=np.array(CELL[:axes]),
+        cut=CUT,
         total=acceleration is TOTAL,
-    )  # fmt: skip
+    )
     atol = 1e-11 if method is Method.DIRECT else 1e-4 * np.abs(wanted).max()
     np.testing.assert_allclose(summed(field, parts), wanted, rtol=1e-9, atol=atol)
 
@@ -114,15 +125,27 @@ def test_a_window_weighs_particles_by_their_place(kind, method):
     weights = math.prod(weight(kind, x, ln) for x, ln in zip(position, LENGTH, strict=False))
     omega = waves(6, highest=1.0)
     field = field_of(
-        DIRECTIONS, omega, 2, cell=CELL[:2], length=LENGTH[:2], window=kind, method=method,
+        DIRECTIONS,
+        omega,
+        2,
+        cell=CELL[:2],
+        length=LENGTH[:2],
+        window=kind,
+        method=method,
         oversampling=16,
-    )  # fmt: skip
+    )
     field.add(position, before, now, 1.0, 5)
     each = [
-        w * expected([(5, *(a[:, [i]] for a in (position, before, now)))], np.array(DIRECTIONS),
-                     omega, cell=np.array(CELL[:2]), cut=CUT)
+        w
+        * expected(
+            [(5, *(a[:, [i]] for a in (position, before, now)))],
+            np.array(DIRECTIONS),
+            omega,
+            cell=np.array(CELL[:2]),
+            cut=CUT,
+        )
         for i, w in enumerate(weights)
-    ]  # fmt: skip
+    ]
     wanted = np.sum(each, axis=0)
     accuracy = 1e-7 if method is Method.DIRECT else 1e-5
     np.testing.assert_allclose(field.amplitude(), wanted, atol=accuracy * np.abs(wanted).max())
@@ -147,10 +170,18 @@ def sum_of_sizes(parts, normals):
 def test_bins_agree_with_the_direct_sum_within_the_stated_error(nyquist, oversampling):
     parts, omega = many_steps(n=60), waves()
     direct, binned = (
-        field_of(DIRECTIONS, omega, 2, cell=CELL[:2], length=LENGTH[:2], nyquist=nyquist,
-                 method=method, oversampling=oversampling)
+        field_of(
+            DIRECTIONS,
+            omega,
+            2,
+            cell=CELL[:2],
+            length=LENGTH[:2],
+            nyquist=nyquist,
+            method=method,
+            oversampling=oversampling,
+        )
         for method in (Method.DIRECT, Method.BINNED)
-    )  # fmt: skip
+    )
     bins = oversampling * omega[-1] / omega  # per half period
     wider = np.floor(np.log2(bins / max(16, oversampling))).clip(0)
     x = 0.5 * math.pi / bins * 2**wider
@@ -314,6 +345,7 @@ def test_the_amplitudes_of_ranks_add_up_to_that_of_the_whole(method):
             rank.add(position[:, own], before[:, own], now[:, own], 300.0, step)
     total = whole.amplitude()
     np.testing.assert_allclose(
-        sum(rank.amplitude() for rank in ranks), total, atol=1e-3 * np.abs(total).max()
-        if method is Method.BINNED else 1e-12 * np.abs(total).max(),
-    )  # fmt: skip
+        sum(rank.amplitude() for rank in ranks),
+        total,
+        atol=1e-3 * np.abs(total).max() if method is Method.BINNED else 1e-12 * np.abs(total).max(),
+    )

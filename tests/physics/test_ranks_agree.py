@@ -25,10 +25,18 @@ FIELDS = ("E/x", "E/y", "E/z", "B/x", "B/y", "B/z")
 def last_frames(dimensions, ranks, threads=1, hosting=Hosting.INLINE):
     """Arrays of each rank after 60 steps of a hot flow."""
     config = KelvinHelmholtz(
-        grid=GRIDS[dimensions], ranks=ranks, threads=threads, particles_per_cell=4,
-        start=Start.RANDOM, temperature_ev=2000.0, dtype="float64", momentum_prev=True,
-        first_step=60, last_step=60, period=1,
-    )  # fmt: skip
+        grid=GRIDS[dimensions],
+        ranks=ranks,
+        threads=threads,
+        particles_per_cell=4,
+        start=Start.RANDOM,
+        temperature_ev=2000.0,
+        dtype="float64",
+        momentum_prev=True,
+        first_step=60,
+        last_step=60,
+        period=1,
+    )
     (frames,) = [
         [{k: a.copy() for k, a in frame.arrays.items()} for frame in frames]
         for frames in config.iterations(4, hosting=hosting)

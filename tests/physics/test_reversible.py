@@ -32,9 +32,14 @@ PER_CELL, STEPS, STEP = 6, 50, 0.55
 
 def empty(grid, pusher):
     return make(
-        grid=grid, step=STEP, omega_dt=0.1, per_cell=PER_CELL, species=SPECIES, ranks=2,
+        grid=grid,
+        step=STEP,
+        omega_dt=0.1,
+        per_cell=PER_CELL,
+        species=SPECIES,
+        ranks=2,
         pusher=pusher,
-    )  # fmt: skip
+    )
 
 
 def fill(slabs, states):

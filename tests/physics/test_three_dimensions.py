@@ -22,9 +22,15 @@ NX, NY, NZ = 16, 24, 4
 def later(grid, shape, steps):
     """The slab of a seeded run after some steps."""
     config = KelvinHelmholtz(
-        grid=grid, particles_per_cell=4, temperature_ev=0.0, shape=shape, dtype="float64",
-        perturbation=Perturbation(mode=1, amplitude=1e-3), last_step=0, period=1,
-    )  # fmt: skip
+        grid=grid,
+        particles_per_cell=4,
+        temperature_ev=0.0,
+        shape=shape,
+        dtype="float64",
+        perturbation=Perturbation(mode=1, amplitude=1e-3),
+        last_step=0,
+        period=1,
+    )
     slabs = pic.allocate(config.plasma, particles=NX * NY * NZ * 4, zeros=pic.private_zeros)
     course.fill(config, 1, slabs[0])
     for _ in range(steps):

@@ -60,9 +60,13 @@ def amplitudes(k, a, b, *, shape, duration):
     omega_dt = STEP * 2 * np.pi / k / CELLS
     ux, uz = (u.ravel() for u in np.meshgrid(spread(96, a), spread(4, b)))
     slabs = make(
-        grid=(CELLS, 4), step=STEP, omega_dt=omega_dt, per_cell=ux.size, species=(ELECTRONS,),
+        grid=(CELLS, 4),
+        step=STEP,
+        omega_dt=omega_dt,
+        per_cell=ux.size,
+        species=(ELECTRONS,),
         shape=shape,
-    )  # fmt: skip
+    )
     cells, inside = lattice((CELLS, 4), 1, 1)
     zeros, places = np.zeros(ux.size), cells.shape[1]
     u = np.tile([ux, zeros, uz], places)

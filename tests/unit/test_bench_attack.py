@@ -16,10 +16,14 @@ def task():
     label = rng.integers(0, 2, 300)
     point = rng.normal(size=(300, 4)) + 2.0 * label[:, None]
     return Task(
-        name="clouds", score="wrong", model=Classifier(pixels=4, hidden=8, digits=2),
-        optimizer=Adam(lr=0.02), rows=8, steps=40,
+        name="clouds",
+        score="wrong",
+        model=Classifier(pixels=4, hidden=8, digits=2),
+        optimizer=Adam(lr=0.02),
+        rows=8,
+        steps=40,
         arrays={"image": point.astype("f4"), "digit": np.eye(2, dtype="f4")[label]},
-    )  # fmt: skip
+    )
 
 
 def test_two_of_nine_ruin_the_mean_and_not_the_median(task):

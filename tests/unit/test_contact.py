@@ -111,8 +111,12 @@ def test_a_contact_file_that_may_not_be_read_says_so(put, tmp_path):
         folder.chmod(0o755)
     said = subprocess.run(
         [sys.executable, "-c", code, str(path)],
-        cwd=ROOT, capture_output=True, text=True, check=True, timeout=60,
-    ).stdout  # fmt: skip
+        cwd=ROOT,
+        capture_output=True,
+        text=True,
+        check=True,
+        timeout=60,
+    ).stdout
     assert "cannot be read: Permission denied" in said
 
 

@@ -20,9 +20,14 @@ class NoWire:
 
 def plasma(ranks=4):
     return KelvinHelmholtz(
-        grid=(16, 24), ranks=ranks, particles_per_cell=4, start=Start.RANDOM,
-        temperature_ev=40_000.0, last_step=1, period=1,
-    )  # fmt: skip
+        grid=(16, 24),
+        ranks=ranks,
+        particles_per_cell=4,
+        start=Start.RANDOM,
+        temperature_ev=40_000.0,
+        last_step=1,
+        period=1,
+    )
 
 
 def started(setup):

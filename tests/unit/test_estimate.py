@@ -73,9 +73,13 @@ def lines(tmp_path, small_yaml):
         config = yaml.safe_load(small_yaml)
         config["source"]["stream"] = stream
         config["source"]["producer"] = {
-            "use": "producers.flow:VortexFlow", "last_step": 1, "grid": [256, 256], "rows": 2,
-            "particles_per_cell": 2, "ranks": 2,
-        }  # fmt: skip
+            "use": "producers.flow:VortexFlow",
+            "last_step": 1,
+            "grid": [256, 256],
+            "rows": 2,
+            "particles_per_cell": 2,
+            "ranks": 2,
+        }
         config["transforms"]["chain"][1]["change"] = "never"
         config["transforms"]["normaliser"]["groups"] = {"particles": [[0, 1, 2]]}
         config["learners"]["model"]["features"] = 3

@@ -179,11 +179,18 @@ def judged(model, samples, **more):
 
 
 def test_every_guess_is_judged_on_every_box_and_the_box_itself_is_the_best():
-    samples, again = training(40, seed=1), [
-        sample(cloud_at(s.arrays["light"][0] / 2, seed=500 + i), row=s.box.index,
-               iteration=s.iteration, light=s.arrays["light"])
-        for i, s in enumerate(training(40, seed=1))
-    ]  # fmt: skip
+    samples, again = (
+        training(40, seed=1),
+        [
+            sample(
+                cloud_at(s.arrays["light"][0] / 2, seed=500 + i),
+                row=s.box.index,
+                iteration=s.iteration,
+                light=s.arrays["light"],
+            )
+            for i, s in enumerate(training(40, seed=1))
+        ],
+    )
     model = SpectrumInversion(spectra={"light": 2}, autoencoder=SMALL)
     found = judged(model, samples, again=again, training=training())
     assert len(found.rows) == 40 * 6

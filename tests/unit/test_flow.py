@@ -130,9 +130,13 @@ def test_the_drift_of_psi_falls_with_the_square_of_the_step():
     drifts = []
     for halvings in range(3):
         config = small(
-            grid=(16, 64), eps_start=0.5, eps_end=0.5, dt_s=4e-16 / 2**halvings,
-            last_step=40 * 2**halvings, period=40 * 2**halvings,
-        )  # fmt: skip
+            grid=(16, 64),
+            eps_start=0.5,
+            eps_end=0.5,
+            dt_s=4e-16 / 2**halvings,
+            last_step=40 * 2**halvings,
+            period=40 * 2**halvings,
+        )
         first, last = (joined(frames) for frames in copied(config))
         before, after = (psi_over_u(config, *place(config, f)[:2], 0.5) for f in (first, last))
         drifts.append(np.std(after - before))
@@ -240,11 +244,14 @@ def test_a_wrong_setting_is_refused_by_name(wrong, name):
 def test_a_config_builds_it_from_plain_values():
     built = plugins.build(
         {
-            "use": "producers.flow:VortexFlow", "grid": [16, 32], "last_step": 4,
-            "species": ["e", "i"], "motion": "frozen",
+            "use": "producers.flow:VortexFlow",
+            "grid": [16, 32],
+            "last_step": 4,
+            "species": ["e", "i"],
+            "motion": "frozen",
         },
         "source.producer",
-    )  # fmt: skip
+    )
     assert built == VortexFlow(grid=(16, 32), last_step=4, species=("e", "i"), motion=Motion.FROZEN)
 
 

@@ -49,9 +49,11 @@ def test_a_window_that_was_never_the_newest_counts_from_its_first_measurement():
 
 def test_of_a_window_that_is_given_up_the_column_goes_and_its_time_is_that_of_the_one_before():
     matrix = filled(
-        {"a": 3.0}, {"a": 1.0, "b": 8.0}, {"a": 5.0, "b": 2.0, "c": 7.0},
+        {"a": 3.0},
+        {"a": 1.0, "b": 8.0},
+        {"a": 5.0, "b": 2.0, "c": 7.0},
         {"a": 6.0, "c": 4.0, "e": 1.0},
-    )  # fmt: skip
+    )
     found = matrix.as_dict()
     assert found["windows"] == ["a", "c", "e"]
     assert found["steps"] == [10, 20, 30]  # the first is the one of b's time

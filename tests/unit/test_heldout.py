@@ -16,10 +16,12 @@ from workflow.types import Box, Sample
 def sample(iteration, box=0, stream="khi"):
     value = np.full((3, 2), iteration + box / 100, np.float32)
     return Sample(
-        stream=stream, iteration=iteration, time_s=iteration * 1e-16,
+        stream=stream,
+        iteration=iteration,
+        time_s=iteration * 1e-16,
         box=Box(index=box, offset=(0, 8 * box), extent=(16, 8), particles=9),
         arrays={"particles": value},
-    )  # fmt: skip
+    )
 
 
 def windows(iterations, *, boxes=4, limit=4, keep=16, normaliser=None):

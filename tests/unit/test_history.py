@@ -15,10 +15,14 @@ from workflow.types import Box, Frame
 
 def frame(iteration, value, box=0):
     return Frame(
-        stream="s", iteration=iteration, time_s=0.0, dt_s=1.0,
+        stream="s",
+        iteration=iteration,
+        time_s=0.0,
+        dt_s=1.0,
         box=Box(index=box, offset=(0,), extent=(1,)),
-        arrays={"x": np.full(2, value, np.float32)}, units={},
-    )  # fmt: skip
+        arrays={"x": np.full(2, value, np.float32)},
+        units={},
+    )
 
 
 def seen(stage, *frames):
@@ -28,16 +32,21 @@ def seen(stage, *frames):
 def test_a_history_ends_with_now_and_begins_with_the_oldest_that_is_known():
     stage = History(of="x", length=2, steps=3)
     assert seen(stage, *(frame(10 * i, i) for i in (1, 2, 3, 4))) == [
-        [1, 1, 1], [1, 1, 2], [1, 2, 3], [2, 3, 4],
-    ]  # fmt: skip
+        [1, 1, 1],
+        [1, 1, 2],
+        [1, 2, 3],
+        [2, 3, 4],
+    ]
 
 
 def test_boxes_have_histories_of_their_own_and_a_gap_starts_one_anew():
     stage = History(of="x", length=2, steps=3)
     seen(stage, frame(1, 1), frame(1, 7, box=1), frame(2, 2), frame(3, 3))
     assert seen(stage, frame(2, 8, box=1), frame(6, 6), frame(7, 7)) == [
-        [7, 7, 8], [6, 6, 6], [6, 6, 7],
-    ]  # fmt: skip
+        [7, 7, 8],
+        [6, 6, 6],
+        [6, 6, 7],
+    ]
 
 
 def test_a_stage_that_lacks_what_it_works_on_is_refused_before_the_start():

@@ -51,9 +51,10 @@ def test_who_stands_in_for_a_liar_is_not_suspected_for_its_past(run_small):
 
     struck = []
     liar = (
-        "learners.count=4", "learners.attacks={1: {use: 'learners.attacks:SignFlip'}}",
+        "learners.count=4",
+        "learners.attacks={1: {use: 'learners.attacks:SignFlip'}}",
         "limits.steps_after_end=40",
-    )  # fmt: skip
+    )
     run = run_small(*liar, inline=True, on_turn=strike)
     assert struck, run.explain()
     assert [e["instead_of"] for e in run.events("learner/loss") if "instead_of" in e]
@@ -99,8 +100,12 @@ def test_steps_after_the_end_train_from_replay(run_small):
 
 
 def test_neither_preparing_far_ahead_nor_a_spill_changes_a_batch_that_losses_chose(run_small):
-    by_loss = ("replay.reservoir=5", "replay.keep=Everyone", "replay.draw=ByLoss",
-               "replay.evict=ByLoss")  # fmt: skip
+    by_loss = (
+        "replay.reservoir=5",
+        "replay.keep=Everyone",
+        "replay.draw=ByLoss",
+        "replay.evict=ByLoss",
+    )
     near = run_small(*by_loss, "replay.prepare=1", inline=True, name="near")
     spilled = "replay.memory_mb=0.005"  # 3 of 9 samples
     far = run_small(*by_loss, "replay.prepare=7", spilled, inline=True, name="far")
@@ -130,10 +135,14 @@ def test_one_learner_alone_learns_the_same_way(run_small):
 
 def test_a_liar_under_the_median_is_named_and_kept_out(run_small):
     finished = run_small(
-        "learners.count=5", "reducer.rule=median", "reducer.quorum=3",
+        "learners.count=5",
+        "reducer.rule=median",
+        "reducer.quorum=3",
         "learners.attacks={3: {use: 'learners.attacks:SignFlip'}}",
-        "replay.batches_per_sample=6", "source.producer.last_step=100", inline=True,
-    )  # fmt: skip
+        "replay.batches_per_sample=6",
+        "source.producer.last_step=100",
+        inline=True,
+    )
     summary = finished.summary
     assert summary["status"] == "ended", finished.explain()
     assert summary["loss_last"] < summary["loss_first"]
@@ -143,8 +152,9 @@ def test_a_liar_under_the_median_is_named_and_kept_out(run_small):
 def test_a_learner_that_sends_nan_is_named_and_the_others_stay_equal(run_small):
     finished = run_small(
         "learners.count=3",
-        "learners.attacks={1: {use: 'learners.attacks:NotANumber'}}", inline=True,
-    )  # fmt: skip
+        "learners.attacks={1: {use: 'learners.attacks:NotANumber'}}",
+        inline=True,
+    )
     summary = finished.summary
     assert summary["status"] == "ended", finished.explain()
     assert "non-finite" in summary["suspects"]["learner-1"]
@@ -160,9 +170,15 @@ class FailsAfter:
 
     def _plasma(self):
         return KelvinHelmholtz(
-            grid=(16, 32), particles_per_cell=4, start=Start.RANDOM, ranks=2,
-            first_step=10, last_step=68, period=2, momentum_prev=True,
-        )  # fmt: skip
+            grid=(16, 32),
+            particles_per_cell=4,
+            start=Start.RANDOM,
+            ranks=2,
+            first_step=10,
+            last_step=68,
+            period=2,
+            momentum_prev=True,
+        )
 
     def offers(self):
         return self._plasma().offers()
@@ -213,10 +229,12 @@ def test_a_producer_whose_code_fails_is_lost_and_never_an_end(run_small, good):
         (["learners.optimizer.parts={nobody: 2.0}"], "nobody"),
         (["reducer.rule=krum", "learners.count=2"], "from 2 gradients per step: Krum.*than 2"),
         (["learners.attacks={0: {use: 'learners.collusion:Mimic'}}"], "cannot see each other"),
-        (["transforms.normaliser={use: 'transforms.subsample:Subsample', particles: 3}"],
-         "does not implement Normaliser"),
+        (
+            ["transforms.normaliser={use: 'transforms.subsample:Subsample', particles: 3}"],
+            "does not implement Normaliser",
+        ),
     ],
-)  # fmt: skip
+)
 def test_what_does_not_fit_together_is_refused_before_anything_starts(
     run_small, tmp_path, overrides, says
 ):

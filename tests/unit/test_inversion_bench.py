@@ -50,9 +50,12 @@ def test_published_boxes_are_read_with_their_place_and_predictions(tmp_path):
     particles, spectrum = rng.normal(size=(20, 6)), rng.normal(size=512).astype(np.float32)
     np.savez(tmp_path / "box_11.npz", particles=particles, spectrum=spectrum)
     np.savez(
-        tmp_path / "box_14.npz", particles=particles, spectrum=spectrum,
-        published_particles_inn=particles[:5], published_spectrum=spectrum + 1,
-    )  # fmt: skip
+        tmp_path / "box_14.npz",
+        particles=particles,
+        spectrum=spectrum,
+        published_particles_inn=particles[:5],
+        published_spectrum=spectrum + 1,
+    )
     plain, told = cases.published(tmp_path)
     assert plain.clouds is None
     assert plain.sample.box.offset == (48, 96, 0)
@@ -67,9 +70,14 @@ def test_recorded_pairs_are_logarithms_of_power_without_the_short_window(tmp_pat
     amplitude = np.zeros((2, 1, 4, 64, 3), np.complex64)
     amplitude[1, 0, 2, 5] = [3.0, 4.0j, 0.0]
     np.savez(
-        tmp_path / "pairs.npz", amplitude=amplitude, steps=[700, 720], box=[3],
-        particles=np.ones((2, 1, 7, 6)), offset=[[0, 72, 0]], extent=[[24, 24, 12]],
-    )  # fmt: skip
+        tmp_path / "pairs.npz",
+        amplitude=amplitude,
+        steps=[700, 720],
+        box=[3],
+        particles=np.ones((2, 1, 7, 6)),
+        offset=[[0, 72, 0]],
+        extent=[[24, 24, 12]],
+    )
     (found,) = cases.recorded(tmp_path / "pairs.npz")
     assert found.key == ("recorded", 720, 3)
     assert found.box.offset == (0, 72, 0)

@@ -328,5 +328,8 @@ def test_what_learners_said_of_a_checkpoints_weights_is_not_undone_with_what_cam
         journal.write("reduce/update", step=10)
     told = [(event["event"], event.get("step")) for event in read_journal(tmp_path)]
     assert told == [
-        ("reduce/update", 9), ("weights/digest", 9), ("run/resume", 10), ("reduce/update", 10)
-    ]  # fmt: skip
+        ("reduce/update", 9),
+        ("weights/digest", 9),
+        ("run/resume", 10),
+        ("reduce/update", 10),
+    ]

@@ -374,8 +374,10 @@ time.sleep(600)
 def test_ranks_end_when_their_parent_is_killed(period):
     parent = subprocess.Popen(
         [sys.executable, "-c", ORPHANS, str(period)],
-        stdout=subprocess.PIPE, cwd=Path(__file__).parents[2], text=True,
-    )  # fmt: skip
+        stdout=subprocess.PIPE,
+        cwd=Path(__file__).parents[2],
+        text=True,
+    )
     pids = [int(pid) for pid in parent.stdout.readline().split()]
     assert len(pids) == 3
     assert not any(gone(pid) for pid in pids)

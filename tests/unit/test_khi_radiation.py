@@ -23,9 +23,14 @@ C = 299_792_458.0
 
 def small(**changes):
     values = {
-        "grid": (8, 16), "particles_per_cell": 4, "last_step": 6, "period": 2, "first_step": 2,
-        "dtype": "float64", "radiation": FEW,
-    }  # fmt: skip
+        "grid": (8, 16),
+        "particles_per_cell": 4,
+        "last_step": 6,
+        "period": 2,
+        "first_step": 2,
+        "dtype": "float64",
+        "radiation": FEW,
+    }
     return KelvinHelmholtz(**(values | changes))
 
 
@@ -71,8 +76,11 @@ def amplitudes(iterations):
 )
 def test_a_wrong_setting_is_refused_by_name(wrong, says):
     spec = {
-        "use": "producers.khi:KelvinHelmholtz", "last_step": 4, "period": 2, "radiation": wrong,
-    }  # fmt: skip
+        "use": "producers.khi:KelvinHelmholtz",
+        "last_step": 4,
+        "period": 2,
+        "radiation": wrong,
+    }
     with pytest.raises(ConfigError, match=rf"source\.producer\.radiation.*{says}"):
         plugins.build(spec, "source.producer")
 
@@ -89,16 +97,24 @@ def test_a_config_builds_it_from_plain_values():
             "last_step": 4,
             "period": 2,
             "radiation": {
-                "directions": [[1, 1, 0]], "frequencies": 64, "form_factor": "tsc",
-                "window": "triangle", "method": "direct", "nyquist": None,
+                "directions": [[1, 1, 0]],
+                "frequencies": 64,
+                "form_factor": "tsc",
+                "window": "triangle",
+                "method": "direct",
+                "nyquist": None,
             },
         },
         "source.producer",
-    )  # fmt: skip
+    )
     assert built.radiation == Radiation(
-        directions=((1.0, 1.0, 0.0),), frequencies=64, form_factor=FormFactor.TSC,
-        window=Window.TRIANGLE, method=Method.DIRECT, nyquist=None,
-    )  # fmt: skip
+        directions=((1.0, 1.0, 0.0),),
+        frequencies=64,
+        form_factor=FormFactor.TSC,
+        window=Window.TRIANGLE,
+        method=Method.DIRECT,
+        nyquist=None,
+    )
     np.testing.assert_allclose(built.radiation.normals, [[math.sqrt(0.5), math.sqrt(0.5), 0]])
 
 
@@ -156,8 +172,10 @@ def by_hand(config, boxes, step):
     cell = config.cell_m / (C * config.dt_s)
     made = []
     for box in boxes:
-        place = [cell * (box[f"e/position/{a}"].astype(float) + box[f"e/positionOffset/{a}"])
-                 for a in "xy"]  # fmt: skip
+        place = [
+            cell * (box[f"e/position/{a}"].astype(float) + box[f"e/positionOffset/{a}"])
+            for a in "xy"
+        ]
         beta = []
         for record in ("momentum", "momentumPrev1"):
             u = np.array([box[f"e/{record}/{a}"] for a in AXES], float)
@@ -177,10 +195,16 @@ def by_hand(config, boxes, step):
 @pytest.mark.parametrize("method", Method)
 def test_the_amplitude_is_what_the_written_particles_radiate(method):
     config = small(
-        period=1, first_step=3, last_step=5, ranks=2, temperature_ev=5000.0, momentum_prev=True,
-        start=Start.RANDOM, dtype="float32",
+        period=1,
+        first_step=3,
+        last_step=5,
+        ranks=2,
+        temperature_ev=5000.0,
+        momentum_prev=True,
+        start=Start.RANDOM,
+        dtype="float32",
         radiation=Radiation(frequencies=16, method=method, oversampling=16),
-    )  # fmt: skip
+    )
     iterations = frames_of(config)
     got = amplitudes(iterations)
     assert np.any(got)
@@ -205,9 +229,15 @@ def test_radiation_starts_a_period_before_the_first_output_or_when_it_is_told(st
         return amplitudes(frames_of(small(first_step=4, radiation=radiation)))[0]
 
     each = amplitudes(
-        frames_of(small(first_step=1, period=1, last_step=4,
-                        radiation=Radiation(frequencies=16, method=Method.DIRECT)))
-    )  # fmt: skip
+        frames_of(
+            small(
+                first_step=1,
+                period=1,
+                last_step=4,
+                radiation=Radiation(frequencies=16, method=Method.DIRECT),
+            )
+        )
+    )
     wanted = each[4 - counted : 4].sum(axis=0)
     np.testing.assert_allclose(made(start=start), wanted, atol=1e-12 * np.abs(wanted).max())
 

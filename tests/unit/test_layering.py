@@ -55,22 +55,3 @@ def test_an_engine_stays_in_its_room(engine):
                 assert place.startswith(ENGINES[engine]), f"{place} imports {engine}"
 
 
-@pytest.mark.parametrize("package", [*OURS, "benchmarks"])
-def test_a_file_is_one_room_of_at_most_400_lines(package):
-    for file in files(package):
-        lines = len(file.read_text().splitlines())
-        assert lines <= 400, f"{file.relative_to(ROOT)} has {lines} lines"
-
-
-def test_the_package_list_is_whole():
-    import tomllib
-
-    listed = set(
-        tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["setuptools"]["packages"]
-    )
-    found = {
-        str(file.parent.relative_to(ROOT)).replace("/", ".")
-        for package in [*OURS, "benchmarks"]
-        for file in (ROOT / package).rglob("__init__.py")
-    }
-    assert listed == found

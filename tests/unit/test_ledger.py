@@ -25,9 +25,14 @@ def test_a_ledger_of_all_fates_closes():
     balance = ledger.balance()
     assert balance.closed, balance.open
     assert balance.fates == {
-        "before_join": 2, "lost": 1, "dropped": 1, "held_out": 1, "trained": 1, "untrained": 1,
+        "before_join": 2,
+        "lost": 1,
+        "dropped": 1,
+        "held_out": 1,
+        "trained": 1,
+        "untrained": 1,
         "unread": 0,
-    }  # fmt: skip
+    }
     assert sum(balance.fates.values()) == balance.produced == 7
     assert balance.received == balance.produced - 2 - 1
     assert balance.reasons["lost: stream: the producer died before it was read"] == 1

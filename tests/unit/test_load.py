@@ -40,8 +40,13 @@ def journal(tmp_path):
 def test_columns_have_what_was_written(journal, tmp_path):
     for step in range(5):
         terms = {"total": 2.0 * step, "kl": math.nan if step == 3 else 0.5}
-        journal.write("learner/loss", step=step, learner=f"learner-{step % 2}",
-                      value=math.inf if step == 4 else 2.0 * step, terms=terms)  # fmt: skip
+        journal.write(
+            "learner/loss",
+            step=step,
+            learner=f"learner-{step % 2}",
+            value=math.inf if step == 4 else 2.0 * step,
+            terms=terms,
+        )
     journal.write("learner/loss", step=5, learner="learner-1", value=7, note="an extra field")
     loss = workflow.load_run(tmp_path).learner.loss
     assert loss.step.dtype == np.int64

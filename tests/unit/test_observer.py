@@ -104,9 +104,9 @@ def test_pictures_and_a_film_are_drawn_of_whatever_there_is(whole, tmp_path):
     from PIL import Image
 
     whole.draw(tmp_path / "all.png", "all")
-    observed(change=lambda f: replace(f, arrays={
-        k: v for k, v in f.arrays.items() if k[:1] not in "EB"
-    })).draw(tmp_path / "particles.png", "particles")  # fmt: skip
+    observed(
+        change=lambda f: replace(f, arrays={k: v for k, v in f.arrays.items() if k[:1] not in "EB"})
+    ).draw(tmp_path / "particles.png", "particles")
     whole.film(tmp_path / "film.gif", "film")
     for name in ("all.png", "particles.png"):
         with Image.open(tmp_path / name) as image:
@@ -123,8 +123,12 @@ def test_theory_is_told_beside_the_rate():
     for i, time_s in enumerate(t):
         row = {"iteration": i, "time_s": time_s, "Bz_wave_0_T": 1.0, "Bz_wave_2_T": 0.0}
         row["Bz_wave_1_T"] = 1e-4 * np.exp(0.3 * time_s * observer.omega_pe)
-        observer.rows.append({k: row[k] for k in ("iteration", "time_s", "Bz_wave_0_T",
-                                                  "Bz_wave_1_T", "Bz_wave_2_T")})  # fmt: skip
+        observer.rows.append(
+            {
+                k: row[k]
+                for k in ("iteration", "time_s", "Bz_wave_0_T", "Bz_wave_1_T", "Bz_wave_2_T")
+            }
+        )
     said = dict(observer.findings())["growth of B_z"]
     assert said.startswith("0.3 omega_pe: wave 1 along x")
     assert "cold theory: stable" in said  # 16 cells are shorter than any growing wave

@@ -65,9 +65,15 @@ def step_of(iteration=10, encoding="variable_based", frames=None, **changes):
 def read(step, hosts=(), fresh=False):
     ((number, base),) = iterations_of(step, name="s")
     return Iteration(
-        step, stream="s", number=number, base=base, hosts=hosts, on_release=lambda: None,
-        notices=Notices("s"), fresh=fresh,
-    )  # fmt: skip
+        step,
+        stream="s",
+        number=number,
+        base=base,
+        hosts=hosts,
+        on_release=lambda: None,
+        notices=Notices("s"),
+        fresh=fresh,
+    )
 
 
 def without(step, part):

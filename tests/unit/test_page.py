@@ -188,8 +188,12 @@ def test_what_is_lost_has_its_reason_and_the_ledger_adds_up(tmp_path):
     ]
     ledger = news["ledger"]
     assert dict(ledger["parts"]) == {
-        "made into samples": 2, "held out for tests": 2, "set aside": 2, "lost": 1, "under way": 3,
-    }  # fmt: skip
+        "made into samples": 2,
+        "held out for tests": 2,
+        "set aside": 2,
+        "lost": 1,
+        "under way": 3,
+    }
     assert (ledger["made"], ledger["closed"]) == (10, None)
 
 
@@ -200,10 +204,32 @@ ODD = (None, -1, 2**70, 1e300, "NaN", "Infinity", "<b>\x1b[31m", [], {}, {"a": [
 def test_the_page_outlives_whatever_an_event_holds(tmp_path, name):
     run = Picture(tmp_path)
     fields = (
-        "value", "step", "terms", "norms", "cosines", "part", "now", "by", "why", "learner",
-        "busy_s", "blocked_s", "wall_s", "iterations", "heard", "norm", "name", "waves_T",
-        "growth", "pixels", "base64", "low", "x", "width", "reservoir",
-    )  # fmt: skip
+        "value",
+        "step",
+        "terms",
+        "norms",
+        "cosines",
+        "part",
+        "now",
+        "by",
+        "why",
+        "learner",
+        "busy_s",
+        "blocked_s",
+        "wall_s",
+        "iterations",
+        "heard",
+        "norm",
+        "name",
+        "waves_T",
+        "growth",
+        "pixels",
+        "base64",
+        "low",
+        "x",
+        "width",
+        "reservoir",
+    )
     for odd in ODD:
         run.take(event(name, **dict.fromkeys(fields, odd)))
         for field in fields:

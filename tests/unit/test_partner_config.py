@@ -35,8 +35,9 @@ def test_a_partner_is_a_path_or_says_how_it_is_read(read):
     config = read({"radiation": "rad.sst", "fields": {"contact": "f_%T.h5", "engine": "hdf5"}})
     ways = {name: partner_reader(config.source, name)[0] for name in config.source.partners}
     assert {name: (way.path, way.engine) for name, way in ways.items()} == {
-        "radiation": ("rad.sst", "sst"), "fields": ("f_%T.h5", "hdf5"),
-    }  # fmt: skip
+        "radiation": ("rad.sst", "sst"),
+        "fields": ("f_%T.h5", "hdf5"),
+    }
 
 
 @pytest.mark.parametrize(

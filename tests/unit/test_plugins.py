@@ -55,9 +55,11 @@ def test_a_plug_in_may_hold_another():
 
 def test_the_way_back_gives_plain_values_of_which_the_same_is_built():
     first = build(
-        rate=0.1 + 0.2, mode="slow", table={"a": [1]},
+        rate=0.1 + 0.2,
+        mode="slow",
+        table={"a": [1]},
         inner={"use": f"{__name__}:Inner", "width": 3},
-    )  # fmt: skip
+    )
     told = json.loads(json.dumps(plugins.spec(first)))
     assert told["mode"] == "slow"
     assert told["inner"] == {"use": f"{__name__}:Inner", "width": 3}
@@ -143,6 +145,9 @@ def test_what_lies_in_the_current_folder_is_found_and_replaces_nothing(tmp_path)
     mine = "source.producer.use=mine:Plasma", "transforms.chain.0.use=mine:Some"
     done = subprocess.run(
         [*command, *mine, "learners.count=1", "limits.max_steps=2"],
-        cwd=tmp_path, capture_output=True, text=True, check=False,
-    )  # fmt: skip
+        cwd=tmp_path,
+        capture_output=True,
+        text=True,
+        check=False,
+    )
     assert done.returncode == 0, done.stderr

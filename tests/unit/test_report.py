@@ -159,10 +159,16 @@ def test_a_long_curve_keeps_its_peaks():
 
 @pytest.mark.parametrize(
     ("values", "log"),
-    [([1.0, 10.0, 100.0], True), ([-1.0, 10.0, 100.0], False), ([5.0, 5.0, 5.0], False),
-     ([0.0, 0.0, math.nan], False), ([1e-300, 1.0, 1e300], True), ([1e300, -1e300, 0], False),
-     ([1.0, 1.0 + 1e-15, 1.0], False)],
-)  # fmt: skip
+    [
+        ([1.0, 10.0, 100.0], True),
+        ([-1.0, 10.0, 100.0], False),
+        ([5.0, 5.0, 5.0], False),
+        ([0.0, 0.0, math.nan], False),
+        ([1e-300, 1.0, 1e300], True),
+        ([1e300, -1e300, 0], False),
+        ([1.0, 1.0 + 1e-15, 1.0], False),
+    ],
+)
 def test_a_chart_has_ticks_and_stays_in_its_frame(values, log):
     line = Line(name="a", x=np.arange(3), y=np.array(values))
     drawn = chart("title", [line], x="step", y="loss")

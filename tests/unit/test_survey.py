@@ -28,11 +28,16 @@ def frames(iteration, arrays):
     boxes = [Box(index=i, offset=(0, 4 * i), extent=(CELLS[0], 4)) for i in (0, 1)]
     return [
         Frame(
-            stream="s", iteration=iteration, time_s=time_s, dt_s=1e-15, box=box,
-            arrays=(made := arrays(time_s, box)), units=dict.fromkeys(made, Unit(si=1.0)),
+            stream="s",
+            iteration=iteration,
+            time_s=time_s,
+            dt_s=1e-15,
+            box=box,
+            arrays=(made := arrays(time_s, box)),
+            units=dict.fromkeys(made, Unit(si=1.0)),
         )
         for box in boxes
-    ]  # fmt: skip
+    ]
 
 
 def events_of(arrays, iterations=range(0, 200, 10)):
@@ -81,9 +86,12 @@ def test_a_density_is_one_on_average_and_high_where_particles_are():
         x = np.full(100, 3.5)  # all in one column of cells
         y = np.linspace(box.offset[1], box.offset[1] + 3.9, 100)
         return {
-            "e/position/x": x % 1, "e/position/y": y % 1, "e/weighting": np.ones(100),
-            "e/positionOffset/x": x.astype(int), "e/positionOffset/y": y.astype(int),
-        }  # fmt: skip
+            "e/position/x": x % 1,
+            "e/position/y": y % 1,
+            "e/weighting": np.ones(100),
+            "e/positionOffset/x": x.astype(int),
+            "e/positionOffset/y": y.astype(int),
+        }
 
     (picture, *_) = [f for name, f in events_of(crowded, [0]) if name == "physics/picture"]
     density = pixels_of(picture)

@@ -161,9 +161,11 @@ def test_a_torn_sign_counts_once_it_is_whole(tmp_path):
     start, beat, end = journal.path.read_bytes().splitlines(keepends=True)
     pulse = Pulse(tmp_path)
     for there, state in (
-        (start + beat[:-5], "lost"), (start + beat, "running"),
-        (start + beat + end[:-5], "running"), (start + beat + end, "stopped"),
-    ):  # fmt: skip
+        (start + beat[:-5], "lost"),
+        (start + beat, "running"),
+        (start + beat + end[:-5], "running"),
+        (start + beat + end, "stopped"),
+    ):
         journal.path.write_bytes(there)
         assert pulse.state(time.time()).state == state
 

@@ -352,5 +352,8 @@ def test_what_cannot_be_compared_is_far_from_all():
     ]
     far = np.inf
     assert distances(offers).tolist() == [
-        [0, 0.5, far, far], [0.5, 0, far, far], [far] * 4, [far, far, far, 0]
-    ]  # fmt: skip
+        [0, 0.5, far, far],
+        [0.5, 0, far, far],
+        [far] * 4,
+        [far, far, far, 0],
+    ]

@@ -16,9 +16,17 @@ def test_too_few_learners_that_can_be_trusted_end_the_run_with_the_reason():
     team = SimpleNamespace(members=members, in_step=lambda: sorted(members))
     driver = SimpleNamespace(inbox=None, journal=None, patience_s=1.0)
     voting = Voting(
-        driver, team=team, redundancy=Always(copies_each=3), placement=Redrawn(), liars=1, seed=0,
-        deadline_s=1.0, suspects={}, tolerance=None, compare=lambda payloads, take: None,
-    )  # fmt: skip
+        driver,
+        team=team,
+        redundancy=Always(copies_each=3),
+        placement=Redrawn(),
+        liars=1,
+        seed=0,
+        deadline_s=1.0,
+        suspects={},
+        tolerance=None,
+        compare=lambda payloads, take: None,
+    )
     assert voting.ready()
     for name in ("learner-0", "learner-2"):
         voting.evidence.excluded[name] = Exclusion(why="lie", until=50)

@@ -200,8 +200,20 @@ def test_long_strings_are_cut():
 def test_no_event_whatever_it_contains_can_break_the_view(tmp_path):
     names = [*{e["event"]: 0 for e in whole_run()}, "a", "/", "", "x/lost"]
     values = [
-        None, True, -1, 1e300, "NaN", "Infinity", "text", [], [1], {}, {"a": "NaN"}, 10**30, 10**400
-    ]  # fmt: skip
+        None,
+        True,
+        -1,
+        1e300,
+        "NaN",
+        "Infinity",
+        "text",
+        [],
+        [1],
+        {},
+        {"a": "NaN"},
+        10**30,
+        10**400,
+    ]
     fields = ["value", "step", "learner", "node", "part", "now", "suspects", "by", "why", "terms"]
     draw = random.Random(5)
     view = LiveView(tmp_path)

@@ -125,11 +125,13 @@ def _pairs(there: Neighbours, rings: Sequence[Sequence[int]]) -> Rounds:
     inwards: list[list[Hop]] = []
     for t in range(max(middle, last - middle)):
         steps = [(t, t + 1)] * (t < middle) + [(last - t, last - t - 1)] * (last - t > middle)
-        inwards.append([
-            Hop(_shortest(there, rings[a][i], rings[b][i]), (i + 1) % len(rings[a]), adds=True)
-            for a, b in steps
-            for i in range(len(rings[a]))
-        ])  # fmt: skip
+        inwards.append(
+            [
+                Hop(_shortest(there, rings[a][i], rings[b][i]), (i + 1) % len(rings[a]), adds=True)
+                for a, b in steps
+                for i in range(len(rings[a]))
+            ]
+        )
     return [*scatter(rings), *inwards, *map(back, reversed(inwards)), *gather(rings)]
 
 

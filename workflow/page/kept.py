@@ -30,12 +30,28 @@ MODULES = (charts, curve, forgetting, ledger, picture, plasma, series, tally, vi
 CLASSES = {
     kind.__name__: kind
     for kind in (
-        charts.About, charts.Album, charts.Bars, charts.Chart, charts.Lanes, charts.Marks,
-        charts.Means, charts.Slope, curve.Curve, forgetting.ForgettingMatrix, forgetting.Row,
-        ledger.Bytes, picture.Picture, plasma.Ages, series.Series, tally.Digests, tally.Tally,
-        view.LiveView, vitals.Pulse, vitals.Sign,
+        charts.About,
+        charts.Album,
+        charts.Bars,
+        charts.Chart,
+        charts.Lanes,
+        charts.Marks,
+        charts.Means,
+        charts.Slope,
+        curve.Curve,
+        forgetting.ForgettingMatrix,
+        forgetting.Row,
+        ledger.Bytes,
+        picture.Picture,
+        plasma.Ages,
+        series.Series,
+        tally.Digests,
+        tally.Tally,
+        view.LiveView,
+        vitals.Pulse,
+        vitals.Sign,
     )
-}  # fmt: skip
+}
 SEQUENCES: dict[str, Callable[[list[Any]], Any]] = {"list": list, "tuple": tuple, "set": set}
 
 

@@ -110,16 +110,21 @@ class Picture:
             words.setdefault(panel, []).append([label, text, meaning])
         summary = read_summary(self.folder) if state.over else None
         return {
-            "events": self.events, "name": self.name, "folder": str(self.folder),
+            "events": self.events,
+            "name": self.name,
+            "folder": str(self.folder),
             "times": [tally.first_t, now if tally.first_t and not state.over else tally.last_t],
-            "state": state.state, "why": clean(state.why), "over": state.over, "words": words,
+            "state": state.state,
+            "why": clean(state.why),
+            "over": state.over,
+            "words": words,
             "ledger": self._settled(summary) if summary else self._under_way(),
             "reasons": [[*reason, n] for reason, n in self._reasons.most_common()],
             "faults": [[*fault, n] for fault, n in self._faults.most_common()],
             "forgetting": self._forgetting(),
             "notes": [note for note in self._notes if note["n"] > since],
             "charts": {name: chart.changed for name, chart in self.charts.items()},
-        }  # fmt: skip
+        }
 
     # ------------------------------------------------------------ parts of the news
 
@@ -127,9 +132,11 @@ class Picture:
         """Where the boxes are that the simulation has made so far."""
         tally = self._view.tally
         parts = {
-            "made into samples": tally.samples, "held out for tests": self._held_out,
-            "set aside": sum(tally.dropped.values()), "lost": tally.lost,
-        }  # fmt: skip
+            "made into samples": tally.samples,
+            "held out for tests": self._held_out,
+            "set aside": sum(tally.dropped.values()),
+            "lost": tally.lost,
+        }
         made = max(tally.produced, tally.seen, sum(parts.values()))
         parts["under way"] = made - sum(parts.values())
         return {"made": made, "parts": list(parts.items()), "closed": None}

@@ -84,11 +84,18 @@ class Reader:
         news = look.news(0, time.time())
         charts = {name: n for name, n in news["charts"].items() if name.startswith(LOOKED_AT)}
         return {
-            **news, "events": 0, "charts": charts, "words": {}, "reasons": [], "notes": [],
-            "ledger": {"made": 0, "parts": [], "closed": None}, "faults": [],
-            "reading": True, "life": self._life - 1.0,
+            **news,
+            "events": 0,
+            "charts": charts,
+            "words": {},
+            "reasons": [],
+            "notes": [],
+            "ledger": {"made": 0, "parts": [], "closed": None},
+            "faults": [],
+            "reading": True,
+            "life": self._life - 1.0,
             "progress": f"a first look at a part of the journal, while all of it is read: {done} %",
-        }  # fmt: skip
+        }
 
     def chart(self, query: Query) -> Told:
         """The curves of one chart; KeyError if there is none of that name."""

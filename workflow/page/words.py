@@ -177,7 +177,10 @@ def kind(event: str) -> str:
 def loss_about(term: str) -> About:
     """The chart of a term of the loss; the total has one from the beginning."""
     return About(
-        name=f"learning/{term}", title=f"Term of the loss: {term}", unit="no unit", x="step",
+        name=f"learning/{term}",
+        title=f"Term of the loss: {term}",
+        unit="no unit",
+        x="step",
         meaning="One of the terms that the loss is made of, before weighting.",
         nothing="No training step was taken yet.",
-    )  # fmt: skip
+    )

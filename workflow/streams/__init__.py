@@ -75,9 +75,13 @@ def open_writer(
     from workflow.streams.adios_write import AdiosWriter
 
     return AdiosWriter(
-        kind, path, series, parameters=chosen, encoding=checked,
+        kind,
+        path,
+        series,
+        parameters=chosen,
+        encoding=checked,
         waits_for_reader=pressure is not None and pressure.on_no_reader == "wait",
-    )  # fmt: skip
+    )
 
 
 def open_reader(
@@ -112,17 +116,25 @@ def open_reader(
         from workflow.streams.received import ReceivedReader
 
         return ReceivedReader(
-            path, contact=contact, name=name, parameters=parameters or {}, silence_s=silence_s,
+            path,
+            contact=contact,
+            name=name,
+            parameters=parameters or {},
+            silence_s=silence_s,
             deadline_s=deadline_s,
-        )  # fmt: skip
+        )
     assert deadline_s is not None, "only a reader of sst that is apart waits for ever"
     if kind == "zarr":
         from workflow.streams.archive_read import ArchiveReader
 
         return ArchiveReader(
-            path, name=name, silence_s=silence_s, deadline_s=deadline_s, lost_s=lost_s,
+            path,
+            name=name,
+            silence_s=silence_s,
+            deadline_s=deadline_s,
+            lost_s=lost_s,
             follow=follow,
-        )  # fmt: skip
+        )
     if kind in ("hdf5", "json"):
         from workflow.streams.openpmd_api_read import ApiReader
 
@@ -130,9 +142,16 @@ def open_reader(
     from workflow.streams.adios_read import AdiosReader
 
     return AdiosReader(
-        kind, path, contact=contact, name=name, parameters=parameters or {},
-        silence_s=silence_s, deadline_s=deadline_s, lost_s=lost_s, follow=follow,
-    )  # fmt: skip
+        kind,
+        path,
+        contact=contact,
+        name=name,
+        parameters=parameters or {},
+        silence_s=silence_s,
+        deadline_s=deadline_s,
+        lost_s=lost_s,
+        follow=follow,
+    )
 
 
 def describe(path: Path | str, engine: str = "bp5") -> Description:

@@ -104,11 +104,16 @@ class EngineStep:
         for name, facts in self._io.AvailableVariables().items():
             shape = _shape(facts["Shape"])
             if facts["Type"] not in DTYPES:
-                self._notices.say(name, f"{name} is of type {facts['Type']}, which is no number of "
-                                  "NumPy's: it is left out")  # fmt: skip
+                self._notices.say(
+                    name,
+                    f"{name} is of type {facts['Type']}, which is no number of "
+                    "NumPy's: it is left out",
+                )
             elif not shape and facts["SingleValue"] != "true":
-                self._notices.say(name, f"{name} is local to its writers, with no place in a "
-                                  "whole: it is left out")  # fmt: skip
+                self._notices.say(
+                    name,
+                    f"{name} is local to its writers, with no place in a whole: it is left out",
+                )
             else:
                 shapes[name], types[name] = shape, np.dtype(DTYPES[facts["Type"]])
         self._recall.learn(types, shapes)
@@ -136,8 +141,11 @@ class EngineStep:
             texts = attribute.DataString()
             return texts[0] if len(texts) == 1 else list(texts)
         if attribute.Type() == "long double":  # the bindings cannot hand it over, only its text
-            self._notices.say(name, f"{name} is a long double, of which ADIOS2's Python side tells "
-                              "six digits: write it as double")  # fmt: skip
+            self._notices.say(
+                name,
+                f"{name} is a long double, of which ADIOS2's Python side tells "
+                "six digits: write it as double",
+            )
             text = self._io.AvailableAttributes()[name]["Value"]
             return np.array([float(word) for word in text.strip("{} ").split(",")])
         data = np.array(attribute.Data())  # a copy: the engine's memory is gone with the step

@@ -65,10 +65,12 @@ def _child(path: Path | str, engine: str) -> Iterator[tuple[subprocess.Popen[byt
     with theirs:
         process = subprocess.Popen(
             [*PYTHON, "-c", code, str(theirs.fileno()), str(path), engine],
-            stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL,
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.DEVNULL,
+            stderr=subprocess.DEVNULL,
             pass_fds=[theirs.fileno()],
             env=python_environment(),
-        )  # fmt: skip
+        )
     connection = Connection(ours.detach())
     try:
         yield process, connection

@@ -76,9 +76,13 @@ def describe(
     if series is None:
         raise DataError(f"{path}: wanted at least one iteration, got none.")
     return Description(
-        series=series, offers=tuple(sorted(offers)), boxes=boxes, iterations=tuple(iterations),
-        finished=reader.state() is StreamState.ENDED, iteration_bytes=most,
-    )  # fmt: skip
+        series=series,
+        offers=tuple(sorted(offers)),
+        boxes=boxes,
+        iterations=tuple(iterations),
+        finished=reader.state() is StreamState.ENDED,
+        iteration_bytes=most,
+    )
 
 
 def _open(path: Path | str, engine: str) -> AdiosReader | ArchiveReader | ApiReader:

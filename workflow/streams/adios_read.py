@@ -97,9 +97,13 @@ class AdiosReader:
         self._seat.write(Seat.COMING)
         try:
             opened = open_sst(
-                path, contact=contact, parameters=self._parameters, name=self.name,
-                deadline_s=self._deadline_s, watched=not self._wait_s,
-            )  # fmt: skip
+                path,
+                contact=contact,
+                parameters=self._parameters,
+                name=self.name,
+                deadline_s=self._deadline_s,
+                watched=not self._wait_s,
+            )
         except BaseException:
             self._seat.remove()
             raise
@@ -111,8 +115,10 @@ class AdiosReader:
     def _open_file(self) -> Opened:
         return open_bp(
             self._files.pop(0),
-            parameters=self._parameters, name=self.name, deadline_s=self._deadline_s,
-        )  # fmt: skip
+            parameters=self._parameters,
+            name=self.name,
+            deadline_s=self._deadline_s,
+        )
 
     # ------------------------------------------------------------ the next iteration
 
@@ -134,10 +140,16 @@ class AdiosReader:
             number, base = self._waiting.pop(0)
             try:
                 self._held = Iteration(
-                    self._step, stream=self.name, number=number, base=base, hosts=self._hosts,
-                    on_release=self._released, notices=self._notices, fresh=self._is_first,
+                    self._step,
+                    stream=self.name,
+                    number=number,
+                    base=base,
+                    hosts=self._hosts,
+                    on_release=self._released,
+                    notices=self._notices,
+                    fresh=self._is_first,
                     like=self._like(base),
-                )  # fmt: skip
+                )
                 self._last = self._recall.mark, self._held.contents
             except StreamBroken as e:
                 self._break_off(e)

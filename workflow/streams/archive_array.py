@@ -185,14 +185,20 @@ def _metadata(
     """What zarr itself writes into the zarr.json of such an array; asked once for each kind."""
     is_mesh = len(chunk) > 1
     made = zarr.create_array(
-        store=MemoryStore(), dtype=dtype, chunks=shard, shape=(0, *shard[1:]),
+        store=MemoryStore(),
+        dtype=dtype,
+        chunks=shard,
+        shape=(0, *shard[1:]),
         fill_value=np.nan if dtype.kind in "fc" and is_mesh else 0,
-        compressors=None, filters=None,
+        compressors=None,
+        filters=None,
         serializer=ShardingCodec(
-            chunk_shape=chunk, codecs=compression.codecs(dtype),
-            index_codecs=[BytesCodec(endian="little")], index_location="start",
+            chunk_shape=chunk,
+            codecs=compression.codecs(dtype),
+            index_codecs=[BytesCodec(endian="little")],
+            index_location="start",
         ),
-    )  # fmt: skip
+    )
     return json.dumps(made.metadata.to_dict())
 
 

@@ -155,9 +155,15 @@ class ArchiveReader:
         try:
             number, base = iterations_of(self._step, name=self.name)[0]
             self._held = Iteration(
-                self._step, stream=self.name, number=number, base=base, hosts=_hosts(row),
-                on_release=self._released, notices=self._notices, fresh=True,
-            )  # fmt: skip
+                self._step,
+                stream=self.name,
+                number=number,
+                base=base,
+                hosts=_hosts(row),
+                on_release=self._released,
+                notices=self._notices,
+                fresh=True,
+            )
         except (ValueError, KeyError, TypeError, IndexError) as e:
             self._step = None
             raise DataError(

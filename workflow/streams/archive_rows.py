@@ -30,14 +30,22 @@ class StoredRows:
         self._file = shard_file(folder, 0, len(row) + 1)
         shutil.rmtree(folder, ignore_errors=True)
         sharding = ShardingCodec(
-            chunk_shape=(1, *row), codecs=[BytesCodec()], index_codecs=[BytesCodec()],
+            chunk_shape=(1, *row),
+            codecs=[BytesCodec()],
+            index_codecs=[BytesCodec()],
             index_location="start",
-        )  # fmt: skip
+        )
         try:
             zarr.create_array(
-                store=folder, shape=(count, *row), chunks=(count, *row), dtype="<f4", fill_value=0,
-                compressors=None, filters=None, serializer=sharding,
-            )  # fmt: skip
+                store=folder,
+                shape=(count, *row),
+                chunks=(count, *row),
+                dtype="<f4",
+                fill_value=0,
+                compressors=None,
+                filters=None,
+                serializer=sharding,
+            )
             self._file.parent.mkdir(parents=True, exist_ok=True)
             self._row = 4 * int(np.prod(row))  # bytes
             self._start = 2 * ENTRY.itemsize * count

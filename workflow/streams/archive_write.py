@@ -58,9 +58,14 @@ class ArchiveWriter(Goodbye):
             self._root.mkdir()
             _write_group(self._root, MARK)
             self._iterations = GrowingArray(
-                self._root, "iterations", dtype=np.dtype("<u8"), row=None, expect=0,
-                compression=self._compression, attributes={},
-            )  # fmt: skip
+                self._root,
+                "iterations",
+                dtype=np.dtype("<u8"),
+                row=None,
+                expect=0,
+                compression=self._compression,
+                attributes={},
+            )
             self._note = WriterNote(file=self._root / NOTE)
             self._note.write("open")
             self._log: LogWriter | None = LogWriter(self._root)
@@ -148,9 +153,14 @@ class ArchiveWriter(Goodbye):
                 path, n = f"{safe_path(name)}.{n}", n + 1
             self._names[key] = path
             self._arrays[key] = GrowingArray(
-                self._root, path, dtype=dtype, row=row, expect=variable.shape[0],
-                compression=self._compression, attributes=_below(name, attributes),
-            )  # fmt: skip
+                self._root,
+                path,
+                dtype=dtype,
+                row=row,
+                expect=variable.shape[0],
+                compression=self._compression,
+                attributes=_below(name, attributes),
+            )
             self._describe_groups(name, self._root / path, attributes)
         return self._names[key], self._arrays[key]
 

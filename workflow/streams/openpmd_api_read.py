@@ -64,10 +64,12 @@ class Room:
         with theirs:
             self._process = subprocess.Popen(
                 [*PYTHON, "-m", "workflow.streams.openpmd_api_room", str(theirs.fileno())],
-                stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL,
+                stdin=subprocess.DEVNULL,
+                stdout=subprocess.DEVNULL,
+                stderr=subprocess.DEVNULL,
                 pass_fds=[theirs.fileno()],
                 env=python_environment(),
-            )  # fmt: skip
+            )
         self._connection = Connection(ours.detach())
 
     def ask(self, *request: Any, within_s: float = ANSWER_S) -> Any:
@@ -202,10 +204,15 @@ class ApiReader:
             try:
                 self._step = ApiStep(self._room, contents)
                 self._held = Iteration(
-                    self._step, stream=self.name, number=contents.number, base=contents.base,
-                    hosts=contents.hosts, on_release=self._released, notices=self._notices,
+                    self._step,
+                    stream=self.name,
+                    number=contents.number,
+                    base=contents.base,
+                    hosts=contents.hosts,
+                    on_release=self._released,
+                    notices=self._notices,
                     fresh=True,
-                )  # fmt: skip
+                )
             except (ValueError, KeyError, TypeError) as e:
                 self._released()
                 raise DataError(

@@ -150,9 +150,13 @@ def serve(connection: Connection) -> None:
     """Answer until the other end is gone."""
     room = Room()
     calls: dict[str, Callable[..., Any]] = {
-        "open": room.open, "next": room.next, "spans": room.spans, "fetch": room.fetch,
-        "release": room.release, "close": room.close,
-    }  # fmt: skip
+        "open": room.open,
+        "next": room.next,
+        "spans": room.spans,
+        "fetch": room.fetch,
+        "release": room.release,
+        "close": room.close,
+    }
     while True:
         try:
             name, *arguments = connection.recv()

@@ -80,8 +80,10 @@ class Contents:
             if not mesh and f"/{PATCHES}/" in path:
                 self.patched.add(path.split("/")[0])
             elif not mesh and len(shape) != 1:
-                self.notice(path, f"{path} has shape {shape}: a particle record has one axis. "
-                            "It is left out.")  # fmt: skip
+                self.notice(
+                    path,
+                    f"{path} has shape {shape}: a particle record has one axis. It is left out.",
+                )
             else:
                 self._add(path, shape, mesh=mesh)
 
@@ -117,8 +119,9 @@ class Contents:
                 continue  # a variable of this step, or a constant of another one
             value = np.asarray(self.step.attribute(name))
             if value.size != 1 or value.dtype.kind not in "iufcb":
-                self.notice(path, f"{path} is constant, but no number: {value.tolist()!r}. "
-                            "It is left out.")  # fmt: skip
+                self.notice(
+                    path, f"{path} is constant, but no number: {value.tolist()!r}. It is left out."
+                )
                 continue
             self.constants[path] = value.reshape(())
             lengths = vector_of(shape, name=f"{full}/shape")

@@ -43,18 +43,24 @@ def lay_out(
     base = base_path(encoding, first.iteration)
     units = {**series.units, **{k: u for frame in frames for k, u in frame.units.items()}}
     form = Form(
-        series=series, encoding=encoding, base=base, units=units,
+        series=series,
+        encoding=encoding,
+        base=base,
+        units=units,
         components={name: a.ndim for frame in frames for name, a in frame.arrays.items()},
         dimensions=len(first.box.offset),
-    )  # fmt: skip
+    )
     said = None if last is None else last.said
     if said is None or not said.form.same(form):
         said = say(form)
     layout = Layout(
-        iteration=first.iteration, hosts=tuple(frame.box.host for frame in frames),
-        boxes=len(frames), groups=said.groups, said=said,
+        iteration=first.iteration,
+        hosts=tuple(frame.box.host for frame in frames),
+        boxes=len(frames),
+        groups=said.groups,
+        said=said,
         passing=_times(base, first, series, encoding),
-    )  # fmt: skip
+    )
     species: dict[str, list[str]] = {}
     for name in form.components:
         kind = name.split("/")[0]
@@ -157,9 +163,13 @@ def _of_mesh(name: str, frame: Frame, wanted: tuple[int, ...]) -> Array:
 
 
 def _species(
-    layout: Layout, root: str, kind: str, names: Sequence[str], series: Series,
+    layout: Layout,
+    root: str,
+    kind: str,
+    names: Sequence[str],
+    series: Series,
     frames: Sequence[Frame],
-) -> None:  # fmt: skip
+) -> None:
     counts = [_count(kind, names, frame) for frame in frames]
     starts = [sum(counts[:i]) for i in range(len(counts))]
     total = sum(counts)

@@ -187,16 +187,22 @@ class Iteration:
         got = {c: piece.hand_on(arrays) for c, piece in plan.items()}
         check_places(self.meshes, got, units)
         return Frame(
-            stream=self._stream, iteration=self.iteration, time_s=self.time_s,
-            dt_s=self.dt_s, box=box, arrays=got, units=units,
+            stream=self._stream,
+            iteration=self.iteration,
+            time_s=self.time_s,
+            dt_s=self.dt_s,
+            box=box,
+            arrays=got,
+            units=units,
             particles=self._particles(plan, box),
-        )  # fmt: skip
+        )
 
     def _dropped(self, box: Box, reason: str) -> Dropped:
         return Dropped(
-            key=Key(self._stream, self.iteration, box.index), by=f"stream {self._stream}",
+            key=Key(self._stream, self.iteration, box.index),
+            by=f"stream {self._stream}",
             reason=reason,
-        )  # fmt: skip
+        )
 
     def copy(self, records: Collection[str] | None = None) -> Layout:
         """All that the iteration has, or the chosen records, to be written again as it stands."""

@@ -51,9 +51,7 @@ class Parcel:
         """Copy an object in; what was there before is gone."""
         views: list[memoryview] = []
         text = io.BytesIO()
-        _Pickler(
-            text, protocol=5, buffer_callback=lambda b: views.append(b.raw())
-        ).dump(value)  # fmt: skip
+        _Pickler(text, protocol=5, buffer_callback=lambda b: views.append(b.raw())).dump(value)
         spans, at = [], 0
         for view in views:
             spans.append((at, view.nbytes))

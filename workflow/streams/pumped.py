@@ -83,9 +83,11 @@ class PumpedWriter(Goodbye):
         self._spool = Spool(pressure.spool, series) if pressure.spills and pressure.spool else None
         self._line, self._process = _start_pump()
         setup = {
-            "path": str(path), "series": series, "encoding": encoding,
+            "path": str(path),
+            "series": series,
+            "encoding": encoding,
             "parameters": {**parameters, "QueueLimit": "1"},
-        }  # fmt: skip
+        }
         self._hand_over(setup)
         self._audience = Audience(str(path).removesuffix(".sst"))
         self._audience.opened(int(parameters.get("RendezvousReaderCount", "1")))
@@ -372,7 +374,8 @@ def _start_pump() -> tuple[socket.socket, subprocess.Popen[bytes]]:
     with there:
         process = subprocess.Popen(
             [*PYTHON, "-m", "workflow.streams.pump", str(there.fileno())],
-            stdin=subprocess.DEVNULL, pass_fds=[there.fileno()],
+            stdin=subprocess.DEVNULL,
+            pass_fds=[there.fileno()],
             env=python_environment(),
-        )  # fmt: skip
+        )
     return here, process

@@ -139,9 +139,16 @@ class ReceivedArrival:
     """See `Arrival`."""
 
     def __init__(
-        self, reader: ReceivedReader, *, iteration: int, time_s: float, dt_s: float,
-        boxes: tuple[Box, ...], offers: tuple[str, ...], size: int,
-    ) -> None:  # fmt: skip
+        self,
+        reader: ReceivedReader,
+        *,
+        iteration: int,
+        time_s: float,
+        dt_s: float,
+        boxes: tuple[Box, ...],
+        offers: tuple[str, ...],
+        size: int,
+    ) -> None:
         self.iteration, self.time_s, self.dt_s, self.boxes = iteration, time_s, dt_s, boxes
         self._offers, self._size = offers, size
         self._reader: ReceivedReader | None = reader
@@ -183,8 +190,11 @@ def _start_receiver() -> tuple[Mail, int]:
         files = [there.fileno(), end]
         subprocess.run(
             [*PYTHON, "-c", START, *map(str, files)],
-            stdin=subprocess.DEVNULL, pass_fds=files, start_new_session=True, check=True,
+            stdin=subprocess.DEVNULL,
+            pass_fds=files,
+            start_new_session=True,
+            check=True,
             env=for_readers(python_environment()),
-        )  # fmt: skip
+        )
     os.close(end)
     return Mail(here), leash
