@@ -1,0 +1,7 @@
+"""Models, optimizers, replay buffers and aggregation rules, and the learner actor that computes
+gradients. `workflow` loads them by the names given in a config.
+"""
+
+from workflow import _compat
+
+_compat.install(__name__)

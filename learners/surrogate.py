@@ -29,6 +29,7 @@ from learners.inputs import tensors_of
 from learners.networks import built, here
 from learners.snapshots import WEIGHTS, with_weights
 from workflow import plugins
+from workflow._compat import canonical_specs
 from workflow.checkpoint import newest_whole, read_checkpoint, read_rest
 from workflow.errors import CheckpointError, ConfigError, DataError
 from workflow.new_files import new_place, save_arrays
@@ -177,7 +178,7 @@ def load(path: str | Path, *, trust: tuple[str, ...] = ()) -> Surrogate:
 def _about(
     facts: Mapping[str, Any], weights: Mapping[str, Array], moments: Mapping[str, Array]
 ) -> dict[str, Any]:
-    kept = facts["kept"]
+    kept = canonical_specs(facts["kept"])
     model = plugins.build(kept["learners.model"], "learners.model")
     chain = [plugins.build(spec, "transforms.chain") for spec in kept["transforms.chain"]]
     units = {
@@ -222,7 +223,7 @@ def _read(path: Path) -> tuple[dict[str, Array], dict[str, Any]]:
             f"{path}: wanted a file of `billow export` ('{FORMAT}'), got '{header.get('format')}'."
         )
     try:
-        about = json.loads(header["about"])
+        about = canonical_specs(json.loads(header["about"]))
         return arrays, {**about, **{name: about[name] for name in ("model", "normaliser")}}
     except (ValueError, LookupError, TypeError, RecursionError) as e:
         raise CheckpointError(f"{path}: its header is damaged: {e!r}.") from e

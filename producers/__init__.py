@@ -11,6 +11,8 @@ import os
 import re
 from pathlib import Path
 
+from workflow import _compat
+
 FOLDER = "__pycache__/kernels-"
 COMPILED = re.compile(rb"^(from|import) (numba|llvmlite|producers\.unrolled)", re.MULTILINE).search
 
@@ -25,3 +27,5 @@ def kernels_folder(package: Path) -> Path:
 _given = os.environ.get("NUMBA_CACHE_DIR", "")
 if not _given or FOLDER in _given:  # else a user's own
     os.environ["NUMBA_CACHE_DIR"] = str(kernels_folder(Path(__file__).parent))
+
+_compat.install(__name__)

@@ -1,24 +1,11 @@
-"""What flows, how it travels, where it runs, how it is watched and kept.
-
-In a notebook: `run = workflow.load_run("runs/khi-laptop-20260101-120000")`.
+"""The pipeline that connects a running simulation to model training. `streams` transports
+frames, `ingest` turns them into samples, `training` and `aggregation` compute updates, `state`
+persists progress, and `driver` runs them on an executor from `runtime`. The public API is in
+`billow`.
 """
 
-from typing import TYPE_CHECKING, Any
+from workflow import _compat
 
-if TYPE_CHECKING:
-    from workflow.load import load_run
+__all__ = ["load_run"]  # imported on first use, through the alias table
 
-__all__ = ["load_run"]
-
-
-def __getattr__(name: str) -> Any:
-    """`load_run` is imported when it is asked for, so that `import workflow` stays light."""
-    if name in __all__:
-        from workflow import load
-
-        return getattr(load, name)
-    raise AttributeError(f"module 'workflow' has no attribute '{name}'")
-
-
-def __dir__() -> list[str]:
-    return sorted({*globals(), *__all__})
+_compat.install(__name__)

@@ -213,7 +213,7 @@ def load(path: str, where: str) -> Any:
         raise ConfigError(f"{where}: importing '{module_name}' failed: {e!r}.") from e
     if not hasattr(module, attribute):
         _check_hidden(module_name, where)
-        public = [n for n in vars(module) if not n.startswith("_")]
+        public = [n for n in dir(module) if not n.startswith("_")]
         raise ConfigError(
             f"{where}: module '{module_name}' has no '{attribute}'.{nearest(attribute, public)}"
         )

@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any
 
 from workflow import chain as chains
 from workflow import plugins
+from workflow._compat import canonical_specs
 from workflow.checkpoint import (
     FOLDER,
     Rest,
@@ -175,8 +176,8 @@ def fits(plan: Plan, saved: Saved) -> None:
             f"{limit}. Give a larger one: billow run --resume {saved.home} "
             f"limits.max_steps={2 * step}"
         )
-    was = dict(leaves(saved.facts["kept"]))
-    now = dict(leaves(json.loads(json.dumps(kept(plan)))))
+    was = dict(leaves(canonical_specs(saved.facts["kept"])))
+    now = dict(leaves(canonical_specs(json.loads(json.dumps(kept(plan))))))
     free = {key for key in now if key.startswith("reducer.")} - was.keys()  # it may begin now
     free |= {"reducer.count"} - now.keys()
     missing = "nothing"

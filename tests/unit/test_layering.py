@@ -53,5 +53,3 @@ def test_an_engine_stays_in_its_room(engine):
             if engine in imported(file):
                 place = str(file.relative_to(ROOT))
                 assert place.startswith(ENGINES[engine]), f"{place} imports {engine}"
-
-
