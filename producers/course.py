@@ -14,10 +14,9 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from producers import cells, gathering, hosts, pic, ranks, units
-from producers.outputs import Outputs
 from producers.radiation import FarField
 from producers.radiation_sums import Particles
-from producers.ranks import Signal
+from producers.ranks import Outputs, Signal
 from workflow.errors import DataError
 from workflow.types import Array, Box, Frame, Hosting, Series
 

@@ -6,7 +6,7 @@ that needs a kernel spends its timeouts on the compilation.
 
 from concurrent.futures import ProcessPoolExecutor
 
-from producers import course, flow_course
+from producers import course, flow
 from producers.khi import KelvinHelmholtz
 from producers.pic import Shape
 from producers.radiation import Radiation
@@ -21,7 +21,7 @@ def compile_reducers_and_flow() -> None:
     # These kernels declare their signatures, so importing them compiles them.
     from learners.reducers import kernels, sorting  # noqa: F401
 
-    flow_course.warm_up()
+    flow.warm_up()
 
 
 def compile_radiation() -> None:

@@ -147,7 +147,29 @@ class _MovedLoader:
 
 
 # Old module path -> new module path.
-MODULES: dict[str, str] = {}
+MODULES: dict[str, str] = {
+    "producers.flow_course": "producers.flow",
+    "producers.outputs": "producers.ranks",
+    "workflow.columns": "workflow.load",
+    "workflow.crews": "workflow.checking",
+    "workflow.heartbeat": "workflow.vitals",
+    "workflow.ledger_table": "workflow.ledger",
+    "workflow.overrides": "workflow.config",
+    "workflow.reducer_section": "workflow.sections",
+    "workflow.reducers": "workflow.nodes",
+    "workflow.streams.adios_engine": "workflow.streams.adios",
+    "workflow.streams.adios_open": "workflow.streams.adios_read",
+    "workflow.streams.adios_say": "workflow.streams.adios_write",
+    "workflow.streams.archive_rows": "workflow.streams.archive_array",
+    "workflow.streams.blocks": "workflow.streams.openpmd_step",
+    "workflow.streams.mail": "workflow.streams.parcel",
+    "workflow.streams.openpmd_copy": "workflow.streams.openpmd_read",
+    "workflow.streams.openpmd_places": "workflow.streams.openpmd_meshes",
+    "workflow.streams.openpmd_said": "workflow.streams.openpmd",
+    "workflow.streams.reader_note": "workflow.streams.writer_note",
+    "workflow.tfevents": "workflow.mirror",
+    "workflow.vote": "workflow.voting",
+}
 
 # "module:Old" -> "New", or "other.module:New" if the name also moved. Any spelling of a module
 # path works; the alias is served under all of them.

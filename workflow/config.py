@@ -2,6 +2,8 @@
 
 Loading parses the YAML, translates key aliases, applies overrides, resolves paths and validates the
 result. Plug-ins remain plain mappings until `workflow.plan` builds them.
+
+Apply command-line overrides such as `learners.count=4` to config values.
 """
 
 from __future__ import annotations
@@ -16,11 +18,16 @@ from pydantic import Field, ValidationError, model_validator
 
 from workflow.config_aliases import Spellings, aliases_of
 from workflow.config_paths import path_fields, resolve_path
-from workflow.config_yaml import dump_yaml, load_yaml, plain_copy, read_text
+from workflow.config_yaml import (
+    MAX_DEPTH,
+    MAX_KEY_LENGTH,
+    dump_yaml,
+    load_yaml,
+    plain_copy,
+    read_text,
+)
 from workflow.errors import ConfigError
-from workflow.overrides import override
 from workflow.plugins import MAX_SECONDS, explain, nearest, shorten, show
-from workflow.reducer_section import Reducer
 from workflow.sections import (
     Cluster,
     Fault,
@@ -29,6 +36,7 @@ from workflow.sections import (
     Learners,
     Limits,
     Name,
+    Reducer,
     Replay,
     Section,
     Source,
@@ -37,6 +45,9 @@ from workflow.sections import (
 
 MAX_PROBLEMS = 10  # listed in one error message
 _UNION_LABEL = re.compile(r"str|constrained-\w+|.*\[.*\]")  # in pydantic's error locations
+
+_PART = rf"[\w-]{{1,{MAX_KEY_LENGTH}}}"
+_KEY = re.compile(rf"{_PART}(\.{_PART}){{0,{MAX_DEPTH - 1}}}")
 
 
 class Config(Section):
@@ -303,3 +314,49 @@ def _known(location: Sequence[Any]) -> list[str]:
         if part in model.model_fields:  # otherwise a list index or a name that the user chose
             model = section_in(model.model_fields[part].annotation) or Section
     return [*model.model_fields, *(() if model.KEY is None else aliases_of(model.KEY))]
+
+
+def override(values: dict[str, Any], given: str, *, spellings: Spellings | None = None) -> str:
+    """Apply one override in place, and return its dotted key in the stored spelling.
+
+    Args:
+        values: Config values with stored keys.
+        given: `a.b.0.c=value` or `a.b[0].c=value`, where the value is YAML.
+        spellings: Records how the keys were typed, for error messages.
+
+    Raises:
+        ConfigError: The override is malformed, or its key cannot be set.
+    """
+    where = f"override {show(given)}"
+    typed, equals, text = str(given).partition("=")
+    typed = re.sub(r"\[(\d+)\]", r".\1", typed.strip())
+    if not equals or not _KEY.fullmatch(typed):
+        raise ConfigError(f"{where}: expected key=value, such as learners.count=4.")
+    spellings = spellings or Spellings()
+    key = spellings.translate_path(typed)
+    value, _ = load_yaml(text, where, key=key)
+    try:
+        _assign(values, key.split("."), spellings.translate(value, key))
+    except ConfigError as e:
+        raise ConfigError(f"{where}: {e}") from None
+    return key
+
+
+def _assign(parent: Any, keys: list[str], value: Any) -> None:
+    index = _index(parent, keys[0])
+    if len(keys) == 1:
+        parent[index] = value
+        return
+    if isinstance(parent, dict) and parent.get(index) is None:
+        parent[index] = {}
+    if not isinstance(parent[index], dict | list):
+        raise ConfigError(f"{show(keys[0])} is a single value and has no keys.")
+    _assign(parent[index], keys[1:], value)
+
+
+def _index(parent: dict[Any, Any] | list[Any], key: str) -> Any:
+    if isinstance(parent, dict):
+        return int(key) if key.isdecimal() and int(key) in parent else key
+    if not key.isdecimal() or int(key) >= len(parent):
+        raise ConfigError(f"{show(key)} is not a list index below {len(parent)}.")
+    return int(key)

@@ -26,7 +26,7 @@ from workflow.checkpoint import Rest, as_text, write_checkpoint
 from workflow.digests import digest_of_weights
 from workflow.errors import BillowError, CheckpointError
 from workflow.graph import Call, Handle, Many
-from workflow.ledger_table import LedgerTable
+from workflow.ledger import LedgerTable
 from workflow.types import Array, Batch
 
 if TYPE_CHECKING:

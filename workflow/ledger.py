@@ -15,19 +15,31 @@ and on the way it is counted: produced, received, transformed, drawn (rows of ba
 a box that a stream's reader counted and the ledger never heard of.
 
 Beside the boxes stands how much data was offered, read and kept.
+
+The ledger as arrays, for checkpoints, and back.
+
+A long run has millions of boxes, of which a few hundred change between two checkpoints: only these
+are entered anew.
 """
 
 from __future__ import annotations
 
 import enum
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from workflow.types import Key
+import numpy as np
+
+from workflow.checkpoint import as_text, from_text
+from workflow.errors import CheckpointError
+from workflow.types import Array, Key
 
 PASSED_OVER = "its queue dropped it, or no reader was there"
+
+COLUMNS = 7  # stream, iteration, box, flags, drawn, replayed, ends
+PRODUCED, RECEIVED, TRANSFORMED = 1, 2, 4  # flags
 
 
 class Fate(enum.Enum):
@@ -128,7 +140,7 @@ class Ledger:
         self._changed: set[Key] = set()  # since the last checkpoint
 
     def take_changed(self) -> set[Key]:
-        """Boxes of which anything was entered since the last time; workflow/ledger_table.py."""
+        """Boxes of which anything was entered since the last time; workflow/ledger.py."""
         changed, self._changed = self._changed, set()
         return changed
 
@@ -299,3 +311,61 @@ def _problem(entry: Entry) -> str:
     if entry.transformed and not entry.received:
         return "was transformed but never received"
     return ""
+
+
+class LedgerTable:
+    """A row of whole numbers for every box; what is text is numbered."""
+
+    def __init__(self) -> None:
+        self._places: dict[Key, int] = {}
+        self._rows: Array = np.zeros((1024, COLUMNS), dtype=np.int64)
+        self._streams: dict[str, int] = {}
+        self._ends: dict[tuple[tuple[str, str, str], ...], int] = {}  # distinct ends of boxes
+
+    def of(self, ledger: Ledger) -> dict[str, Array]:
+        """All of the ledger: "boxes" (n, 7), "streams" and "ends" (JSON as bytes), "bytes" (3,)."""
+        for key in sorted(ledger.take_changed()):
+            place = self._places.setdefault(key, len(self._places))
+            if place == len(self._rows):
+                self._rows = np.concatenate([self._rows, np.zeros_like(self._rows)])
+            self._rows[place] = self._row(key, ledger.entries[key])
+        sizes = vars(ledger.bytes)
+        return {
+            "boxes": self._rows[: len(self._places)].copy(),
+            "streams": as_text([*self._streams]),
+            "ends": as_text([*self._ends]),
+            "bytes": np.array([*sizes.values()], dtype=np.int64),
+        }
+
+    def _row(self, key: Key, entry: Entry) -> tuple[int, ...]:
+        ends = tuple((fate.value, by, why) for fate, by, why in entry.fates)
+        flags = (
+            PRODUCED * entry.produced + RECEIVED * entry.received + TRANSFORMED * entry.transformed
+        )
+        stream = self._streams.setdefault(key.stream, len(self._streams))
+        end = self._ends.setdefault(ends, len(self._ends))
+        return stream, key.iteration, key.box, flags, entry.drawn, entry.replayed, end
+
+
+def fill(ledger: Ledger, state: Mapping[str, Array], *, until: Callable[[Key], bool]) -> None:
+    """Enter what `LedgerTable.of` gave into an empty ledger, of the boxes that `until` says."""
+    try:
+        streams, ends = from_text(state["streams"]), from_text(state["ends"])
+        fates = [[(Fate(fate), by, why) for fate, by, why in end] for end in ends]
+        for stream, iteration, box, flags, drawn, replayed, end in state["boxes"].tolist():
+            entry = Entry(
+                produced=bool(flags & PRODUCED),
+                received=bool(flags & RECEIVED),
+                transformed=bool(flags & TRANSFORMED),
+                drawn=drawn,
+                replayed=replayed,
+                fates=[*fates[end]],
+            )
+            if until(key := Key(streams[stream], iteration, box)):
+                ledger.enter(key, entry)
+        ledger.bytes = Bytes(**dict(zip(vars(Bytes()), state["bytes"].tolist(), strict=True)))
+    except (KeyError, ValueError, IndexError) as e:
+        raise CheckpointError(
+            f"ledger: wanted boxes, streams, ends and bytes, got {sorted(state)} ({e!r}). "
+            "Use a checkpoint of this version."
+        ) from e

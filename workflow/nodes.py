@@ -1,6 +1,8 @@
 """How each kind of node is made, from the plan: its class and its arguments.
 
 A name ends in an index.
+
+Which reducers a run has, by its config.
 """
 
 from __future__ import annotations
@@ -12,12 +14,19 @@ from typing import Any
 
 from workflow import chain as chains
 from workflow import plugins
+from workflow.adding import SeveralReducers
+from workflow.checking import CheckedCrews, CheckedReducers
 from workflow.graph import Call, Handle, Host
 from workflow.handout import Handout
+from workflow.inbox import Driver
 from workflow.inlet import MakeReader
 from workflow.matching import Partner
 from workflow.plan import Plan
+from workflow.protocols import Weighing
+from workflow.reducing import OneReducer, Reducers
 from workflow.sources import partner_reader
+from workflow.stepping import SteppingReducers
+from workflow.team import Team
 from workflow.transit import Transit
 
 SURVEY = "producers.survey:Survey"  # looked up by name, as a config's plug-ins are
@@ -124,3 +133,30 @@ class Nodes:
 
 def _index(name: str) -> int:
     return int(name.rpartition("-")[2])
+
+
+def make_reducers(
+    plan: Plan, driver: Driver, start: Callable[[str], tuple[Handle, Call]], team: Team
+) -> Reducers:
+    """One, several that share the work or check each other; and who takes the optimizer's step."""
+    wanted = plan.config.reducer
+    reducers: Reducers
+    if wanted.count == 1 and wanted.copies > 1:
+        reducers = CheckedReducers(driver, start=start, copies=wanted.copies)
+    elif wanted.count == 1:
+        reducers = OneReducer(driver, start=start)
+    else:
+        crew = partial(
+            SeveralReducers,
+            driver,
+            start=start,
+            count=wanted.count,
+            averaging=plan.averaging,
+            compressed=plan.compression is not None,
+            sums=getattr(plan.rule, "of_sums", False),
+            compares=isinstance(plan.rule, Weighing),
+            quorum=wanted.wanted(plan.config.offers),
+        )
+        crews = [crew(first=i * wanted.count) for i in range(wanted.copies)]
+        reducers = CheckedCrews(driver, crews) if wanted.copies > 1 else crews[0]
+    return SteppingReducers(driver, reducers, team) if wanted.sends == "weights" else reducers

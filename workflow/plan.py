@@ -32,8 +32,7 @@ from workflow.protocols import (
     Transform,
     Weighing,
 )
-from workflow.reducer_section import MAX_REDUCERS
-from workflow.sections import PlugIn
+from workflow.sections import MAX_REDUCERS, PlugIn
 from workflow.votes.evidence import Evidence
 from workflow.votes.placements import Placement
 from workflow.votes.redundancy import Always, Redundancy

@@ -2,7 +2,7 @@
 
 Offers outlive their makers and the reducer: when it is lost, they are made again to the next one.
 (Several that share the work: workflow/adding.py; that check each other: workflow/checking.py, and
-workflow/crews.py for several that share it.)
+workflow/checking.py for several that share it.)
 """
 
 from __future__ import annotations

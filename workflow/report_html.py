@@ -18,10 +18,9 @@ import numpy as np
 
 from workflow import svg
 from workflow.batches import events_of
-from workflow.columns import Table
 from workflow.journal import number
 from workflow.ledger import Fate
-from workflow.load import Run
+from workflow.load import Run, Table
 from workflow.pictures import axis_of, pixels_of, png_of
 from workflow.tally import clean
 from workflow.view import LiveView

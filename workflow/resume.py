@@ -34,8 +34,7 @@ from workflow.checkpoint import (
 from workflow.errors import ConfigError
 from workflow.folder import make_run_folder
 from workflow.journal import read_journal
-from workflow.ledger import Bytes, Fate
-from workflow.ledger_table import fill
+from workflow.ledger import Bytes, Fate, fill
 from workflow.plan import Plan
 from workflow.types import Array, Batch, Key
 from workflow.vitals import SUMMARY, settled_state

@@ -24,23 +24,22 @@ from workflow.exam import Exam
 from workflow.faults import Faults
 from workflow.feed import Feed
 from workflow.graph import Handle, Host, InlineHost
-from workflow.heartbeat import Heartbeat
 from workflow.inbox import Driver, Inbox, Restarts
 from workflow.intake import Intake
 from workflow.journal import HOLD_S, RESUME, Journal, run_file
 from workflow.keeper import Keeper
 from workflow.ledger import Ledger
-from workflow.nodes import Nodes
+from workflow.nodes import Nodes, make_reducers
 from workflow.pacing import make_pacing
 from workflow.past import Past
 from workflow.plan import Plan
 from workflow.processes import own_process
-from workflow.reducers import make_reducers
 from workflow.reducing import Reducers
 from workflow.stopping import StopRequests, StopWaiting, handling
 from workflow.team import Team
 from workflow.training import Training
 from workflow.types import StreamState
+from workflow.vitals import Heartbeat
 from workflow.voting import Voting
 
 log = logging.getLogger(__name__)

@@ -25,8 +25,7 @@ from workflow.past import Past
 from workflow.reducing import Offered, Reducers
 from workflow.team import Team
 from workflow.types import Key
-from workflow.vote import Chosen
-from workflow.voting import Voting
+from workflow.voting import Chosen, Voting
 
 TRIES = 3  # learners that are asked for the same part: it may be what they die of
 

@@ -2,6 +2,8 @@
 
 A run that was killed leaves no summary and no farewell: its heartbeat stops, or its process is
 gone. Then it is `lost`, and never shown as running or as ended.
+
+The heartbeat of a run: a line in its journal every second, so that others know it lives.
 """
 
 from __future__ import annotations
@@ -10,13 +12,14 @@ import json
 import logging
 import os
 import socket
+import threading
 import time
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, BinaryIO, Literal
 
-from workflow.journal import HEARTBEAT, Event, decode, run_file
+from workflow.journal import HEARTBEAT, Event, Journal, decode, run_file
 from workflow.processes import lives, machine
 
 log = logging.getLogger(__name__)
@@ -31,6 +34,8 @@ NAMES = [name.encode() for name in SIGNS]
 MOST = 2**26  # bytes of a journal that are looked through for a sign, from its end
 BLOCK = 2**18  # so many at a time
 LISTEN_S = 5.0  # for a heartbeat of another machine; there is one a second
+
+EVERY_S = 1.0
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -219,3 +224,33 @@ def _made_at(folder: Path) -> float:
         return Path(folder).stat().st_mtime
     except OSError:
         return 0.0
+
+
+class Heartbeat:
+    """Beats when the run's loop turns: one that hangs is silent, and is shown as lost.
+
+    Where there is no loop, while a cluster starts or last answers are waited for, a thread beats
+    `by_itself`.
+    """
+
+    def __init__(self, journal: Journal) -> None:
+        self._journal, self._last = journal, 0.0
+        self.by_itself = True
+        self._over = threading.Event()
+        self._thread = threading.Thread(target=self._beat, name="heartbeat", daemon=True)
+        self._thread.start()
+
+    def turn(self) -> None:
+        """Beat, if it is time."""
+        if time.monotonic() - self._last > EVERY_S:
+            self._last = time.monotonic()
+            self._journal.heartbeat()
+
+    def close(self) -> None:
+        self._over.set()
+        self._thread.join()
+
+    def _beat(self) -> None:
+        while not self._over.wait(EVERY_S):
+            if self.by_itself:
+                self._journal.heartbeat()

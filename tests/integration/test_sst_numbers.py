@@ -13,7 +13,7 @@ from workflow.streams.identity import claim
 READ = """
 import sys, time
 from workflow import streams
-from workflow.streams import adios_open  # so that an open takes no time
+from workflow.streams import adios_read  # so that an open takes no time
 from workflow.types import StreamState
 
 path, name = sys.argv[1:]

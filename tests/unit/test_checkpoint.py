@@ -17,8 +17,7 @@ from workflow.checkpoint import (
     write_checkpoint,
 )
 from workflow.errors import CheckpointError
-from workflow.ledger import Bytes, Fate, Ledger
-from workflow.ledger_table import LedgerTable, fill
+from workflow.ledger import Bytes, Fate, Ledger, LedgerTable, fill
 from workflow.types import Key
 
 

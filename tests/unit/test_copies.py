@@ -18,8 +18,8 @@ from workflow.replay import Pace
 from workflow.streams.adios_write import AdiosWriter
 from workflow.streams.archive_log import LOG
 from workflow.streams.openpmd import GlobalArray
-from workflow.streams.openpmd_copy import copy_of
 from workflow.streams.openpmd_layout import lay_out
+from workflow.streams.openpmd_read import copy_of
 from workflow.types import Hosting, StreamState
 
 REAL = {

@@ -11,8 +11,7 @@ from learners.reducers.reducer import Reducer
 from tests.reducing_kit import NAMES, Reducing, use_fake_clock
 from workflow.adding import SeveralReducers
 from workflow.averaging import Direct
-from workflow.checking import CheckedReducers
-from workflow.crews import CheckedCrews
+from workflow.checking import CheckedCrews, CheckedReducers
 from workflow.digests import digest_of
 from workflow.journal import Journal
 

@@ -5,14 +5,14 @@ import time
 import pytest
 
 from tests.fake_clock import FakeClock
-from workflow import heartbeat
-from workflow.heartbeat import Heartbeat
+from workflow import vitals
 from workflow.journal import HEARTBEAT, Journal, read_journal
+from workflow.vitals import Heartbeat
 
 
 @pytest.mark.serial
 def test_it_beats_by_itself_or_in_turns(tmp_path, monkeypatch):
-    monkeypatch.setattr(heartbeat, "EVERY_S", 0.01)
+    monkeypatch.setattr(vitals, "EVERY_S", 0.01)
 
     def beats():
         return sum(event["event"] == HEARTBEAT for event in read_journal(journal.path))

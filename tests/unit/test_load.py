@@ -12,9 +12,9 @@ import pytest
 
 import workflow
 from workflow.batches import events_of
-from workflow.columns import Columns
 from workflow.errors import DataError
 from workflow.journal import RESUME, Journal, read_journal
+from workflow.load import Columns
 
 WRITER = """
 import itertools, sys

@@ -9,7 +9,7 @@ import time
 import pytest
 
 from workflow.processes import birth_in, birth_of, stat_of
-from workflow.streams.reader_note import Presence
+from workflow.streams.writer_note import Presence
 
 pytestmark = pytest.mark.slow
 

@@ -10,22 +10,26 @@ with adios2 2.12.1 and shapes this code:
   of it. With `SpeculativePreloadMode` OFF, which the reader decides, a range of a variable crosses
   when it is asked for, and nothing else: a request per contiguous range, many under way at once.
 - SST binds its port on all interfaces; `NetworkInterface` chooses which address it tells readers.
+
+ADIOS2, imported without PyTorch.
+
+adios2 imports torch where it is installed, for arrays that we never give it: half a second and some
+200 MiB in every process that opens a stream, and a slow exit. A missing torch is fine with it.
 """
 
 from __future__ import annotations
 
 import re
 import socket
+import sys
 from collections.abc import Collection, Mapping, Sequence
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 
 from workflow.errors import DataError, StreamBroken
-from workflow.streams.adios_engine import engine_room
 from workflow.streams.adios_index import CHANGED, INDEX, Recall
-from workflow.streams.blocks import covered, unwritten
-from workflow.streams.openpmd_step import Notices, Span
+from workflow.streams.openpmd_step import Notices, Span, covered, unwritten
 from workflow.streams.pressure import queue_limit
 from workflow.types import Array
 
@@ -44,6 +48,22 @@ AT_ONCE = (
     256  # requests under way: SST seeks each answer's among all, so 12,000 take 4 times longer
 )
 ROUTES = ("NetworkInterface", "DataInterface", "ControlInterface")
+
+
+def _without_torch() -> tuple[Any, Any]:
+    hidden = "torch" not in sys.modules
+    if hidden:
+        cast(dict[str, Any], sys.modules)["torch"] = None  # an import of it now fails
+    try:
+        import adios2
+        import adios2.bindings
+    finally:
+        if hidden:
+            del sys.modules["torch"]
+    return adios2, adios2.bindings
+
+
+adios2, engine_room = _without_torch()
 
 
 def loopback() -> str:

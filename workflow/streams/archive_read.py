@@ -15,10 +15,17 @@ import numpy as np
 from workflow.errors import DataError, StreamError, StreamTimeout
 from workflow.streams.archive_array import StoredArray
 from workflow.streams.archive_log import LOG, NOTE, LogReader, Row
-from workflow.streams.blocks import covered, put_blocks, unwritten
 from workflow.streams.openpmd import RANK_TABLE, hosts_of
 from workflow.streams.openpmd_read import Iteration
-from workflow.streams.openpmd_step import Notices, Span, iterations_of, software_of
+from workflow.streams.openpmd_step import (
+    Notices,
+    Span,
+    covered,
+    iterations_of,
+    put_blocks,
+    software_of,
+    unwritten,
+)
 from workflow.streams.writer_note import Life, WriterNote
 from workflow.types import Array, StreamState
 

@@ -23,8 +23,7 @@ from pathlib import Path
 from typing import Any
 
 from workflow.processes import birth_of, machine
-from workflow.streams.adios import sst_parameters
-from workflow.streams.adios_engine import engine_room
+from workflow.streams.adios import engine_room, sst_parameters
 
 log = logging.getLogger(__name__)
 

@@ -20,11 +20,14 @@ from workflow.streams.openpmd import (
     SNAPSHOT,
     Attribute,
     Encoding,
+    Form,
     GlobalArray,
     Layout,
     base_path,
+    patch_columns,
+    say,
+    spacing_of,
 )
-from workflow.streams.openpmd_said import Form, patch_columns, say, spacing_of
 from workflow.types import Array, Frame, Series
 
 Blocks = tuple[tuple[tuple[int, ...], Array], ...]

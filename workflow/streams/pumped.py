@@ -27,8 +27,8 @@ from workflow.streams.openpmd import Encoding
 from workflow.streams.openpmd_layout import lay_out
 from workflow.streams.parcel import Parcel
 from workflow.streams.pressure import BROKE, Backlog, Place, Pressure, Waiting
-from workflow.streams.reader_note import Audience
 from workflow.streams.spool import Spool
+from workflow.streams.writer_note import Audience
 from workflow.types import Frame, Missed, Series
 
 log = logging.getLogger(__name__)

@@ -16,11 +16,10 @@ from workflow.errors import BillowError, NodeLost, StreamBroken, StreamError, St
 from workflow.processes import PYTHON, python_environment
 from workflow.ranges import Draw
 from workflow.streams.contact import GRACE_S, Contact, contact_name, hanging, note_of
-from workflow.streams.mail import Mail
 from workflow.streams.openpmd import Layout
-from workflow.streams.reader_note import ReaderNote
+from workflow.streams.parcel import Mail
 from workflow.streams.tuning import for_readers
-from workflow.streams.writer_note import adios_version
+from workflow.streams.writer_note import ReaderNote, adios_version
 from workflow.types import Box, Dropped, Frame, StreamState
 
 # Nobody's child: whoever kills the children of a process does not find it.

@@ -22,8 +22,8 @@ from typing import Any
 
 from workflow.errors import BillowError
 from workflow.streams.adios_read import AdiosReader
-from workflow.streams.mail import Mail
 from workflow.streams.openpmd_read import Iteration
+from workflow.streams.parcel import Mail
 
 log = logging.getLogger(__name__)
 

@@ -3,10 +3,17 @@
 An engine's own goodbye cannot be trusted: ADIOS2 closes a BP5 file in a destructor, also when the
 writer failed. And a file whose writer was killed looks like one that is still written. So our
 writers leave a note; streams of other programs have none, and are judged by silence.
+
+Notes beside a stream that say who reads it.
+
+SST does not tell its writer whether anybody is there: with no reader left it throws every step
+away, also under Block. So our readers leave a note each, and our writers look. Readers of other
+programs leave none; where such were there at the start, the notes say nothing and are not used.
 """
 
 from __future__ import annotations
 
+import contextlib
 import enum
 import functools
 import importlib.metadata
@@ -15,12 +22,18 @@ import math
 import os
 import stat
 import time
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+import weakref
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from workflow.processes import birth_of, letter_of, machine
+from workflow.processes import birth_in, birth_of, letter_of, machine, stat_of
+
+FOLDER = ".readers"  # behind the stream's name
+NEW = ".new"  # a note that is being written
+TICK_NS = 50_000_000  # longer than file systems take for one of their times
 
 
 class Life(enum.Enum):
@@ -126,3 +139,115 @@ def adios_version() -> str:
         return importlib.metadata.version("adios2")
     except importlib.metadata.PackageNotFoundError:
         return ""
+
+
+class Seat(enum.Enum):
+    """How far a reader has come."""
+
+    COMING = "coming"  # it is about to open, or hangs in it: let in when the writer ends a step
+    INSIDE = "inside"
+
+
+@dataclass(frozen=True, kw_only=True)
+class ReaderNote:
+    """The note of one reader, written by itself or for it. What cannot be written is not there."""
+
+    file: Path
+    pid: int
+    born: str | None
+
+    @classmethod
+    def of(cls, stream: str, name: str) -> ReaderNote:
+        """Of this process, for a stream's base name; two readers of a process need two names."""
+        pid = os.getpid()
+        whose = f"{name}.{machine()}.{pid}"
+        safe = "".join(c if c.isalnum() or c in "-_." else "_" for c in whose)
+        return cls(file=Path(stream + FOLDER) / safe, pid=pid, born=birth_of(pid))
+
+    def write(self, seat: Seat) -> None:
+        facts = {"seat": seat.value, "pid": self.pid, "born": self.born}
+        new = self.file.with_name(self.file.name + NEW)
+        try:
+            self.file.parent.mkdir(parents=True, exist_ok=True)
+            new.write_text(json.dumps({**facts, "host": machine()}))
+            new.replace(self.file)
+        except OSError:
+            return  # a folder that is not ours to write: as a reader of another program
+
+    def remove(self) -> None:
+        try:
+            self.file.unlink(missing_ok=True)
+        except OSError:
+            return
+
+
+@dataclass
+class Audience:
+    """Who reads a stream, as its writer sees it.
+
+    expected: readers that were there when the stream opened. If fewer left a note, or none was
+    waited for, others are there that leave none: then `known` stays false and somebody is assumed.
+    """
+
+    stream: str
+    known: bool = field(default=False, init=False)
+    _seated: list[tuple[Seat, Presence | None]] = field(default_factory=list, init=False)
+    _changed_ns: int | None = field(default=None, init=False)  # the folder, when notes were read
+
+    def opened(self, expected: int) -> None:
+        """The stream is open: see whether notes tell the truth here."""
+        self.known = expected > 0 and sum(self._seats().values()) >= expected
+
+    def inside(self) -> bool:
+        """Whether somebody reads."""
+        return not self.known or self._seats()[Seat.INSIDE] > 0
+
+    def coming(self) -> bool:
+        """Whether somebody waits to be let in."""
+        return self.known and self._seats()[Seat.COMING] > 0
+
+    def _seats(self) -> Counter[Seat]:
+        """How many living readers sit where; a reader of another machine counts as living."""
+        folder = Path(self.stream + FOLDER)
+        try:
+            changed_ns = folder.stat().st_mtime_ns
+        except OSError:
+            return Counter()
+        if changed_ns != self._changed_ns:
+            # a note that comes in the same tick of the file system's clock would not be seen
+            self._changed_ns = changed_ns if time.time_ns() - changed_ns > TICK_NS else None
+            self._seated = list(_read_notes(folder))
+        return Counter(seat for seat, who in self._seated if who is None or who.lives())
+
+
+def _read_notes(folder: Path) -> Iterator[tuple[Seat, Presence | None]]:
+    """Where readers sit, and how to see whether they live; None: on another machine."""
+    for file in folder.iterdir():
+        if file.name.endswith(NEW):
+            continue
+        try:
+            facts = json.loads(file.read_text())
+            seat, pid, born, host = (facts[k] for k in ("seat", "pid", "born", "host"))
+            yield Seat(seat), Presence(pid, born) if host == machine() else None
+        except (OSError, ValueError, KeyError, TypeError):
+            continue  # it is being removed
+
+
+class Presence:
+    """A process of this machine, watched at the price of one system call where that is possible."""
+
+    def __init__(self, pid: int, born: str) -> None:
+        self._pid, self._born = pid, born
+        self._stat: int | None = None  # an open file stays with its process, not with the number
+        with contextlib.suppress(OSError):  # Linux only; it may be gone
+            self._stat = os.open(stat_of(pid), os.O_RDONLY)
+            weakref.finalize(self, os.close, self._stat)
+
+    def lives(self) -> bool:
+        """Whether it is there and not about to end: its sockets close before it is gone."""
+        if self._stat is None:
+            return birth_of(self._pid) == self._born
+        try:
+            return birth_in(os.pread(self._stat, 2048, 0).decode(errors="replace")) == self._born
+        except OSError:
+            return False
