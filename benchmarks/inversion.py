@@ -23,8 +23,9 @@ from learners.autoencoder import PointCloudVAE
 from learners.distances import Sliced
 from learners.evaluation.baselines import baselines
 from learners.evaluation.guesses import Again, Decoded, Guess, Guesser, Trained
-from learners.evaluation.judgement import Row, by_region, by_time, judge, markdown, mean, write_csv
+from learners.evaluation.judgement import by_region, by_time, judge, markdown, mean, write_csv
 from learners.evaluation.regions import regions
+from learners.evaluation.results import Row
 from learners.flows import Conditional
 from learners.inversion import SpectrumInversion
 from transforms.normalise import RunningNormaliser

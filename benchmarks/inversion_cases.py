@@ -36,7 +36,7 @@ from benchmarks.radiation_pairs import OMEGA_PE
 from producers import course, pic
 from producers.khi import KelvinHelmholtz
 from producers.radiation import Radiation, Window
-from producers.setup import Start
+from producers.settings import Start
 from producers.shear import Perturbation
 from transforms.edge import Edge
 from workflow.errors import ConfigError

@@ -18,7 +18,7 @@ import numpy as np
 
 from benchmarks import inversion
 from benchmarks import inversion_cases as cases
-from learners.evaluation.judgement import Row
+from learners.evaluation.results import Row
 from workflow.types import Sample
 
 

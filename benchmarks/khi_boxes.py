@@ -25,7 +25,7 @@ import numpy as np
 from benchmarks.scripts import arguments
 from producers import diagnostics, shear
 from producers.khi import KelvinHelmholtz
-from producers.setup import Start
+from producers.settings import Start
 from workflow.types import Array, Hosting
 
 DATA = Path(__file__).parent / "data" / "khi_boxes.csv"

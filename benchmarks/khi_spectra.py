@@ -31,7 +31,7 @@ from benchmarks.scripts import arguments
 from producers import course, shear
 from producers.khi import KelvinHelmholtz
 from producers.radiation import Radiation, Window
-from producers.setup import Start
+from producers.settings import Start
 from workflow.types import Array
 
 DATA = Path(__file__).parent / "data" / "khi_boxes_spectra.npz"

@@ -18,7 +18,7 @@ def main() -> None:
 
     from producers import pic
     from producers.khi import KelvinHelmholtz
-    from producers.setup import Start
+    from producers.settings import Start
     from workflow.types import Hosting
 
     config = KelvinHelmholtz(

@@ -27,6 +27,7 @@ from benchmarks.rows import timed
 from producers.cells import bring
 from producers.kernels import deposit_block, flush_all, load, push_block, take_fields
 from producers.layout import N0, N1, N2, U_ALIVE, U_GUARD, U_LANES, WORK
+from producers.slots import Slot
 
 
 def main() -> None:
@@ -43,7 +44,7 @@ def by_part(options: Any) -> dict[str, float]:
     """ns per particle-step of every part; "step" is the whole, without output."""
     from producers import course, pic
     from producers.khi import KelvinHelmholtz
-    from producers.setup import Start
+    from producers.settings import Start
 
     config = KelvinHelmholtz(
         last_step=1,
@@ -64,7 +65,7 @@ def by_part(options: Any) -> dict[str, float]:
     each = options.grid**2 * options.per_cell
     (slab,) = slabs = pic.allocate(config.plasma, particles=each, zeros=pic.private_zeros)
     course.fill(config, 1, slab)
-    slot = course.Slot.of(slabs, pic.private_zeros)
+    slot = Slot.of(slabs, pic.private_zeros)
     for _ in range(options.warm_up):
         pic.step(slabs)
     laps: dict[str, list[float]] = defaultdict(list)

@@ -8,28 +8,23 @@ import math
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
 import numpy as np
 
-from producers import cells, gathering, hosts, pic, ranks, units
+from producers import gathering, hosts, pic, ranks, units
 from producers.radiation import FarField
 from producers.radiation_sums import Particles
 from producers.ranks import Outputs, Signal
-from workflow.errors import DataError
+from producers.settings import SimulationSettings
+from producers.slots import Slabs, Slot
 from workflow.types import Array, Box, Frame, Hosting, Series
-
-if TYPE_CHECKING:
-    from producers.setup import Setup
 
 log = logging.getLogger(__name__)
 
 ELECTRON, ION = 0, 1
-Slabs = Sequence[pic.Slab]
 
 
-def fill(setup: Setup, seed: int, slab: pic.Slab) -> None:
+def fill(setup: SimulationSettings, seed: int, slab: pic.Slab) -> None:
     """Put a slab's particles into it."""
     for row in slab.rows:
         at, inside, electrons, ions = setup.particles(seed, row)
@@ -38,72 +33,6 @@ def fill(setup: Setup, seed: int, slab: pic.Slab) -> None:
 
 
 # ---------------------------------------------------------------- outputs
-
-
-@dataclass(frozen=True, kw_only=True)
-class Slot:
-    """One rank's output of one iteration, in shared memory."""
-
-    cells: tuple[Array, ...]  # per species (d, capacity) int32
-    floats: tuple[Array, ...]  # per species (rows, capacity) float32: places, p(, p before)
-    counts: Array  # (species,) int64
-    fields: Array  # (6(, z), y, x) float32
-    amplitude: Array  # (3, directions, frequencies) complex128; (3, 0, 0) without radiation
-
-    @classmethod
-    def of(cls, slabs: Slabs, zeros: pic.Allocate, detectors: tuple[int, int] = (0, 0)) -> Slot:
-        """Room for the output of a rank's slabs, and of so many directions and frequencies."""
-        plasma = slabs[0].plasma
-        dimensions, single = len(plasma.grid), np.dtype(np.float32)
-        room = [
-            sum(slab.particles[index].capacity for slab in slabs)
-            for index in range(len(plasma.species))
-        ]
-        rows = sum(len(slab.rows) for slab in slabs)
-        return cls(
-            cells=tuple(zeros((dimensions, n), np.dtype(np.int32)) for n in room),
-            floats=tuple(zeros((plasma.width, n), single) for n in room),
-            counts=zeros((len(plasma.species),), np.dtype(np.int64)),
-            fields=zeros((6, *plasma.grid[2:], rows, plasma.grid[0]), single),
-            amplitude=zeros((3, *detectors), np.dtype(np.complex128)),
-        )
-
-    def fill(self, slabs: Slabs) -> None:
-        """Copy the present state of a rank's slabs."""
-        self.counts[:] = 0
-        for index in range(self.counts.size):
-            for slab in slabs:
-                self.counts[index] += self._pack(slab, index, int(self.counts[index]))
-        start = slabs[0].rows.start
-        for slab in slabs:
-            rows = slice(slab.rows.start - start, slab.rows.stop - start)
-            self.fields[..., rows, :] = slab.inside(slab.fields)
-
-    def _pack(self, slab: pic.Slab, index: int, first: int) -> int:
-        """Copy one species of a slab to place `first` and on; returns how many particles."""
-        mine, species = slab.particles[index], slab.plasma.species[index]
-        if len(mine) > mine.capacity:
-            raise DataError(pic.crowded(slab, index, "output", mine.capacity))
-        n: int = cells.pack(
-            mine.block,
-            mine.starts,
-            mine.count,
-            slab.plasma.width,
-            slab.shape,
-            slab.rows.start,
-            species.mass,
-            pic.output_rows(slab.plasma),
-            self.cells[index][:, first:],
-            self.floats[index][:, first:],
-        )
-        return n
-
-    def observe(self, far_fields: Sequence[FarField], charge: float) -> None:
-        """Copy what was radiated since the last time, by particles of such a charge."""
-        self.amplitude[...] = 0
-        for far_field in far_fields:
-            self.amplitude[...] += charge * np.moveaxis(far_field.amplitude(), -1, 0)
-            far_field.reset()
 
 
 def electrons(slab: pic.Slab, chosen: Array | None = None) -> Particles:
@@ -135,7 +64,7 @@ def radiate(
 
 
 def program(
-    setup: Setup, seed: int, slabs: Slabs, slots: Sequence[Sequence[Slot]], rank: int
+    setup: SimulationSettings, seed: int, slabs: Slabs, slots: Sequence[Sequence[Slot]], rank: int
 ) -> Iterator[Signal]:
     """What one rank does; yields where it needs the other ranks."""
     outputs, weighting = setup.outputs, setup.system.weighting
@@ -207,7 +136,9 @@ def warm_up(plasma: pic.Plasma, far_field: FarField | None = None) -> None:
     log.info("kernels for %s are ready (%.1f s)", plasma.dtype, time.monotonic() - began)
 
 
-def lay_out(setup: Setup, zeros: pic.Allocate) -> tuple[Slabs, tuple[tuple[Slot, ...], ...]]:
+def lay_out(
+    setup: SimulationSettings, zeros: pic.Allocate
+) -> tuple[Slabs, tuple[tuple[Slot, ...], ...]]:
     """All slabs, empty, and the output slots of every rank."""
     particles = math.prod(setup.grid) * setup.particles_per_cell
     slabs = pic.allocate(setup.plasma, particles=particles, zeros=zeros)
@@ -226,7 +157,7 @@ def lay_out(setup: Setup, zeros: pic.Allocate) -> tuple[Slabs, tuple[tuple[Slot,
 class Run(Outputs):
     """The outputs of one run."""
 
-    def __init__(self, setup: Setup, seed: int, hosting: Hosting) -> None:
+    def __init__(self, setup: SimulationSettings, seed: int, hosting: Hosting) -> None:
         super().__init__(count=setup.ranks, outputs=setup.outputs, pace_s=setup.pace_s)
         self._setup, self._seed, self._hosting = setup, seed, hosting
         self._series: Series = setup.series()

@@ -18,17 +18,15 @@ import secrets
 import socket
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from llvmlite.binding import get_host_cpu_name
 
 from producers import units
+from producers.settings import SimulationSettings
 from workflow import plugins, wire
 from workflow.errors import ConfigError, DataError, NodeLost, StreamError
 from workflow.wire import Idle, Kind, Wire
-
-if TYPE_CHECKING:
-    from producers.setup import Setup
 
 log = logging.getLogger(__name__)
 
@@ -91,7 +89,7 @@ class Team:
         return (*(host.line for host in self.joined), *self.outputs, self.below, self.above)
 
 
-def gather(setup: Setup, seed: int) -> Team:
+def gather(setup: SimulationSettings, seed: int) -> Team:
     """Wait for the other hosts, give each its part, and connect them; raises StreamTimeout."""
     secret = token()
     listener = wire.listen(setup.listen)
@@ -119,7 +117,7 @@ def gather(setup: Setup, seed: int) -> Team:
 
 
 def _wait_for_hosts(
-    setup: Setup, listener: socket.socket, secret: str, undo: contextlib.ExitStack
+    setup: SimulationSettings, listener: socket.socket, secret: str, undo: contextlib.ExitStack
 ) -> list[Joined]:
     joined: list[Joined] = []
     missing = setup.hosts - 1

@@ -27,13 +27,13 @@ from typing import TYPE_CHECKING, NoReturn
 from producers import link
 from producers.gathering import Team, full, last_words, share
 from producers.ranks import ProcessRanks, Program
+from producers.settings import SimulationSettings
 from workflow import wire
 from workflow.errors import BillowError, DataError, NodeLost, StreamError
 from workflow.wire import Kind, Wire
 
 if TYPE_CHECKING:
-    from producers.course import Slabs, Slot
-    from producers.setup import Setup
+    from producers.slots import Slabs, Slot
 
 REASON_S = 0.5  # how long to listen for who was lost first
 GOODBYE_S = 1.0
@@ -90,7 +90,7 @@ class FarRanks:
     def __init__(
         self,
         program: Program,
-        setup: Setup,
+        setup: SimulationSettings,
         team: Team,
         slabs: Slabs,
         slots: Sequence[Sequence[Slot]],

@@ -26,7 +26,7 @@ from workflow.types import Array
 from workflow.wire import Idle, Kind, Wire, exchange
 
 if TYPE_CHECKING:
-    from producers.course import Slot
+    from producers.slots import Slot
 
 CUT_OFF = "is cut off from"  # marks an error that another host's end has caused
 

@@ -8,55 +8,18 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
 from pathlib import Path
 
 import numpy as np
 
 from producers import diagnostics
 from producers.diagnostics import Growth
+from producers.snapshots import Album, Picture
 from producers.units import C
 from workflow.errors import DataError
 from workflow.types import Array, Frame, Series
 
 Rate = Callable[[float], float]  # k [1/m] -> growth rate [1/s]
-
-
-@dataclass(frozen=True, kw_only=True)
-class Picture:
-    """The plasma at one iteration, of all boxes together."""
-
-    iteration: int
-    time_s: float
-    density: Array | None  # (y, x) float32 [1/m^3] of the lightest species
-    bz: Array | None  # (y, x) float32 [T]
-
-
-class Album:
-    """At most `room` pictures, evenly over a run of unknown length, and the newest."""
-
-    def __init__(self, room: int) -> None:
-        self.room = room
-        self._kept: list[Picture] = []
-        self._newest: Picture | None = None
-        self._seen, self._stride = 0, 1
-
-    def add(self, picture: Picture) -> None:
-        """Take a picture; when the album is full, every other one goes."""
-        if self._seen % self._stride == 0:
-            self._kept.append(picture)
-        if len(self._kept) > self.room:
-            self._kept = self._kept[::2]
-            self._stride *= 2
-        self._newest = picture
-        self._seen += 1
-
-    @property
-    def pictures(self) -> list[Picture]:
-        """In order of time."""
-        if self._newest is None or self._newest is self._kept[-1]:
-            return list(self._kept)
-        return [*self._kept, self._newest]
 
 
 class Observer:

@@ -3,18 +3,29 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 import numpy as np
 
+from producers.diagnostics import Growth
+from producers.snapshots import Album, Picture
 from workflow.types import Array
-
-if TYPE_CHECKING:
-    from producers.observer import Observer, Picture
 
 INSTANTS = 4
 FAINT = 0.02  # of the largest rms B_z: before it there is nothing to see
 FILM_HZ = 12
+
+
+class Observations(Protocol):
+    """The measurements to plot; implemented by `producers.observer.Observer`."""
+
+    album: Album
+    omega_pe: float | None
+
+    def column(self, name: str) -> Array: ...
+    def energies(self) -> dict[str, Array]: ...
+    def waves(self) -> Array | None: ...
+    def growth(self) -> Growth | None: ...
 
 
 def instants(album: list[Picture], count: int = INSTANTS) -> list[Picture]:
@@ -26,7 +37,7 @@ def instants(album: list[Picture], count: int = INSTANTS) -> list[Picture]:
     return [album[i] for i in chosen]
 
 
-def draw(observer: Observer, path: Path, title: str) -> None:
+def draw(observer: Observations, path: Path, title: str) -> None:
     """Electron density and B_z at some instants, energies and waves over time, as a PNG."""
     pyplot = _pyplot()
     chosen = instants(observer.album.pictures)
@@ -54,7 +65,7 @@ def draw(observer: Observer, path: Path, title: str) -> None:
     pyplot.close(figure)
 
 
-def film(observer: Observer, path: Path, title: str) -> None:
+def film(observer: Observations, path: Path, title: str) -> None:
     """Electron density and B_z over the whole run, as a GIF."""
     pyplot = _pyplot()
     from matplotlib.animation import FuncAnimation, PillowWriter
@@ -123,16 +134,16 @@ def _scaled(picture: Picture, name: str) -> tuple[Array, float, float]:
     return picture.bz, -most, most
 
 
-def _when(picture: Picture, observer: Observer) -> str:
+def _when(picture: Picture, observer: Observations) -> str:
     t = "" if observer.omega_pe is None else f", $\\omega_{{pe}}t$ = {_time(observer, picture):.1f}"
     return f"iteration {picture.iteration}{t}"
 
 
-def _time(observer: Observer, picture: Picture) -> float:
+def _time(observer: Observations, picture: Picture) -> float:
     return picture.time_s * (observer.omega_pe or 1.0)
 
 
-def _energies(axes: Any, observer: Observer) -> None:
+def _energies(axes: Any, observer: Observations) -> None:
     t, label = _axis(observer)
     for name, values in observer.energies().items():
         if np.any(values > 0):
@@ -143,7 +154,7 @@ def _energies(axes: Any, observer: Observer) -> None:
         axes.legend(fontsize=7, ncols=3)
 
 
-def _waves(axes: Any, observer: Observer) -> None:
+def _waves(axes: Any, observer: Observations) -> None:
     t, label = _axis(observer)
     waves, growth = observer.waves(), observer.growth()
     axes.set(xlabel=label, ylabel="|$B_z(k)$| [T]")
@@ -168,7 +179,7 @@ def _waves(axes: Any, observer: Observer) -> None:
     axes.legend(fontsize=7)
 
 
-def _axis(observer: Observer) -> tuple[Array, str]:
+def _axis(observer: Observations) -> tuple[Array, str]:
     time = observer.column("time_s")
     if observer.omega_pe is None:
         return time, "time [s]"

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from producers.khi import KelvinHelmholtz
 from producers.radiation import Radiation
-from producers.setup import Start
+from producers.settings import Start
 from workflow import streams
 from workflow.streams.split import SplitWriter, is_no_radiation, is_radiation
 from workflow.types import Hosting

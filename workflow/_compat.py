@@ -174,5 +174,19 @@ MODULES: dict[str, str] = {
 # "module:Old" -> "New", or "other.module:New" if the name also moved. Any spelling of a module
 # path works; the alias is served under all of them.
 NAMES: dict[str, str] = {
+    "learners.evaluation.judgement:COLUMNS": "learners.evaluation.results:COLUMNS",
+    "learners.evaluation.judgement:Row": "learners.evaluation.results:Row",
+    "learners.evaluation.judgement:Seen": "learners.evaluation.results:Seen",
+    "producers.course:Slabs": "producers.slots:Slabs",
+    "producers.course:Slot": "producers.slots:Slot",
+    "producers.observer:Album": "producers.snapshots:Album",
+    "producers.observer:Picture": "producers.snapshots:Picture",
+    "producers.setup:Start": "producers.settings:Start",
+    "workflow.finish:ANSWER_S": "workflow.graph:ANSWER_S",
+    "workflow.finish:answers": "workflow.graph:answers",
+    "workflow.streams.adios_describe:MADE_ANEW": "workflow.streams.openpmd_series:MADE_ANEW",
+    "workflow.streams.adios_describe:OF_RECORDS": "workflow.streams.openpmd_series:OF_RECORDS",
+    "workflow.streams.adios_describe:ROOT_ANEW": "workflow.streams.openpmd_series:ROOT_ANEW",
+    "workflow.streams.adios_describe:series_of": "workflow.streams.openpmd_series:series_of",
     "workflow:load_run": "workflow.load:load_run",
 }

@@ -13,9 +13,8 @@ from typing import Any
 
 import numpy as np
 
-from workflow import finish
 from workflow.forgetting import ForgettingMatrix
-from workflow.graph import Handle, Host
+from workflow.graph import Handle, Host, answers
 from workflow.heldout import HeldOutWindows
 from workflow.journal import Journal
 from workflow.pictures import LEARNT, MISSING, momenta
@@ -73,7 +72,7 @@ class Exam:
         if self._imagines:
             ready, show = self._newest(step, moments)
             calls["imagined"] = host.call(node, "imagine", host.keep(ready))
-        told = finish.answers(host, calls)
+        told = answers(host, calls)
         if "imagined" in told:
             show(told.pop("imagined"))
         if "exam" in told:

@@ -7,20 +7,18 @@ import resource
 import time
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from workflow import resume
-from workflow.errors import BillowError, DataError
+from workflow.errors import DataError
 from workflow.folder import write_json
-from workflow.graph import Call, Handle, Host
+from workflow.graph import Handle, Host, answers
 from workflow.journal import read_journal
 from workflow.ledger import PASSED_OVER, Balance, Fate
 from workflow.plan import Plan
+from workflow.run_context import RunContext
 from workflow.team import Member
 from workflow.types import Key, StreamState
-
-if TYPE_CHECKING:
-    from workflow.run import Run
 
 OF_BOXES = {  # events of a producer's journal -> what they say of the boxes they name
     "producer/iteration": None,  # that they were produced
@@ -30,22 +28,6 @@ OF_BOXES = {  # events of a producer's journal -> what they say of the boxes the
 QUEUE = (  # counters of a writer, in the summary
     "queued", "dropped", "spilled", "drained", "waiting", "high_water", "blocked_s", "no_reader_s",
 )  # fmt: skip
-ANSWER_S = 60.0  # for a node's answer at the end
-
-
-def answers(host: Host, calls: Mapping[str, Call], *, within_s: float = ANSWER_S) -> dict[str, Any]:
-    """What calls give, by name; those that fail or do not answer are left out."""
-    until = time.monotonic() + within_s
-    left = dict(calls)
-    given: dict[str, Any] = {}
-    while left and time.monotonic() < until:
-        done = host.wait(list(left.values()), 1.0)
-        for name in [n for n, call in left.items() if call in done]:
-            try:
-                given[name] = host.result(left.pop(name))
-            except BillowError:
-                continue  # it is gone: it has no answer
-    return given
 
 
 def digests(host: Host, learners: Sequence[Member]) -> dict[str, str]:
@@ -78,7 +60,7 @@ def checkpoint_facts(plan: Plan, digest: str) -> dict[str, Any]:
     }
 
 
-def write_summary(run: Run) -> dict[str, Any]:
+def write_summary(run: RunContext) -> dict[str, Any]:
     """Settle the ledger with the producer's own journal, and write summary.json."""
     summary = summarise(run)
     try:
@@ -89,7 +71,7 @@ def write_summary(run: Run) -> dict[str, Any]:
     return summary
 
 
-def summarise(run: Run) -> dict[str, Any]:
+def summarise(run: RunContext) -> dict[str, Any]:
     """The summary of a run; it is whole for a run that failed on its first step, too."""
     _enter_unread(run)
     run.ledger.reconcile()
@@ -153,7 +135,7 @@ def summarise(run: Run) -> dict[str, Any]:
     }
 
 
-def _problem(run: Run, balance: Balance) -> str:
+def _problem(run: RunContext, balance: Balance) -> str:
     """Return why a run that raised no error has failed all the same, or an empty string."""
     if not balance.closed:
         return f"The ledger does not close: {'; '.join(balance.open[:3])}."
@@ -166,7 +148,7 @@ def _problem(run: Run, balance: Balance) -> str:
     return f"No training step was taken: {_why_untrained(run, balance)}"
 
 
-def _why_untrained(run: Run, balance: Balance) -> str:
+def _why_untrained(run: RunContext, balance: Balance) -> str:
     pacing = run.feed.pacing
     if not balance.produced:
         return "the source delivered no boxes."
@@ -184,7 +166,7 @@ def _why_untrained(run: Run, balance: Balance) -> str:
     )
 
 
-def _enter_unread(run: Run) -> None:
+def _enter_unread(run: RunContext) -> None:
     """Enter the boxes that readers had seen but not read when the run ended."""
     if (intake := getattr(run, "intake", None)) is None:
         return
@@ -198,7 +180,7 @@ def _enter_unread(run: Run) -> None:
 
 
 def rates(
-    run: Run, balance: Balance, produced: Mapping[str, Any], wall_s: float, training_s: float
+    run: RunContext, balance: Balance, produced: Mapping[str, Any], wall_s: float, training_s: float
 ) -> dict[str, float | None]:
     """Per-stage rates, each over the time that its stage was at work. [1/s], [bytes/s]"""
     training, intake = getattr(run, "training", None), getattr(run, "intake", None)
@@ -217,7 +199,7 @@ def rates(
     }
 
 
-def produced_facts(run: Run) -> dict[str, Any]:
+def produced_facts(run: RunContext) -> dict[str, Any]:
     """Enter what the producer says it produced into the ledger; its time blocked, its memory."""
     facts: dict[str, Any] = {"blocked_s": 0.0, "wall_s": 0.0, "peaks": {}, "queue": Counter()}
     for file in sorted((run.folder / "journal").glob("producer-*.jsonl")):
@@ -247,7 +229,7 @@ def produced_facts(run: Run) -> dict[str, Any]:
     return facts
 
 
-def settle(run: Run) -> Balance:
+def settle(run: RunContext) -> Balance:
     """Bring every box of the run to its end."""
     intake = getattr(run, "intake", None)
     whys = {

@@ -16,7 +16,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Protocol
 
-from workflow.errors import NodeLost, PayloadLost
+from workflow.errors import BillowError, NodeLost, PayloadLost
 
 
 @dataclass(eq=False, kw_only=True)
@@ -215,3 +215,21 @@ def has(host: Host, payload: Any) -> bool:
 @dataclass(frozen=True)
 class _Raised:
     error: Exception
+
+
+ANSWER_S = 60.0  # for a node's answer at the end
+
+
+def answers(host: Host, calls: Mapping[str, Call], *, within_s: float = ANSWER_S) -> dict[str, Any]:
+    """What calls give, by name; those that fail or do not answer are left out."""
+    until = time.monotonic() + within_s
+    left = dict(calls)
+    given: dict[str, Any] = {}
+    while left and time.monotonic() < until:
+        done = host.wait(list(left.values()), 1.0)
+        for name in [n for n, call in left.items() if call in done]:
+            try:
+                given[name] = host.result(left.pop(name))
+            except BillowError:
+                continue  # it is gone: it has no answer
+    return given

@@ -19,7 +19,7 @@ from collections.abc import Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from workflow import finish
 from workflow.checkpoint import Rest, as_text, write_checkpoint
@@ -27,10 +27,8 @@ from workflow.digests import digest_of_weights
 from workflow.errors import BillowError, CheckpointError
 from workflow.graph import Call, Handle, Many
 from workflow.ledger import LedgerTable
+from workflow.run_context import RunContext
 from workflow.types import Array, Batch
-
-if TYPE_CHECKING:
-    from workflow.run import Run
 
 log = logging.getLogger(__name__)
 
@@ -58,7 +56,7 @@ class Cut:
 class Keeper:
     """Looks after the checkpoints of one run."""
 
-    def __init__(self, run: Run) -> None:
+    def __init__(self, run: RunContext) -> None:
         self._run = run
         self._every = run.config.learners.checkpoint_every
         self._taken = run.training.steps // self._every

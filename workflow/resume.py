@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from functools import partial
 from itertools import pairwise
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from workflow import chain as chains
 from workflow import plugins
@@ -36,11 +36,9 @@ from workflow.folder import make_run_folder
 from workflow.journal import read_journal
 from workflow.ledger import Bytes, Fate, fill
 from workflow.plan import Plan
+from workflow.run_context import RunContext
 from workflow.types import Array, Batch, Key
 from workflow.vitals import SUMMARY, settled_state
-
-if TYPE_CHECKING:
-    from workflow.run import Run
 
 FREE = (  # keys of `replay` that may change
     "rows", "replayed", "draw", "batches_per_sample", "memory_mb", "prepare",
@@ -227,7 +225,7 @@ def goes_on_elsewhere(plan: Plan) -> bool:
     return plan.producer is None and plan.config.source.stream.engine == "sst"
 
 
-def restore(run: Run, saved: Saved) -> None:
+def restore(run: RunContext, saved: Saved) -> None:
     """Bring a run that was just built to where the checkpoint was taken."""
     plain, position = saved.rest.plain, saved.rest.plain["position"]
     fill(run.ledger, part(saved, "ledger"), until=saved.includes)
@@ -266,7 +264,7 @@ def said(saved: Saved) -> dict[str, Any]:
     }
 
 
-def forget(run: Run, saved: Saved) -> None:
+def forget(run: RunContext, saved: Saved) -> None:
     """Boxes that a stopped run had seen of a live stream, and that no checkpoint has."""
     for event in read_journal(run.journal.path, undone=True):
         if event["event"] == "stream/iteration":
@@ -281,7 +279,7 @@ def forget(run: Run, saved: Saved) -> None:
                 run.ledger.end(key, Fate.LOST, by="run", why=FORGOTTEN)
 
 
-def count_gap(run: Run) -> None:
+def count_gap(run: RunContext) -> None:
     """Iterations of a live stream between the last one before the stop and the first one since.
 
     Nobody saw them: they are counted if the simulation writes at a steady pace, as it did before.

@@ -23,7 +23,7 @@ from workflow.errors import BillowError, DataError
 from workflow.exam import Exam
 from workflow.faults import Faults
 from workflow.feed import Feed
-from workflow.graph import Handle, Host, InlineHost
+from workflow.graph import Handle, Host, InlineHost, answers
 from workflow.inbox import Driver, Inbox, Restarts
 from workflow.intake import Intake
 from workflow.journal import HOLD_S, RESUME, Journal, run_file
@@ -380,7 +380,7 @@ class Run:
             seen |= self.intake.matching.seen()
             for name, recorder in self.recorders.items():
                 recorder.finish(seen[name])
-            finish.answers(host, self.intake.leave(), within_s=LEAVE_S)
+            answers(host, self.intake.leave(), within_s=LEAVE_S)
 
     def _measure(self) -> None:
         """Digests of all learners, the last exam, checkpoint."""

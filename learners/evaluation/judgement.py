@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import csv
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -14,22 +13,12 @@ from learners.evaluation import measures
 from learners.evaluation.baselines import baselines
 from learners.evaluation.guesses import Again, Decoded, Guess, Guesser, Scale, Trained
 from learners.evaluation.regions import order, regions
+from learners.evaluation.results import COLUMNS, Row, Seen
 from workflow.protocols import Normaliser
 from workflow.types import Array, Key, Sample
 
-Row = dict[str, Any]
-
 WINDOWS = 5  # of simulation time
 ALL = "all"
-COLUMNS = {  # measure -> (heading, format); of squares the root of the mean is shown
-    "direction": ("direction", "{:.1%}"),
-    "chamfer": ("Chamfer", "{:.4f}"),
-    **{f"w1_{axis}": (f"W1 u_{axis}", "{:.4f}") for axis in measures.AXES},
-    **{f"w2_{axis}": (f"W2 u_{axis}", "{:.4f}") for axis in measures.AXES},
-    "spectrum_square": ("spectrum", "{:.2f}"),
-    "covered": ("covered", "{:.0%}"),
-    "width": ("width", "{:.4f}"),
-}
 SHOWN = 256  # electrons of a box that are kept for pictures
 EXPLAINED = """\
 Over all {draws} draws of every box, and all boxes. direction: share of draws whose mean u_x has the
@@ -38,18 +27,6 @@ momenta, as clouds and per component [m_e c]. spectrum: root mean square error o
 spectra [ln]. covered: how often mean and spread of the box's momenta lie in the middle of the
 draws, where {nominal:.0%} would be right. width: of that middle for the mean of u_x [m_e c].
 """
-
-
-@dataclass(frozen=True, kw_only=True)
-class Seen:
-    """Of one box, what pictures show of the model's guess."""
-
-    sample: Sample
-    region: str
-    truth: Array  # (n, 3) [m_e c]
-    drawn: Array  # (n, 3) of all draws together; (0, 3) without
-    spectra: Mapping[str, Array]
-    latent: Array | None
 
 
 def measured(guess: Guess, sample: Sample, cloud: str) -> Row:

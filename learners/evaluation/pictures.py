@@ -5,15 +5,13 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 
 from learners.evaluation.regions import order
+from learners.evaluation.results import COLUMNS, Row, Seen
 from workflow.types import Array
-
-if TYPE_CHECKING:
-    from learners.evaluation.judgement import Row, Seen
 
 LATE = 2 / 3  # clouds are shown from this share of the time on: before it little has happened
 BINS = 80
@@ -48,8 +46,6 @@ def draw_clouds(seen: Sequence[Seen], path: Path, title: str) -> None:
 
 def draw_errors(rows: Sequence[Row], path: Path, title: str) -> None:
     """The errors of every guesser over simulation time."""
-    from learners.evaluation.judgement import COLUMNS
-
     pyplot = _pyplot()
     figure, all_axes = pyplot.subplots(1, len(ERRORS), figsize=(14, 4), layout="constrained")
     for axes, measure in zip(all_axes, ERRORS, strict=True):

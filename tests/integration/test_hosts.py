@@ -19,7 +19,7 @@ import pytest
 from producers.beams import CounterBeams
 from producers.khi import KelvinHelmholtz
 from producers.radiation import Radiation
-from producers.setup import Start
+from producers.settings import Start
 from workflow import wire
 from workflow.errors import ConfigError, StreamTimeout
 from workflow.types import Hosting

@@ -19,7 +19,7 @@ import pytest
 from producers import shear, units
 from producers.khi import KelvinHelmholtz
 from producers.pic import Pusher
-from producers.setup import Start
+from producers.settings import Start
 from producers.shear import Perturbation
 from workflow.types import Hosting
 

@@ -13,7 +13,7 @@ import pytest
 
 from producers import shear, units
 from producers.beams import CounterBeams
-from producers.setup import Start
+from producers.settings import Start
 from producers.shear import Perturbation
 from workflow.errors import ConfigError
 from workflow.types import Hosting

@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 
 from producers.khi import KelvinHelmholtz
-from producers.setup import Start
+from producers.settings import Start
 from workflow.types import Hosting
 
 pytestmark = pytest.mark.slow

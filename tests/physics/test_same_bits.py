@@ -13,7 +13,7 @@ from plasma import field, make, put
 
 from producers import pic
 from producers.khi import KelvinHelmholtz
-from producers.setup import Start
+from producers.settings import Start
 from workflow.types import Hosting
 
 pytestmark = pytest.mark.slow

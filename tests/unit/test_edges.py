@@ -7,7 +7,7 @@ from producers import hosts, link, pic
 from producers.course import fill
 from producers.khi import KelvinHelmholtz
 from producers.layout import DOWN, GUARD, UP
-from producers.setup import Start
+from producers.settings import Start
 from workflow.errors import DataError
 from workflow.wire import Kind
 

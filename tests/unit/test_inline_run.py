@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from producers.khi import KelvinHelmholtz
-from producers.setup import Start
+from producers.settings import Start
 from workflow.errors import ConfigError
 from workflow.ledger import Fate
 from workflow.types import Box, Key

@@ -15,7 +15,8 @@ import pytest
 from producers import ranks, shear
 from producers.khi import KelvinHelmholtz
 from producers.pic import Shape
-from producers.setup import Start, lattice
+from producers.settings import Start
+from producers.setup import lattice
 from producers.shear import Perturbation
 from workflow import plugins
 from workflow.errors import ConfigError, NodeLost

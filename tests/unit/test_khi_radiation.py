@@ -8,7 +8,7 @@ import pytest
 
 from producers.khi import KelvinHelmholtz
 from producers.radiation import FormFactor, Method, Radiation, Window
-from producers.setup import Start
+from producers.settings import Start
 from transforms.spectrum import LogSpectrum
 from workflow import chain as chains
 from workflow import plugins, streams

@@ -7,8 +7,9 @@ import pytest
 
 from producers import pictures
 from producers.khi import KelvinHelmholtz
-from producers.observer import Album, Observer, Picture
+from producers.observer import Observer
 from producers.shear import Perturbation
+from producers.snapshots import Album, Picture
 from workflow.types import Hosting
 
 SMALL = KelvinHelmholtz(

@@ -35,6 +35,7 @@ from workflow.streams.openpmd import (
 from workflow.streams.openpmd_boxes import find_boxes
 from workflow.streams.openpmd_contents import Contents
 from workflow.streams.openpmd_meshes import Lattice, Meshes, check_places
+from workflow.streams.openpmd_series import series_of
 from workflow.streams.openpmd_step import Notices, Span, Step, attribute_of
 from workflow.types import Array, Box, Dropped, Frame, Key, Series, Unit
 
@@ -101,8 +102,6 @@ class Iteration:
 
     def series(self) -> Series:
         """What holds for all iterations, as far as this one tells."""
-        from workflow.streams.adios_describe import series_of  # which needs this module
-
         return series_of(self, "", "")
 
     def size(self) -> int:

@@ -11,9 +11,9 @@ import threading
 from collections.abc import Sequence
 from pathlib import Path
 
-from workflow import streams
 from workflow.errors import DataError, StreamError
 from workflow.protocols import StreamReader
+from workflow.streams.archive_read import ArchiveReader
 from workflow.streams.archive_write import ArchiveWriter
 from workflow.streams.pressure import IN_AN_ARCHIVE
 from workflow.types import Frame, Series
@@ -57,7 +57,9 @@ class Spool:
         with self._lock:
             place = self._archive(self._taken)
             if self._reader is None:
-                self._reader = streams.open_reader("zarr", place, name="spool", deadline_s=1.0)
+                self._reader = ArchiveReader(
+                    place, name="spool", silence_s=30.0, deadline_s=1.0, lost_s=300.0, follow=True
+                )
             arrival = self._reader.poll()
             if arrival is None:
                 raise DataError(f"spill: {place} was to hold an iteration, and holds none.")

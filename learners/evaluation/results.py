@@ -1,0 +1,33 @@
+"""Evaluation results shared by the tables and the plots."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from learners.evaluation import measures
+from workflow.types import Array, Sample
+
+Row = dict[str, Any]
+COLUMNS = {  # measure -> (heading, format); of squares the root of the mean is shown
+    "direction": ("direction", "{:.1%}"),
+    "chamfer": ("Chamfer", "{:.4f}"),
+    **{f"w1_{axis}": (f"W1 u_{axis}", "{:.4f}") for axis in measures.AXES},
+    **{f"w2_{axis}": (f"W2 u_{axis}", "{:.4f}") for axis in measures.AXES},
+    "spectrum_square": ("spectrum", "{:.2f}"),
+    "covered": ("covered", "{:.0%}"),
+    "width": ("width", "{:.4f}"),
+}
+
+
+@dataclass(frozen=True, kw_only=True)
+class Seen:
+    """Of one box, what pictures show of the model's guess."""
+
+    sample: Sample
+    region: str
+    truth: Array  # (n, 3) [m_e c]
+    drawn: Array  # (n, 3) of all draws together; (0, 3) without
+    spectra: Mapping[str, Array]
+    latent: Array | None
