@@ -26,8 +26,8 @@ from benchmarks.processes import ROOT
 from benchmarks.rows import row, show
 from learners.reducers import mean
 from learners.reducers.reducer import Reducer
-from workflow.cluster import RayHost
-from workflow.graph import Handle, Many
+from workflow.runtime.executor import Handle, Many
+from workflow.runtime.ray_executor import RayHost
 from workflow.types import Gradient, Update
 
 LEARNERS = 4

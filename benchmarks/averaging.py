@@ -31,17 +31,17 @@ import numpy as np
 from benchmarks.rows import row, show
 from learners.reducers import mean
 from learners.reducers.averager import Averager
-from learners.reducers.peers import Peers
-from learners.reducers.virtual import Faults
-from workflow.adding import SeveralReducers
+from learners.testing.averaging import Peers
+from learners.testing.voting import Faults
+from workflow.aggregation.base import Offered
+from workflow.aggregation.sharded import SeveralReducers
 from workflow.averaging import Averaging, Direct, Grid, Mesh, Ring
 from workflow.averaging.plans import Links, traffic
-from workflow.cluster import RayHost
-from workflow.graph import Host
-from workflow.inbox import Driver, Inbox, Restarts
-from workflow.journal import Journal
-from workflow.ledger import Ledger
-from workflow.reducing import Offered
+from workflow.runtime.dispatcher import Driver, Inbox, Restarts
+from workflow.runtime.executor import Host
+from workflow.runtime.ray_executor import RayHost
+from workflow.state.journal import Journal
+from workflow.state.ledger import Ledger
 from workflow.types import Array, Gradient
 
 PATIENCE_S = 60.0

@@ -9,7 +9,7 @@ import sys
 from collections import defaultdict
 from pathlib import Path
 
-from workflow.journal import read_journal
+from workflow.state.journal import read_journal
 
 
 def draw(folder: Path, picture: Path) -> None:

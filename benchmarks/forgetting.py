@@ -32,13 +32,13 @@ import numpy as np
 from rich.console import Console
 from rich.table import Table
 
-from workflow import chain as chains
 from workflow import streams
-from workflow.config import read_config
-from workflow.examples import EXAMPLES_FOLDER
-from workflow.folder import make_run_folder
-from workflow.plan import plan
-from workflow.run import Run
+from workflow.config.examples import EXAMPLES_FOLDER
+from workflow.config.loader import read_config
+from workflow.driver.folder import make_run_folder
+from workflow.driver.plan import plan
+from workflow.driver.run import Run
+from workflow.ingest import chain as chains
 from workflow.types import Array, Frame, Hosting
 
 CONFIG = EXAMPLES_FOLDER / "khi-forgetting.yaml"

@@ -23,8 +23,8 @@ from rich.table import Table
 from benchmarks.processes import PEERS_FOLDER, call, installed, peer_python
 from producers import shear, units
 from producers.khi import KelvinHelmholtz
-from producers.pic import Shape
 from producers.shear import Perturbation
+from producers.solver.pic import Shape
 from workflow.types import Array, Hosting
 
 GAMMA = 1.021

@@ -22,14 +22,15 @@ from collections.abc import Iterator
 from typing import Any
 
 from benchmarks.rows import row, show
-from producers import link, pic
 from producers.beams import CounterBeams
-from producers.course import fill
 from producers.khi import KelvinHelmholtz
+from producers.parallel import halo
 from producers.setup import Setup
-from workflow import wire
+from producers.simulation import fill
+from producers.solver import pic
 from workflow.types import Hosting
-from workflow.wire import Kind, Wire
+from workflow.utils import tcp
+from workflow.utils.tcp import Kind, Wire
 
 TOKEN = "of a benchmark on 127.0.0.1"
 ROUND_TRIPS = 2000
@@ -55,7 +56,7 @@ def run(*, quick: bool) -> list[dict[str, Any]]:
 
 def _of_exchange(size: int) -> dict[str, Any]:
     """A message each way at once, between two processes."""
-    with wire.listen("127.0.0.1:0") as listener:
+    with tcp.listen("127.0.0.1:0") as listener:
         address = listener.getsockname()[:2]
         other = multiprocessing.get_context("fork").Process(target=_echo, args=(address, size))
         other.start()
@@ -76,7 +77,7 @@ def _exchanges(end: Wire, size: int) -> float:
     for _ in range(20):
         began = time.perf_counter()
         for _ in range(ROUND_TRIPS // 20):
-            wire.exchange([end], Kind.MOVERS, [payload], limits=[size])
+            tcp.exchange([end], Kind.MOVERS, [payload], limits=[size])
         best = min(best, (time.perf_counter() - began) / (ROUND_TRIPS // 20))
     end.close()
     return best
@@ -134,7 +135,7 @@ def _edge_bytes(setup: Setup) -> float:
         pic.advance(slab)
     with socket.create_server(("127.0.0.1", 0)) as listener:
         end = Wire(socket.create_connection(listener.getsockname()[:2]), "nobody")
-        edge = link.edges(slabs, range(1), below=end, above=end)[0][0]
+        edge = halo.edges(slabs, range(1), below=end, above=end)[0][0]
         size = sum(len(edge.pack(kind)) for kind in (Kind.MOVERS, Kind.FIELD))
         end.close()
     return size

@@ -22,8 +22,8 @@ from benchmarks.rows import row, show
 from learners.autoencoder import PointCloudVAE
 from learners.distances import Sliced
 from learners.evaluation.baselines import baselines
-from learners.evaluation.guesses import Again, Decoded, Guess, Guesser, Trained
-from learners.evaluation.judgement import by_region, by_time, judge, markdown, mean, write_csv
+from learners.evaluation.evaluator import by_region, by_time, judge, markdown, mean, write_csv
+from learners.evaluation.predictors import Again, Decoded, Guess, Guesser, Trained
 from learners.evaluation.regions import regions
 from learners.evaluation.results import Row
 from learners.flows import Conditional

@@ -33,11 +33,12 @@ import numpy as np
 from benchmarks import radiating, radiation_pairs
 from benchmarks.khi_spectra import COLUMN, PUBLISHED
 from benchmarks.radiation_pairs import OMEGA_PE
-from producers import course, pic
+from producers import simulation
 from producers.khi import KelvinHelmholtz
 from producers.radiation import Radiation, Window
 from producers.settings import Start
 from producers.shear import Perturbation
+from producers.solver import pic
 from transforms.edge import Edge
 from workflow.errors import ConfigError
 from workflow.types import Array, Box, Sample
@@ -175,8 +176,8 @@ def fill(config: KelvinHelmholtz, seed: int, slab: pic.Slab) -> None:
     for row in slab.rows:
         at, inside, electrons, ions = config.particles(seed, row)
         at[0] = (at[0] + apart[int(2 * row >= height)]) % columns
-        pic.place(slab, course.ELECTRON, at, inside, electrons)
-        pic.place(slab, course.ION, at, inside, ions)
+        pic.place(slab, simulation.ELECTRON, at, inside, electrons)
+        pic.place(slab, simulation.ION, at, inside, ions)
 
 
 BOXES = Case(

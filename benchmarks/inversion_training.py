@@ -13,12 +13,12 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from learners.evaluation.guesses import Scale
+from learners.evaluation.predictors import Scale
 from learners.learner import Learner
 from learners.optimizers import Adam
 from learners.replay import Shard
 from transforms.normalise import RunningNormaliser
-from workflow.checkpoint import read_checkpoint, write_checkpoint
+from workflow.state.checkpoint import read_checkpoint, write_checkpoint
 from workflow.types import Array, Sample, Update
 
 

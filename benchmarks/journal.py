@@ -31,10 +31,10 @@ import numpy as np
 
 from benchmarks.rows import row, show, timed
 from workflow import load_run
-from workflow.batches import tail
-from workflow.journal import FOLDER, HOLD_S, THREAD, Event, Journal, encode
-from workflow.mirror import mirror_or_none
-from workflow.view import LiveView
+from workflow.monitor.tensorboard import mirror_or_none
+from workflow.monitor.terminal import LiveView
+from workflow.state.journal import FOLDER, HOLD_S, THREAD, Event, Journal, encode
+from workflow.state.journal_reader import tail
 
 RATE = 1000  # events per second
 BY_HAND = 1_000_000  # events that the other way is tried on; with ten times as many memory ends

@@ -28,7 +28,7 @@ import numpy as np
 from benchmarks import radiating
 from benchmarks.radiation_pairs import OMEGA_PE
 from benchmarks.scripts import arguments
-from producers import course, shear
+from producers import shear, simulation
 from producers.khi import KelvinHelmholtz
 from producers.radiation import Radiation, Window
 from producers.settings import Start
@@ -78,7 +78,7 @@ def ours(steps: list[int], seeds: int, threads: int, window: Window, *, own: boo
     omega = config.radiation.omega(OMEGA_PE)
     runs = []
     for seed in range(1, seeds + 1):
-        fill = functools.partial(course.fill, config, seed)
+        fill = functools.partial(simulation.fill, config, seed)
         runs.append(
             radiating.ours(
                 config,

@@ -37,10 +37,10 @@ from benchmarks.processes import ROOT
 from benchmarks.ticker import Ticker
 from benchmarks.trials import CONFIG, LAST, SILENCE_S, Outcome, Trial, main
 from workflow import streams
-from workflow.journal import read_journal
-from workflow.run import Run
+from workflow.driver.run import Run
+from workflow.state.journal import read_journal
 from workflow.streams.contact import note_of
-from workflow.streams.writer_note import Life, WriterNote
+from workflow.streams.presence import Life, WriterNote
 from workflow.types import Hosting, StreamState
 
 HOW = ("stop", "restart", "wait", "freeze", "file")

@@ -25,8 +25,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from benchmarks.trials import CONFIG, LAST, READERS, SILENCE_S, After, Outcome, Trial, main
-from workflow.ledger import PASSED_OVER
-from workflow.run import Run
+from workflow.driver.run import Run
+from workflow.state.ledger import PASSED_OVER
 
 LIMIT_S = 2 * SILENCE_S  # transforms.silent_s
 TAKEN_DOWN_S = 1.0  # at most, from then on

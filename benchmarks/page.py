@@ -27,8 +27,8 @@ from typing import Any
 import numpy as np
 
 from benchmarks.rows import row, show
-from workflow.journal import FOLDER
-from workflow.page.kept import NAME
+from workflow.page.cache import NAME
+from workflow.state.journal import FOLDER
 
 BLOCK = 10_000
 LOSS = (

@@ -15,9 +15,9 @@ import time
 import numpy as np
 
 from learners.learner import Learner
-from workflow.config import read_config
-from workflow.examples import EXAMPLES_FOLDER
-from workflow.plan import plan
+from workflow.config.examples import EXAMPLES_FOLDER
+from workflow.config.loader import read_config
+from workflow.driver.plan import plan
 from workflow.types import Batch, Key, Update
 
 CONFIG = EXAMPLES_FOLDER / "paper-size.yaml"

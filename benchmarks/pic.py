@@ -28,7 +28,7 @@ from rich.table import Table
 
 from benchmarks import triad
 from benchmarks.processes import PEERS_FOLDER, call, installed, peer_python
-from producers.pic import Shape
+from producers.solver.pic import Shape
 
 QUIET = 0.2  # crowding of a round that counts
 STRETCH = 10_000_000  # particle-steps, at least

@@ -16,9 +16,9 @@ def main() -> None:
     options = parser.parse_args()
     case.hold_threads(1)  # of each rank
 
-    from producers import pic
     from producers.khi import KelvinHelmholtz
     from producers.settings import Start
+    from producers.solver import pic
     from workflow.types import Hosting
 
     config = KelvinHelmholtz(

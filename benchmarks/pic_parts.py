@@ -24,10 +24,10 @@ from numba import njit
 
 from benchmarks.peers import case
 from benchmarks.rows import timed
-from producers.cells import bring
-from producers.kernels import deposit_block, flush_all, load, push_block, take_fields
-from producers.layout import N0, N1, N2, U_ALIVE, U_GUARD, U_LANES, WORK
-from producers.slots import Slot
+from producers.parallel.slots import Slot
+from producers.solver.cells import bring
+from producers.solver.kernels import deposit_block, flush_all, load, push_block, take_fields
+from producers.solver.layout import N0, N1, N2, U_ALIVE, U_GUARD, U_LANES, WORK
 
 
 def main() -> None:
@@ -42,9 +42,10 @@ def main() -> None:
 
 def by_part(options: Any) -> dict[str, float]:
     """ns per particle-step of every part; "step" is the whole, without output."""
-    from producers import course, pic
+    from producers import simulation
     from producers.khi import KelvinHelmholtz
     from producers.settings import Start
+    from producers.solver import pic
 
     config = KelvinHelmholtz(
         last_step=1,
@@ -64,7 +65,7 @@ def by_part(options: Any) -> dict[str, float]:
     )
     each = options.grid**2 * options.per_cell
     (slab,) = slabs = pic.allocate(config.plasma, particles=each, zeros=pic.private_zeros)
-    course.fill(config, 1, slab)
+    simulation.fill(config, 1, slab)
     slot = Slot.of(slabs, pic.private_zeros)
     for _ in range(options.warm_up):
         pic.step(slabs)

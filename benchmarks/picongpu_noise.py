@@ -15,8 +15,9 @@ from pathlib import Path
 
 import numpy as np
 
-from producers import pic, units
+from producers import units
 from producers.khi import KelvinHelmholtz
+from producers.solver import pic
 from workflow.types import Array
 
 DATA = Path(__file__).parents[1] / "tests" / "data" / "picongpu_khi2d_32x64.npz"

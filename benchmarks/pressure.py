@@ -26,7 +26,7 @@ import numpy as np
 
 from benchmarks.rows import row, show, timed
 from workflow import streams
-from workflow.streams.pressure import Pressure
+from workflow.streams.backpressure import Pressure
 from workflow.streams.spool import Spool
 from workflow.types import Box, Frame, Grid, Series, StreamState, Unit
 

@@ -11,9 +11,10 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from producers import course, pic, shear
+from producers import shear, simulation
 from producers.khi import KelvinHelmholtz
 from producers.radiation import FarField
+from producers.solver import pic
 from workflow.types import Array
 
 
@@ -106,14 +107,14 @@ def ours(
         both = (itertools.chain.from_iterable(a[slab.index]) for a in (far_fields, chosen))
         for far, parts in zip(*both, strict=True):
             for cells, moved in parts:
-                electrons = course.electrons(slab, cells)
+                electrons = simulation.electrons(slab, cells)
                 corner = electrons.corner + np.array([column, 0.0, 0.0]) + moved
                 seen = dataclasses.replace(electrons, corner=corner)
                 far.add_particles(seen, config.system.weighting, step)
 
     found, grown, drawn = [], [], []
     rng = np.random.default_rng(0)
-    with course.Crew(slabs) as each:
+    with simulation.Crew(slabs) as each:
         each(fill)
         for step in range(1, dumps[-1] + 1):
             observed = any(dump - every < step <= dump for dump in dumps)
@@ -158,7 +159,7 @@ def _grown(config: KelvinHelmholtz, slabs: tuple[pic.Slab, ...]) -> dict[Clock, 
             field = slab.inside(slab.fields)[component].astype(np.float64)
             rows = np.square(field).sum(axis=(0, 2)) * per_square
             found[clock] += rows[~upper].sum(), rows[upper].sum()
-        at, _, u = pic.read(slab, course.ELECTRON)
+        at, _, u = pic.read(slab, simulation.ELECTRON)
         half = (at[1] >= middle).astype(int)
         kicks = np.square(u[:3].astype(np.float64) - u[3:]).sum(axis=0)
         found[Clock.KICKS] += np.bincount(half, kicks, minlength=2)
@@ -201,7 +202,7 @@ def _drawn(
     slab: pic.Slab, boxes: tuple[int, int], shift: int, count: int, rng: np.random.Generator
 ) -> Array:
     """So many electrons of each box in a slab, (boxes, count, 6): u and its change in a step."""
-    at, _, u = pic.read(slab, course.ELECTRON)
+    at, _, u = pic.read(slab, simulation.ELECTRON)
     box = _box(slab, boxes, (at[0] - shift) % slab.plasma.grid[0], at[1])
     chosen = np.stack(
         [rng.choice(np.flatnonzero(box == n), count, replace=False) for n in np.unique(box)]

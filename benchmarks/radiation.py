@@ -12,9 +12,10 @@ from collections.abc import Callable
 from typing import Any
 
 from benchmarks.rows import row, show, timed
-from producers import course, pic
+from producers import simulation
 from producers.khi import KelvinHelmholtz
 from producers.radiation import FarField, Method, Radiation
+from producers.solver import pic
 
 DIRECT_PARTICLES = 300  # the direct sum is slow
 ROWS = {10_000: 8, 30_000: 24, 100_000: 80}  # electrons in a box of 50 columns: its rows
@@ -44,7 +45,7 @@ def _of_box(electrons: int, height: int, repetitions: int) -> list[dict[str, Any
     coarse_s = _best(lambda: pic.step(coarse, keep=True), repetitions)
 
     def add() -> None:
-        course.radiate(slabs[0], {0: far_field}, config.system.weighting, 1)
+        simulation.radiate(slabs[0], {0: far_field}, config.system.weighting, 1)
 
     def transform() -> None:
         far_field.amplitude()
@@ -106,9 +107,9 @@ def _of_box(electrons: int, height: int, repetitions: int) -> list[dict[str, Any
 
 def _started(config: KelvinHelmholtz, electrons: int) -> tuple[pic.Slab, ...]:
     """The one slab of a run after two steps."""
-    course.warm_up(config.plasma, config.far_field())
+    simulation.warm_up(config.plasma, config.far_field())
     slabs = pic.allocate(config.plasma, particles=electrons, zeros=pic.private_zeros)
-    course.fill(config, 1, slabs[0])
+    simulation.fill(config, 1, slabs[0])
     for _ in range(2):
         pic.step(slabs, keep=True)
     return slabs
@@ -124,7 +125,7 @@ def _direct(config: KelvinHelmholtz, slab: pic.Slab, repetitions: int) -> float:
         cell=(1.0 / config.plasma.step,) * 2,
         length=config.grid,
     )
-    at, inside, u = (a[:, :DIRECT_PARTICLES] for a in pic.read(slab, course.ELECTRON))
+    at, inside, u = (a[:, :DIRECT_PARTICLES] for a in pic.read(slab, simulation.ELECTRON))
     position, now, before = at + inside, u[:3].astype("f8"), u[3:].astype("f8")
     far_field.add(position, before, now, 1.0, 1)
     return _best(lambda: far_field.add(position, before, now, 1.0, 1), repetitions) / len(u.T)

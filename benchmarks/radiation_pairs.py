@@ -35,7 +35,7 @@ import numpy as np
 
 from benchmarks.radiating import Boxes, Clock, ours, sides
 from benchmarks.scripts import arguments
-from producers import course
+from producers import simulation
 from producers.khi import KelvinHelmholtz
 from producers.radiation import Radiation, Window
 from workflow.types import Array
@@ -261,7 +261,7 @@ def main() -> None:
     )
     runs = []
     for seed in range(1, options.seeds + 1):
-        fill = functools.partial(course.fill, config, seed)
+        fill = functools.partial(simulation.fill, config, seed)
         name = f"Billow, seed {seed}"
         runs.append(
             ours(config, fill, name=name, omega=omega, dumps=DUMPS, every=EVERY, boxes=BOXES)

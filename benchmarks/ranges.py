@@ -27,9 +27,9 @@ import numpy as np
 from benchmarks.processes import ROOT
 from benchmarks.rows import row, show
 from workflow import streams
-from workflow.config import read_config
-from workflow.examples import EXAMPLES_FOLDER
-from workflow.plan import plan
+from workflow.config.examples import EXAMPLES_FOLDER
+from workflow.config.loader import read_config
+from workflow.driver.plan import plan
 from workflow.ranges import Draw, Spread, cut
 from workflow.types import Array, Box, Frame, Grid, Hosting, Series, StreamState, Unit
 

@@ -27,13 +27,13 @@ import numpy as np
 from benchmarks.rows import row, show
 from producers.khi import KelvinHelmholtz
 from workflow import streams
-from workflow.copies import POLL_S, Copies
-from workflow.examples import EXAMPLES_FOLDER
-from workflow.record import Recorder
-from workflow.streams.adios_write import AdiosWriter
-from workflow.streams.archive_write import ArchiveWriter
-from workflow.streams.openpmd import SNAPSHOT, Layout
-from workflow.streams.openpmd_layout import lay_out
+from workflow.config.examples import EXAMPLES_FOLDER
+from workflow.driver.recorder import Recorder
+from workflow.streams.adios.writer import AdiosWriter
+from workflow.streams.archive.writer import ArchiveWriter
+from workflow.streams.copier import POLL_S, Copies
+from workflow.streams.openpmd.layout import lay_out
+from workflow.streams.openpmd.schema import SNAPSHOT, Layout
 from workflow.types import Hosting
 
 ROOT = Path(__file__).parents[1]

@@ -30,8 +30,8 @@ from benchmarks.averaging import Rounds
 from benchmarks.processes import PEERS_FOLDER, call, installed, peer_python
 from benchmarks.rows import row, show
 from workflow.averaging import Grid
-from workflow.cluster import RayHost
-from workflow.journal import Journal
+from workflow.runtime.ray_executor import RayHost
+from workflow.state.journal import Journal
 
 PEERS = {"hivemind": "hivemind_rounds", "torchft": "torchft_steps"}
 VALUES = 1_000_000

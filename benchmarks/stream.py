@@ -24,12 +24,12 @@ from benchmarks import stream_memory
 from benchmarks.processes import ROOT
 from benchmarks.rows import row, show
 from benchmarks.stream_case import config
-from workflow.cluster import RayHost
-from workflow.config import validate
-from workflow.folder import describe_run, make_run_folder
-from workflow.journal import read_journal
-from workflow.plan import plan
-from workflow.run import Run
+from workflow.config.loader import validate
+from workflow.driver.folder import describe_run, make_run_folder
+from workflow.driver.plan import plan
+from workflow.driver.run import Run
+from workflow.runtime.ray_executor import RayHost
+from workflow.state.journal import read_journal
 
 SIZES = (0.1, 1.0, 4.0, 16.0, 100.0)  # MB of an iteration
 QUICK_SIZES = (0.1, 1.0, 4.0, 32.0)

@@ -22,8 +22,8 @@ import numpy as np
 from benchmarks.processes import ROOT, call
 from benchmarks.stream_case import Repeated
 from workflow import streams
+from workflow.ingest.transform_actor import Transit
 from workflow.streams.contact import Contact
-from workflow.transit import Transit
 from workflow.types import Frame, StreamState
 
 SMALL_MB, SMALL_STEPS = 0.1, 20

@@ -41,7 +41,7 @@ def first_frame(megabytes: float) -> Frame:
 
 def put(path: str, megabytes: float, steps: int, settings: Sequence[str]) -> None:
     """An ADIOS2 writer."""
-    from workflow.streams.adios import engine_room as adios
+    from workflow.streams.adios.engine import engine_room as adios
 
     sockets = _tuned(settings)
     room = adios.ADIOS()
@@ -65,7 +65,7 @@ def put(path: str, megabytes: float, steps: int, settings: Sequence[str]) -> Non
 
 def get(path: str, megabytes: float, steps: int, settings: Sequence[str]) -> None:
     """An ADIOS2 reader of what is learnt from."""
-    from workflow.streams.adios import engine_room as adios
+    from workflow.streams.adios.engine import engine_room as adios
 
     sockets = _tuned(settings)
     room = adios.ADIOS()

@@ -20,12 +20,12 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
-from workflow.cluster import start_ray
-from workflow.config import read_config
-from workflow.folder import describe_run, make_run_folder
-from workflow.journal import read_journal
-from workflow.plan import plan
-from workflow.run import Run
+from workflow.config.loader import read_config
+from workflow.driver.folder import describe_run, make_run_folder
+from workflow.driver.plan import plan
+from workflow.driver.run import Run
+from workflow.runtime.ray_executor import start_ray
+from workflow.state.journal import read_journal
 
 READERS = 3
 LAST = 39  # iterations 0 to this of a trial's stream

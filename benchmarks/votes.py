@@ -28,10 +28,10 @@ from dataclasses import dataclass, field
 import numpy as np
 
 from learners.attacks import SignFlip
-from learners.liars import Conduct, Honest, Liar, Strategist
 from learners.reducers import median
-from learners.reducers.virtual import Faults, VirtualRun
 from learners.reducers.voted import VotedReducer
+from learners.testing.byzantine import Conduct, Honest, Liar, Strategist
+from learners.testing.voting import Faults, VirtualRun
 from workflow.digests import digest_of
 from workflow.types import Gradient
 from workflow.votes.evidence import Evidence

@@ -19,7 +19,7 @@ from typing import Any
 from rich.console import Console
 from rich.table import Table
 
-from workflow.examples import EXAMPLES_FOLDER
+from workflow.config.examples import EXAMPLES_FOLDER
 
 ROOT = Path(__file__).parents[1]
 CONFIG = EXAMPLES_FOLDER / "khi-laptop.yaml"
@@ -74,7 +74,7 @@ def _run(folder: Path, overrides: list[str], config: Path = CONFIG) -> dict[str,
 
 def _file_way(folder: Path, i: int, overrides: list[str]) -> dict[str, Any]:
     """The simulation to a BP5 series, then a run on the recording; both times together."""
-    from workflow.config import read_config
+    from workflow.config.loader import read_config
 
     config = read_config(CONFIG, [*overrides, "source.stream={engine: bp5, parameters: {}}"])
     produced = folder / f"produced-{i}"
@@ -82,7 +82,7 @@ def _file_way(folder: Path, i: int, overrides: list[str]) -> dict[str, Any]:
     (produced / "config.yaml").write_text(json.dumps(config.model_dump(mode="json")))
     series = folder / f"series-{i}.bp5"
     began = time.monotonic()
-    command = [sys.executable, "-m", "workflow.produce", str(produced), "--epoch", "1"]
+    command = [sys.executable, "-m", "workflow.driver.producer_main", str(produced), "--epoch", "1"]
     subprocess.run([*command, "--stream", str(series), "--readers", "1"], cwd=ROOT, check=True,
                    capture_output=True)  # fmt: skip
     simulated_s = time.monotonic() - began

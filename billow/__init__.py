@@ -17,7 +17,8 @@ if TYPE_CHECKING:
     from learners.protocols import Model, Optimizer
     from learners.surrogate import Surrogate
     from learners.surrogate import load as load_model
-    from workflow.config import Config, load_config
+    from workflow.config.loader import Config, load_config
+    from workflow.driver.launch import resume, run
     from workflow.errors import (
         BillowError,
         CheckpointError,
@@ -30,8 +31,7 @@ if TYPE_CHECKING:
         StreamError,
         StreamTimeout,
     )
-    from workflow.launch import resume, run
-    from workflow.load import load_run
+    from workflow.monitor.run_data import load_run
     from workflow.protocols import (
         Assignment,
         Attack,
@@ -57,11 +57,11 @@ if TYPE_CHECKING:
     )
 
 _EXPORTS = {
-    "run": "workflow.launch:run",
-    "resume": "workflow.launch:resume",
-    "Config": "workflow.config:Config",
-    "load_config": "workflow.config:load_config",
-    "load_run": "workflow.load:load_run",
+    "run": "workflow.driver.launch:run",
+    "resume": "workflow.driver.launch:resume",
+    "Config": "workflow.config.loader:Config",
+    "load_config": "workflow.config.loader:load_config",
+    "load_run": "workflow.monitor.run_data:load_run",
     "Batch": "workflow.types:Batch",
     "Box": "workflow.types:Box",
     "Dropped": "workflow.types:Dropped",
@@ -140,7 +140,7 @@ __all__ = [
 
 def __getattr__(name: str) -> Any:
     if name == "__version__":
-        return resolve_name("workflow.install:version")()
+        return resolve_name("workflow.utils.install:version")()
     if name not in _EXPORTS:
         raise AttributeError(f"module 'billow' has no attribute '{name}'")
     check_conflicts()

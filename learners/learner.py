@@ -23,8 +23,8 @@ from learners.environment import fingerprint, repeatable
 from learners.inputs import tensors_of
 from learners.networks import built, drawing, here, judged, size_limit
 from learners.protocols import Model, Optimizer
-from learners.reducers.checked import with_digest
-from learners.reducers.stepping import joined
+from learners.reducers.optimizer_shard import joined
+from learners.reducers.replica import with_digest
 from learners.snapshots import (
     OPTIMIZER,
     WEIGHTS,
@@ -189,7 +189,7 @@ class Learner:
     def take_weights(self, step: int, shares: Sequence[Mapping[str, Array]]) -> Mapping[str, Any]:
         """Go on with weights that reducers made of an update, each a share; returns as `apply`.
 
-        They have the optimizer's state, too; see learners/reducers/stepping.py.
+        They have the optimizer's state, too; see learners/reducers/optimizer_shard.py.
         """
         begin = time.perf_counter()
         fresh = step > self.last_step

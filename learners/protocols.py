@@ -18,7 +18,7 @@ SAMPLE = np.dtype(
         ("number", "i8"),  # the so-manyth that came
         ("time_s", "f8"),  # of the simulation [s]
         ("drawn", "i8"),  # rows of batches that were made of it
-        ("loss", "f8"),  # estimate of its loss, NaN: not known; see learners.choices:ByLoss
+        ("loss", "f8"),  # estimate of its loss, NaN: not known; see learners.replay_policies:ByLoss
         ("tag", "f8"),  # drawn evenly from [0, 1) when it was offered
     ]
 )  # what a replay shard knows of each sample, besides its data
@@ -121,7 +121,8 @@ class Judged(Protocol):
         ...
 
 
-# ---------------------------------------------------------------- replay: learners/choices.py
+# ---------------------------------------------------------------- replay:
+# learners/replay_policies.py
 
 
 class Held:

@@ -2,8 +2,8 @@
 
 A sample enters the now-buffer (first in, first out). What it pushes out is offered to the
 reservoir, where two choices say whether it gets in and who makes room, and a third who is drawn
-into batches: learners/choices.py. By default the reservoir is a uniform random subset of everything
-ever offered, and drawn from evenly.
+into batches: learners/replay_policies.py. By default the reservoir is a uniform random subset of
+everything ever offered, and drawn from evenly.
 """
 
 from __future__ import annotations
@@ -16,8 +16,8 @@ from typing import Any
 
 import numpy as np
 
-from learners.choices import Uniform
 from learners.protocols import SAMPLE, Draw, Evict, Held, Keep
+from learners.replay_policies import Uniform
 from learners.store import Store
 from workflow.errors import CheckpointError, ConfigError, DataError
 from workflow.protocols import Normaliser

@@ -33,7 +33,7 @@ class Store:
         self._memory = {n: np.empty((self._near, *s), np.float32) for n, s in shapes.items()}
         self._disk: dict[str, Any] = {}
         if self._near < slots:
-            from workflow.streams.archive_array import StoredRows  # zarr, only where it is needed
+            from workflow.streams.archive.array import StoredRows  # zarr, only where it is needed
 
             assert folder is not None
             self._disk = {

@@ -30,10 +30,10 @@ from learners.networks import built, here
 from learners.snapshots import WEIGHTS, with_weights
 from workflow import plugins
 from workflow._compat import canonical_specs
-from workflow.checkpoint import newest_whole, read_checkpoint, read_rest
 from workflow.errors import CheckpointError, ConfigError, DataError
-from workflow.new_files import new_place, save_arrays
+from workflow.state.checkpoint import newest_whole, read_checkpoint, read_rest
 from workflow.types import Array
+from workflow.utils.files import new_place, save_arrays
 
 FORMAT = "billow surrogate 1"
 OURS = ("learners", "transforms")  # packages whose plug-ins a file may name

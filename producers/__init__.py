@@ -14,13 +14,15 @@ from pathlib import Path
 from workflow import _compat
 
 FOLDER = "__pycache__/kernels-"
-COMPILED = re.compile(rb"^(from|import) (numba|llvmlite|producers\.unrolled)", re.MULTILINE).search
+COMPILED = re.compile(
+    rb"^(from|import) (numba|llvmlite|producers\.solver\.unrolled)", re.MULTILINE
+).search
 
 
 def kernels_folder(package: Path) -> Path:
     """Where the compiled kernels of these sources belong."""
-    sources = {file.name: file.read_bytes() for file in sorted(package.glob("*.py"))}
-    compiled = [text for name, text in sources.items() if name == "layout.py" or COMPILED(text)]
+    sources = [(file.name, file.read_bytes()) for file in sorted(package.rglob("*.py"))]
+    compiled = [text for name, text in sources if name == "layout.py" or COMPILED(text)]
     return package / f"{FOLDER}{hashlib.sha256(b''.join(compiled)).hexdigest()[:16]}"
 
 

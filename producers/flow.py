@@ -30,8 +30,9 @@ from typing import Literal
 
 import numpy as np
 
-from producers import checks, ranks, shear, stuart, units
-from producers.ranks import Outputs, Signal
+from producers import checks, shear, stuart, units
+from producers.parallel import ranks
+from producers.parallel.ranks import Outputs, Signal
 from workflow.errors import ConfigError
 from workflow.plugins import MAX_COUNT, MAX_REPEATS, MAX_SECONDS, MAX_SIZE, at_most
 from workflow.types import Array, Box, Frame, Grid, Hosting, Series, Unit

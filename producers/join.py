@@ -1,6 +1,6 @@
 """`billow join`: this machine computes a share of the ranks of a producer elsewhere.
 
-What the hosts of a run are to each other: `producers.hosts`.
+What the hosts of a run are to each other: `producers.parallel.hosts`.
 """
 
 from __future__ import annotations
@@ -15,11 +15,13 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
-from producers import course, gathering, hosts, link, ranks
+from producers import simulation
+from producers.parallel import halo, hosts, ranks, rendezvous
 from producers.setup import Setup
-from workflow import plugins, wire
+from workflow import plugins
 from workflow.errors import BillowError, ConfigError, NodeLost, StreamError, StreamTimeout
-from workflow.wire import Kind, Wire
+from workflow.utils import tcp
+from workflow.utils.tcp import Kind, Wire
 
 log = logging.getLogger(__name__)
 
@@ -41,7 +43,7 @@ class Part:
 
     @property
     def ranks(self) -> range:
-        return gathering.share(self.host, self.setup.hosts, self.setup.ranks)
+        return rendezvous.share(self.host, self.setup.hosts, self.setup.ranks)
 
     @property
     def name(self) -> str:
@@ -58,13 +60,13 @@ def join(address: str, *, token: str, wait_s: float, say: Say) -> None:
     with contextlib.ExitStack() as closing:
         line = _reach(address, token, wait_s)
         closing.callback(line.close)
-        listener = wire.listen(f"[{line.here}]:0")
+        listener = tcp.listen(f"[{line.here}]:0")
         closing.callback(listener.close)
-        line.send(Kind.JOIN, json.dumps(gathering.facts(listener.getsockname()[1])).encode())
+        line.send(Kind.JOIN, json.dumps(rendezvous.facts(listener.getsockname()[1])).encode())
         say(f"has joined {address}; waiting for the run to begin")
         kind, payload = line.receive(Kind.SETUP, Kind.REFUSED, Kind.FAILED, limit=1 << 24)
         if kind is not Kind.SETUP:
-            raise ConfigError(f"{address} refused: {wire.words(payload)}")
+            raise ConfigError(f"{address} refused: {tcp.words(payload)}")
         try:
             part = _connect(json.loads(payload), address, token, line, listener, closing)
             listener.close()
@@ -76,19 +78,19 @@ def join(address: str, *, token: str, wait_s: float, say: Say) -> None:
             with contextlib.suppress(StreamError):
                 line.send(
                     Kind.FAILED,
-                    (str(e) or type(e).__name__)[: wire.TEXT // 4].encode(),
-                    idle=wire.until(hosts.GOODBYE_S, "no goodbye"),
+                    (str(e) or type(e).__name__)[: tcp.TEXT // 4].encode(),
+                    idle=tcp.until(hosts.GOODBYE_S, "no goodbye"),
                 )
             raise
 
 
 def _reach(address: str, token: str, wait_s: float) -> Wire:
     """Call the producer until it answers."""
-    wire.parse(address)
+    tcp.parse(address)
     end = time.monotonic() + wait_s
     while True:
         try:
-            return wire.call(address, token)
+            return tcp.call(address, token)
         except StreamError as e:
             if time.monotonic() > end:
                 raise type(e)(
@@ -112,22 +114,22 @@ def _connect(
         raise ConfigError(f"wanted a set-up of producers.setup, got {type(setup).__name__}.")
     host = int(given["host"])
     last = host + 1 == setup.hosts
-    outputs = wire.call(address, token)
+    outputs = tcp.call(address, token)
     closing.callback(outputs.close)
     outputs.send(Kind.OUTPUTS, json.dumps({"host": host}).encode())
-    above = wire.call(address if last else given["above"], token)
+    above = tcp.call(address if last else given["above"], token)
     closing.callback(above.close)
     above.send(Kind.LINK, json.dumps({"host": host}).encode())
-    late = wire.until(
-        gathering.LINK_S, f"host {host - 1} did not call within {gathering.LINK_S:g} s"
+    late = tcp.until(
+        rendezvous.LINK_S, f"host {host - 1} did not call within {rendezvous.LINK_S:g} s"
     )
 
     def idle() -> None:
         if line.readable():
-            raise NodeLost(f"the producer {gathering.last_words(line)}")
+            raise NodeLost(f"the producer {rendezvous.last_words(line)}")
         late()
 
-    while (called := gathering.next_caller(listener, token, idle)) is None:
+    while (called := rendezvous.next_caller(listener, token, idle)) is None:
         pass
     below = called[0]
     closing.callback(below.close)
@@ -148,13 +150,13 @@ def _connect(
 def _compute(part: Part) -> str:
     """Run this host's ranks and send their outputs; returns how the run came to its end."""
     setup, own, threads = part.setup, part.ranks, part.setup.threads
-    course.warm_up(setup.plasma, setup.far_field())
-    slabs, slots = course.lay_out(setup, ranks.shared_zeros)
-    edges = link.edges(
+    simulation.warm_up(setup.plasma, setup.far_field())
+    slabs, slots = simulation.lay_out(setup, ranks.shared_zeros)
+    edges = halo.edges(
         slabs, range(own.start * threads, own.stop * threads), below=part.below, above=part.above
     )
-    program = link.linked(
-        functools.partial(course.program, setup, part.seed, slabs, slots),
+    program = halo.linked(
+        functools.partial(simulation.program, setup, part.seed, slabs, slots),
         own,
         threads,
         edges,
@@ -166,7 +168,7 @@ def _compute(part: Part) -> str:
     try:
         while (slot := local.next_slot()) is not None:
             for rank in own:
-                link.send_output(part.outputs, slots[rank][slot], lambda: _heed(watch, local))
+                halo.send_output(part.outputs, slots[rank][slot], lambda: _heed(watch, local))
             sent += 1
     except (NodeLost, StreamError) as e:
         error = e
@@ -179,22 +181,22 @@ def _compute(part: Part) -> str:
 
 def _farewell(line: Wire, error: BillowError | None) -> bool:
     """What the producer says at the end; True: it stopped early. Raises NodeLost if it is lost."""
-    if isinstance(error, NodeLost) and link.CUT_OFF not in str(error):
+    if isinstance(error, NodeLost) and halo.CUT_OFF not in str(error):
         raise error
-    patience = wire.wait_for_ever if error is None else wire.until(hosts.GOODBYE_S, "silent")
+    patience = tcp.wait_for_ever if error is None else tcp.until(hosts.GOODBYE_S, "silent")
     try:
         kind, said = line.receive(Kind.BYE, Kind.FAILED, idle=patience)
     except StreamTimeout:
         assert error is not None
         raise error from None
     except StreamError as e:
-        raise NodeLost(f"the producer {gathering.GONE}") from e
+        raise NodeLost(f"the producer {rendezvous.GONE}") from e
     if kind is Kind.FAILED:
-        raise NodeLost(wire.words(said))
+        raise NodeLost(tcp.words(said))
     return error is not None
 
 
 def _heed(watch: hosts.Watch, local: ranks.ProcessRanks) -> None:
     if watch.alarm.is_set():
-        raise NodeLost(f"{link.CUT_OFF} the producer")
+        raise NodeLost(f"{halo.CUT_OFF} the producer")
     local.rest(1e-3)

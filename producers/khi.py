@@ -14,9 +14,10 @@ from typing import ClassVar
 
 import numpy as np
 
-from producers import pic, shear, units
+from producers import shear, units
 from producers.setup import Setup, in_row
 from producers.shear import Perturbation
+from producers.solver import pic
 from workflow.errors import ConfigError
 from workflow.types import Array
 

@@ -199,12 +199,12 @@ class Observer:
 
     def draw(self, path: Path, title: str) -> None:
         """A PNG of the vortices over time, energies and waves. Needs matplotlib."""
-        from producers import pictures
+        from producers import plots
 
-        pictures.draw(self, path, title)
+        plots.draw(self, path, title)
 
     def film(self, path: Path, title: str) -> None:
         """A GIF of the vortices. Needs matplotlib and its pillow."""
-        from producers import pictures
+        from producers import plots
 
-        pictures.film(self, path, title)
+        plots.film(self, path, title)

@@ -25,7 +25,7 @@ from dataclasses import dataclass
 import numpy as np
 from numpy.polynomial import Chebyshev, Polynomial
 
-from producers.radiation_sums import Binned, Complex128, Direct, Float64, Particles, Sum, View
+from producers.farfield.sums import Binned, Complex128, Direct, Float64, Particles, Sum, View
 from workflow.errors import ConfigError, DataError
 from workflow.plugins import MAX_REPEATS, MAX_SIZE, at_most
 from workflow.types import Array

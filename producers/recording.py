@@ -22,7 +22,7 @@ from workflow.streams.series_files import engine_of, is_there
 from workflow.types import Frame, Hosting, Series, StreamState
 
 if TYPE_CHECKING:
-    from workflow.streams.adios_describe import Description
+    from workflow.streams.probe import Description
 
 POLL_S = 0.002  # between two looks for the next iteration: a file has no way to call us
 

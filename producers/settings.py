@@ -10,12 +10,13 @@ from typing import ClassVar, Literal
 
 import numpy as np
 
-from producers import checks, pic, units
+from producers import checks, units
 from producers.radiation import FarField, Radiation
-from workflow import wire
+from producers.solver import pic
 from workflow.errors import ConfigError
 from workflow.plugins import MAX_COUNT, MAX_REPEATS, MAX_SECONDS, MAX_SIZE, at_most
 from workflow.types import Array, Grid, Series, Unit
+from workflow.utils import tcp
 
 
 class Start(enum.Enum):
@@ -74,7 +75,7 @@ class SimulationSettings(abc.ABC):
         if self.dtype not in ("float32", "float64"):
             raise ConfigError(f"dtype: wanted 'float32' or 'float64', got '{self.dtype}'.")
         try:
-            wire.parse(self.listen)
+            tcp.parse(self.listen)
         except ConfigError as e:
             raise ConfigError(f"listen: {e}") from e
         omega_dt = self.plasma.omega_dt  # building the plasma checks grid, ranks and Courant

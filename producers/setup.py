@@ -7,8 +7,8 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from producers.course import Run
 from producers.settings import SimulationSettings, Start
+from producers.simulation import Run
 from workflow.types import Array, Hosting
 
 

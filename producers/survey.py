@@ -18,7 +18,7 @@ import numpy as np
 
 from producers import diagnostics
 from workflow.errors import DataError
-from workflow.pictures import EVENT, MISSING, SIDE, Axis, pictured
+from workflow.monitor.thumbnails import EVENT, MISSING, SIDE, Axis, pictured
 from workflow.protocols import Arrival
 from workflow.types import Array, Frame, Series
 

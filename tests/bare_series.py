@@ -9,7 +9,7 @@ import numpy as np
 from hypothesis import strategies as st
 from made_series import Made
 
-from workflow.streams.adios import engine_room
+from workflow.streams.adios.engine import engine_room
 
 DEFAULTS = {"unitSI": 1.0, "timeOffset": 0.0, "macroWeighted": 0, "weightingPower": 0.0}
 GROUPS = "__openPMD_groups"

@@ -6,15 +6,15 @@ that needs a kernel spends its timeouts on the compilation.
 
 from concurrent.futures import ProcessPoolExecutor
 
-from producers import course, flow
+from producers import flow, simulation
 from producers.khi import KelvinHelmholtz
-from producers.pic import Shape
 from producers.radiation import Radiation
+from producers.solver.pic import Shape
 
 
 def compile_simulation() -> None:
     for shape in (Shape.CIC, Shape.TSC):
-        course.warm_up(KelvinHelmholtz(last_step=1, period=1, shape=shape).plasma)
+        simulation.warm_up(KelvinHelmholtz(last_step=1, period=1, shape=shape).plasma)
 
 
 def compile_reducers_and_flow() -> None:
@@ -26,7 +26,7 @@ def compile_reducers_and_flow() -> None:
 
 def compile_radiation() -> None:
     setup = KelvinHelmholtz(last_step=1, period=1, shape=Shape.CIC, radiation=Radiation())
-    course.warm_up(setup.plasma, setup.far_field())
+    simulation.warm_up(setup.plasma, setup.far_field())
 
 
 if __name__ == "__main__":

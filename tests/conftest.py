@@ -15,12 +15,12 @@ import pytest
 import yaml
 from hypothesis import HealthCheck, settings
 
-from workflow import adding
-from workflow.config import Config, read_config
-from workflow.folder import describe_run, make_run_folder
-from workflow.journal import read_journal
-from workflow.plan import plan
-from workflow.run import Run
+from workflow.aggregation import sharded
+from workflow.config.loader import Config, read_config
+from workflow.driver.folder import describe_run, make_run_folder
+from workflow.driver.plan import plan
+from workflow.driver.run import Run
+from workflow.state.journal import read_journal
 
 # Property tests must not depend on the speed or the load of the machine.
 settings.register_profile("billow", deadline=None, suppress_health_check=[HealthCheck.too_slow])
@@ -102,7 +102,7 @@ def ray_session() -> Iterator[None]:
     """Ray, started once; runs join it."""
     import ray
 
-    from workflow.cluster import start_ray
+    from workflow.runtime.ray_executor import start_ray
 
     start_ray(None, 256)
     yield
@@ -164,7 +164,7 @@ def run_in(
     run = Run(built, folder, inline=inline, on_turn=lambda: on_turn(run))
     with pytest.MonkeyPatch.context() as patch:
         if inline:  # an inline reducer cannot freeze, but on a busy machine it can appear late
-            patch.setattr(adding, "LEAST_S", adding.FIRST_S)
+            patch.setattr(sharded, "LEAST_S", sharded.FIRST_S)
         return Finished(folder, run.go(), run)
 
 

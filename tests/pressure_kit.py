@@ -14,7 +14,7 @@ import stream_kit as kit
 
 from workflow import streams
 from workflow.errors import BillowError
-from workflow.streams.pressure import Pressure
+from workflow.streams.backpressure import Pressure
 
 ROOT = Path(__file__).parents[1]
 

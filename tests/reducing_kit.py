@@ -7,14 +7,14 @@ import numpy as np
 
 from learners.reducers.averager import Averager
 from tests.fake_clock import FakeClock
-from workflow import adding
-from workflow.adding import Attempt, SeveralReducers
+from workflow.aggregation import sharded
+from workflow.aggregation.base import Offered
+from workflow.aggregation.sharded import Attempt, SeveralReducers
 from workflow.averaging import Direct
 from workflow.errors import NodeLost
-from workflow.graph import InlineHost
-from workflow.inbox import Driver, Inbox, Restarts
-from workflow.ledger import Ledger
-from workflow.reducing import Offered
+from workflow.runtime.dispatcher import Driver, Inbox, Restarts
+from workflow.runtime.executor import InlineHost
+from workflow.state.ledger import Ledger
 from workflow.types import Gradient
 
 NAMES = ["learner-0", "learner-1", "learner-2"]
@@ -23,8 +23,8 @@ NAMES = ["learner-0", "learner-1", "learner-2"]
 def use_fake_clock(monkeypatch):
     """Put the reducers' timeouts on a clock that the test advances, and return that clock."""
     clock = FakeClock().install(monkeypatch, SeveralReducers, Inbox, HeldHost)
-    monkeypatch.setattr(adding, "Attempt", lambda **kw: Attempt(began=clock.monotonic(), **kw))
-    monkeypatch.setattr(adding, "LEAST_S", 0.02)
+    monkeypatch.setattr(sharded, "Attempt", lambda **kw: Attempt(began=clock.monotonic(), **kw))
+    monkeypatch.setattr(sharded, "LEAST_S", 0.02)
     return clock
 
 

@@ -18,8 +18,8 @@ import numpy as np
 
 from workflow import streams
 from workflow.errors import StreamBroken
-from workflow.streams.openpmd import Layout
-from workflow.streams.openpmd_layout import lay_out, rank_table
+from workflow.streams.openpmd.layout import lay_out, rank_table
+from workflow.streams.openpmd.schema import Layout
 from workflow.types import (
     CHARGE,
     ELECTRIC_FIELD,

@@ -11,12 +11,12 @@ import signal
 import sys
 from pathlib import Path
 
-from workflow import resume
-from workflow.checkpoint import checkpoints
-from workflow.config import read_config
-from workflow.folder import describe_run, make_run_folder
-from workflow.plan import plan
-from workflow.run import make_run
+from workflow.config.loader import read_config
+from workflow.driver import resume
+from workflow.driver.folder import describe_run, make_run_folder
+from workflow.driver.plan import plan
+from workflow.driver.run import make_run
+from workflow.state.checkpoint import checkpoints
 
 
 def strike(config, folder, number, *, step, inline):

@@ -152,7 +152,7 @@ class StreamReader(Protocol):
 
 @runtime_checkable
 class Assignment(Protocol):
-    """Who reads which boxes of an iteration; plug-ins: workflow/assignments.py.
+    """Who reads which boxes of an iteration; plug-ins: workflow/ingest/assignments.py.
 
     Pure, and independent of the order of what it is given: who deals the same boxes to the same
     readers in the same iteration deals the same.
@@ -197,7 +197,7 @@ class Transform(Protocol):
     def makes(self) -> Mapping[str, tuple[int, ...]]:
         """Arrays that this stage adds for the sample, with their shapes.
 
-        An axis of -1 is as long as the stage's `species` is by then; see workflow/chain.py,
+        An axis of -1 is as long as the stage's `species` is by then; see workflow/ingest/chain.py,
         also for the optional methods `fixes()`, `selects(box)` and `reads()`. Optional, too:
         `units() -> {array: text}`, what its numbers are, for who uses the trained model.
         """

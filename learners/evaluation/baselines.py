@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 
 import numpy as np
 
-from learners.evaluation.guesses import Guess, Guesser, Scale
+from learners.evaluation.predictors import Guess, Guesser, Scale
 from workflow.types import Array, Key, Sample
 
 LEVELS = 32  # quantiles of each column of a cloud

@@ -6,15 +6,15 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from learners.evaluation import measures
+from learners.evaluation import metrics
 from workflow.types import Array, Sample
 
 Row = dict[str, Any]
 COLUMNS = {  # measure -> (heading, format); of squares the root of the mean is shown
     "direction": ("direction", "{:.1%}"),
     "chamfer": ("Chamfer", "{:.4f}"),
-    **{f"w1_{axis}": (f"W1 u_{axis}", "{:.4f}") for axis in measures.AXES},
-    **{f"w2_{axis}": (f"W2 u_{axis}", "{:.4f}") for axis in measures.AXES},
+    **{f"w1_{axis}": (f"W1 u_{axis}", "{:.4f}") for axis in metrics.AXES},
+    **{f"w2_{axis}": (f"W2 u_{axis}", "{:.4f}") for axis in metrics.AXES},
     "spectrum_square": ("spectrum", "{:.2f}"),
     "covered": ("covered", "{:.0%}"),
     "width": ("width", "{:.4f}"),

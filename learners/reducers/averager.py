@@ -1,8 +1,9 @@
 """One of several reducers: it adds up its share of the offers, and pieces of what others have.
 
-Who adds what is for the driver to say (workflow/adding.py). Sums are taken and travel in float64:
-as long as the offers for a value are within a factor of a million of each other they are exact, so
-that the update does not depend on who added first, nor on how many reducers there were.
+Who adds what is for the driver to say (workflow/aggregation/sharded.py). Sums are taken and travel
+in float64: as long as the offers for a value are within a factor of a million of each other they
+are exact, so that the update does not depend on who added first, nor on how many reducers there
+were.
 """
 
 from __future__ import annotations
@@ -17,9 +18,9 @@ from learners.reducers import compression, median
 from learners.reducers.bounds import guarantee
 from learners.reducers.compression import Sparse, cut, dense
 from learners.reducers.mixing import without_liars
+from learners.reducers.pairwise import from_products, products_from, squared_distances
 from learners.reducers.reducer import out_of, sent_by, set_aside
 from learners.reducers.rules import weighted_sum
-from learners.reducers.spacing import from_products, products_from, squared_distances
 from learners.reducers.voted import distances, forged
 from workflow.protocols import Compression, Rule, Weighing
 from workflow.types import Array, Gradient, Update

@@ -6,8 +6,8 @@ from dataclasses import dataclass
 
 import numpy as np
 
+from learners.reducers.pairwise import products_from_middle, squared_distances
 from learners.reducers.rules import check_offers, odds, weighted_sum
-from learners.reducers.spacing import products_from_middle, squared_distances
 from workflow.errors import ConfigError
 from workflow.plugins import MAX_REPEATS, at_most
 from workflow.types import Array

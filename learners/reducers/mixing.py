@@ -14,6 +14,7 @@ from typing import Any
 import numpy as np
 
 from learners.reducers.angles import lengths, products
+from learners.reducers.pairwise import refuse_non_finite, squared_distances
 from learners.reducers.rules import (
     BLOCK,
     check_liars,
@@ -21,7 +22,6 @@ from learners.reducers.rules import (
     mean_of_rows,
     weighted_sum,
 )
-from learners.reducers.spacing import refuse_non_finite, squared_distances
 from workflow.errors import ConfigError
 from workflow.plugins import MAX_REPEATS, at_most
 from workflow.protocols import Rule
@@ -46,7 +46,7 @@ class NearestNeighbourMixing:
 
     def __call__(self, offers: Array) -> Array:
         check_offers(offers, more_than=2 * self.liars, rule=self)
-        from learners.reducers import kernels  # numba; see spacing.py
+        from learners.reducers import kernels  # numba; see pairwise.py
 
         given = np.ascontiguousarray(offers, dtype=np.float32)
         order = np.argsort(squared_distances(given), axis=1, kind="stable")

@@ -8,6 +8,7 @@ from itertools import combinations
 
 import numpy as np
 
+from learners.reducers.pairwise import from_products, squared_distances
 from learners.reducers.rules import (
     check_liars,
     check_offers,
@@ -15,7 +16,6 @@ from learners.reducers.rules import (
     odds,
     weighted_sum,
 )
-from learners.reducers.spacing import from_products, squared_distances
 from workflow.errors import DataError
 from workflow.types import Array
 

@@ -14,8 +14,8 @@ from learners.reducers.angles import agreement, cosines, lengths, products
 from learners.reducers.bounds import guarantee
 from learners.reducers.means import mean_with_products
 from learners.reducers.mixing import without_liars
+from learners.reducers.pairwise import from_products
 from learners.reducers.rules import Mean, Median, TrimmedMean
-from learners.reducers.spacing import from_products
 from learners.reducers.suspicion import Suspicion, opponents
 from workflow.errors import CheckpointError, ConfigError
 from workflow.protocols import Rule

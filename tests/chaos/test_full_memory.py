@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from workflow.journal import read_journal
+from workflow.state.journal import read_journal
 
 pytestmark = pytest.mark.slow
 

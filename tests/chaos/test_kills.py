@@ -12,8 +12,8 @@ import pytest
 from conftest import with_numpy_learner
 
 from learners.learner import Learner
-from workflow.journal import read_journal
-from workflow.vitals import run_state
+from workflow.state.journal import read_journal
+from workflow.state.liveness import run_state
 
 pytestmark = pytest.mark.usefixtures("ray_session")
 

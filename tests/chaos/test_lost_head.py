@@ -14,8 +14,8 @@ import pytest
 from conftest import SMALL, with_numpy_learner
 
 import workflow
-from workflow import resume
-from workflow.journal import read_journal
+from workflow.driver import resume
+from workflow.state.journal import read_journal
 
 pytestmark = pytest.mark.slow
 

@@ -13,8 +13,8 @@ from conftest import SMALL
 from ray.cluster_utils import Cluster
 
 import workflow
-from workflow.journal import read_journal
-from workflow.ray_start import without_api_server
+from workflow.runtime.ray_start import without_api_server
+from workflow.state.journal import read_journal
 
 pytestmark = pytest.mark.slow
 

@@ -9,8 +9,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from workflow import plugins
-from workflow.assignments import Balanced, Everyone, RoundRobin, SameHostFirst, Slabs, check
 from workflow.errors import ConfigError, DataError
+from workflow.ingest.assignments import Balanced, Everyone, RoundRobin, SameHostFirst, Slabs, check
 from workflow.protocols import Assignment
 from workflow.types import Box
 

@@ -13,8 +13,8 @@ import pytest
 import zarr
 
 from benchmarks.peers.published_replay import FirstSlots
-from learners.choices import ByLoss, Everyone, Oldest, TimeBalanced, Uniform
 from learners.replay import Shard
+from learners.replay_policies import ByLoss, Everyone, Oldest, TimeBalanced, Uniform
 from workflow import plugins
 from workflow.types import Box, Sample
 

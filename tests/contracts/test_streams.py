@@ -11,9 +11,9 @@ import pytest
 import stream_kit as kit
 
 from transforms.subsample import Subsample
-from workflow import chain as chains
 from workflow import streams
 from workflow.errors import StreamError
+from workflow.ingest import chain as chains
 from workflow.protocols import StreamReader, StreamWriter
 from workflow.ranges import cut
 from workflow.types import Dropped, StreamState

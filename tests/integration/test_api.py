@@ -13,9 +13,9 @@ import pytest
 
 import billow
 from tests.foreign_series import config_for, write_series
-from workflow.cli import main
-from workflow.examples import example_names
-from workflow.install import install_command
+from workflow.cli.app import main
+from workflow.config.examples import example_names
+from workflow.utils.install import install_command
 
 
 def python(program, **options):

@@ -2,7 +2,7 @@
 
 import pytest
 
-from learners.reducers.checked import digest_of_update, with_digest
+from learners.reducers.replica import digest_of_update, with_digest
 from workflow.errors import ConfigError, DataError, QuorumError
 from workflow.types import Update
 

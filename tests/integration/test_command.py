@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 import yaml
 
-from workflow import doctor
-from workflow.cli import main
+from workflow.cli import doctor
+from workflow.cli.app import main
 
 ROOT = Path(__file__).parents[2]
 LAPTOP = str(ROOT / "configs" / "khi-laptop.yaml")

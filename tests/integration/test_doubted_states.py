@@ -2,8 +2,8 @@
 
 import pytest
 
-from workflow.checkpoint import newest_whole, read_checkpoint
 from workflow.errors import NodeLost
+from workflow.state.checkpoint import newest_whole, read_checkpoint
 
 IMPOSTOR = "learners.use=tests.odd_learners:Impostor"
 VOTES = ("replay.parts=1", "reducer.quorum=1", "reducer.redundancy=3")

@@ -8,11 +8,11 @@ import yaml
 
 from learners.evaluation.regions import regions
 from workflow import plugins, streams
-from workflow.cli import main
-from workflow.config import read_config
-from workflow.evaluate import Trained, samples_of
-from workflow.progress import Progress
+from workflow.cli.app import main
+from workflow.config.loader import read_config
+from workflow.driver.evaluate import Trained, samples_of
 from workflow.types import Hosting
+from workflow.utils.progress import Progress
 
 ROOT = Path(__file__).parents[2]
 GROWTH = ROOT / "configs" / "data" / "picongpu_khi2d_growth.bp5"

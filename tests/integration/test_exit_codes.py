@@ -12,7 +12,7 @@ import billow
 from learners.learner import Learner
 from producers.recording import Recording
 from tests.foreign_series import config_for, write_series
-from workflow.cli import main
+from workflow.cli.app import main
 
 
 @pytest.fixture(scope="module")

@@ -14,7 +14,7 @@ from safetensors.numpy import load_file, save_file
 
 from learners.snapshots import weights_of
 from learners.surrogate import load
-from workflow.cli import main
+from workflow.cli.app import main
 from workflow.digests import digest_of
 from workflow.errors import CheckpointError, DataError
 

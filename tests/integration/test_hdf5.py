@@ -21,11 +21,11 @@ from conftest import SMALL, small_config
 
 from producers.recording import Recording
 from transforms.spectrum import LogSpectrum
-from workflow import chain as chains
 from workflow import plugins, streams
+from workflow.driver.plan import plan
 from workflow.errors import ConfigError, DataError, StreamTimeout
-from workflow.plan import plan
-from workflow.streams import openpmd_api_read
+from workflow.ingest import chain as chains
+from workflow.streams import hdf5_reader
 from workflow.types import Dropped, Hosting, StreamState
 
 
@@ -155,7 +155,7 @@ def test_a_file_that_was_cut_off_is_refused_wherever_the_cut_is(series, tmp_path
 
 @pytest.mark.slow
 def test_flipped_bits_never_take_the_reader_down(series, tmp_path, monkeypatch):
-    monkeypatch.setitem(openpmd_api_read.Room.ask.__kwdefaults__, "within_s", 5.0)
+    monkeypatch.setitem(hdf5_reader.Room.ask.__kwdefaults__, "within_s", 5.0)
     whole = (series / "all.h5").read_bytes()
     rng = random.Random(4)
     outcomes = set()
@@ -241,7 +241,7 @@ def test_a_closed_reader_leaves_no_process_behind(series):
 
 
 def test_without_the_extra_the_error_says_how_to_install_it(series, monkeypatch):
-    monkeypatch.setattr(openpmd_api_read, "find_spec", lambda name: None)
+    monkeypatch.setattr(hdf5_reader, "find_spec", lambda name: None)
     with pytest.raises(ConfigError, match=r"pip install 'billow\[hdf5\]'"):
         streams.open_reader("hdf5", series / "all.h5", name="s")
 

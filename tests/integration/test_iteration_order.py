@@ -11,7 +11,7 @@ import billow
 from producers.recording import Recording
 from tests import foreign_series
 from tests.foreign_series import BOXES, config_for, write_series
-from workflow.intake import Intake
+from workflow.ingest.coordinator import Intake
 
 SHUFFLED = [10, 20, 40, 30, 50, 90, 60, 70, 80]
 ORDERS = pytest.mark.parametrize(

@@ -15,8 +15,8 @@ from conftest import SMALL
 from prometheus_client.parser import text_string_to_metric_families
 
 import workflow
-from workflow.cli import main
-from workflow.journal import read_journal
+from workflow.cli.app import main
+from workflow.state.journal import read_journal
 
 ROOT = Path(__file__).parents[2]
 NOTEBOOK = ROOT / "docs" / "a-run.ipynb"

@@ -12,7 +12,7 @@ from conftest import run_in
 from pages import page
 from playwright.sync_api import sync_playwright
 
-from workflow.journal import Journal, read_journal
+from workflow.state.journal import Journal, read_journal
 
 pytestmark = pytest.mark.slow
 

@@ -13,11 +13,11 @@ import pytest
 from conftest import run_in
 from pages import page
 
-from workflow.batches import tail
-from workflow.cli import main
-from workflow.journal import Journal
-from workflow.page import beside, kept
+from workflow.cli.app import main
+from workflow.page import cache, server_main
 from workflow.page.server import FILES
+from workflow.state.journal import Journal
+from workflow.state.journal_reader import tail
 
 FEW = "source.producer.last_step=14"  # three iterations
 MARKUP = "<img src=x onerror=alert(1)>"
@@ -197,7 +197,7 @@ def test_the_losses_of_other_runs_stand_beside_those_of_a_run(tmp_path):
 
 def test_a_killed_run_is_lost_as_soon_as_its_process_is_gone(tmp_path):
     live = (
-        "import sys, time; from pathlib import Path; from workflow.journal import Journal\n"
+        "import sys, time; from pathlib import Path; from workflow.state.journal import Journal\n"
         "Journal(Path(sys.argv[1]), 'run').heartbeat(); time.sleep(600)"
     )
     place = tmp_path / "journal" / "run.jsonl"
@@ -228,10 +228,10 @@ def test_a_run_has_its_page_in_a_process_that_ends_with_it(tmp_path, small_yaml)
     ) as run:
         assert run.stdout is not None
         address = next(line for line in run.stdout if line.startswith("page: ")).split()[1]
-        assert (tmp_path / "run" / beside.URL).read_text() == address + "\n"
+        assert (tmp_path / "run" / server_main.URL).read_text() == address + "\n"
         run.stdout.read()
     assert run.returncode == 0
-    while (tmp_path / "run" / beside.URL).exists():
+    while (tmp_path / "run" / server_main.URL).exists():
         time.sleep(0.05)
     with pytest.raises(ConnectionRefusedError):
         get(address)
@@ -240,7 +240,7 @@ def test_a_run_has_its_page_in_a_process_that_ends_with_it(tmp_path, small_yaml)
 def test_the_page_beside_a_run_answers_while_it_goes_on(tmp_path):
     with Journal(tmp_path / "journal" / "run.jsonl", "run") as journal:
         journal.heartbeat()
-        process, url = beside.start(tmp_path)
+        process, url = server_main.start(tmp_path)
         with process:
             assert news_when(url, read)["state"] == "running"
             process.send_signal(signal.SIGTERM)
@@ -251,7 +251,7 @@ def test_without_a_terminal_no_port_is_opened_unasked(tmp_path, small_yaml, caps
     out = tmp_path / "run"
     assert main(["run", str(tmp_path / "small.yaml"), FEW, "--inline", "--out", str(out)]) == 0
     assert "page:" not in capsys.readouterr().out
-    assert not (out / beside.URL).exists()
+    assert not (out / server_main.URL).exists()
 
 
 def test_watching_a_page_on_a_port_that_is_taken_is_refused_in_words(tmp_path, capsys):
@@ -266,10 +266,10 @@ def test_a_long_run_without_a_page_has_one_read_along_for_whoever_opens_it_later
     with Journal(tmp_path / "journal" / "run.jsonl", "run") as journal:
         for step in range(70):
             journal.write("learner/heldout_loss", step=step, value=1.0, note="x" * 2**19)
-    live = "import sys; from workflow.page import beside; beside.keep_up(beside.Path(sys.argv[1]))"
+    live = "import sys; from workflow.page import server_main as beside; beside.keep_up(beside.Path(sys.argv[1]))"
     subprocess.run([sys.executable, "-c", live, str(tmp_path)], check=True)
-    while not (tmp_path / kept.NAME).exists():  # the run is gone: its reader keeps all, and ends
+    while not (tmp_path / cache.NAME).exists():  # the run is gone: its reader keeps all, and ends
         time.sleep(0.1)
     follower = tail(tmp_path)
-    assert kept.load(tmp_path, follower).events == 70
+    assert cache.load(tmp_path, follower).events == 70
     assert list(follower.each()) == []

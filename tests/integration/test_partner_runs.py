@@ -7,10 +7,10 @@ import partner_kit as kit
 import pytest
 import yaml
 
-from workflow import evaluate
-from workflow.checkpoint import read_checkpoint
+from workflow.driver import evaluate
 from workflow.errors import ConfigError
-from workflow.progress import Progress
+from workflow.state.checkpoint import read_checkpoint
+from workflow.utils.progress import Progress
 
 RADIATION = "2:30:2,34:60:4"
 SPECTRUM = {"use": "transforms.spectrum:LogSpectrum", "frequencies": 16}

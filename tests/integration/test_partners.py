@@ -13,16 +13,17 @@ import partner_kit as kit
 import pytest
 import stream_kit
 
-from workflow import chain as chains
-from workflow import plugins, sources, streams
-from workflow.cluster import RayHost
-from workflow.config import validate
-from workflow.inbox import Driver, Inbox, Restarts
-from workflow.intake import Intake
-from workflow.journal import Journal, read_journal
-from workflow.ledger import Fate, Ledger
-from workflow.nodes import Nodes
-from workflow.plan import plan
+from workflow import plugins, streams
+from workflow.config.loader import validate
+from workflow.driver import sources
+from workflow.driver.factory import Nodes
+from workflow.driver.plan import plan
+from workflow.ingest import chain as chains
+from workflow.ingest.coordinator import Intake
+from workflow.runtime.dispatcher import Driver, Inbox, Restarts
+from workflow.runtime.ray_executor import RayHost
+from workflow.state.journal import Journal, read_journal
+from workflow.state.ledger import Fate, Ledger
 from workflow.types import Hosting, StreamState
 
 pytestmark = pytest.mark.usefixtures("ray_session")

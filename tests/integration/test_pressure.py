@@ -14,7 +14,7 @@ import stream_kit as kit
 
 from workflow import streams
 from workflow.errors import ConfigError
-from workflow.streams.pressure import Pressure
+from workflow.streams.backpressure import Pressure
 from workflow.types import StreamState
 
 pytestmark = pytest.mark.slow

@@ -15,8 +15,8 @@ from test_openpmd_peer import told_by_peer
 from producers.khi import KelvinHelmholtz
 from producers.radiation import Radiation
 from transforms.spectrum import LogSpectrum
-from workflow import chain as chains
 from workflow import streams
+from workflow.ingest import chain as chains
 from workflow.types import Frame, Hosting, StreamState
 
 pytestmark = pytest.mark.slow

@@ -11,7 +11,7 @@ import ray._private.worker
 from ray.job_config import JobConfig
 
 from workflow.errors import ConfigError
-from workflow.ray_start import without_api_server
+from workflow.runtime.ray_start import without_api_server
 
 # Loaded by every Python process of the test, so that requests are recorded and never sent.
 RECORDER = """
@@ -26,7 +26,7 @@ requests.Session.request = record
 """
 START = """
 import psutil, ray, signal
-from workflow.ray_start import start_ray
+from workflow.runtime.ray_start import start_ray
 
 start_ray(None, 80)
 assert ray.get(ray.remote(lambda: requests.Session.request.__name__).remote()) == "record"

@@ -8,10 +8,10 @@ import stream_kit as kit
 from conftest import SMALL, small_config
 
 from workflow import streams
-from workflow.folder import describe_run
-from workflow.journal import Journal, read_journal
-from workflow.plan import plan
-from workflow.recorders import InProcesses, make_recorders
+from workflow.driver.folder import describe_run
+from workflow.driver.plan import plan
+from workflow.driver.recording import InProcesses, make_recorders
+from workflow.state.journal import Journal, read_journal
 from workflow.streams.contact import Contact
 from workflow.types import StreamState
 

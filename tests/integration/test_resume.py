@@ -13,10 +13,10 @@ import yaml
 from conftest import SMALL, run_in
 
 from tests.struck_run import strike
-from workflow.checkpoint import checkpoints
-from workflow.cli import main
-from workflow.journal import Journal, read_journal
-from workflow.resume import WENT_BY, find, take_up
+from workflow.cli.app import main
+from workflow.driver.resume import WENT_BY, find, take_up
+from workflow.state.checkpoint import checkpoints
+from workflow.state.journal import Journal, read_journal
 
 ROOT = Path(__file__).parents[2]
 OF_TIME = {  # in a summary

@@ -14,8 +14,8 @@ from transforms.select import Boxes
 from transforms.subsample import Subsample
 from workflow import streams
 from workflow.errors import StreamBroken
+from workflow.ingest.transform_actor import Transit
 from workflow.streams.tuning import _sockets
-from workflow.transit import Transit
 from workflow.types import StreamState
 
 start = test_sst.start  # a fixture

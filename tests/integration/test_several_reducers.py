@@ -5,12 +5,12 @@ import signal
 import pytest
 
 from benchmarks.averaging import COUNT, Rounds
+from workflow.aggregation.link_probe import LinkTimes
 from workflow.averaging import Cheapest, Grid
-from workflow.cluster import RayHost
 from workflow.errors import ConfigError
-from workflow.graph import InlineHost
-from workflow.journal import Journal, read_journal
-from workflow.links import LinkTimes
+from workflow.runtime.executor import InlineHost
+from workflow.runtime.ray_executor import RayHost
+from workflow.state.journal import Journal, read_journal
 
 SHORT = "source.producer.last_step=30"
 MESH = "{use: 'workflow.averaging:Mesh', rows: 2, columns: 2}"

@@ -15,9 +15,9 @@ import billow
 from learners.learner import Learner
 from tests.command_line import started, wait_for_event, wait_until
 from tests.foreign_series import config_for, write_series
-from workflow.cli import main
-from workflow.processes import lives
-from workflow.stopping import STOPS
+from workflow.cli.app import main
+from workflow.utils.processes import lives
+from workflow.utils.signals import STOPS
 
 ENDLESS = ("limits.steps_after_end=100000", "learners.count=1", "transforms.count=1")
 

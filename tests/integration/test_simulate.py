@@ -12,8 +12,8 @@ import numpy as np
 import pytest
 
 from workflow import streams
-from workflow.cli import main
-from workflow.streams.writer_note import Life, WriterNote
+from workflow.cli.app import main
+from workflow.streams.presence import Life, WriterNote
 from workflow.types import Frame, StreamState
 
 pytestmark = pytest.mark.slow

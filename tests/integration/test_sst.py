@@ -13,9 +13,9 @@ import stream_kit as kit
 
 from workflow import streams
 from workflow.errors import ConfigError, DataError, StreamTimeout
-from workflow.streams.adios import sst_parameters
+from workflow.streams.adios.engine import sst_parameters
 from workflow.streams.contact import note_of
-from workflow.streams.writer_note import Life
+from workflow.streams.presence import Life
 from workflow.types import StreamState
 
 ROOT = Path(__file__).parents[2]
@@ -175,7 +175,8 @@ def test_an_open_that_hangs_ends_its_process_with_a_reason(tmp_path, start):
     os.kill(writer.process.pid, signal.SIGSTOP)
     Path(f"{path}.writer").unlink()  # a foreign writer leaves no note
     code = (
-        "import sys; from workflow.streams import adios_read as adios_open; adios_open.GRACE_S "
+        "import sys; from workflow.streams.adios import reader as adios_read as adios_open; "
+        "adios_open.GRACE_S "
         "= 0.5\n"
         "from workflow import streams\n"
         "streams.open_reader('sst', sys.argv[1], name='a', deadline_s=0.5)"

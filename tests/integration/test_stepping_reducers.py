@@ -7,9 +7,9 @@ import numpy as np
 import pytest
 
 from tests.struck_run import strike
-from workflow.checkpoint import newest_whole, read_checkpoint
-from workflow.cli import main
+from workflow.cli.app import main
 from workflow.errors import ConfigError
+from workflow.state.checkpoint import newest_whole, read_checkpoint
 
 SHORT = "source.producer.last_step=30"
 WEIGHTS = "reducer.sends=weights"

@@ -4,7 +4,7 @@ import pytest
 
 from tests.odd_learners import Conspiring
 from workflow.errors import ConfigError, NodeLost
-from workflow.team import Member
+from workflow.training.learner_group import Member
 
 VOTES = ("learners.count=3", "replay.parts=1", "reducer.redundancy=3", "reducer.quorum=1")
 SHORT = "source.producer.last_step=40"

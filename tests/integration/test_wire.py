@@ -7,22 +7,22 @@ import threading
 import numpy as np
 import pytest
 
-from workflow import wire
 from workflow.errors import ConfigError, DataError, StreamBroken, StreamTimeout
-from workflow.wire import HEADER, Kind, Wire
+from workflow.utils import tcp
+from workflow.utils.tcp import HEADER, Kind, Wire
 
 TOKEN = "a token of this test"
 PATIENCE_S = 20.0
 
 
 def patience():
-    return wire.until(PATIENCE_S, "the test hangs")
+    return tcp.until(PATIENCE_S, "the test hangs")
 
 
 @pytest.fixture
 def pair():
     """Two ends of one connection over 127.0.0.1."""
-    with wire.listen("127.0.0.1:0") as listener:
+    with tcp.listen("127.0.0.1:0") as listener:
         near = socket.create_connection(listener.getsockname()[:2])
         far, _ = listener.accept()
     ends = Wire(near, "the far end"), Wire(far, "the near end")
@@ -33,7 +33,7 @@ def pair():
 
 @pytest.fixture
 def listener():
-    with wire.listen("127.0.0.1:0") as made:
+    with tcp.listen("127.0.0.1:0") as made:
         yield made
 
 
@@ -89,7 +89,7 @@ def test_messages_larger_than_any_buffer_cross_each_other(pair):
     ends = list(zip(pair, (b"a" * size, b"b" * size), strict=True))
     both = [
         in_a_thread(
-            lambda end=end, mine=mine: wire.exchange(
+            lambda end=end, mine=mine: tcp.exchange(
                 [end], Kind.MOVERS, [mine], limits=[size], idle=patience()
             )
         )
@@ -102,7 +102,7 @@ def test_messages_larger_than_any_buffer_cross_each_other(pair):
 
 def test_one_exchange_over_two_wires_keeps_them_apart(pair):
     near, far = pair  # a ring of one: what goes up comes back from below
-    up, down = wire.exchange(
+    up, down = tcp.exchange(
         [near, far], Kind.FIELD, [b"from near", b""], limits=[16, 16], idle=patience()
     )
     assert (up, down) == (b"", b"from near")
@@ -113,7 +113,7 @@ def receive(end):
 
 
 def exchange(end):
-    wire.exchange([end], Kind.MOVERS, [b""], limits=[100], idle=patience())
+    tcp.exchange([end], Kind.MOVERS, [b""], limits=[100], idle=patience())
 
 
 @pytest.mark.parametrize(
@@ -153,17 +153,17 @@ def test_a_cut_ends_a_wait_on_the_other_end(pair):
 def test_whoever_waits_can_give_up(pair):
     near, _ = pair
     with pytest.raises(StreamTimeout, match="gave up"):
-        near.receive(Kind.BYE, idle=wire.until(0.05, "gave up"))
+        near.receive(Kind.BYE, idle=tcp.until(0.05, "gave up"))
     with pytest.raises(StreamTimeout, match="gave up"):
-        near.send(Kind.OUTPUT, bytes(64 << 20), idle=wire.until(0.05, "gave up"))
+        near.send(Kind.OUTPUT, bytes(64 << 20), idle=tcp.until(0.05, "gave up"))
 
 
 # ---------------------------------------------------------------- who is who
 
 
 def test_who_knows_the_token_comes_in(listener):
-    accepted = in_a_thread(lambda: wire.accept(listener, TOKEN, idle=patience()))
-    caller = wire.call(address(listener), TOKEN)
+    accepted = in_a_thread(lambda: tcp.accept(listener, TOKEN, idle=patience()))
+    caller = tcp.call(address(listener), TOKEN)
     taken = accepted()
     caller.send(Kind.JOIN, b"hello")
     assert taken.receive(Kind.JOIN, idle=patience())[1] == b"hello"
@@ -172,9 +172,9 @@ def test_who_knows_the_token_comes_in(listener):
 
 
 def test_a_wrong_token_is_refused_and_both_sides_say_so(listener):
-    accepted = in_a_thread(lambda: wire.accept(listener, TOKEN, idle=patience()))
+    accepted = in_a_thread(lambda: tcp.accept(listener, TOKEN, idle=patience()))
     with pytest.raises(ConfigError, match="refused: the token is wrong"):
-        wire.call(address(listener), "another token")
+        tcp.call(address(listener), "another token")
     with pytest.raises(ConfigError, match="was refused: its token is wrong"):
         accepted()
 
@@ -191,7 +191,7 @@ def test_the_token_does_not_travel(listener):
     listener.setblocking(True)
     stolen = in_a_thread(eavesdrop)
     with pytest.raises(StreamBroken):
-        wire.call(address(listener), TOKEN)
+        tcp.call(address(listener), TOKEN)
     stolen()
     assert len(heard[0]) == HEADER.size + 64  # a challenge and a proof
     assert TOKEN.encode() not in heard[0]
@@ -209,12 +209,12 @@ def test_a_listener_that_does_not_know_the_token_is_found_out(listener):
     listener.setblocking(True)
     pretender = in_a_thread(pretend)
     with pytest.raises(ConfigError, match="does not know the token"):
-        wire.call(address(listener), TOKEN)
+        tcp.call(address(listener), TOKEN)
     pretender()
 
 
 def test_a_caller_that_speaks_something_else_is_told_apart(listener):
-    accepted = in_a_thread(lambda: wire.accept(listener, TOKEN, idle=patience()))
+    accepted = in_a_thread(lambda: tcp.accept(listener, TOKEN, idle=patience()))
     with socket.create_connection(listener.getsockname()[:2]) as sock:
         sock.sendall(struct.pack("<16s", b"GET / HTTP/1.1\r\n"))
         with pytest.raises(DataError, match="wanted a message ANSWER"):
@@ -225,9 +225,9 @@ def test_nobody_listens_is_said(listener):
     nobody = address(listener)
     listener.close()
     with pytest.raises(StreamTimeout, match=f"nobody answers at {nobody}"):
-        wire.call(nobody, TOKEN)
+        tcp.call(nobody, TOKEN)
 
 
 def test_a_taken_address_is_said(listener):
     with pytest.raises(ConfigError, match=r"cannot listen at .*port 0 takes any"):
-        wire.listen(address(listener))
+        tcp.listen(address(listener))

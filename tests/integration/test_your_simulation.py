@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from workflow.cli import main
+from workflow.cli.app import main
 
 ROOT = Path(__file__).parents[2]
 RECORDING = ROOT / "configs" / "data" / "picongpu_khi2d_growth.bp5"

@@ -5,7 +5,7 @@ import math
 
 import numpy as np
 
-from producers import pic
+from producers.solver import pic
 
 
 def make(

@@ -7,8 +7,8 @@ import numpy as np
 
 from producers import shear, units
 from producers.khi import KelvinHelmholtz
-from producers.pic import Pusher
 from producers.shear import Perturbation
+from producers.solver.pic import Pusher
 from workflow.types import Hosting
 
 GAMMA, PROTONS, PAIRS = 1.021, 1836.152672, 1.0

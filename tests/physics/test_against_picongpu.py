@@ -13,8 +13,8 @@ import numpy as np
 import pytest
 from plasma import field, lattice, put
 
-from producers import pic
 from producers.khi import KelvinHelmholtz
+from producers.solver import pic
 from producers.units import EPS0, C
 
 DATA = Path(__file__).parents[1] / "data" / "picongpu_khi2d_32x64.npz"

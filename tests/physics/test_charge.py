@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 from plasma import charge_density, current, divergence, field, make, particles, put
 
-from producers import pic
+from producers.solver import pic
 
 SPECIES = (
     pic.Species(name="e", charge=-1.0, mass=1.0),

@@ -18,9 +18,9 @@ import pytest
 
 from producers import shear, units
 from producers.khi import KelvinHelmholtz
-from producers.pic import Pusher
 from producers.settings import Start
 from producers.shear import Perturbation
+from producers.solver.pic import Pusher
 from workflow.types import Hosting
 
 pytestmark = pytest.mark.slow

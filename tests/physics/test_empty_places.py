@@ -4,8 +4,8 @@ import numpy as np
 import pytest
 from plasma import field, lattice, make, particles, put
 
-from producers import pic
-from producers.layout import LANES
+from producers.solver import pic
+from producers.solver.layout import LANES
 
 pytestmark = pytest.mark.slow
 

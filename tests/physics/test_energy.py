@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 from plasma import energy, make, put
 
-from producers import pic
+from producers.solver import pic
 
 pytestmark = pytest.mark.slow
 

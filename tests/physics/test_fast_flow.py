@@ -16,8 +16,9 @@ import pytest
 from plasma import field, lattice, make, put
 from shear_wave import FASTEST, PROTONS, ratio, wavenumber
 
-from producers import pic, shear
-from producers.pic import Shape
+from producers import shear
+from producers.solver import pic
+from producers.solver.pic import Shape
 
 pytestmark = pytest.mark.slow
 

@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 from plasma import make, particles, put
 
-from producers import pic
+from producers.solver import pic
 
 pytestmark = pytest.mark.slow
 

@@ -14,7 +14,7 @@ import pytest
 from shear_wave import FASTEST, GAMMA, PAIRS, PROTONS, amplitudes, ratio, wavenumber
 
 from producers import shear
-from producers.pic import Pusher, Shape
+from producers.solver.pic import Pusher, Shape
 
 pytestmark = pytest.mark.slow
 

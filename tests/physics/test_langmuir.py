@@ -15,7 +15,7 @@ import numpy as np
 import pytest
 from plasma import field, frequency, lattice, make, mode, put
 
-from producers import pic
+from producers.solver import pic
 
 ELECTRONS = pic.Species(name="e", charge=-1.0, mass=1.0)
 

@@ -11,7 +11,8 @@ import numpy as np
 import pytest
 from plasma import field, make
 
-from producers import pic, units
+from producers import units
+from producers.solver import pic
 
 PLACES = np.array(list(units.YEE_POSITION.values()))  # of the six components, x, y, z [cells]
 STEP = 0.57

@@ -16,7 +16,7 @@ import numpy as np
 import pytest
 from plasma import field, make, particles, put
 
-from producers import pic
+from producers.solver import pic
 
 pytestmark = pytest.mark.slow
 

@@ -21,7 +21,8 @@ import numpy as np
 import pytest
 from plasma import field, lattice, make, mode, put
 
-from producers import pic, shear
+from producers import shear
+from producers.solver import pic
 
 pytestmark = pytest.mark.slow
 

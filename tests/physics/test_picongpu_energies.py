@@ -19,9 +19,10 @@ import numpy as np
 import pytest
 from plasma import put
 
-from producers import diagnostics, pic
+from producers import diagnostics
 from producers.khi import KelvinHelmholtz
 from producers.recording import Recording
+from producers.solver import pic
 from producers.units import EPS0, C
 from workflow.types import Hosting
 

@@ -13,7 +13,7 @@ import numpy as np
 import pytest
 from plasma import make, particles, put
 
-from producers import pic
+from producers.solver import pic
 
 POSITRON = pic.Species(name="p", charge=1.0, mass=1.0)
 

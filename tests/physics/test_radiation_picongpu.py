@@ -21,10 +21,11 @@ import numpy as np
 import pytest
 
 from benchmarks import radiation_pairs as pairs
-from producers import course, pic
+from producers import simulation
 from producers.khi import KelvinHelmholtz
 from producers.radiation import Window
 from producers.shear import Perturbation
+from producers.solver import pic
 
 pytestmark = pytest.mark.slow
 
@@ -48,8 +49,8 @@ def seeded(window):
         for row in slab.rows:
             at, inside, electrons, ions = config.particles(1, row)
             at[0] = (at[0] + APART * (row >= 48)) % 48
-            pic.place(slab, course.ELECTRON, at, inside, electrons)
-            pic.place(slab, course.ION, at, inside, ions)
+            pic.place(slab, simulation.ELECTRON, at, inside, electrons)
+            pic.place(slab, simulation.ION, at, inside, ions)
 
     run = pairs.ours(
         config,

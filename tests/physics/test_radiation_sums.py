@@ -17,6 +17,7 @@ import numpy as np
 import pytest
 from charges import TOTAL, crowd, expected, field_of, intensity
 
+from producers.farfield.sums import Binned, View
 from producers.radiation import (
     Acceleration,
     FarField,
@@ -26,7 +27,6 @@ from producers.radiation import (
     Window,
     coherence,
 )
-from producers.radiation_sums import Binned, View
 from workflow.errors import DataError
 
 pytestmark = pytest.mark.slow

@@ -11,9 +11,9 @@ import numpy as np
 import pytest
 from plasma import field, make, put
 
-from producers import pic
 from producers.khi import KelvinHelmholtz
 from producers.settings import Start
+from producers.solver import pic
 from workflow.types import Hosting
 
 pytestmark = pytest.mark.slow

@@ -9,10 +9,11 @@ import numpy as np
 import pytest
 from plasma import field
 
-from producers import course, pic
+from producers import simulation
 from producers.khi import KelvinHelmholtz
-from producers.pic import Shape
 from producers.shear import Perturbation
+from producers.solver import pic
+from producers.solver.pic import Shape
 
 pytestmark = pytest.mark.slow
 
@@ -32,7 +33,7 @@ def later(grid, shape, steps):
         period=1,
     )
     slabs = pic.allocate(config.plasma, particles=NX * NY * NZ * 4, zeros=pic.private_zeros)
-    course.fill(config, 1, slabs[0])
+    simulation.fill(config, 1, slabs[0])
     for _ in range(steps):
         pic.step(slabs)
     return slabs

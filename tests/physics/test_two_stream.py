@@ -9,7 +9,8 @@ import numpy as np
 import pytest
 from plasma import field, lattice, make, mode, put, shifted
 
-from producers import pic, shear
+from producers import shear
+from producers.solver import pic
 
 BEAMS = (
     pic.Species(name="right", charge=-1.0, mass=1.0),

@@ -21,7 +21,7 @@ import numpy as np
 import pytest
 from plasma import field, lattice, make, mode, put
 
-from producers import pic
+from producers.solver import pic
 
 pytestmark = pytest.mark.slow
 

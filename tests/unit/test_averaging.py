@@ -14,8 +14,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from learners.reducers.peers import Peers
-from learners.reducers.virtual import Faults
+from learners.testing.averaging import Peers
+from learners.testing.voting import Faults
 from workflow.averaging import Cheapest, Direct, Grid, Mesh, Ring
 from workflow.averaging.cycles import longest_cycle
 from workflow.averaging.grid import (

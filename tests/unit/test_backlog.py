@@ -7,7 +7,7 @@ from hypothesis import assume, given
 from hypothesis import strategies as st
 
 from workflow.errors import ConfigError
-from workflow.streams.pressure import Backlog, Place, Pressure, check_pressure
+from workflow.streams.backpressure import Backlog, Place, Pressure, check_pressure
 
 CHOICES = ("block", "drop_oldest", "drop_newest", "latest", "spill")
 SPOOL = Path("spool")

@@ -8,7 +8,8 @@ import sys
 import numpy as np
 import pytest
 
-from workflow.checkpoint import (
+from workflow.errors import CheckpointError
+from workflow.state.checkpoint import (
     Rest,
     checkpoints,
     read_checkpoint,
@@ -16,8 +17,7 @@ from workflow.checkpoint import (
     set_aside,
     write_checkpoint,
 )
-from workflow.errors import CheckpointError
-from workflow.ledger import Bytes, Fate, Ledger, LedgerTable, fill
+from workflow.state.ledger import Bytes, Fate, Ledger, LedgerTable, fill
 from workflow.types import Key
 
 

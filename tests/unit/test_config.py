@@ -7,11 +7,11 @@ import pytest
 import yaml
 
 from benchmarks import stream_case
-from workflow.cluster import whole_gpus
-from workflow.config import Config, read_config, validate
+from workflow.config.loader import Config, read_config, validate
+from workflow.config.template import TEMPLATE
+from workflow.driver.plan import plan
 from workflow.errors import ConfigError
-from workflow.plan import plan
-from workflow.template import TEMPLATE
+from workflow.runtime.ray_executor import whole_gpus
 
 CONFIGS = Path(__file__).parents[2] / "configs"
 

@@ -9,13 +9,13 @@ import numpy as np
 import pytest
 import yaml
 
-from workflow import config_reference
-from workflow.config import Config, load_config
+from workflow.config import reference
+from workflow.config.loader import Config, load_config
+from workflow.config.template import TEMPLATE
+from workflow.driver.folder import describe_run
+from workflow.driver.plan import plan
 from workflow.errors import ConfigError
-from workflow.folder import describe_run
-from workflow.pacing import check_pacing, make_pacing
-from workflow.plan import plan
-from workflow.template import TEMPLATE
+from workflow.training.pacing import check_pacing, make_pacing
 
 ROOT = Path(__file__).parents[2]
 
@@ -229,4 +229,4 @@ def test_dict_is_loaded_like_a_file_and_not_modified(file):
 
 def test_reference_page_is_current():
     page = (ROOT / "docs" / "config.md").read_text(encoding="utf-8")
-    assert page == config_reference.render(), f"Run: {config_reference.COMMAND}"
+    assert page == reference.render(), f"Run: {reference.COMMAND}"

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from workflow.streams.contact import Contact, contact_name, flaw, look, private, strangers
-from workflow.streams.writer_note import Life, WriterNote
+from workflow.streams.presence import Life, WriterNote
 
 ROOT = Path(__file__).parents[2]
 WHOLE = (  # as ADIOS2 2.12.1 writes it, transport WAN over the loopback

@@ -11,15 +11,15 @@ import zarr
 
 from producers.recording import Recording
 from workflow import streams
-from workflow.copies import Copies
+from workflow.cli.replay import Pace
+from workflow.driver.recorder import Recorder
 from workflow.errors import ConfigError, StreamError
-from workflow.record import Recorder
-from workflow.replay import Pace
-from workflow.streams.adios_write import AdiosWriter
-from workflow.streams.archive_log import LOG
-from workflow.streams.openpmd import GlobalArray
-from workflow.streams.openpmd_layout import lay_out
-from workflow.streams.openpmd_read import copy_of
+from workflow.streams.adios.writer import AdiosWriter
+from workflow.streams.archive.log import LOG
+from workflow.streams.copier import Copies
+from workflow.streams.openpmd.iteration import copy_of
+from workflow.streams.openpmd.layout import lay_out
+from workflow.streams.openpmd.schema import GlobalArray
 from workflow.types import Hosting, StreamState
 
 REAL = {
@@ -219,7 +219,7 @@ def test_a_full_disk_ends_the_recording_with_a_name_and_leaves_the_rest_readable
     def full(*arguments):
         raise OSError(28, "No space left on device")
 
-    monkeypatch.setattr("workflow.streams.archive_array.os.pwrite", full)
+    monkeypatch.setattr("workflow.streams.archive.array.os.pwrite", full)
     with pytest.raises(StreamError, match="No space left"):
         recorder.turn()
     monkeypatch.undo()

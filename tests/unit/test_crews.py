@@ -6,14 +6,14 @@ import pytest
 
 from learners.reducers import mean
 from learners.reducers.averager import Averager
-from learners.reducers.checked import CheckedReducer
 from learners.reducers.reducer import Reducer
+from learners.reducers.replica import CheckedReducer
 from tests.reducing_kit import NAMES, Reducing, use_fake_clock
-from workflow.adding import SeveralReducers
+from workflow.aggregation.replicated import CheckedCrews, CheckedReducers
+from workflow.aggregation.sharded import SeveralReducers
 from workflow.averaging import Direct
-from workflow.checking import CheckedCrews, CheckedReducers
 from workflow.digests import digest_of
-from workflow.journal import Journal
+from workflow.state.journal import Journal
 
 
 class Crews(Reducing):

@@ -3,13 +3,14 @@
 import numpy as np
 import pytest
 
-from producers import hosts, link, pic
-from producers.course import fill
 from producers.khi import KelvinHelmholtz
-from producers.layout import DOWN, GUARD, UP
+from producers.parallel import halo, hosts
 from producers.settings import Start
+from producers.simulation import fill
+from producers.solver import pic
+from producers.solver.layout import DOWN, GUARD, UP
 from workflow.errors import DataError
-from workflow.wire import Kind
+from workflow.utils.tcp import Kind
 
 
 class NoWire:
@@ -56,7 +57,7 @@ def halves():
 
 def edges(view):
     slabs, own = view
-    found = link.edges(slabs, own, below=NoWire(), above=NoWire())
+    found = halo.edges(slabs, own, below=NoWire(), above=NoWire())
     assert sorted(found) == [own.start, own.stop - 1]
     (down,), (up,) = found[own.start], found[own.stop - 1]
     return down, up
@@ -128,7 +129,7 @@ def test_a_mover_to_no_cell_of_ours_is_refused(halves, cell):
 
 def test_one_slab_has_both_edges_of_its_host():
     slabs = empty(plasma(ranks=2))
-    (both,) = link.edges(slabs, range(1, 2), below=NoWire(), above=NoWire()).values()
+    (both,) = halo.edges(slabs, range(1, 2), below=NoWire(), above=NoWire()).values()
     assert [(edge.own.index, edge.other.index, edge.way) for edge in both] == [
         (1, 0, DOWN),
         (1, 0, UP),

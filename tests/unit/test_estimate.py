@@ -10,10 +10,10 @@ from producers.khi import KelvinHelmholtz
 from producers.radiation import Radiation
 from producers.recording import Recording
 from workflow import streams
-from workflow.config import read_config
+from workflow.config.loader import read_config
+from workflow.driver.estimate import estimate
+from workflow.driver.plan import plan
 from workflow.errors import ConfigError
-from workflow.estimate import estimate
-from workflow.plan import plan
 from workflow.types import Hosting
 
 CELLS, PARTICLES = 16 * 32, 16 * 32 * 4

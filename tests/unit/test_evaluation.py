@@ -5,10 +5,10 @@ import pytest
 import torch
 
 from learners.autoencoder import PointCloudVAE
-from learners.evaluation import measures
+from learners.evaluation import metrics
 from learners.evaluation.baselines import Known, Linear, Nearest, RegionMean
-from learners.evaluation.guesses import Scale, Trained
-from learners.evaluation.judgement import Judgement, by_region, by_time, markdown
+from learners.evaluation.evaluator import Judgement, by_region, by_time, markdown
+from learners.evaluation.predictors import Scale, Trained
 from learners.evaluation.regions import regions
 from learners.inversion import SpectrumInversion
 from learners.snapshots import weights_of
@@ -48,30 +48,28 @@ def test_a_shifted_cloud_is_as_far_as_it_was_shifted(power, copies):
     truth = np.random.default_rng(0).normal(size=40)
     shifted = np.stack([np.repeat(truth, copies) + shift for shift in (0.0, 0.3, -2.0)])
     np.testing.assert_allclose(
-        measures.wasserstein(shifted, truth, power), [0, 0.3, 2.0], atol=1e-12
+        metrics.wasserstein(shifted, truth, power), [0, 0.3, 2.0], atol=1e-12
     )
 
 
 def test_wasserstein_by_hand():
     """A quarter of the mass goes 1 far; or all of one point 3 and 4 far."""
-    assert measures.wasserstein(np.array([0.0, 1.0]), np.array([0, 0, 0, 1.0]), 1) == 0.25
-    assert measures.wasserstein(np.array([0.0, 1.0]), np.array([0, 0, 0, 1.0]), 2) == 0.5
-    assert measures.wasserstein(np.array([7.0]), np.array([4.0, 3.0]), 2) == pytest.approx(
-        12.5**0.5
-    )
+    assert metrics.wasserstein(np.array([0.0, 1.0]), np.array([0, 0, 0, 1.0]), 1) == 0.25
+    assert metrics.wasserstein(np.array([0.0, 1.0]), np.array([0, 0, 0, 1.0]), 2) == 0.5
+    assert metrics.wasserstein(np.array([7.0]), np.array([4.0, 3.0]), 2) == pytest.approx(12.5**0.5)
 
 
 def test_chamfer_counts_both_ways():
     truth = np.array([[0.0, 0, 0], [1.0, 0, 0]])
-    found = measures.chamfer(np.array([truth, truth[[0, 0]], truth + np.array([0, 3, 4])]), truth)
+    found = metrics.chamfer(np.array([truth, truth[[0, 0]], truth + np.array([0, 3, 4])]), truth)
     np.testing.assert_allclose(found, [0, 0.5, 10], atol=1e-6)
 
 
 def test_direction_counts_every_draw_and_no_box_at_rest():
     clouds = np.stack([cloud_at(v) for v in (0.2, 0.1, -0.2, 0.3)])
-    assert measures.direction_right(clouds, cloud_at(0.2)) == 0.75
+    assert metrics.direction_right(clouds, cloud_at(0.2)) == 0.75
     assert np.isnan(
-        measures.direction_right(clouds, np.concatenate([cloud_at(0.2), cloud_at(-0.2)]))
+        metrics.direction_right(clouds, np.concatenate([cloud_at(0.2), cloud_at(-0.2)]))
     )
 
 
@@ -85,18 +83,18 @@ def test_a_perfect_posterior_covers_as_often_as_it_says(draws):
     found = []
     for _ in range(2000):
         clouds = rng.normal(size=(draws + 1, 5, 3)) + rng.normal(size=(draws + 1, 1, 3))
-        found.append(measures.covered(clouds[1:], clouds[0]))
-    assert np.mean(found) == pytest.approx(measures.nominal(draws), abs=0.015)
-    assert measures.nominal(draws) == pytest.approx(0.8, abs=0.01)
+        found.append(metrics.covered(clouds[1:], clouds[0]))
+    assert np.mean(found) == pytest.approx(metrics.nominal(draws), abs=0.015)
+    assert metrics.nominal(draws) == pytest.approx(0.8, abs=0.01)
 
 
 def test_a_posterior_that_is_too_sure_does_not_cover():
     truth = cloud_at(0.2)
     sure = np.stack([cloud_at(0.1, seed=i) for i in range(19)])
     vague = np.stack([cloud_at(0.2 + 0.01 * (i - 9), seed=i) for i in range(19)])
-    assert measures.covered(sure, truth) < 0.9
-    assert measures.width(sure) < 0.001 < 0.1 < measures.width(vague) < 0.18
-    assert np.isnan(measures.covered(sure[:1], truth))
+    assert metrics.covered(sure, truth) < 0.9
+    assert metrics.width(sure) < 0.001 < 0.1 < metrics.width(vague) < 0.18
+    assert np.isnan(metrics.covered(sure[:1], truth))
 
 
 # ---------------------------------------------------------------- regions

@@ -5,9 +5,9 @@ import subprocess
 
 import pytest
 
-from workflow.faults import Faults
-from workflow.journal import Journal, read_journal
-from workflow.sections import Fault
+from workflow.config.schema import Fault
+from workflow.runtime.faults import Faults
+from workflow.state.journal import Journal, read_journal
 
 
 @pytest.fixture

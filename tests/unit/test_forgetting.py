@@ -10,9 +10,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from workflow.errors import CheckpointError
-from workflow.forgetting import ForgettingMatrix
-from workflow.journal import read_journal
-from workflow.view import LiveView
+from workflow.monitor.terminal import LiveView
+from workflow.state.forgetting import ForgettingMatrix
+from workflow.state.journal import read_journal
 
 
 def filled(*measurements):

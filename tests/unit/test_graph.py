@@ -5,10 +5,10 @@ import time
 import pytest
 
 from tests.fake_clock import FakeClock
-from workflow.cluster import _Actor
 from workflow.errors import BillowError, CheckpointError, NodeLost
-from workflow.graph import InlineHost, Joined, Many, arrange, flatten
-from workflow.inbox import Inbox, Restarts, if_dead
+from workflow.runtime.dispatcher import Inbox, Restarts, if_dead
+from workflow.runtime.executor import InlineHost, Joined, Many, arrange, flatten
+from workflow.runtime.ray_executor import _Actor
 
 
 class Lasting:

@@ -28,7 +28,7 @@ from learners.reducers import (
     median,
 )
 from learners.reducers.bounds import guarantee
-from learners.reducers.spacing import squared_distances
+from learners.reducers.pairwise import squared_distances
 from workflow.errors import DataError
 
 ATTACKS = [

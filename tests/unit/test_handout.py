@@ -2,7 +2,7 @@
 
 from transforms.spectrum import LogSpectrum
 from workflow.errors import StreamBroken
-from workflow.handout import Handout
+from workflow.ingest.secondary_actor import Handout
 from workflow.streams.contact import Contact
 from workflow.types import Box, Dropped, StreamState
 

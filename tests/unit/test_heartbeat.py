@@ -5,14 +5,14 @@ import time
 import pytest
 
 from tests.fake_clock import FakeClock
-from workflow import vitals
-from workflow.journal import HEARTBEAT, Journal, read_journal
-from workflow.vitals import Heartbeat
+from workflow.state import liveness
+from workflow.state.journal import HEARTBEAT, Journal, read_journal
+from workflow.state.liveness import Heartbeat
 
 
 @pytest.mark.serial
 def test_it_beats_by_itself_or_in_turns(tmp_path, monkeypatch):
-    monkeypatch.setattr(vitals, "EVERY_S", 0.01)
+    monkeypatch.setattr(liveness, "EVERY_S", 0.01)
 
     def beats():
         return sum(event["event"] == HEARTBEAT for event in read_journal(journal.path))

@@ -5,12 +5,13 @@ import pytest
 
 from transforms.history import History
 from transforms.spectrum import LogSpectrum
-from workflow import chain, evaluate
-from workflow.config import read_config
+from workflow.config.loader import read_config
+from workflow.driver import evaluate
+from workflow.driver.plan import plan
 from workflow.errors import ConfigError
-from workflow.plan import plan
-from workflow.progress import Progress
+from workflow.ingest import chain
 from workflow.types import Box, Frame
+from workflow.utils.progress import Progress
 
 
 def frame(iteration, value, box=0):

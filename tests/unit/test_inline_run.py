@@ -10,7 +10,7 @@ import pytest
 from producers.khi import KelvinHelmholtz
 from producers.settings import Start
 from workflow.errors import ConfigError
-from workflow.ledger import Fate
+from workflow.state.ledger import Fate
 from workflow.types import Box, Key
 
 

@@ -17,7 +17,7 @@ from learners.learner import Learner
 from learners.losses import mmd
 from learners.optimizers import Adam
 from workflow import plugins
-from workflow.config import read_config
+from workflow.config.loader import read_config
 from workflow.errors import ConfigError
 from workflow.types import Batch, Key
 

@@ -16,9 +16,9 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from workflow.batches import Tail, tail
 from workflow.errors import DataError
-from workflow.journal import Journal, encode, number, read_journal
+from workflow.state.journal import Journal, encode, number, read_journal
+from workflow.state.journal_reader import Tail, tail
 from workflow.types import Key, StreamState
 
 
@@ -114,7 +114,7 @@ def test_every_event_is_on_the_file_before_write_returns_even_for_kill_9(tmp_pat
     code = (
         "import sys, os, signal\n"
         "from pathlib import Path\n"
-        "from workflow.journal import Journal\n"
+        "from workflow.state.journal import Journal\n"
         "j = Journal(Path(sys.argv[1]) / 'journal' / 'x.jsonl', 'x')\n"
         "for i in range(500): j.write('test/count', value=i)\n"
         "os.kill(os.getpid(), signal.SIGKILL)\n"
@@ -128,7 +128,7 @@ def test_held_events_are_written_in_time_though_who_said_them_says_no_more(tmp_p
     code = (
         "import sys, os, signal, time\n"
         "from pathlib import Path\n"
-        "from workflow.journal import Journal\n"
+        "from workflow.state.journal import Journal\n"
         "j = Journal(Path(sys.argv[1]) / 'journal' / 'x.jsonl', 'x', hold_s=0.05)\n"
         "for i in range(500): j.write('test/count', value=i)\n"
         "until = time.monotonic() + 2\n"

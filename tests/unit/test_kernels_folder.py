@@ -15,13 +15,24 @@ PACKAGE = Path(producers.__file__).parent
 
 @pytest.fixture
 def package(tmp_path):
-    for file in PACKAGE.glob("*.py"):
-        shutil.copy(file, tmp_path)
-    return tmp_path
+    return shutil.copytree(
+        PACKAGE, tmp_path / "producers", ignore=shutil.ignore_patterns("__pycache__")
+    )
 
 
 @pytest.mark.parametrize(
-    "file", ["pushing.py", "splines.py", "unrolled.py", "layout.py", "vectors.py"]
+    "file",
+    [
+        "stuart.py",
+        "farfield/bins.py",
+        "farfield/kernels.py",
+        "solver/kernels.py",
+        "solver/layout.py",
+        "solver/push.py",
+        "solver/splines.py",
+        "solver/unrolled.py",
+        "solver/vectors.py",
+    ],
 )
 def test_a_change_of_what_kernels_call_has_a_folder_of_its_own(package, file):
     before = producers.kernels_folder(package)

@@ -12,12 +12,13 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from producers import ranks, shear
+from producers import shear
 from producers.khi import KelvinHelmholtz
-from producers.pic import Shape
+from producers.parallel import ranks
 from producers.settings import Start
 from producers.setup import lattice
 from producers.shear import Perturbation
+from producers.solver.pic import Shape
 from workflow import plugins
 from workflow.errors import ConfigError, NodeLost
 from workflow.types import Hosting

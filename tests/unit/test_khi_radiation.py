@@ -10,9 +10,9 @@ from producers.khi import KelvinHelmholtz
 from producers.radiation import FormFactor, Method, Radiation, Window
 from producers.settings import Start
 from transforms.spectrum import LogSpectrum
-from workflow import chain as chains
 from workflow import plugins, streams
 from workflow.errors import ConfigError
+from workflow.ingest import chain as chains
 from workflow.streams import MemoryStream
 from workflow.types import Frame, Hosting
 

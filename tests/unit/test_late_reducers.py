@@ -5,7 +5,7 @@ from functools import partial
 import pytest
 
 from tests.reducing_kit import Reducing, use_fake_clock
-from workflow.journal import Journal
+from workflow.state.journal import Journal
 
 
 @pytest.fixture

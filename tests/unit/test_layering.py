@@ -14,11 +14,11 @@ ALLOWED = {
     "learners": {"workflow", "learners"},
 }
 ENGINES = {  # third-party engine -> the files that may know it
-    "ray": ("workflow/cluster.py",),
+    "ray": ("workflow/runtime/ray_executor.py",),
     "adios2": ("workflow/streams/adios",),
     "zarr": ("workflow/streams/archive",),
     "numcodecs": ("workflow/streams/archive",),
-    "openpmd_api": ("workflow/streams/openpmd_api_room.py",),
+    "openpmd_api": ("workflow/streams/hdf5_main.py",),
     "torch": ("learners/",),
 }
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from workflow.ledger import Fate, Ledger
+from workflow.state.ledger import Fate, Ledger
 from workflow.types import Key
 
 

@@ -11,15 +11,15 @@ import numpy as np
 import pytest
 
 import workflow
-from workflow.batches import events_of
 from workflow.errors import DataError
-from workflow.journal import RESUME, Journal, read_journal
-from workflow.load import Columns
+from workflow.monitor.run_data import Columns
+from workflow.state.journal import RESUME, Journal, read_journal
+from workflow.state.journal_reader import events_of
 
 WRITER = """
 import itertools, sys
 from pathlib import Path
-from workflow.journal import Journal
+from workflow.state.journal import Journal
 journal = Journal(Path(sys.argv[1]) / "journal" / "run.jsonl", "run")
 journal.write("run/start", pid=0, name="killed")
 journal.heartbeat()

@@ -5,7 +5,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from producers import pictures
+from producers import plots
 from producers.khi import KelvinHelmholtz
 from producers.observer import Observer
 from producers.shear import Perturbation
@@ -95,9 +95,9 @@ def test_an_album_keeps_pictures_evenly_and_the_newest():
 
 def test_the_pictures_shown_begin_where_there_is_something_to_see():
     album = [picture(i) for i in (0, 0, 0, 0, 50, 60, 80, 100)]
-    assert [p.iteration for p in pictures.instants(album)] == [50, 60, 80, 100]
-    assert [p.iteration for p in pictures.instants(album[:3])] == [0, 0, 0]
-    assert len(pictures.instants(album[:1])) == 1
+    assert [p.iteration for p in plots.instants(album)] == [50, 60, 80, 100]
+    assert [p.iteration for p in plots.instants(album[:3])] == [0, 0, 0]
+    assert len(plots.instants(album[:1])) == 1
 
 
 @pytest.mark.slow

@@ -8,10 +8,10 @@ import pytest
 import stream_kit as kit
 
 from workflow.errors import ConfigError, DataError
-from workflow.streams.openpmd import check_encoding, hosts_of, root_attributes
-from workflow.streams.openpmd_layout import lay_out, rank_table
-from workflow.streams.openpmd_read import Iteration
-from workflow.streams.openpmd_step import Notices, attribute_of, iterations_of
+from workflow.streams.openpmd.iteration import Iteration
+from workflow.streams.openpmd.layout import lay_out, rank_table
+from workflow.streams.openpmd.schema import check_encoding, hosts_of, root_attributes
+from workflow.streams.openpmd.step import Notices, attribute_of, iterations_of
 from workflow.types import Dropped, Unit
 
 

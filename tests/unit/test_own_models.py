@@ -11,10 +11,10 @@ from learners import surrogate
 from learners.learner import Learner
 from learners.networks import here
 from learners.optimizers import SGD, Adam
-from learners.reducers.stepping import cut, step
+from learners.reducers.optimizer_shard import cut, step
 from tests.own_models import Odd, Own, Scheduled
 from tests.unit.test_learner import batch, update
-from workflow.cli import main
+from workflow.cli.app import main
 from workflow.errors import ConfigError
 
 OWN = "learners.model={use: 'tests.own_models:Own'}"

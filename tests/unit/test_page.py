@@ -7,13 +7,13 @@ import math
 import numpy as np
 import pytest
 
-from workflow.batches import sampled, tail
-from workflow.journal import Journal, encode
-from workflow.page import kept, picture
+from workflow.monitor.thumbnails import pictured
+from workflow.page import cache, state
 from workflow.page.charts import CURVES, About, Chart, Lanes, Slope
-from workflow.page.picture import Picture
 from workflow.page.series import Series
-from workflow.pictures import pictured
+from workflow.page.state import Picture
+from workflow.state.journal import Journal, encode
+from workflow.state.journal_reader import sampled, tail
 
 ABOUT = About(name="learning/x", title="x", unit="m", meaning="", nothing="")
 
@@ -200,7 +200,7 @@ def test_what_is_lost_has_its_reason_and_the_ledger_adds_up(tmp_path):
 ODD = (None, -1, 2**70, 1e300, "NaN", "Infinity", "<b>\x1b[31m", [], {}, {"a": []}, {"": 1}, True)
 
 
-@pytest.mark.parametrize("name", sorted(picture._TAKE))
+@pytest.mark.parametrize("name", sorted(state._TAKE))
 def test_the_page_outlives_whatever_an_event_holds(tmp_path, name):
     run = Picture(tmp_path)
     fields = (
@@ -258,10 +258,10 @@ def known_of(folder):
 
 def test_a_page_goes_on_from_what_was_kept_as_if_it_had_read_all(tmp_path):
     a_journal(tmp_path, range(100))
-    kept.save(tmp_path, *known_of(tmp_path))
+    cache.save(tmp_path, *known_of(tmp_path))
     a_journal(tmp_path, range(100, 110))
     follower = tail(tmp_path)
-    known = kept.load(tmp_path, follower)
+    known = cache.load(tmp_path, follower)
     new = list(follower.each())
     assert len(new) == 40
     for line in new:
@@ -275,8 +275,8 @@ def test_a_page_goes_on_from_what_was_kept_as_if_it_had_read_all(tmp_path):
 @pytest.mark.parametrize("how", ["resumed", "another run", "torn", "nonsense", "older", "huge"])
 def test_what_was_kept_and_does_not_fit_is_not_used(tmp_path, how):
     a_journal(tmp_path, range(100))
-    kept.save(tmp_path, *known_of(tmp_path))
-    file, lines = tmp_path / kept.NAME, tmp_path / "journal" / "run.jsonl"
+    cache.save(tmp_path, *known_of(tmp_path))
+    file, lines = tmp_path / cache.NAME, tmp_path / "journal" / "run.jsonl"
     if how == "resumed":
         with Journal(lines, "run") as journal:
             journal.write("run/resume", since=500, after=0, stream="khi")
@@ -295,7 +295,7 @@ def test_what_was_kept_and_does_not_fit_is_not_used(tmp_path, how):
     else:
         file.write_bytes(file.read_bytes().replace(b'"code": ', b'"code": 1'))
     follower = tail(tmp_path)
-    assert kept.load(tmp_path, follower) is None
+    assert cache.load(tmp_path, follower) is None
     assert follower.size() == 0
 
 

@@ -8,9 +8,9 @@ import pytest
 import stream_kit as kit
 
 from workflow.errors import StreamBroken
-from workflow.streams import parcel
-from workflow.streams.parcel import Parcel
-from workflow.streams.pressure import IN_AN_ARCHIVE
+from workflow.streams.backpressure import IN_AN_ARCHIVE
+from workflow.streams.ipc import shared_memory
+from workflow.streams.ipc.shared_memory import Parcel
 from workflow.streams.spool import Spool
 
 
@@ -26,8 +26,8 @@ def test_frames_arrive_as_they_were_and_the_memory_serves_again(line):
     for iteration in kit.ITERATIONS:
         packed.pack(kit.frames(iteration))
         packed.send(line[0])
-        kind, got = parcel.receive(line[1])
-        assert kind == parcel.PUT
+        kind, got = shared_memory.receive(line[1])
+        assert kind == shared_memory.PUT
         for frame, wanted in zip(got, kit.frames(iteration), strict=True):
             assert replace(frame, arrays={}) == replace(wanted, arrays={})
             assert frame.arrays.keys() == wanted.arrays.keys()
@@ -49,7 +49,7 @@ def test_arrays_of_one_number_and_strided_ones_travel_too(line):
     packed.pack(arrays)
     assert packed._table[0] + packed._table[1] < 10_000
     packed.send(line[0])
-    _, got = parcel.receive(line[1])
+    _, got = shared_memory.receive(line[1])
     for name, array in arrays.items():
         assert got[name].dtype == array.dtype
         np.testing.assert_array_equal(got[name], array)
@@ -59,11 +59,11 @@ def test_arrays_of_one_number_and_strided_ones_travel_too(line):
 
 
 def test_orders_without_an_object_and_a_sender_that_is_gone(line):
-    parcel.order(line[0], parcel.END)
-    assert parcel.receive(line[1]) == (parcel.END, None)
+    shared_memory.order(line[0], shared_memory.END)
+    assert shared_memory.receive(line[1]) == (shared_memory.END, None)
     line[0].close()
     with pytest.raises(StreamBroken, match="goodbye"):
-        parcel.receive(line[1])
+        shared_memory.receive(line[1])
 
 
 def test_what_waits_on_disk_comes_back_bit_equal_and_in_order_and_leaves_nothing_behind(tmp_path):

@@ -3,14 +3,14 @@
 import pytest
 import yaml
 
-from workflow.config import read_config
+from workflow.config.loader import read_config
+from workflow.config.template import TEMPLATE
+from workflow.driver.estimate import estimate
+from workflow.driver.plan import plan
+from workflow.driver.sources import partner_reader
 from workflow.errors import ConfigError
-from workflow.estimate import estimate
-from workflow.handout import counterparts
-from workflow.plan import plan
-from workflow.sources import partner_reader
+from workflow.ingest.secondary_actor import counterparts
 from workflow.streams.series_files import files_of
-from workflow.template import TEMPLATE
 from workflow.types import Box
 
 MAIN = [Box(index=i, offset=(0, 8 * i), extent=(4, 8)) for i in range(3)]

@@ -93,8 +93,8 @@ def test_a_wrong_field_is_named_with_what_was_wanted(values, says):
     [
         ("workflow.nothing:X", "there is no module 'workflow.nothing'"),
         ("nowhere.at.all:X", "there is no module 'nowhere.at.all'"),
-        ("workflow.config:Confg", "has no 'Confg'. Did you mean 'Config'"),
-        ("workflow.config", "must have the form 'package.module:Name'"),
+        ("workflow.config.loader:Confg", "has no 'Confg'. Did you mean 'Config'"),
+        ("workflow.config.loader", "must have the form 'package.module:Name'"),
         (3, "must have the form 'package.module:Name'"),
     ],
 )

@@ -8,8 +8,8 @@ import time
 
 import pytest
 
-from workflow.processes import birth_in, birth_of, stat_of
-from workflow.streams.writer_note import Presence
+from workflow.streams.presence import Presence
+from workflow.utils.processes import birth_in, birth_of, stat_of
 
 pytestmark = pytest.mark.slow
 

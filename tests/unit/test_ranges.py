@@ -8,8 +8,8 @@ from hypothesis import strategies as st
 from transforms.phase_space import PhaseSpace
 from transforms.select import Boxes
 from transforms.subsample import Subsample
-from workflow import chain as chains
 from workflow.errors import ConfigError
+from workflow.ingest import chain as chains
 from workflow.ranges import Spread, cut
 from workflow.types import Key
 

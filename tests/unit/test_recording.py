@@ -13,9 +13,9 @@ import pytest
 from producers.recording import Recording, shifted
 from transforms.phase_space import PhaseSpace
 from transforms.subsample import Subsample
-from workflow import chain as chains
 from workflow import plugins, streams
 from workflow.errors import ConfigError, DataError, StreamBroken
+from workflow.ingest import chain as chains
 from workflow.protocols import Producer
 from workflow.types import Box, Frame, Grid, Hosting, Sample, Series, Unit
 

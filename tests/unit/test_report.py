@@ -10,16 +10,16 @@ import numpy as np
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from workflow.cli import main
-from workflow.csv_files import write_csv
-from workflow.journal import Journal
-from workflow.load import load_run
-from workflow.metrics import METRICS, Endpoint, text_of
-from workflow.png_files import write_png
-from workflow.report_html import html_of
-from workflow.svg import HEIGHT, Line, chart, thinned
-from workflow.tally import Tally
-from workflow.vitals import RunState
+from workflow.cli.app import main
+from workflow.monitor.csv_files import write_csv
+from workflow.monitor.prometheus import METRICS, Endpoint, text_of
+from workflow.monitor.report_html import html_of
+from workflow.monitor.run_data import load_run
+from workflow.monitor.run_stats import Tally
+from workflow.monitor.svg import HEIGHT, Line, chart, thinned
+from workflow.page.png_files import write_png
+from workflow.state.journal import Journal
+from workflow.state.liveness import RunState
 
 EVIL = "</title></style></pre><script>alert('1')</script>\"><b onclick=x>\x1b[31m\n=1+2 ünï"
 

@@ -24,7 +24,7 @@ from learners.reducers import (
     median,
 )
 from learners.reducers.averager import Averager
-from learners.reducers.spacing import squared_distances
+from learners.reducers.pairwise import squared_distances
 from workflow.errors import ConfigError, DataError
 
 SIZES = [(5, 1), (9, 2), (11, 2), (15, 3)]

@@ -8,8 +8,8 @@ import pytest
 import learners.reducers as reducers
 from learners.reducers import Mean, Median, TrimmedMean, mean, median, trimmed_mean
 from learners.reducers.rules import comparators
+from workflow.driver.plan import _rule
 from workflow.errors import ConfigError, DataError
-from workflow.plan import _rule
 
 
 def offers(k, d=20_011, seed=1):

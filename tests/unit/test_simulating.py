@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 
 from producers.khi import KelvinHelmholtz
-from workflow import simulate
-from workflow.config import read_config
+from workflow.cli import simulate
+from workflow.config.loader import read_config
 from workflow.errors import ConfigError
 from workflow.types import Frame, Hosting
 

@@ -4,9 +4,9 @@ import numpy as np
 import pytest
 import stream_kit as kit
 
-from workflow.streams.adios_index import MOST, Recall, changed_text, index_of
-from workflow.streams.openpmd import PATCHES
-from workflow.streams.openpmd_layout import lay_out
+from workflow.streams.adios.index import MOST, Recall, changed_text, index_of
+from workflow.streams.openpmd.layout import lay_out
+from workflow.streams.openpmd.schema import PATCHES
 from workflow.streams.tuning import BLOCKS, CACHE, TUNABLES, for_readers
 
 

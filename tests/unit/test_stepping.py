@@ -5,7 +5,7 @@ import pytest
 import torch
 
 from learners.optimizers import SGD, Adam
-from learners.reducers.stepping import cut, joined, step
+from learners.reducers.optimizer_shard import cut, joined, step
 from learners.snapshots import OptimizerState, set_gradient, weights_of
 from workflow.types import Update
 

@@ -7,7 +7,7 @@ import pytest
 
 from producers import survey
 from producers.survey import Survey, density_of
-from workflow.pictures import momenta, pixels_of
+from workflow.monitor.thumbnails import momenta, pixels_of
 from workflow.streams.memory import MemoryStream
 from workflow.types import Box, Frame, Unit
 

@@ -18,8 +18,8 @@ from transforms.phase_space import PhaseSpace
 from transforms.select import Boxes
 from transforms.spectrum import LogSpectrum
 from transforms.subsample import Subsample, draw
-from workflow import chain as chains
 from workflow.errors import ConfigError, DataError
+from workflow.ingest import chain as chains
 from workflow.types import Box, Dropped, Frame, Sample, Unit
 
 DATA = Path(__file__).parents[1] / "data"

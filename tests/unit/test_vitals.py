@@ -8,9 +8,9 @@ import time
 
 import pytest
 
-from workflow.journal import Journal
-from workflow.processes import own_process
-from workflow.vitals import LISTEN_S, Pulse, run_state, settled_state
+from workflow.state.journal import Journal
+from workflow.state.liveness import LISTEN_S, Pulse, run_state, settled_state
+from workflow.utils.processes import own_process
 
 
 def journal_in(folder):

@@ -11,8 +11,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from learners.attacks import Constant, NotANumber, SignFlip
-from learners.liars import Forger, Honest, Liar, Quitter, Strategist
-from learners.reducers.virtual import Faults, VirtualRun
+from learners.testing.byzantine import Forger, Honest, Liar, Quitter, Strategist
+from learners.testing.voting import Faults, VirtualRun
 from workflow.votes.ballots import PROVEN
 from workflow.votes.evidence import Evidence
 from workflow.votes.placements import Fixed, Redrawn

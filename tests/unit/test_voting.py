@@ -5,10 +5,10 @@ from types import SimpleNamespace
 import pytest
 
 from workflow.errors import QuorumError
+from workflow.training.voting import Voting
 from workflow.votes.evidence import Exclusion
 from workflow.votes.placements import Redrawn
 from workflow.votes.redundancy import Always
-from workflow.voting import Voting
 
 
 def test_too_few_learners_that_can_be_trusted_end_the_run_with_the_reason():

@@ -16,10 +16,10 @@ import time
 import pytest
 from rich.console import Console
 
-from workflow.curve import BLOCKS, PLAIN, Curve, sparkline
-from workflow.journal import Journal
-from workflow.tally import Digests, clean
-from workflow.watch import LiveView, watch
+from workflow.monitor.curve import BLOCKS, PLAIN, Curve, sparkline
+from workflow.monitor.run_stats import Digests, clean
+from workflow.monitor.watch import LiveView, watch
+from workflow.state.journal import Journal
 
 
 def screen(*, terminal=True, width=100, encoding="utf-8"):

@@ -13,11 +13,11 @@ from typing import Any, Literal
 
 import numpy as np
 
-from workflow.csv_files import cell
-from workflow.journal import Event, number
+from workflow.monitor.csv_files import cell
+from workflow.monitor.run_stats import clean
+from workflow.monitor.thumbnails import pixels_of
 from workflow.page.series import KEPT, Series
-from workflow.pictures import pixels_of
-from workflow.tally import clean
+from workflow.state.journal import Event, number
 
 CURVES = 16  # in one chart; more cannot be told apart
 FEWER = 2**17  # points that are kept of a curve that is no loss

@@ -7,10 +7,10 @@ from dataclasses import replace
 
 import numpy as np
 
-from workflow.journal import Event, number
+from workflow.monitor.run_stats import clean, rate_of, step_of, whole
+from workflow.monitor.thumbnails import axis_of, pixels_of
 from workflow.page.charts import Album, Chart, Told, numbers
-from workflow.pictures import axis_of, pixels_of
-from workflow.tally import clean, rate_of, step_of, whole
+from workflow.state.journal import Event, number
 from workflow.types import Array
 
 PHASES = ("first quarter", "second quarter", "third quarter", "newest quarter")

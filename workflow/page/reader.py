@@ -13,12 +13,12 @@ from contextlib import suppress
 from itertools import islice
 from pathlib import Path
 
-from workflow.batches import sampled, tail
-from workflow.csv_files import cell
-from workflow.journal import RESUME
-from workflow.page import kept
+from workflow.monitor.csv_files import cell
+from workflow.page import cache
 from workflow.page.charts import WIDEST, Told
-from workflow.page.picture import Picture
+from workflow.page.state import Picture
+from workflow.state.journal import RESUME
+from workflow.state.journal_reader import sampled, tail
 
 log = logging.getLogger(__name__)
 
@@ -146,7 +146,7 @@ class Reader:
         if not self._tried:
             self._tried = True
             with self._lock:
-                self._picture = kept.load(self._folder, self._tail) or self._picture
+                self._picture = cache.load(self._folder, self._tail) or self._picture
                 self._kept_size = self._tail.size()
             if self._tail.unread() > 4 * KEEP_BYTES:
                 self._glance()
@@ -168,7 +168,7 @@ class Reader:
         self._kept_size = size
         with self._lock:
             try:
-                kept.save(self._folder, self._picture, self._tail)
+                cache.save(self._folder, self._picture, self._tail)
             except OSError as e:  # somebody else's folder, or a full disk
                 log.debug("%s: the page's memory is not kept: %s", self._folder, e)
 

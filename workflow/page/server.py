@@ -4,7 +4,7 @@
     /news        ?since=EVENT          state, words, and what happened after that event
     /csv         ?name=&from=&to=      every point of a chart, as a file
     /chart       ?name=&width=&from=&to=&mean=   the curves of one chart, thinned to `width` pixels
-    /metrics     for Prometheus; see workflow/metrics.py
+    /metrics     for Prometheus; see workflow/monitor/prometheus.py
 
 On 127.0.0.1 it answers this machine only, and by that name only, so that no page from elsewhere
 can read it through a browser. Bound to another address it wants a token, the first part of every
@@ -26,9 +26,9 @@ from typing import Any
 from urllib.parse import parse_qs, urlsplit
 
 from workflow.errors import ConfigError
-from workflow.journal import encode
-from workflow.metrics import CONTENT_TYPE, Endpoint
+from workflow.monitor.prometheus import CONTENT_TYPE, Endpoint
 from workflow.page.reader import Together
+from workflow.state.journal import encode
 
 log = logging.getLogger(__name__)
 

@@ -16,21 +16,21 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from workflow.errors import ConfigError
+from workflow.streams.backpressure import Pressure, check_pressure
 from workflow.streams.contact import Contact
 from workflow.streams.memory import MemoryStream
-from workflow.streams.openpmd import check_encoding
-from workflow.streams.pressure import Pressure, check_pressure
+from workflow.streams.openpmd.schema import check_encoding
 from workflow.types import Series
 
 if TYPE_CHECKING:
-    from workflow.streams.adios_describe import Description
-    from workflow.streams.adios_read import AdiosReader
-    from workflow.streams.adios_write import AdiosWriter
-    from workflow.streams.archive_read import ArchiveReader
-    from workflow.streams.archive_write import ArchiveWriter
-    from workflow.streams.openpmd_api_read import ApiReader
-    from workflow.streams.pumped import PumpedWriter
-    from workflow.streams.received import ReceivedReader
+    from workflow.streams.adios.reader import AdiosReader
+    from workflow.streams.adios.writer import AdiosWriter
+    from workflow.streams.archive.reader import ArchiveReader
+    from workflow.streams.archive.writer import ArchiveWriter
+    from workflow.streams.hdf5_reader import ApiReader
+    from workflow.streams.probe import Description
+    from workflow.streams.proxy_reader import ReceivedReader
+    from workflow.streams.queued_writer import PumpedWriter
 
 __all__ = ["MemoryStream", "Pressure", "describe", "open_reader", "open_writer"]
 
@@ -49,7 +49,7 @@ def open_writer(
     encoding: str = "variable_based",
     pressure: Pressure | None = None,
 ) -> AdiosWriter | PumpedWriter | ArchiveWriter:
-    """The producer's end. `parameters` keep ADIOS2's names; see `adios.sst_parameters`.
+    """The producer's end. `parameters` keep ADIOS2's names; see `engine.sst_parameters`.
 
     Defaults for sst: QueueFullPolicy Block, DataTransport WAN, RendezvousReaderCount 1,
     NetworkInterface the loopback; QueueLimit is the `queue` of `pressure`. Waits for the readers
@@ -58,7 +58,7 @@ def open_writer(
     """
     kind = _engine(engine, WRITERS)
     if kind == "zarr":
-        from workflow.streams.archive_write import ArchiveWriter
+        from workflow.streams.archive.writer import ArchiveWriter
 
         return ArchiveWriter(path, series, parameters=parameters or {})
     checked = check_encoding(encoding)
@@ -66,13 +66,13 @@ def open_writer(
     if pressure is not None and kind == "SST":
         check_pressure(pressure, chosen)
         if pressure.queued_by_us:
-            from workflow.streams.pumped import PumpedWriter
+            from workflow.streams.queued_writer import PumpedWriter
 
             return PumpedWriter(
                 path, series, parameters=chosen, encoding=checked, pressure=pressure
             )
         chosen.setdefault("QueueLimit", str(pressure.queue))
-    from workflow.streams.adios_write import AdiosWriter
+    from workflow.streams.adios.writer import AdiosWriter
 
     return AdiosWriter(
         kind,
@@ -113,7 +113,7 @@ def open_reader(
     """
     kind = _engine(engine, READERS)
     if kind == "SST" and apart:
-        from workflow.streams.received import ReceivedReader
+        from workflow.streams.proxy_reader import ReceivedReader
 
         return ReceivedReader(
             path,
@@ -125,7 +125,7 @@ def open_reader(
         )
     assert deadline_s is not None, "only a reader of sst that is apart waits for ever"
     if kind == "zarr":
-        from workflow.streams.archive_read import ArchiveReader
+        from workflow.streams.archive.reader import ArchiveReader
 
         return ArchiveReader(
             path,
@@ -136,10 +136,10 @@ def open_reader(
             follow=follow,
         )
     if kind in ("hdf5", "json"):
-        from workflow.streams.openpmd_api_read import ApiReader
+        from workflow.streams.hdf5_reader import ApiReader
 
         return ApiReader(kind, path, name=name, deadline_s=deadline_s)
-    from workflow.streams.adios_read import AdiosReader
+    from workflow.streams.adios.reader import AdiosReader
 
     return AdiosReader(
         kind,
@@ -160,10 +160,10 @@ def describe(path: Path | str, engine: str = "bp5") -> Description:
     A BP series is looked through in a process apart: a damaged file may crash the engine.
     """
     if engine.lower() in ("zarr", "hdf5", "json"):  # read safely already
-        from workflow.streams.adios_describe import describe as look_through
+        from workflow.streams.probe import describe as look_through
 
         return look_through(path, engine)
-    from workflow.streams.adios_apart import describe_apart
+    from workflow.streams.probe_main import describe_apart
 
     return describe_apart(path, engine)
 

@@ -19,7 +19,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from workflow.streams.writer_note import Life, WriterNote, adios_version
+from workflow.streams.presence import Life, WriterNote, adios_version
 
 GRACE_S = 5.0  # past the deadline, before a reader that hangs in an open is given up
 MAGIC = "#ADIOS2-SST v"

@@ -16,8 +16,8 @@ import numpy as np
 
 from workflow.errors import DataError, StreamError
 from workflow.ranges import Draw, cut
-from workflow.streams.openpmd import number_as_it_is, record_of
-from workflow.streams.pressure import BROKE, NOBODY, Backlog, Place, Pressure
+from workflow.streams.backpressure import BROKE, NOBODY, Backlog, Place, Pressure
+from workflow.streams.openpmd.schema import number_as_it_is, record_of
 from workflow.types import Array, Box, Dropped, Frame, Key, Missed, Series, StreamState, Unit
 
 if TYPE_CHECKING:

@@ -6,8 +6,8 @@ import dataclasses
 from collections.abc import Callable, Mapping, Sequence
 
 from workflow.protocols import StreamWriter
-from workflow.streams.goodbye import Goodbye
-from workflow.streams.openpmd import OFF_GRID
+from workflow.streams.openpmd.schema import OFF_GRID
+from workflow.streams.writer_context import Goodbye
 from workflow.types import Frame, Missed
 
 

@@ -1,0 +1,236 @@
+"""An exchange in memory, with virtual time: thousands of voted steps in seconds, each repeatable.
+
+Learners here have small weights and a quadratic loss; the rounds, the evidence and the deal are the
+ones of a real run (workflow/votes). Messages take a random time, so every seed is another order of
+arrival; learners may die after any message, or stand still and say nothing.
+"""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any
+
+import numpy as np
+
+from learners.reducers import mean
+from learners.testing.byzantine import Answer, Conduct, Honest, Task
+from workflow.digests import digest_of
+from workflow.protocols import Rule
+from workflow.types import Array
+from workflow.votes.ballots import Ballot
+from workflow.votes.evidence import Evidence
+from workflow.votes.manifest import Manifest, Part, deal_step, key_of
+from workflow.votes.placements import Placement, Redrawn
+from workflow.votes.poll import Verdict
+from workflow.votes.redundancy import Always, Redundancy
+from workflow.votes.rounds import Round
+
+COMPUTES_S = 1.0  # virtual seconds, on average, for a gradient
+SENDS_S = 0.1  # and for a message
+NOTICED_S = 0.5  # until a death is known
+
+
+class Clock:
+    """What happens next, in virtual time; what happens at the same time keeps its order."""
+
+    def __init__(self) -> None:
+        self.now_s = 0.0
+        self._events: list[tuple[float, int, Callable[[], None]]] = []
+        self._count = 0
+
+    def after(self, delay_s: float, event: Callable[[], None]) -> None:
+        self._count += 1
+        heapq.heappush(self._events, (self.now_s + delay_s, self._count, event))
+
+    def turn(self) -> None:
+        """Let the next thing happen."""
+        self.now_s, _, event = heapq.heappop(self._events)
+        event()
+
+
+@dataclass(frozen=True, kw_only=True)
+class Faults:
+    """Of one step: who dies after so many messages of its own, and who stands still."""
+
+    dies_after: Mapping[str, int] = field(default_factory=dict)
+    frozen: Collection[str] = ()
+
+
+class Exchange:
+    """One step: carries out a round between learners in memory."""
+
+    def __init__(
+        self,
+        polls: Round,
+        *,
+        gradient: Callable[[int], Array],
+        conduct: Mapping[str, Conduct],
+        faults: Faults,
+        deadline_s: float,
+        rng: np.random.Generator,
+    ) -> None:
+        self.round, self.clock = polls, Clock()
+        self.payloads: dict[int, Array] = {}
+        self.sent = 0  # payloads
+        self._gradient, self._conduct, self._rng = gradient, conduct, rng
+        self._frozen, self._deadline_s = faults.frozen, deadline_s
+        self._lives = dict(faults.dies_after)  # messages left
+        self._allies = frozenset(n for n, c in conduct.items() if not isinstance(c, Honest))
+        self._answers: dict[tuple[str, int], Answer] = {}
+        self._right: dict[int, tuple[Array, str]] = {}  # by part: the gradient and its digest
+
+    def run(self) -> list[Verdict]:
+        """All that happens until every part has its verdict."""
+        self._wait()
+        while True:
+            for name, part in self.round.tasks():
+                self._send(name, partial(self._vote, name, part), COMPUTES_S)
+            for name, part in self.round.fetches():
+                self._send(name, partial(self._deliver, name, part), SENDS_S)
+            if self.round.done():
+                return self.round.verdicts()
+            self.clock.turn()
+
+    def lied(self, verdicts: Sequence[Verdict]) -> set[tuple[str, int]]:
+        """Who voted for another gradient than the right one, and of which part."""
+        return {
+            (name, verdict.part)
+            for verdict in verdicts
+            for name, digest in verdict.votes.items()
+            if digest != self._right[verdict.part][1]
+        }
+
+    def _wait(self) -> None:
+        def passed() -> None:
+            self.round.give_up()
+            self._wait()
+
+        self.clock.after(self._deadline_s, passed)
+
+    def _send(self, name: str, message: Callable[[], None], takes_s: float) -> None:
+        """A learner does something and sends a message about it, if it lives so long."""
+        if name in self._frozen:
+            return
+        left = self._lives.get(name)
+        if left == 0:
+            self.clock.after(NOTICED_S, partial(self.round.lose, name))
+            return
+        if left is not None:
+            self._lives[name] = left - 1
+        self.clock.after(takes_s * (0.5 + self._rng.random()), message)
+
+    def _vote(self, name: str, part: int) -> None:
+        if part not in self._right:
+            values = self._gradient(part)
+            self._right[part] = values, digest_of({"values": values})
+        values, digest = self._right[part]
+        manifest = self.round.manifest
+        task = Task(learner=name, part=part, manifest=manifest, allies=self._allies)
+        answer = self._answers[name, part] = self._conduct[name](values, task)
+        for vote in answer.votes:
+            ballot = Ballot(
+                learner=name,
+                step=manifest.step,
+                part=part,
+                weights=manifest.weights,
+                data=manifest.parts[part].data,
+                environment=manifest.environment,
+                digest=digest if vote is values else digest_of({"values": vote}),
+                finite=bool(np.isfinite(vote).all()),
+            )
+            self.round.hear(ballot)
+
+    def _deliver(self, name: str, part: int) -> None:
+        payload = self._answers[name, part].payload
+        if payload is None:
+            self._lives[name] = 0
+            self.round.lose(name)
+            return
+        self.sent += 1
+        right = digest_of({"values": payload}) == self.round.polls[part].votes.get(name)
+        if right:
+            self.payloads[part] = payload
+        self.round.delivered(name, part, right=right)
+
+
+class VirtualRun:
+    """Training with votes: deals, rounds, evidence, and weights that change."""
+
+    def __init__(
+        self,
+        conduct: Mapping[str, Conduct],
+        *,
+        seed: int,
+        parts: int,
+        evidence: Evidence,
+        placement: Placement | None = None,
+        redundancy: Redundancy | None = None,
+        rule: Rule = mean,
+        size: int = 8,
+        deadline_s: float = 10.0,
+        settle: bool = False,
+    ) -> None:
+        self.conduct, self.evidence = dict(conduct), evidence
+        self.step = 0
+        self.weights: Array = np.zeros(size, dtype=np.float32)
+        self._seed, self._parts, self._rule = seed, parts, rule
+        self._placement = placement or Redrawn()
+        self._redundancy = redundancy or Always()
+        self._deadline_s, self._settle = deadline_s, settle
+
+    def take(self, faults: Faults | None = None, *, order: int = 0) -> dict[str, Any]:
+        """One step; `order` is another order of arrival. Says what happened."""
+        manifest = self._deal()
+        used = [name for name in self.conduct if name not in self.evidence.excluded]
+        exchange = Exchange(
+            Round(manifest, used, liars=self.evidence.left() if self._settle else 0),
+            gradient=self._gradient,
+            conduct=self.conduct,
+            faults=faults or Faults(),
+            deadline_s=self._deadline_s,
+            rng=np.random.default_rng([self._seed, self.step, order]),
+        )
+        verdicts = exchange.run()
+        excluded = self.evidence.take(manifest, verdicts, exchange.round.heard.values())
+        if exchange.payloads:
+            offers = np.stack([exchange.payloads[part] for part in sorted(exchange.payloads)])
+            self.weights = self.weights - np.float32(0.1) * self._rule(offers)
+        self.step += 1
+        return {
+            "manifest": manifest,
+            "verdicts": verdicts,
+            "excluded": excluded,
+            "took_s": exchange.clock.now_s,
+            "sent": exchange.sent,
+            "lied": exchange.lied(verdicts),
+        }
+
+    def digest(self) -> str:
+        """Of the weights."""
+        return digest_of({"weights": self.weights})
+
+    def _deal(self) -> Manifest:
+        weights = self.digest()
+        key = key_of(self._seed, self.step, weights)
+        probation = self.evidence.probation(self.step)
+        return deal_step(
+            self.step,
+            seed=self._seed,
+            weights=weights,
+            environment="virtual",
+            parts=[Part(data=f"{self.step}/{part}") for part in range(self._parts)],
+            copies=self._redundancy.copies(self._parts, self.evidence, step=self.step, key=key),
+            learners=[n for n in self.conduct if n not in self.evidence.excluded or n in probation],
+            placement=self._placement,
+            probation=probation,
+        )
+
+    def _gradient(self, part: int) -> Array:
+        """Of |weights - target|^2 / 2, with a target for each part of each step."""
+        target = np.random.default_rng([self._seed, self.step, part]).standard_normal(
+            len(self.weights), dtype=np.float32
+        )
+        return np.asarray(self.weights - 1 - target)

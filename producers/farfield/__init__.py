@@ -1,0 +1,1 @@
+"""Direct and binned summation of far-field radiation amplitudes for `producers.radiation`."""

@@ -1,0 +1,286 @@
+"""The inner loop of the particle-in-cell solver, compiled: push, deposit, change of cell.
+
+Units: time in dt, positions in cells, u = gamma beta, E and B in m_e c / (e dt), current in units
+of E per dt. Field arrays are (components, z, y, x) and carry GUARD cells on both sides of y and x,
+and of z in three dimensions; in two z has one plane and no guard.
+
+Particles of a cell lie together, in blocks of LANES: `first[c]` is the first block of cell c of the
+slab (z, y, x; x running first), `count[c]` the number of its particles; the blocks up to
+`first[c + 1]` are its room. A block is `width` rows of LANES numbers: x, y in the cell, ux, uy, uz,
+in three dimensions z, and where it is kept u one step before. All particles of a cell read the same
+field values and reach the same nodes, so a block is pushed and deposited by vector instructions;
+its current is summed over the cell before it goes to the grid. A particle that leaves its cell
+takes the scalar way (`producers.solver.crossing`) and is put behind those of its new cell, which
+know by `incoming[c]` how many have come; so nothing is sorted and only what moves is moved. Who
+finds no room there, or leaves the slab, goes to a box of movers, from which `cells.insert` takes
+it.
+
+The loops are written to be vectorised: indices are np.uintp (signed ones bring wrap-around
+selects); all rows of a block have constant distances in one flat array (separate arrays might
+overlap, for all that the compiler knows); blocks are whole: lanes beyond `count` hold numbers
+of weight zero. NUMBA_SLP_VECTORIZE=1 would spoil it.
+
+Deposition: T. Zh. Esirkepov, Comput. Phys. Commun. 135, 144 (2001). Push: J. P. Boris, Proc. 4th
+Conf. Num. Sim. Plasmas (1970); A. V. Higuera & J. R. Cary, Phys. Plasmas 24, 052104 (2017).
+"""
+
+# mypy: disable-error-code="no-untyped-def, no-untyped-call, untyped-decorator"
+
+from __future__ import annotations
+
+import numpy as np
+from numba import njit
+
+from producers.solver.cells import bring, lane_of, room_of
+from producers.solver.crossing import deposit_crossing, move, slow_enough, target
+from producers.solver.layout import (
+    LANES,
+    N0,
+    N1,
+    N2,
+    N3,
+    N4,
+    N5,
+    PARTS,
+    ROW_UX,
+    ROW_Y,
+    ROW_Z,
+    TOO_FAST,
+    TOO_MANY,
+    U_ALIVE,
+    U_GUARD,
+    U_LANES,
+    U_NEW,
+    U_NODES,
+    U_OLD,
+    U_PARTS,
+    U_SUMS,
+    U_TILE,
+    WITHIN,
+    WORK,
+)
+from producers.solver.push import deposit, gather, push, weigh
+from producers.solver.splines import ONE, ZERO, reach
+from producers.solver.vectors import add_four_sums, copy_alive, copy_row, lowest, outside, repeat
+
+
+@njit(error_model="numpy", forceinline=True)
+def take(work, at, fields, component, k, j, i, planes, rows, columns):
+    """Copy a component's nodes from (k, j, i), PARTS times each."""
+    for c in range(np.uintp(planes)):
+        for b in range(np.uintp(rows)):
+            for a in range(np.uintp(columns)):
+                repeat(work, at, fields[component, k + c, j + b, i + a], PARTS)
+                at += U_PARTS
+
+
+@njit(error_model="numpy", nogil=True)
+def take_fields(work, fields, k, j, i, order, depth):
+    """The nodes of all six components around cell (k, j, i), each at its place in the Yee cell."""
+    w, wo, h, ho = reach(order)
+    wz, wzo, hz, hzo = reach(depth)
+    wj, wi, hj, hi = j + np.uintp(wo), i + np.uintp(wo), j + np.uintp(ho), i + np.uintp(ho)
+    wk, hk = k + np.uintp(wzo), k + np.uintp(hzo)
+    take(work, U_NODES, fields, N0, wk, wj, hi, wz, w, h)
+    take(work, U_NODES + N1 * U_TILE, fields, N1, wk, hj, wi, wz, h, w)
+    take(work, U_NODES + N2 * U_TILE, fields, N2, hk, wj, wi, hz, w, w)
+    take(work, U_NODES + N3 * U_TILE, fields, N3, hk, hj, wi, hz, h, w)
+    take(work, U_NODES + N4 * U_TILE, fields, N4, hk, wj, hi, hz, w, h)
+    take(work, U_NODES + N5 * U_TILE, fields, N5, wk, hj, hi, wz, h, h)
+
+
+@njit(error_model="numpy", forceinline=True)
+def load(work, alive, block, base, keep, last, depth):
+    """Take a block into `work`; `keep`: note u in its rows from `last`."""
+    for q in range(N5 + np.uintp(len(depth) > 0)):
+        copy_row(work, U_OLD + q * U_LANES, block, base + q * U_LANES, LANES)
+    if keep:
+        for q in range(N3):
+            copy_alive(block, last + q * U_LANES, work, U_OLD + ROW_UX + q * U_LANES, alive)
+
+
+@njit(error_model="numpy", forceinline=True)
+def store(work, alive, block, base, depth):
+    """Give a block its u at n + 1/2 and places at n + 1.
+
+    alive: where in `work` there is a 1 for each particle that is one. Behind them lie those that
+    came in this step: they stay as they are.
+    """
+    copy_alive(block, base, work, U_NEW, alive)
+    copy_alive(block, base + ROW_Y, work, U_NEW + ROW_Y, alive)
+    for q in range(N2, N5):
+        copy_alive(block, base + q * U_LANES, work, U_OLD + q * U_LANES, alive)
+    if len(depth):
+        copy_alive(block, base + ROW_Z, work, U_NEW + N2 * U_LANES, alive)
+
+
+@njit(error_model="numpy", nogil=True)
+def push_block(work, alive, half_kick, step, order, depth, pusher):
+    """Push the block in `work`: u to n + 1/2, places to n + 1."""
+    for lane in range(N0, alive, U_PARTS):
+        gather(work, lane, half_kick, order, depth)
+    for lane in range(N0, alive, U_PARTS):
+        push(work, lane, step, depth, pusher)
+
+
+@njit(error_model="numpy", nogil=True)
+def deposit_block(work, alive, flags, amount, order, depth):
+    """Add the current of a block's particles that stay in their cell to the partial sums."""
+    for lane in range(N0, alive, U_PARTS):
+        weigh(work, lane, flags + lane, amount, order, depth)
+    if alive > U_PARTS:
+        deposit(work, order, depth, (0, 0))
+    else:
+        deposit(work, order, depth, (0,))
+
+
+@njit(error_model="numpy", forceinline=True)
+def flush(work, at, current, component, k, j, i, planes, rows, columns):
+    """Add partial sums of one component to the grid from node (k, j, i), and clear them."""
+    _, height, depth, width = current.shape
+    for c in range(np.uintp(planes)):
+        for b in range(np.uintp(rows)):
+            row = (component * np.uintp(height) + k + c) * np.uintp(depth) + j + b
+            index = row * np.uintp(width) + i
+            if columns > 2:
+                add_four_sums(current, index, work, at)
+                at += N4 * U_PARTS
+                continue
+            for a in range(np.uintp(columns)):
+                total = ZERO * work[at]
+                for part in range(U_PARTS):
+                    total += work[at + part]
+                    work[at + part] = ZERO
+                current[component, k + c, j + b, i + a] += total
+                at += U_PARTS
+    return at
+
+
+@njit(error_model="numpy", nogil=True)
+def flush_all(work, current, k, j, i, order, depth):
+    """Add the current of a cell's particles to the grid around (k, j, i)."""
+    w, wo, _, _ = reach(order)
+    wz, wzo, _, _ = reach(depth)
+    up = max(wz - 1, 1)  # in two dimensions: the current out of the plane
+    k, j, i = k + np.uintp(wzo), j + np.uintp(wo), i + np.uintp(wo)
+    at = flush(work, U_SUMS, current, N0, k, j, i, wz, w, w - 1)
+    at = flush(work, at, current, N1, k, j, i, wz, w - 1, w)
+    flush(work, at, current, N2, k, j, i, up, w, w)
+
+
+@njit(error_model="numpy", forceinline=True)
+def close_gaps(block, start, high, gaps, left, width):
+    """Fill the places of those that left, `gaps` in their order, from the end of the cell."""
+    size = np.uintp(width) * U_LANES
+    low = N0
+    while low < left:
+        high -= N1
+        if np.uintp(gaps[left - N1]) == high:
+            left -= N1
+            continue
+        to, of = lane_of(start, np.uintp(gaps[low]), size), lane_of(start, high, size)
+        for q in range(np.uintp(width)):
+            block[to + q * U_LANES] = block[of + q * U_LANES]
+        low += N1
+
+
+@njit(error_model="numpy", forceinline=True)
+def hand_over(to, at, apart, inside, work, lane, block, base, width, depth):
+    """Write a particle that left its cell to to[at], to[at + apart] .. ; inside: its new place."""
+    to[at], to[at + apart] = inside[0], inside[1]
+    for q in range(N2, N5):
+        to[at + q * apart] = work[U_OLD + lane + q * U_LANES]
+    if len(depth):
+        to[at + N5 * apart] = inside[2]
+    for q in range(N5 + np.uintp(len(depth) > 0), np.uintp(width)):
+        to[at + q * apart] = block[base + lane + q * U_LANES]
+
+
+@njit(cache=True, error_model="numpy", nogil=True)
+def advance(
+    block,
+    first,
+    count,
+    incoming,
+    width,
+    fields,
+    current,
+    grid,
+    targets,
+    numbers,
+    gone,
+    half_kick,
+    amount,
+    step,
+    keep,
+    order,
+    depth,
+    pusher,
+):
+    """Push one species of a slab by one step and add its current.
+
+    block, first, count, incoming: see above. grid: (planes, rows, columns, rows of the slab below,
+    rows of the slab above). targets (3, room), numbers (3, room, width), gone (3,): the movers for
+    this slab, the one below, the one above: cells, rows of a block, how many. half_kick: q/m / 2
+    [e/m_e]. amount: charge of a macro-particle in units of the current. step: c dt [cells]. keep:
+    note u(n - 1/2) in the last three rows. order, depth: shape along x, y and along z; pusher: ()
+    Boris, (0,) Higuera-Cary. Returns 0, TOO_FAST or TOO_MANY.
+    """
+    planes, rows, columns = np.uintp(grid[0]), np.uintp(grid[1]), np.uintp(grid[2])
+    work = np.zeros(WORK, block.dtype)
+    work[U_ALIVE : U_ALIVE + U_LANES] = ONE
+    gaps = np.empty(count.max(), np.int32)
+    size, along = np.uintp(width) * U_LANES, amount / step
+    twelfth = (ZERO * amount + ONE) / np.float32(12)
+    under = U_GUARD if len(depth) else N0
+    boxes, room = numbers.reshape(-1), np.uintp(targets.shape[1])
+    for c in range(planes * rows * columns):
+        n = np.uintp(count[c])
+        if n == 0:
+            continue
+        z, rest = c // (rows * columns), c % (rows * columns)
+        y, x = rest // columns, rest % columns
+        k, j, i = z + under, y + U_GUARD, x + U_GUARD
+        bring(block, first, count, min(c + N2, planes * rows * columns - N1), size)
+        take_fields(work, fields, k, j, i, order, depth)
+        start = np.uintp(first[c]) * size
+        left = N0
+        for b in range((n + U_LANES - N1) // U_LANES):
+            base = start + b * size
+            alive = min(n - b * U_LANES, U_LANES)
+            flags = U_ALIVE + U_LANES - alive  # where a 1 stands for each of them
+            load(work, flags, block, base, keep, base + size - N3 * U_LANES, depth)
+            push_block(work, alive, half_kick, step, order, depth, pusher)
+            deposit_block(work, alive, flags, along, order, depth)
+            leaving = outside(work, U_NEW, depth) & ((N1 << alive) - N1)
+            while leaving:
+                lane = lowest(leaving)
+                leaving &= leaving - N1
+                if not slow_enough(work, lane, depth):
+                    return TOO_FAST
+                way, inside = move(work, lane, depth)
+                side, cell = target(x, y, z, way, grid)
+                held = np.uintp(count[cell] + incoming[cell]) if side == WITHIN else N0
+                fits = side == WITHIN and held < room_of(first, cell)
+                at = lane_of(np.uintp(first[cell]) * size, held, size) if fits else N0
+                deposit_crossing(work, lane, current, k, j, i, way, along, twelfth, order, depth)
+                if fits:
+                    hand_over(block, at, U_LANES, inside, work, lane, block, base, width, depth)
+                    incoming[cell] += np.int32(1)
+                else:
+                    m = np.uintp(gone[side])
+                    if m >= room:
+                        return TOO_MANY
+                    gone[side], targets[side, m] = m + N1, cell
+                    at = (np.uintp(side) * room + m) * np.uintp(width)
+                    hand_over(boxes, at, N1, inside, work, lane, block, base, width, depth)
+                gaps[left] = b * U_LANES + lane
+                left += N1
+            store(work, flags, block, base, depth)
+        flush_all(work, current, k, j, i, order, depth)
+        if left:
+            close_gaps(block, start, n + np.uintp(incoming[c]), gaps, left, width)
+            count[c] = n - left
+    count += incoming
+    incoming[:] = 0
+    return 0

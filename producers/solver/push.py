@@ -1,0 +1,158 @@
+"""What a step does to a few particles of one cell at a time: gather, push, deposit.
+
+Rules (`producers.solver.unrolled`) on the scratch array of `producers.solver.kernels`, whose head
+says what the units are and where the algorithms are from. `lane`: the first of the particles in
+their block.
+"""
+
+# mypy: disable-error-code="no-untyped-def, no-untyped-call"
+
+from __future__ import annotations
+
+from producers.solver.layout import (
+    CHANGE,
+    FLOWS,
+    FORCE,
+    LANES,
+    MEAN,
+    NEW,
+    NODES,
+    OLD,
+    PARTS,
+    SUMS,
+    TILE,
+    WAY,
+)
+from producers.solver.splines import (
+    add_rows,
+    change,
+    cube,
+    dot,
+    flow,
+    half,
+    mean,
+    nodes_of,
+    outer,
+    padded,
+    whole,
+)
+from producers.solver.unrolled import FINITE, FLAGS, root, unrolled
+
+
+@unrolled(PARTS, *FLAGS)
+def gather(work, lane, half_kick, order, depth):
+    """E and B of t = n at the particles, times half_kick = q/m / 2 [e/m_e]."""
+    x, y, z = _places(work, lane + OLD, 5, depth)
+    wx, wy, wz = whole(x, order), whole(y, order), whole(z, depth)
+    hx, hy, hz = half(x, order), half(y, order), half(z, depth)
+    weights = ((hx, wy, wz), (wx, hy, wz), (wx, wy, hz), (wx, hy, hz), (hx, wy, hz), (hx, hy, wz))
+    for component, (i, j, k) in enumerate(weights):
+        force = half_kick * cube(work, NODES + component * TILE * PARTS, i, j, k)
+        work[lane + (FORCE + component * LANES)] = force
+
+
+@unrolled(PARTS, *FLAGS)
+def push(work, lane, step, depth, pusher):
+    """Push u from n - 1/2 to n + 1/2; leave places at n + 1 and the way along z.
+
+    step: c dt [cells].
+    """
+    force = [work[lane + (FORCE + component * LANES)] for component in range(6)]
+    u = kick([work[lane + (OLD + q * LANES)] for q in (2, 3, 4)], force[:3], force[3:], pusher)
+    way = step / root(1.0 + dot(u, u))
+    for q, component in enumerate(u):
+        work[lane + (OLD + (2 + q) * LANES)] = component
+    old = _places(work, lane + OLD, 5, depth)
+    for q, place in enumerate(old[: 2 + (depth > 0)]):
+        work[lane + (NEW + q * LANES)] = place + way * u[q]
+    work[lane + WAY] = way * u[2]
+
+
+def kick(u, e, b, pusher):
+    """u after dt; e, b: q/m dt / 2 times E, B."""
+    u = [p + q for p, q in zip(u, e, strict=True)]
+    turn = 1.0 / _rotation_gamma(u, b, pusher)
+    t = [component * turn for component in b]
+    s = 2.0 / (1.0 + dot(t, t))
+    v = [p + q for p, q in zip(u, _cross(u, t), strict=True)]
+    return [p + s * q + r for p, q, r in zip(u, _cross(v, t), e, strict=True)]
+
+
+def _rotation_gamma(u, b, pusher):
+    """gamma with which a pusher turns u, after half the kick; pusher: 0 Boris, 1 Higuera-Cary."""
+    square = 1.0 + dot(u, u)
+    if pusher == 0:
+        return root(square)
+    along, turn = dot(u, b), dot(b, b)
+    left = square - turn
+    return root(0.5 * (left + root(left * left + 4.0 * (turn + along * along))))
+
+
+def _cross(a, b):
+    return [a[1] * b[2] - a[2] * b[1], a[2] * b[0] - a[0] * b[2], a[0] * b[1] - a[1] * b[0]]
+
+
+def _places(work, at, z, depth):
+    """x, y and, if there is one, z, which is row `z` of those from `at`."""
+    return work[at], work[at + LANES], work[at + z * LANES] if depth else 0.0
+
+
+@unrolled(PARTS, *FINITE)
+def weigh(work, lane, alive, amount, order, depth):
+    """Note for each direction the shape's mean of n and n + 1, its change, and what flows.
+
+    alive: where in `work` there is a 1 for each particle that is one; those that leave their cell
+    do not count either. amount: charge that one macro-particle carries over one cell in dt, in
+    units of the current.
+    """
+    old, new = _places(work, lane + OLD, 5, depth), _places(work, lane + NEW, 2, depth)
+    charge = amount * work[alive]
+    for place in new[: 2 + (depth > 0)]:
+        charge = place.pen.where(place, ">=", 0.0, charge, 0.0)
+        charge = place.pen.where(place, "<", 1.0, charge, 0.0)
+    for q, n in enumerate((order, order, depth)[: 2 + (depth > 0)]):
+        a, b = whole(old[q], n), whole(new[q], n)
+        _note(work, lane, MEAN, q, mean(a, b))
+        _note(work, lane, CHANGE, q, change(a, b))
+        _note(work, lane, FLOWS, q, flow(change(a, b), charge))
+    if not depth:
+        _note(work, lane, FLOWS, 2, [charge * work[lane + WAY]])
+
+
+@unrolled(PARTS, *FINITE)
+def deposit(work, order, depth, groups):
+    """Add the current of a block to the partial sums, from what `weigh` noted.
+
+    groups: a zero for each PARTS of its particles that there are, so that sums are loaded once.
+    """
+    along_x, along_y, along_z = [], [], []
+    for n in range(groups):
+        (mx, dx, fx), (my, dy, fy), (mz, dz, fz) = _shapes(work, n * PARTS, order, depth)
+        both = (p + q for p, q in zip(outer(my, mz), outer(dy, dz, 1 / 12), strict=True))
+        along_x += [(fx, both)]
+        along_y += [(mx, outer(fy, mz)), (dx, outer(fy, dz, 1 / 12))]
+        along_z += [(mx, outer(my, fz)), (dx, outer(dy, fz, 1 / 12))]
+    w, wz = nodes_of(order), nodes_of(depth)
+    add_rows(work, SUMS, along_x)
+    at = SUMS + padded(w - 1) * w * wz * PARTS
+    add_rows(work, at, along_y)
+    add_rows(work, at + padded(w) * (w - 1) * wz * PARTS, along_z)
+
+
+def _note(work, lane, kind, direction, numbers):
+    for n, number in enumerate(numbers):
+        work[lane + (kind + (direction * 4 + n) * LANES)] = number
+
+
+def _shapes(work, first, order, depth):
+    """(mean, change, flow) along x, y, z."""
+
+    def noted(kind, direction, count):
+        return [work[first + kind + (direction * 4 + n) * LANES] for n in range(count)]
+
+    w, wz = (nodes_of(n) for n in (order, depth))
+    found = [
+        (noted(MEAN, q, n), noted(CHANGE, q, n), noted(FLOWS, q, n - 1))
+        for q, n in enumerate((w, w, wz))
+    ]
+    return found if depth else (*found[:2], ([1.0], [0.0], noted(FLOWS, 2, 1)))

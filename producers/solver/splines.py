@@ -1,0 +1,194 @@
+"""Particle shapes, and sums over them that unroll when they are compiled.
+
+A particle lies at x in [0, 1) of its cell. The nodes that its shape reaches and their order are the
+same for all particles of a cell, so that many can be pushed by one vector instruction:
+
+    order 1, CIC    2 whole nodes from 0     3 half nodes from -1
+    order 2, TSC    4 whole nodes from -1    3 half nodes from -1
+    order 3, PCS    4 whole nodes from -1    5 half nodes from -2
+
+(node n at n; half node n at n + 1/2). Weights: the centred B-splines of that order, by truncated
+powers (I. J. Schoenberg 1946; C. K. Birdsall & A. B. Langdon, section 4-8).
+
+All but `reach` and `padded` are rules (`producers.solver.unrolled`): a number is one of several
+particles. Compiled code passes an order as a tuple of that many zeros, for then its length is part
+of the type: each order gets a kernel of its own, with all loops over nodes unrolled. The empty
+tuple is the order of a direction that is not there (z in two dimensions): one node of weight 1.
+Constants of compiled code are np.float32 and exact, so that they do not promote float32 data.
+"""
+
+# mypy: disable-error-code="no-untyped-def, no-untyped-call, untyped-decorator"
+
+from __future__ import annotations
+
+from typing import Any
+
+import numpy as np
+from numba.extending import overload, register_jitable
+
+from producers.solver.layout import PARTS
+from producers.solver.unrolled import larger, size
+
+INLINE: Any = {"forceinline": True, "error_model": "numpy", "fastmath": {"contract", "arcp"}}
+
+ZERO, ONE, TWO = np.float32(0), np.float32(1), np.float32(2)
+
+
+def reach(order):
+    """(whole nodes, first whole node, half nodes, first half node) of an order."""
+    raise TypeError("for compiled code only")
+
+
+REACH = ((1, 0, 1, 0), (2, 0, 3, -1), (4, -1, 3, -1), (4, -1, 5, -2))
+
+
+def nodes_of(order):
+    """Whole nodes of an order."""
+    return REACH[order][0]
+
+
+def first_of(order):
+    """The first whole node of an order."""
+    return REACH[order][1]
+
+
+def wide_nodes(order):
+    """Whole nodes that a particle can reach which leaves its cell, from one before the first on."""
+    return nodes_of(order) + 2
+
+
+@overload(reach, jit_options=INLINE)
+def _reach(order):
+    w, wo, h, ho = (
+        np.int64(n) for n in REACH[order.count]
+    )  # literals would be types, each with its own code
+    return lambda order: (w, wo, h, ho)
+
+
+def whole(x, order):
+    """Weights of the whole nodes."""
+    if order == 0:
+        return (1.0,)
+    if order == 1:
+        return 1.0 - x, x
+    if order == 2:
+        low, high = larger(0.5 - x, 0.0), larger(x - 0.5, 0.0)
+        a, b = 1.5 - x, 0.5 + x
+        return (
+            0.5 * low * low,
+            0.5 * a * a - 1.5 * low * low,
+            0.5 * b * b - 1.5 * high * high,
+            0.5 * high * high,
+        )
+    y = 1.0 - x
+    return (
+        y * y * y / 6.0,
+        (4.0 - 3.0 * x * x * (2.0 - x)) / 6.0,
+        (4.0 - 3.0 * y * y * (2.0 - y)) / 6.0,
+        x * x * x / 6.0,
+    )
+
+
+def half(x, order):
+    """Weights of the half nodes."""
+    if order == 0:
+        return (1.0,)
+    d = x - 0.5
+    if order == 1:
+        return larger(-d, 0.0), 1.0 - size(d), larger(d, 0.0)
+    if order == 2:
+        low, high = 0.5 - d, 0.5 + d
+        return 0.5 * low * low, 0.75 - d * d, 0.5 * high * high
+    low, high = larger(-d, 0.0), larger(d, 0.0)
+    a, b, r = 1.0 - d, 1.0 + d, size(d)
+    return (
+        low * low * low / 6.0,
+        (a * a * a - 4.0 * low * low * low) / 6.0,
+        (4.0 - 3.0 * r * r * (2.0 - r)) / 6.0,
+        (b * b * b - 4.0 * high * high * high) / 6.0,
+        high * high * high / 6.0,
+    )
+
+
+def centred(distance, order):
+    """The weight of a whole node so far from a particle; a `Number` that may be a vector."""
+    if order == 1:
+        return larger(1.0 - distance, 0.0)
+    far, near = larger((order + 1) / 2 - distance, 0.0), larger((order - 1) / 2 - distance, 0.0)
+    if order == 2:
+        return 0.5 * far * far - 1.5 * near * near
+    return (far * far * far - 4.0 * near * near * near) / 6.0
+
+
+# ---------------------------------------------------------------- gather
+
+
+def cube(nodes, at, x, y, z):
+    """Sum of z[k] y[j] x[i] of the nodes from `at`, i running first.
+
+    Of every node there are PARTS copies.
+    """
+
+    def row(n):
+        return dot(x, [nodes[at + (n * len(x) + i) * PARTS] for i in range(len(x))])
+
+    def plane(k):
+        return dot(y, [row(k * len(y) + j) for j in range(len(y))])
+
+    return dot(z, [plane(k) for k in range(len(z))])
+
+
+def dot(weights, values):
+    """Sum of their products, from the last on."""
+    *others, (weight, value) = zip(weights, values, strict=True)
+    total = weight * value
+    for weight, value in reversed(others):
+        total = weight * value + total
+    return total
+
+
+# ---------------------------------------------------------------- deposition
+
+
+def mean(a, b):
+    """(a + b) / 2, entry by entry."""
+    return tuple(0.5 * (p + q) for p, q in zip(a, b, strict=True))
+
+
+def change(a, b):
+    """b - a, entry by entry."""
+    return tuple(q - p for p, q in zip(a, b, strict=True))
+
+
+def outer(a, b, factor=1.0):
+    """factor a[j] b[k], j running first; each is computed where it is used."""
+    return (p * (factor * q) for q in b for p in a)
+
+
+def flow(change, amount):
+    """Charge that passes between the nodes: -amount (change[0] + ... + change[n])."""
+    found = [-(amount * change[0])]
+    for one in change[1:-1]:
+        found.append(found[-1] - amount * one)
+    return tuple(found)
+
+
+@register_jitable
+def padded(nodes):
+    """Nodes of a row of partial sums, with those that fill it up to a vector."""
+    return nodes if nodes < 3 else 4
+
+
+def add_rows(sums, at, products):
+    """sums[at + ..] += factors[j] x[i], row after row, for each product (x, factors).
+
+    Every node has PARTS partial sums.
+    """
+    rows, factors = zip(*products, strict=True)
+    for j, each in enumerate(zip(*factors, strict=True)):
+        for i, weights in enumerate(zip(*rows, strict=True)):
+            node = at + (j * padded(len(rows[0])) + i) * PARTS
+            total = sums[node]
+            for weight, factor in zip(weights, each, strict=True):
+                total = total + weight * factor
+            sums[node] = total

@@ -1,0 +1,83 @@
+"""How fast data get from one reducer to another: measured once, between hosts, when all are there.
+
+On one host they share memory, and there is nothing to choose.
+"""
+
+from __future__ import annotations
+
+import statistics
+import time
+from collections import defaultdict, deque
+from collections.abc import Callable, Sequence
+from functools import partial
+
+from workflow.averaging.plans import Links
+from workflow.errors import BillowError
+from workflow.runtime.dispatcher import Driver
+from workflow.runtime.executor import Call, Handle
+
+PROBE_BYTES = 4 * 2**20
+TIMES = 3  # the quickest counts: the others had to wait for something else
+
+Pair = tuple[int, int]
+
+
+class LinkTimes:
+    """Sends a probe from every host to every other, one after the other."""
+
+    def __init__(
+        self,
+        driver: Driver,
+        nodes: Sequence[Handle],
+        *,
+        measured: Callable[[Links], None],
+        lose: Callable[[Handle, BillowError], None],
+    ) -> None:
+        self._driver, self._nodes, self._measured, self._lose = driver, nodes, measured, lose
+        self._took_s: dict[Pair, list[float]] = defaultdict(list)
+        self._pairs = deque(
+            (a, b)
+            for a, source in enumerate(nodes)
+            for b, target in enumerate(nodes)
+            if source.host != target.host
+            for _ in range(TIMES)
+        )
+        self._next()
+
+    def _next(self) -> None:
+        if not self._pairs:
+            if self._took_s:
+                self._conclude()
+            return
+        a, b = self._pairs.popleft()
+        made = self._ask(a, "probe", PROBE_BYTES, payloads=1)
+        # a new one each time: the target's host keeps what it has fetched
+        self._expect(made, lambda _: self._fetch((a, b), made))
+
+    def _fetch(self, pair: Pair, made: Call) -> None:
+        began = time.monotonic()
+
+        def came(_: object) -> None:
+            self._took_s[pair].append(time.monotonic() - began)
+            self._next()
+
+        self._expect(self._ask(pair[1], "took", made.payloads[0]), came)
+
+    def _expect(self, call: Call, take: Callable[[object], None]) -> None:
+        self._driver.inbox.expect(
+            call, take, partial(self._lose, call.node), within_s=self._driver.patience_s
+        )
+
+    def _ask(self, cell: int, method: str, argument: object, payloads: int = 0) -> Call:
+        return self._driver.host.call(self._nodes[cell], method, argument, payloads=payloads)
+
+    def _conclude(self) -> None:
+        quickest = {pair: min(times) for pair, times in self._took_s.items()}
+        usual = statistics.median(quickest.values())
+        slower = {pair: took / usual for pair, took in quickest.items()}
+        self._driver.journal.write(
+            "reducer/links",
+            value=PROBE_BYTES / usual,
+            slower={f"{a}>{b}": ratio for (a, b), ratio in slower.items()},
+        )
+        self._measured(Links(bytes_per_s=PROBE_BYTES / usual, slower=slower))

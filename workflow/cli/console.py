@@ -1,0 +1,222 @@
+"""What `billow run` and `billow check` put on the screen."""
+
+from __future__ import annotations
+
+import math
+import shlex
+import sys
+import time
+from collections import Counter
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from types import TracebackType
+from typing import TYPE_CHECKING, Any
+
+from rich.console import Console
+from rich.live import Live
+from rich.markup import escape
+
+from workflow import streams
+from workflow.config.loader import Config
+from workflow.driver.estimate import MIB, estimate, iteration_bytes
+from workflow.driver.plan import Plan
+from workflow.ingest import chain as chains
+from workflow.monitor import tensorboard
+from workflow.monitor.run_stats import clean
+from workflow.monitor.watch import LiveView
+from workflow.state.checkpoint import checkpoints
+from workflow.state.journal import Event
+from workflow.state.journal_reader import tail
+from workflow.state.ledger import Bytes
+from workflow.streams.copier import MISSING
+
+if TYPE_CHECKING:
+    from workflow.streams.probe import Description
+
+REFRESH_S = 0.5
+LINE_S = 5.0  # between two lines where there is no terminal
+SHARE = 0.2  # of the run's time, at most, for its journal: a resumed run has a long past
+LONG = 2**26  # bytes of a journal that a page could not read in a moment
+
+
+class Screen:
+    """Shows a run while it goes on, from its journal, and mirrors the journal to TensorBoard."""
+
+    def __init__(self, folder: Path, *, plain: bool) -> None:
+        self._folder, self._long = folder, False
+        self._console = Console(stderr=False)
+        self._view = LiveView(folder)
+        self._tail = tail(folder)
+        self._new: Iterator[Event] | None = None  # events that there was no time for yet
+        self._mirror = tensorboard.mirror_or_none(folder)
+        self._live: Live | None = None
+        self._plain = plain or not self._console.is_terminal
+        self._every_s = LINE_S if self._plain else REFRESH_S
+        self._last = 0.0
+        self._console.print(f"run folder: {escape(str(folder))}", soft_wrap=True)
+        if self._mirror is not None:
+            curves = f"tensorboard --logdir {shlex.quote(str(folder / tensorboard.FOLDER))}"
+            self._console.print(f"curves: {escape(curves)} --reload_multifile true", soft_wrap=True)
+
+    def __enter__(self) -> Screen:
+        if not self._plain:
+            self._live = Live(self._view.render(), console=self._console, auto_refresh=False)
+            self._live.__enter__()
+        return self
+
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
+    ) -> None:
+        for _ in range(1 if self._new is None else 2):  # the rest, and what came meanwhile
+            self._show(time.monotonic(), within_s=math.inf)
+        if self._live is not None:
+            self._live.__exit__(kind, error, trace)
+        if self._mirror is not None:
+            self._mirror.close()
+
+    def turn(self) -> None:
+        """Called by the run in every turn of its loop."""
+        now = time.monotonic()
+        if now - self._last >= self._every_s:
+            self._show(now, within_s=SHARE * self._every_s)
+
+    def _events(self, within_s: float) -> Iterator[Event]:
+        """What is new in the journal, as much as there is time for."""
+        until = time.monotonic() + within_s
+        self._new = self._new or self._tail.each()
+        for event in self._new:
+            yield event
+            if time.monotonic() > until:
+                return
+        self._new = None
+
+    def _show(self, now: float, *, within_s: float) -> None:
+        self._last = now
+        for event in self._events(within_s):
+            note = self._view.feed(event)
+            if note is not None and self._live is None:
+                print(f"  {note}")
+            if self._mirror is not None:
+                self._mirror.feed(event)
+        if not self._long and self._tail.size() > LONG:
+            self._long = True
+            from workflow.page.server_main import keep_up  # only long runs need it
+
+            keep_up(self._folder)
+        if self._live is not None:
+            self._live.update(self._view.render(), refresh=True)
+        else:
+            print(self._view.one_line(), flush=True)
+
+
+def print_summary(summary: Mapping[str, Any], folder: Path) -> None:
+    """How a run ended, in a few lines."""
+    console = Console()
+    ledger = summary["ledger"]
+    ends = ", ".join(
+        f"{ledger[name]} {name.replace('_', ' ')}"
+        for name in ("trained", "held_out", "untrained", "dropped", "lost", "unread", "before_join")
+        if ledger.get(name)
+    )
+    rows = {
+        "status": summary["status"] + (f" ({summary['reason']})" if summary["reason"] else ""),
+        "held-out loss": _arrow(summary["loss_first"], summary["loss_last"]),
+        "training": f"{summary['training_steps']} steps on {summary['samples']} samples; "
+        f"first step after {_number(summary['first_step_s'])} s, {summary['wall_s']:.1f} s in all",
+        "ledger": ("closed: " if summary["ledger_closed"] else "OPEN: ")
+        + f"{ledger['produced']} boxes = {ends or '0'}",
+        **{fate: text for fate in ("dropped", "lost") if (text := _reasons(ledger, fate))},
+        "data": str(Bytes(**summary["bytes"])),
+        **{
+            f"with {name}": f"{told['matched']} of its {told['iterations']} iterations matched, "
+            f"{told['state'] or 'running'}"
+            for name, told in summary["partners"].items()
+        },
+        "weights": f"{summary['weights_digest']} in {summary['learners_alive']} learners"
+        + (" (NOT equal in all of them)" if summary["weights_agree"] is False else ""),
+        "faults": f"{summary['restarts']} restarts, {summary['updates_skipped']} updates skipped, "
+        f"suspects: {', '.join(summary['suspects']) or 'none'}",
+        **{f"recording {n}": _recorded(r) for n, r in enumerate(summary["recording"], start=1)},
+        "run folder": str(folder),
+    }
+    if summary["status"] != "ended" and checkpoints(folder):
+        rows["to go on"] = f"billow run --resume {folder}"
+        if summary["reason"].startswith("limits.max_steps"):
+            rows["to go on"] += f" limits.max_steps={2 * summary['training_steps']}"
+    width = max(map(len, rows))
+    for name, text in rows.items():  # not a table, which would cut long paths short
+        line = f"[bold]{escape(name):{width}}[/bold]  {escape(clean(text, 2000))}"
+        console.print(line, soft_wrap=True, highlight=False, emoji=False)
+
+
+def _reasons(ledger: Mapping[str, Any], fate: str) -> str:
+    """Return the most frequent reasons for one fate, with their numbers of boxes."""
+    prefix = f"{fate}: "
+    found = Counter({why: n for why, n in ledger["reasons"].items() if why.startswith(prefix)})
+    shown = [f"{n} by {why.removeprefix(prefix)}" for why, n in found.most_common(3)]
+    return "; ".join(shown + ["more in summary.json"] * (len(found) > len(shown)))
+
+
+def _recorded(facts: Mapping[str, Any]) -> str:
+    """What the recorder of one epoch kept."""
+    missing = "".join(f", {facts[name]} {what}" for name, what in MISSING.items() if facts[name])
+    return (
+        f"{facts['iterations']} iterations in {facts['archive']}{missing}; "
+        f"{facts['end'].replace('_', ' ')}" + (f": {facts['why']}" if facts["why"] else "")
+    )
+
+
+def _arrow(first: float | None, last: float | None) -> str:
+    if first is None or last is None:
+        return "not measured"
+    share = f" ({last / first:.2f} of the first)" if first else ""
+    return f"{first:.4g} -> {last:.4g}{share}"
+
+
+def _number(value: float | None) -> str:
+    return "-" if value is None else f"{value:.1f}"
+
+
+def _recording_of(config: Config) -> Description | None:
+    """What a contact holds that is no live stream."""
+    source = config.source
+    if source.contact is None or source.stream.engine == "sst":
+        return None
+    return streams.describe(source.contact, source.stream.engine)
+
+
+def _about(recorded: Description) -> str:
+    first, last = recorded.iterations[0], recorded.iterations[-1]
+    end = "" if recorded.finished else ", without an end: it is being written, or was cut off"
+    return f"recorded: {len(recorded.iterations)} iterations, {first} to {last}{end}"
+
+
+def print_estimate(config: Config, plan: Plan) -> None:
+    """What a valid config would start and take."""
+    shapes = chains.makes(plan.chain)
+    recorded = _recording_of(config)
+    size = recorded.iteration_bytes if recorded else iteration_bytes(plan)
+    console = Console()
+    lines = [
+        f"config '{config.name}' is valid; nothing was started.",
+        f"source '{config.source.name}': "
+        + (f"{plan.boxes} boxes per iteration" if plan.boxes is not None else "boxes not known yet")
+        + (f", records {', '.join(plan.offers)}" if plan.offers else ""),
+        *([_about(recorded)] if recorded else []),
+        "samples: " + ", ".join(f"{name} {shape}" for name, shape in shapes.items()),
+        f"{config.learners.count} learners, quorum {config.reducer.wanted(config.learners.count)}",
+        "memory, besides the programs themselves, with iterations of "
+        + ("a size not known yet:" if size is None else f"{size / MIB:.2f} MiB:"),
+        *map(str, estimate(plan, size=size)),
+    ]
+    contact, stream = config.source.contact, config.source.stream
+    if contact is not None and recorded is None and not Path(contact).exists():
+        lines.append(f"note: no '{contact}' yet: a run waits {stream.open_deadline_s:g} s for it")
+    if stream.parameters.get("QueueFullPolicy") == "Discard":
+        lines.append("note: QueueFullPolicy Discard loses the NEWEST iterations when readers lag")
+    for line in lines:
+        console.print(escape(line), soft_wrap=True)
+    sys.stdout.flush()

@@ -1,0 +1,69 @@
+"""The options of `billow report` and `billow metrics`."""
+
+from __future__ import annotations
+
+import argparse
+from collections.abc import Callable
+from pathlib import Path
+
+from workflow.errors import ConfigError
+
+REPORT = "a run as one HTML file, to mail to a colleague; works on a killed run, too"
+REPORT_EXAMPLES = """The file needs nothing else, runs nothing, and has the run's config in it.
+
+examples:
+  billow report runs/khi-laptop-20260101-120000                     writes report.html there
+  billow report runs/khi-laptop-20260101-120000 --out khi.html --csv khi-columns
+  billow report runs/khi-laptop-20260101-120000 --png khi-charts
+"""
+METRICS = "the state of a run in the text format of Prometheus"
+METRICS_EXAMPLES = """All names are in docs/notebooks.md.
+
+examples:
+  billow metrics runs/khi-laptop-20260101-120000
+  billow metrics RUNFOLDER > /var/lib/node_exporter/billow.prom     for its textfile collector
+"""
+
+
+def add_report_commands(add: Callable[..., argparse.ArgumentParser]) -> None:
+    """Both commands."""
+    report = add("report", _report, REPORT, REPORT_EXAMPLES)
+    report.add_argument("folder", type=Path, metavar="RUNFOLDER")
+    report.add_argument("--out", type=Path, metavar="FILE", help="(default: RUNFOLDER/report.html)")
+    report.add_argument("--csv", type=Path, metavar="FOLDER", help="write every column here, too")
+    report.add_argument("--png", type=Path, metavar="FOLDER", help="and every chart of the page")
+    metrics = add("metrics", _metrics, METRICS, METRICS_EXAMPLES)
+    metrics.add_argument("folder", type=Path, metavar="RUNFOLDER")
+
+
+def _report(options: argparse.Namespace) -> int:
+    from workflow.monitor.csv_files import write_csv
+    from workflow.monitor.report_html import html_of
+    from workflow.monitor.run_data import load_run
+
+    run = load_run(options.folder)
+    out = options.out or options.folder / "report.html"
+    html = html_of(run)
+    try:
+        if options.out is None and out.is_symlink():  # a folder that was sent may have it lead away
+            out.unlink()
+        out.write_text(html, encoding="utf-8", errors="replace")
+        print(out)
+        if options.csv is not None:
+            print(f"{options.csv}: {len(write_csv(run, options.csv))} files")
+        if options.png is not None:
+            from workflow.page.png_files import write_png
+
+            print(f"{options.png}: {len(write_png(options.folder, options.png))} files")
+    except OSError as e:
+        raise ConfigError(f"cannot write: {e}. Give another place with --out, --csv, --png.") from e
+    return 0
+
+
+def _metrics(options: argparse.Namespace) -> int:
+    from workflow.monitor.prometheus import Endpoint
+    from workflow.state.journal_reader import files_of
+
+    files_of(options.folder)  # a folder without a journal is a mistake
+    print(Endpoint(options.folder).answer(), end="")
+    return 0

@@ -1,0 +1,96 @@
+"""The options of `billow watch`, and those of `billow run` for its page."""
+
+from __future__ import annotations
+
+import argparse
+import sys
+from pathlib import Path
+
+from workflow.errors import ConfigError
+
+WHAT = "live view of a run: running, finished or killed"
+EXAMPLES = """examples:
+  billow watch runs/khi-laptop-20260101-120000                 in the terminal
+  billow watch runs/khi-laptop-20260101-120000 --page          in a browser on this machine
+  billow watch runs/khi-b --beside runs/khi-a                  with the losses of another run
+  billow watch runs/khi-laptop-20260101-120000 --page --host 0.0.0.0 --port 8800
+                                                               from elsewhere, with a token
+"""
+
+
+def add_options(command: argparse.ArgumentParser) -> None:
+    """What the command line takes."""
+    command.add_argument("folder", type=Path)
+    command.add_argument("--once", action="store_true", help="show the state now and leave")
+    where = command.add_mutually_exclusive_group()
+    where.add_argument("--text", action="store_true", help="in the terminal: the default")
+    where.add_argument("--page", action="store_true", help="in a browser, until Ctrl-C")
+    command.add_argument(
+        "--beside",
+        type=Path,
+        nargs="+",
+        default=[],
+        metavar="RUNFOLDER",
+        help="other runs, whose losses the page draws beside this one's",
+    )
+    command.add_argument("--port", type=int, default=0, help="of the page (default: any free one)")
+    command.add_argument(
+        "--host",
+        default="127.0.0.1",
+        metavar="ADDRESS",
+        help="where the page listens; beyond 127.0.0.1 its address has a token",
+    )
+
+
+def run(options: argparse.Namespace) -> int:
+    """Exit code 0; errors are raised."""
+    for folder in (options.folder, *options.beside):
+        if not (folder / "journal").is_dir():
+            raise ConfigError(
+                f"{folder}: wanted a run folder with a journal/ in it, got none. "
+                "Give the folder that `billow run` printed."
+            )
+    if options.beside and (options.text or options.once):
+        raise ConfigError("--beside: runs are drawn beside each other on the page: leave --text "
+                          "and --once out.")  # fmt: skip
+    if options.page or options.beside:
+        _serve(options)
+    else:
+        from workflow.monitor.watch import watch
+
+        watch(options.folder, follow=not options.once)
+    return 0
+
+
+def _serve(options: argparse.Namespace) -> None:
+    from workflow.page.server import Server, listen
+
+    listening, token, url = listen(options.host, options.port)
+    with Server(listening, options.folder, token=token, others=options.beside) as server:
+        print(f"page: {url}  (Ctrl-C ends it)", flush=True)
+        try:
+            server.serve_forever()
+        except KeyboardInterrupt:
+            print()
+
+
+def add_page_option(command: argparse.ArgumentParser) -> None:
+    """`--page` and `--no-page` of a command that runs something."""
+    command.add_argument(
+        "--page",
+        action=argparse.BooleanOptionalAction,
+        help="show the run in a browser, too (default: on a terminal, without --plain)",
+    )
+
+
+def start_page(folder: Path, options: argparse.Namespace) -> None:
+    """Start the page of a run that begins, if it is wanted, and print its address."""
+    wanted = options.page
+    if wanted is None:
+        wanted = sys.stdout.isatty() and not options.plain
+    if wanted:
+        from workflow.page.server_main import start_or_none
+
+        url = start_or_none(folder)
+        if url is not None:
+            print(f"page: {url}", flush=True)

@@ -1,0 +1,362 @@
+"""Load and validate the config of a run.
+
+Loading parses the YAML, translates key aliases, applies overrides, resolves paths and validates the
+result. Plug-ins remain plain mappings until `workflow.driver.plan` builds them.
+
+Apply command-line overrides such as `learners.count=4` to config values.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Annotated, Any, get_args
+
+from pydantic import Field, ValidationError, model_validator
+
+from workflow.config.aliases import Spellings, aliases_of
+from workflow.config.paths import path_fields, resolve_path
+from workflow.config.schema import (
+    Cluster,
+    Fault,
+    HeldOut,
+    Kind,
+    Learners,
+    Limits,
+    Name,
+    Reducer,
+    Replay,
+    Section,
+    Source,
+    Transforms,
+)
+from workflow.config.yaml import (
+    MAX_DEPTH,
+    MAX_KEY_LENGTH,
+    dump_yaml,
+    load_yaml,
+    plain_copy,
+    read_text,
+)
+from workflow.errors import ConfigError
+from workflow.plugins import MAX_SECONDS, explain, nearest, shorten, show
+
+MAX_PROBLEMS = 10  # listed in one error message
+_UNION_LABEL = re.compile(r"str|constrained-\w+|.*\[.*\]")  # in pydantic's error locations
+
+_PART = rf"[\w-]{{1,{MAX_KEY_LENGTH}}}"
+_KEY = re.compile(rf"{_PART}(\.{_PART}){{0,{MAX_DEPTH - 1}}}")
+
+
+class Config(Section):
+    """The validated settings of one run."""
+
+    KEY = ""
+
+    name: Name = Field(
+        description="Name of the run, used in the default run folder. Letters of any script, "
+        "digits, `_`, `.` and `-`."
+    )
+    seed: Annotated[int, Field(ge=0, lt=2**64)] = Field(
+        description="Seed from which all random numbers of the run are derived."
+    )
+    source: Source = Field(description="The simulation or recording to learn from.")
+    transforms: Transforms = Field(description="How frames are turned into training samples.")
+    held_out: HeldOut = Field(
+        HeldOut(), description="Iterations that are held out to measure the loss."
+    )
+    replay: Replay = Field(Replay(), description="Replay buffer and batch composition.")
+    learners: Learners = Field(description="Model, optimizer and checkpoints.")
+    reducer: Reducer = Field(Reducer(), description="Gradient aggregation and voting.")
+    limits: Limits = Field(Limits(), description="Stopping conditions.")
+    cluster: Cluster = Field(Cluster(), description="Ray cluster and resources.")
+    faults: list[Fault] = Field([], description="Faults to inject, for testing.")
+
+    @property
+    def parts(self) -> int:
+        return self.replay.parts or self.learners.count
+
+    @property
+    def offers(self) -> int:
+        """Gradients per step: one per learner, or one per micro-batch with voting."""
+        return self.parts if self.reducer.votes else self.learners.count
+
+    @property
+    def nodes(self) -> dict[Kind, int]:
+        """The number of actors of each kind."""
+        return {
+            "transform": self.transforms.count,
+            "partner": len(self.source.partners),
+            "shard": self.parts,
+            "learner": self.learners.count,
+            "reducer": self.reducer.count * self.reducer.copies,
+        }
+
+    @model_validator(mode="after")
+    def _agree(self) -> Config:
+        wrong = [i for i in self.learners.attacks if not 0 <= i < self.learners.count]
+        if wrong:
+            raise ValueError(
+                f"learners.attacks names learner {wrong[0]}, but there are only "
+                f"{self.learners.count}, numbered from 0"
+            )
+        if self.reducer.quorum > self.offers:
+            of = "replay.micro_batches" if self.reducer.votes else "learners.count"
+            raise ValueError(
+                f"reducer.quorum {self.reducer.quorum:g} is more than {of} {self.offers}: no step "
+                "could ever be taken"
+            )
+        most = (self.learners.count - 1) // 2
+        if self.reducer.liars is not None and self.reducer.liars > max(1, most):
+            raise ValueError(
+                f"reducer.max_byzantine is {self.reducer.liars}, but {self.learners.count} "
+                f"learners tolerate at most {most}"
+            )
+        self._check_faults()
+        each = self.reducer.redundancy
+        if isinstance(each, int) and each > self.learners.count:
+            raise ValueError(
+                f"reducer.redundancy {each} is more than learners.count {self.learners.count}"
+            )
+        return self
+
+    def _check_faults(self) -> None:
+        """Check that every fault targets a process that the run will have."""
+        there = self.nodes
+        numbers = {str(kind): there[kind] for kind in ("learner", "transform", "shard", "reducer")}
+        single = {"producer", "recorder"}
+        if numbers["reducer"] == 1:
+            single.add("reducer")
+            del numbers["reducer"]
+        for fault in self.faults:
+            kind, _, number = fault.node.partition("-")
+            known = fault.node in single or kind in ("rank", "partner")
+            if not known and not (number.isdecimal() and int(number) < numbers.get(kind, 0)):
+                last = [f"{name}-{count - 1}" for name, count in numbers.items()]
+                last += ["reducer"] * ("reducer" in single)
+                raise ValueError(
+                    f"faults: there is no actor '{fault.node}'; the highest-numbered are "
+                    f"{', '.join(last)}"
+                )
+
+
+# ---------------------------------------------------------------- reading
+
+
+def load_config(
+    config: str | os.PathLike[str] | Mapping[str, Any] | Config, *overrides: str
+) -> Config:
+    """Load and validate a config, without importing its plug-ins.
+
+    Args:
+        config: Path of a YAML file, a mapping with the same keys, or a `Config`. It is not
+            modified. Relative paths in a mapping refer to the current folder.
+        *overrides: Strings such as "learners.count=4", applied in order.
+
+    Returns:
+        The validated config. Its attributes use the stored spelling of keys (`replay.rows`).
+
+    Raises:
+        ConfigError: The config cannot be read or is invalid.
+    """
+    if isinstance(config, str | os.PathLike):
+        return read_config(Path(config), overrides)
+    if isinstance(config, Config):
+        if not overrides:
+            return config
+        draft = _Draft(config.model_dump(exclude_unset=True), "config", {})
+        draft.keep_paths()
+    elif isinstance(config, Mapping):
+        draft = _Draft(config, "config", {})
+    else:
+        raise ConfigError(f"A config must be a path, a mapping or a Config (got {show(config)}).")
+    return draft.finish(overrides)
+
+
+def read_config(path: Path, overrides: Sequence[str] = ()) -> Config:
+    """Load a YAML file and apply `key=value` overrides; see `load_config`."""
+    if not os.path.exists(path):
+        path = Path(os.path.expanduser(os.path.expandvars(path)))
+    values, lines = parse(read_text(path), str(path))
+    draft = _Draft(values, str(path), lines)
+    if path.name == "config.yaml" and path.with_name("manifest.json").exists():  # a run folder
+        draft.keep_paths()
+        _cap_timeouts(draft.values)
+    return draft.finish(overrides, path.absolute().parent)
+
+
+def dump_config(config: Config) -> str:
+    """Return a run folder's config.yaml: stored keys, defaults and absolute source paths."""
+    values = config.model_dump(mode="json")
+    for field in path_fields(values):
+        if field.is_source and not os.path.isabs(field.value):
+            field.set(str(Path(field.value).absolute()))
+    return dump_yaml(values)
+
+
+def parse(text: str, source: str) -> tuple[dict[str, Any], dict[str, int]]:
+    """Return the plain values of a YAML config and the line number of every dotted key."""
+    values, lines = load_yaml(text, source)
+    if not isinstance(values, dict):
+        found = "the file is empty" if values is None else f"got {show(values)}"
+        raise ConfigError(
+            f"{source}: a config must be a mapping of sections ({found}). "
+            "`billow init` prints an example."
+        )
+    return values, lines
+
+
+def validate(values: Mapping[str, Any], *, source: str, lines: Mapping[str, int]) -> Config:
+    """Validate plain values; `source` and `lines` locate the problems in a ConfigError."""
+    return _Draft(values, source, lines).finish(())
+
+
+def place(key: str, lines: Mapping[str, int]) -> str:
+    """Return "line N: " for a key or its closest parent, or "" if the line is unknown."""
+    while key:
+        if key in lines:
+            return f"line {lines[key]}: "
+        key = key.rpartition(".")[0]
+    return ""
+
+
+class _Draft:
+    """Config values before validation, with what is needed to say where each came from."""
+
+    def __init__(self, values: Mapping[str, Any], source: str, lines: Mapping[str, int]) -> None:
+        self._source = source
+        self._spellings = Spellings()
+        self._lines = {Spellings().translate_path(key): line for key, line in lines.items()}
+        self._overridden: list[str] = []
+        self._resolved: set[str] = set()
+        try:
+            self.values: dict[str, Any] = self._spellings.translate(plain_copy(values))
+        except ConfigError as e:
+            raise ConfigError(f"{source}: {e}") from None
+
+    def keep_paths(self) -> None:
+        """Mark the current paths as resolved, so that a `$` in them is not expanded again."""
+        self._resolved = {field.value for field in path_fields(self.values)}
+
+    def finish(self, overrides: Sequence[str], folder: Path | None = None) -> Config:
+        """Apply overrides, resolve paths (also against `folder`) and validate."""
+        for given in overrides:
+            self._overridden.append(override(self.values, given, spellings=self._spellings))
+        problems = []
+        for field in path_fields(self.values):
+            try:
+                if field.value not in self._resolved:
+                    field.set(resolve_path(field, folder))
+            except ConfigError as e:
+                problems.append(self._located(field.key, str(e)))
+                field.set("unresolved")  # go on, to report the other problems as well
+        try:
+            config = Config.model_validate({k: v for k, v in self.values.items() if v is not None})
+        except ValidationError as e:
+            problems += [self._problem(error) for error in _relevant(e.errors())]
+        if len(problems) > MAX_PROBLEMS:
+            problems[MAX_PROBLEMS:] = [f"... and {len(problems) - MAX_PROBLEMS} more."]
+        if problems:
+            raise ConfigError("\n  ".join([f"{self._source}:", *problems]))
+        return config
+
+    def _problem(self, error: Any) -> str:
+        key = _key(error)
+        if error["type"] == "extra_forbidden":
+            hint = nearest(error["loc"][-1], _known(error["loc"][:-1]))
+            return self._located(key, f"unknown key.{hint}")
+        return self._located(key, self._spellings.reword(shorten(explain(error), 400), key))
+
+    def _located(self, key: str, message: str) -> str:
+        if not key:
+            return message
+        overridden = any(f"{key}.".startswith(f"{other}.") for other in self._overridden)
+        origin = "override " if overridden else place(key, self._lines)
+        return f"{origin}{shorten(self._spellings.as_typed(key), 100)}: {message}"
+
+
+def _cap_timeouts(values: dict[str, Any]) -> None:
+    """Keep old run folders readable: earlier releases accepted infinite timeouts."""
+    for key, value in values.items():
+        if key in ("source", "stream", "transforms", "learners", "reducer"):
+            _cap_timeouts(value if isinstance(value, dict) else {})
+        elif str(key).endswith("_s") and isinstance(value, float):
+            values[key] = min(value, MAX_SECONDS)
+
+
+def _key(error: Any) -> str:
+    return ".".join(str(part) for part in error["loc"] if not _UNION_LABEL.fullmatch(str(part)))
+
+
+def _relevant(errors: Sequence[Any]) -> list[Any]:
+    """Keep one error per key; pydantic reports one for each member of a union."""
+    chosen: dict[str, Any] = {}
+    for error in errors:
+        key = _key(error)
+        if key not in chosen or error["type"] == "value_error":
+            chosen[key] = error
+    parents = {key.rpartition(".")[0] for key in chosen if key}
+    return [error for key, error in chosen.items() if key not in parents]
+
+
+def section_in(annotation: Any) -> type[Section] | None:
+    """Return the section class in a field's type, such as Fault in list[Fault]."""
+    candidates = [annotation, *get_args(annotation)]
+    return next((c for c in candidates if isinstance(c, type) and issubclass(c, Section)), None)
+
+
+def _known(location: Sequence[Any]) -> list[str]:
+    """Return the keys of the section at an error location, in both spellings."""
+    model: type[Section] = Config
+    for part in location:
+        if part in model.model_fields:  # otherwise a list index or a name that the user chose
+            model = section_in(model.model_fields[part].annotation) or Section
+    return [*model.model_fields, *(() if model.KEY is None else aliases_of(model.KEY))]
+
+
+def override(values: dict[str, Any], given: str, *, spellings: Spellings | None = None) -> str:
+    """Apply one override in place, and return its dotted key in the stored spelling.
+
+    Args:
+        values: Config values with stored keys.
+        given: `a.b.0.c=value` or `a.b[0].c=value`, where the value is YAML.
+        spellings: Records how the keys were typed, for error messages.
+
+    Raises:
+        ConfigError: The override is malformed, or its key cannot be set.
+    """
+    where = f"override {show(given)}"
+    typed, equals, text = str(given).partition("=")
+    typed = re.sub(r"\[(\d+)\]", r".\1", typed.strip())
+    if not equals or not _KEY.fullmatch(typed):
+        raise ConfigError(f"{where}: expected key=value, such as learners.count=4.")
+    spellings = spellings or Spellings()
+    key = spellings.translate_path(typed)
+    value, _ = load_yaml(text, where, key=key)
+    try:
+        _assign(values, key.split("."), spellings.translate(value, key))
+    except ConfigError as e:
+        raise ConfigError(f"{where}: {e}") from None
+    return key
+
+
+def _assign(parent: Any, keys: list[str], value: Any) -> None:
+    index = _index(parent, keys[0])
+    if len(keys) == 1:
+        parent[index] = value
+        return
+    if isinstance(parent, dict) and parent.get(index) is None:
+        parent[index] = {}
+    if not isinstance(parent[index], dict | list):
+        raise ConfigError(f"{show(keys[0])} is a single value and has no keys.")
+    _assign(parent[index], keys[1:], value)
+
+
+def _index(parent: dict[Any, Any] | list[Any], key: str) -> Any:
+    if isinstance(parent, dict):
+        return int(key) if key.isdecimal() and int(key) in parent else key
+    if not key.isdecimal() or int(key) >= len(parent):
+        raise ConfigError(f"{show(key)} is not a list index below {len(parent)}.")
+    return int(key)

@@ -1,0 +1,87 @@
+"""Find and resolve the file paths in a config.
+
+Path fields of plug-ins are recognised by name. Inspecting their types would import every plug-in,
+and with them torch, in each process that reads the config.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from workflow.config.aliases import join
+from workflow.errors import ConfigError
+from workflow.plugins import expand_path
+from workflow.streams.series_files import ENDINGS, is_there
+
+PATH_WORDS = ("path", "file", "filename", "dir", "directory", "folder")
+_PLUGIN_KEY = re.compile(rf"(^|[._])({'|'.join(PATH_WORDS)})s?(\.\d+)?$")
+_SOURCE_KEY = re.compile(r"source\.(contact|producer\.path|partners\.([^.]+|.+\.contact))")
+
+
+@dataclass(frozen=True)
+class PathField:
+    """The location of a path in nested config values."""
+
+    key: str  # dotted, in the stored spelling
+    parent: Any
+    index: Any
+
+    @property
+    def value(self) -> str:
+        return str(self.parent[self.index])
+
+    @property
+    def is_source(self) -> bool:
+        """Whether the path names a stream or recording that the run reads."""
+        return bool(_SOURCE_KEY.fullmatch(self.key)) or self.key == f"source.partners.{self.index}"
+
+    def set(self, value: str) -> None:
+        self.parent[self.index] = value
+
+
+def path_fields(values: Any, section: str = "", *, in_plugin: bool = False) -> Iterator[PathField]:
+    """Yield every path in config values that have stored keys."""
+    in_plugin = in_plugin or (isinstance(values, dict) and "use" in values)
+    for index, item in values.items() if isinstance(values, dict) else enumerate(values):
+        field = PathField(join(section, index), values, index)
+        is_path = field.is_source or (in_plugin and _PLUGIN_KEY.search(field.key))
+        if isinstance(item, dict | list):
+            yield from path_fields(item, field.key, in_plugin=in_plugin)
+        elif is_path and isinstance(item, str) and item:
+            yield field
+
+
+def resolve_path(field: PathField, config_folder: Path | None) -> str:
+    """Expand `~` and variables, then search the current folder and the config's folder.
+
+    Returns:
+        The absolute path if it was found, otherwise the expanded text.
+
+    Raises:
+        ConfigError: A variable is not set, or the operating system rejects the path.
+    """
+    try:
+        folders = [Path.cwd(), *([config_folder] if config_folder else [])]
+        text = field.value
+        if text.startswith("~") or not any(_exists(folder / text) for folder in folders):
+            text = expand_path(text)
+        if os.path.isabs(text):
+            _exists(Path(text))  # report a path that cannot be examined now, with its key
+            return text
+        found = [folder / text for folder in folders if _exists(folder / text)]
+        if not found and field.is_source and not Path(text).parent.is_dir():
+            # The contact file of a live stream appears only when the simulation starts.
+            found = [folder / text for folder in folders if (folder / text).parent.is_dir()]
+    except (OSError, UnicodeError) as e:
+        raise ConfigError(f"the path cannot be used: {getattr(e, 'strerror', e)}.") from e
+    return str(found[0]) if found else text
+
+
+def _exists(path: Path) -> bool:
+    """Check for a file, a series matching a %T pattern, or an SST contact file."""
+    return any(is_there(path, engine) for engine in ENDINGS) or os.path.exists(f"{path}.sst")

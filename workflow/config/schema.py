@@ -1,0 +1,646 @@
+"""The sections of a config: the type, default, limits and description of every key.
+
+Checks within one section are here; checks across sections are in `workflow.config.loader`.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import unicodedata
+from pathlib import Path
+from typing import Annotated, Any, ClassVar, Literal
+
+from pydantic import (
+    AfterValidator,
+    BaseModel,
+    BeforeValidator,
+    ConfigDict,
+    Field,
+    ValidationInfo,
+    field_validator,
+    model_serializer,
+    model_validator,
+)
+
+from workflow.config.aliases import add_to_schema
+from workflow.plugins import (
+    MAX_COUNT,
+    MAX_REPEATS,
+    MAX_SECONDS,
+    MAX_SIZE,
+    coerce,
+    parse_number,
+    show,
+)
+from workflow.streams.backpressure import OnFull, OnNoReader, Pressure, check_pressure
+from workflow.streams.series_files import engine_of_contact
+
+log = logging.getLogger(__name__)
+
+MAX_NAME_BYTES = 200  # leaves room for a timestamp in a file name
+MAX_STEPS = 10**18  # for thresholds that are only compared with a counter
+CONTACT_TIMEOUT_S = 3600.0  # a large external simulation may write this rarely
+QUEUE_KEYS = ("on_full", "queue", "max_stall_s", "max_end_stall_s", "on_no_reader", "spill_mb")
+
+MAX_REDUCERS = 256  # the size of an all-reduce schedule is quadratic in this
+
+
+def _as_text(value: Any) -> Any:
+    if isinstance(value, float) and value.is_integer():
+        value = int(value)
+    return json.dumps(value) if isinstance(value, int | float) else value
+
+
+def _check_name(name: str) -> str:
+    """Accept a name in any script that is safe as part of a file name."""
+    if not name or not all(c in "_.-" or unicodedata.category(c)[0] in "LMN" for c in name):
+        raise ValueError(f"must consist of letters, digits, '_', '.' and '-' (got {show(name)})")
+    if len(name.encode()) > MAX_NAME_BYTES:
+        raise ValueError(f"must be at most {MAX_NAME_BYTES} bytes long")
+    return name
+
+
+PlugIn = dict[str, Any]  # {use: package.module:Name, field: value, ...}
+Count = Annotated[int, Field(ge=1, le=MAX_COUNT)]
+CountOrZero = Annotated[int, Field(ge=0, le=MAX_COUNT)]
+SmallCount = Annotated[int, Field(ge=1, le=MAX_REPEATS)]
+Steps = Annotated[int, Field(ge=1, le=MAX_STEPS)]
+StepsOrZero = Annotated[int, Field(ge=0, le=MAX_STEPS)]
+Seconds = Annotated[float, Field(gt=0, le=MAX_SECONDS)]
+Rate = Annotated[float, Field(gt=0, le=MAX_SIZE)]
+Devices = Annotated[float, Field(ge=0, le=MAX_REPEATS)]
+Engine = Literal["sst", "bp5", "zarr", "hdf5", "json"]
+Text = Annotated[str, BeforeValidator(_as_text)]
+Name = Annotated[Text, AfterValidator(_check_name)]
+Location = Annotated[str, Field(min_length=1)]
+Kind = Literal["transform", "partner", "shard", "learner", "reducer"]  # of an actor
+
+
+def _add_aliases(schema: dict[str, Any], section: type[Any]) -> None:
+    if section.KEY is not None:
+        add_to_schema(schema, section.KEY)
+
+
+class Section(BaseModel):
+    """An immutable group of config keys."""
+
+    model_config = ConfigDict(extra="forbid", frozen=True, json_schema_extra=_add_aliases)
+
+    KEY: ClassVar[str | None] = None  # the section's entry in the alias table, if it has one
+
+    @field_validator("*", mode="before")
+    @classmethod
+    def _coerce(cls, value: Any, info: ValidationInfo) -> Any:
+        return coerce(cls.model_fields[str(info.field_name)].annotation, value)
+
+
+class Stream(Section):
+    """How frames are transported from the simulation."""
+
+    KEY = "source.stream"
+
+    engine: Engine = Field(
+        "sst",
+        description="Transport or file format; inferred from the path of a `contact`. `zarr` is "
+        "an archive of `billow record`; `hdf5` and `json` are finished files, read by "
+        "openPMD-api.",
+    )
+    encoding: Literal["variable_based", "group_based"] = Field(
+        "variable_based", description="openPMD iteration encoding that the producer writes."
+    )
+    parameters: dict[str, Text] = Field(
+        {"DataTransport": "WAN"}, description="ADIOS2 engine parameters, under their ADIOS2 names."
+    )
+    on_full: OnFull = Field(
+        "block", description="What the producer does when its queue is full (SST only)."
+    )
+    queue: Count = Field(2, description="Number of iterations that may wait in memory for readers.")
+    max_stall_s: Seconds | None = Field(
+        None,
+        description="With `block` or `spill`: seconds that the simulation waits before it drops "
+        "the newest iteration. Unlimited by default.",
+    )
+    max_end_stall_s: Seconds | None = Field(
+        None,
+        description="Seconds without reader progress at the end of the stream before queued "
+        "iterations are lost and the producer fails. Unlimited by default.",
+    )
+    on_no_reader: OnNoReader = Field(
+        "wait", description="What the producer does while no reader is connected."
+    )
+    spill_mb: Count = Field(
+        1024, description="With `spill`: MiB that may be queued on disk in the run folder."
+    )
+    open_deadline_s: Seconds = Field(60.0, description="Seconds to keep trying to open the stream.")
+    silence_s: Seconds = Field(
+        10.0, description="Seconds without new data before the stream is reported as stalled."
+    )
+    lost_deadline_s: Seconds = Field(
+        300.0,
+        description="Seconds that the stream may stall before the producer counts as lost; also "
+        "how long `on_lost: wait` waits. The default for a `contact` is 3600.",
+    )
+
+    @model_validator(mode="after")
+    def _one_queue(self) -> Stream:
+        if self.engine != "sst" and (given := self.chosen()):
+            raise ValueError(
+                f"{', '.join(given)}: only valid with engine sst; a file is never full"
+            )
+        if "queue" in self.model_fields_set and "QueueLimit" in self.parameters:
+            raise ValueError("set either 'queue' or the parameter QueueLimit, not both")
+        if self.on_full == "latest" and "queue" in self.model_fields_set and self.queue > 1:
+            raise ValueError("on_full: latest has a queue of 1. Remove 'queue', or use drop_oldest")
+        check_pressure(self.pressure(Path()), self.parameters)
+        return self
+
+    def chosen(self) -> list[str]:
+        """Return the backpressure keys that were set explicitly."""
+        return [key for key in QUEUE_KEYS if key in self.model_fields_set]
+
+    @model_serializer(mode="wrap")
+    def _as_given(self, dump: Any) -> dict[str, Any]:
+        """Omit unset backpressure keys, which could conflict when the dump is read back."""
+        return {k: v for k, v in dump(self).items() if k not in QUEUE_KEYS or k in self.chosen()}
+
+    def pressure(self, spool: Path) -> Pressure:
+        """Return the writer's backpressure policy; `spool` is the folder for spilled data."""
+        return Pressure(
+            on_full=self.on_full,
+            queue=self.queue,
+            max_stall_s=self.max_stall_s,
+            max_end_stall_s=self.max_end_stall_s,
+            on_no_reader=self.on_no_reader,
+            spill_bytes=self.spill_mb * 2**20,
+            spool=spool,
+        )
+
+
+class Partner(Section):
+    """A secondary stream of the same simulation, joined with the main stream by iteration."""
+
+    contact: Location = Field(
+        description="Path of an SST contact file, or of a BP, HDF5 or JSON series."
+    )
+    engine: Engine | None = Field(
+        None,
+        description="By default `sst` if the main stream uses it, otherwise inferred from the "
+        "path.",
+    )
+    parameters: dict[str, Text] | None = Field(
+        None, description="ADIOS2 engine parameters. By default those of `source.stream`."
+    )
+    window: Count = Field(
+        4, description="Number of iterations that one stream may be ahead of the other."
+    )
+
+    @model_validator(mode="before")
+    @classmethod
+    def _path_alone(cls, given: Any) -> Any:
+        return {"contact": given} if isinstance(given, str) else given
+
+    @classmethod
+    def __get_pydantic_json_schema__(cls, schema: Any, handler: Any) -> dict[str, Any]:
+        return {"anyOf": [{"type": "string"}, handler(schema)]}
+
+
+class Source(Section):
+    """Where frames come from: a producer that the run starts, or an external stream."""
+
+    KEY = "source"
+
+    name: Name = Field("simulation", description="Name of the stream in the journal and ledger.")
+    producer: PlugIn | None = Field(
+        None, description="Producer plug-in that the run starts. Set either this or `contact`."
+    )
+    contact: Location | None = Field(
+        None,
+        description="Path of external data: an SST contact file, an archive, or a BP, HDF5 or "
+        "JSON series.",
+    )
+    record: bool = Field(False, description="Also save the stream as an archive in the run folder.")
+    partners: dict[Name, Partner] = Field(
+        {},
+        description="Further streams of the same simulation, by name: `{radiation: PATH}`. Their "
+        "records are joined with those of the `contact`.",
+    )
+    stream: Stream = Field(
+        Stream(), description="Transport, backpressure and timeouts of the stream."
+    )
+    on_lost: Literal["stop", "restart", "wait"] = Field(
+        "stop",
+        description="What to do if the simulation dies: fail the run, restart the `producer`, or "
+        "wait for a new writer at the same `contact`.",
+    )
+    max_restarts: CountOrZero = Field(
+        3, description="Maximum number of restarts of the simulation."
+    )
+
+    @model_validator(mode="before")
+    @classmethod
+    def _of_a_contact(cls, given: Any) -> Any:
+        """For a contact, infer the engine from the path and drop the backpressure keys."""
+        if not isinstance(given, dict) or not isinstance(given.get("contact"), str):
+            return given
+        stream = given.get("stream") or {}
+        if not isinstance(stream, dict):
+            return given
+        idle = [key for key in QUEUE_KEYS if key in stream]
+        if idle and given.get("producer") is None:
+            log.warning(
+                "source.stream: ignoring %s, because the writer of a contact controls its queue.",
+                ", ".join(idle),
+            )
+        engine = engine_of_contact(given["contact"])
+        left = {key: value for key, value in stream.items() if key not in idle}
+        return {**given, "stream": {"engine": engine, "lost_deadline_s": CONTACT_TIMEOUT_S, **left}}
+
+    @model_validator(mode="after")
+    def _one_source(self) -> Source:
+        if (self.producer is None) == (self.contact is None):
+            raise ValueError("set exactly one of 'producer' and 'contact'")
+        if self.contact is not None and self.on_lost == "restart":
+            raise ValueError(
+                "'on_lost: restart' needs a 'producer': a contact cannot be restarted; use 'wait'"
+            )
+        if self.on_lost == "wait" and (self.contact is None or self.stream.engine != "sst"):
+            raise ValueError(
+                "'on_lost: wait' needs a 'contact' and 'stream.engine: sst'. For a producer, use "
+                "'restart'"
+            )
+        if self.partners and self.contact is None:
+            raise ValueError(
+                "'secondary_streams' need a 'contact': a producer writes all records to one stream"
+            )
+        if self.record and self.stream.engine != "sst":
+            raise ValueError(f"record: the stream is a file already ({self.stream.engine})")
+        if self.producer is not None and self.stream.engine in ("zarr", "hdf5", "json"):
+            raise ValueError(
+                f"stream.engine '{self.stream.engine}' is for a 'contact': a producer writes to "
+                "sst or bp5"
+            )
+        return self
+
+
+class Transforms(Section):
+    """Actors that turn frames into samples in transit."""
+
+    KEY = "transforms"
+
+    count: SmallCount = Field(2, description="Number of transform actors.")
+    chain: Annotated[list[PlugIn], Field(min_length=1)] = Field(
+        description="Transform plug-ins, applied to each frame in order."
+    )
+    assignment: str | PlugIn = Field(
+        "SameHostFirst",
+        description="How boxes are assigned to actors: `SameHostFirst`, `RoundRobin`, `Balanced`, "
+        "`Everyone`, or a plug-in such as `{use: workflow.ingest.assignments:Slabs, axis: "
+        "y}`.",
+    )
+    boxes_per_actor: Count | None = Field(
+        None,
+        description="Maximum number of boxes that an actor reads per iteration. Unlimited by "
+        "default.",
+    )
+    normaliser: PlugIn | None = Field(
+        None, description="Normaliser plug-in that scales samples for training."
+    )
+    ahead: Count = Field(
+        4, description="Number of transformed iterations that may wait for the replay buffer."
+    )
+    silent_s: Seconds = Field(
+        20.0, description="Seconds before an unresponsive transform actor is replaced."
+    )
+    look_at_plasma: bool = Field(
+        True, description="Periodically sample fields and density for the live page."
+    )
+
+
+class HeldOut(Section):
+    """Validation data: iterations that are never used for training.
+
+    Each iteration is a window of earlier simulation time, so the loss over all windows measures
+    forgetting. The summary's `loss_first` and `loss_last` are validation losses.
+    """
+
+    KEY = "held_out"
+
+    every: Annotated[int, Field(ge=2, le=MAX_STEPS)] = Field(
+        6, description="One in this many iterations is used for validation."
+    )
+    windows: Annotated[int, Field(ge=2, le=MAX_SIZE)] = Field(
+        16, description="Maximum number of validation iterations kept, spread evenly over the run."
+    )
+    keep: Count = Field(
+        256, description="Maximum number of samples kept, divided equally among the windows."
+    )
+    evaluate_every: Steps = Field(50, description="Training steps between evaluations.")
+    evaluate_rows: Count = Field(
+        64, description="Samples per evaluation during training, divided equally among the windows."
+    )
+
+    @model_validator(mode="after")
+    def _some_of_each(self) -> HeldOut:
+        if min(self.keep, self.evaluate_rows) < self.windows:
+            raise ValueError(
+                f"'max_samples' ({self.keep}) and 'evaluate_samples' ({self.evaluate_rows}) must "
+                f"be at least 'windows' ({self.windows}), so that every window has a sample"
+            )
+        return self
+
+
+class Between(Section):
+    """An adaptive number of training batches per sample.
+
+    The sequence of batches then depends on timing; the journal records it as replay/pace.
+    """
+
+    KEY = "replay.batches_per_sample"
+
+    least: Rate = Field(description="Batches per sample while new samples are waiting.")
+    most: Rate = Field(description="Maximum batches per sample while no new samples are waiting.")
+
+    @model_validator(mode="after")
+    def _in_order(self) -> Between:
+        if self.least > self.most:
+            raise ValueError(f"min ({self.least:g}) must not exceed max ({self.most:g})")
+        return self
+
+
+class Replay(Section):
+    """The replay buffer: one shard per micro-batch, each with recent samples and a reservoir."""
+
+    KEY = "replay"
+
+    use: str = Field("learners.replay:Shard", description="Class that implements a replay shard.")
+    parts: SmallCount | None = Field(
+        None,
+        description="Number of micro-batches, each with its own replay shard. By default one per "
+        "learner.",
+    )
+    now: Count = Field(10, description="Number of most recent samples that each shard holds.")
+    reservoir: CountOrZero = Field(
+        200, description="Number of older samples that each shard holds; 0 disables replay."
+    )
+    rows: Annotated[int, Field(ge=2, le=MAX_SIZE)] = Field(
+        8, description="Samples per micro-batch, that is, per learner and training step."
+    )
+    replayed: Annotated[float, Field(ge=0, le=1)] = Field(
+        0.5,
+        description="Fraction of a micro-batch drawn from the reservoir; the rest are recent "
+        "samples.",
+    )
+    keep: str | PlugIn = Field(
+        "Uniform",
+        description="Admission policy of a full reservoir: `Uniform`, `Everyone` or "
+        "`TimeBalanced`.",
+    )
+    draw: str | PlugIn = Field(
+        "Uniform", description="Sampling policy of the reservoir: `Uniform` or `ByLoss`."
+    )
+    evict: str | PlugIn = Field(
+        "Uniform", description="Eviction policy: `Uniform`, `Oldest`, `TimeBalanced` or `ByLoss`."
+    )
+    batches_per_sample: Rate | Between = Field(
+        4.0,
+        description="Micro-batches that a shard serves per inserted sample. A range such as "
+        "`{min: 1, max: 16}` adapts to the speed of the simulation.",
+    )
+    memory_mb: Annotated[float, Field(gt=0, le=MAX_COUNT)] | None = Field(
+        None,
+        description="MiB of samples that a shard holds in memory; the rest is stored in the run "
+        "folder. Unlimited by default.",
+    )
+    prepare: SmallCount = Field(
+        2, description="Number of training steps whose batches are prepared in advance."
+    )
+
+
+class Learners(Section):
+    """The actors that compute gradients."""
+
+    KEY = "learners"
+
+    use: str = Field("learners.learner:Learner", description="Class that implements a learner.")
+    count: SmallCount = Field(2, description="Number of learner actors.")
+    model: PlugIn = Field(description="Model plug-in to train.")
+    optimizer: PlugIn = Field(description="Optimizer plug-in.")
+    attacks: dict[int, PlugIn] = Field(
+        {}, description="Attack plug-ins by learner index, for experiments with Byzantine workers."
+    )
+    threads: SmallCount = Field(1, description="Number of torch threads per learner.")
+    checkpoint_every: Steps = Field(200, description="Training steps between checkpoints.")
+    keep_checkpoints: Count = Field(3, description="Number of most recent checkpoints to keep.")
+    silent_s: Seconds = Field(
+        60.0, description="Seconds before an unresponsive learner is replaced."
+    )
+    max_restarts: CountOrZero = Field(
+        20, description="Maximum total number of restarts, over actors of all kinds."
+    )
+
+
+class Fault(Section):
+    """A signal sent to a process at a given training step, to test fault tolerance."""
+
+    KEY = "faults"
+
+    at_step: StepsOrZero = Field(description="Training step at which the signal is sent.")
+    node: Name = Field(
+        description="Target, such as `learner-1`, `transform-0`, `shard-0`, `reducer`, `producer` "
+        "or `recorder`."
+    )
+    signal: Literal["KILL", "STOP"] = Field(
+        "KILL", description="`KILL` terminates the process; `STOP` suspends it."
+    )
+    for_s: Seconds | None = Field(
+        None,
+        description="With `STOP`: seconds until the process continues. By default it stays "
+        "suspended.",
+    )
+
+    @model_validator(mode="after")
+    def _comes_back(self) -> Fault:
+        if self.for_s is not None and self.signal == "KILL":
+            raise ValueError("duration_s requires 'signal: STOP'; a killed process cannot continue")
+        return self
+
+
+class Cluster(Section):
+    """Where Ray runs. Without an address the run starts its own on this machine."""
+
+    address: str | None = Field(
+        None, description="Address of a Ray cluster. By default the run starts Ray on this machine."
+    )
+    object_store_mb: Annotated[int, Field(ge=80, le=MAX_COUNT)] = Field(
+        512, description="Size in MiB of Ray's object store, if the run starts Ray."
+    )
+    cpus: dict[Kind, Devices] = Field(
+        {},
+        description="CPUs reserved per actor, by kind: `transform`, `partner`, `shard`, `learner` "
+        "or `reducer`.",
+    )
+    gpus: dict[Kind, Devices] = Field(
+        {}, description="GPUs reserved per actor, by kind: `{learner: 1}`."
+    )
+
+
+class Limits(Section):
+    """When to stop."""
+
+    max_steps: Steps | None = Field(
+        None, description="Stop after this many training steps. Unlimited by default."
+    )
+    steps_after_end: StepsOrZero = Field(
+        0, description="Additional training steps from replay after the stream ends."
+    )
+    steps_while_lost: StepsOrZero = Field(
+        100, description="Maximum training steps from replay while waiting for a lost producer."
+    )
+    max_dropped: Annotated[float, Field(gt=0, le=1)] = Field(
+        0.9, description="Fraction of dropped boxes above which the run stops."
+    )
+
+
+class Reducer(Section):
+    """How the learners' gradients are aggregated into one update."""
+
+    KEY = "reducer"
+
+    use: str | None = Field(
+        None, description="Class that implements a reducer. By default chosen from the other keys."
+    )
+    redundancy: SmallCount | str | PlugIn = Field(
+        1,
+        description="Odd number of learners that compute each micro-batch and vote on it; 1 "
+        "disables voting. `Adaptive` uses 1 with audits, and more after a "
+        "disagreement.",
+    )
+    tolerance: Annotated[float, Field(gt=0, lt=1)] | None = Field(
+        None,
+        description="With voting: largest difference, relative to their norm, at which gradients "
+        "from different hardware agree. By default only identical machines vote "
+        "together.",
+    )
+    placement: str | PlugIn = Field(
+        "Redrawn",
+        description="With voting: how learners are grouped. `Redrawn` (new groups every step), "
+        "`Fixed`, `Latin` (Latin squares of prime order), or a plug-in.",
+    )
+    liars: SmallCount | None = Field(
+        None,
+        description="With voting: maximum number of Byzantine learners. By default just under "
+        "half.",
+    )
+    count: Annotated[int, Field(ge=1, le=MAX_REDUCERS)] = Field(
+        1, description="Number of reducers that share the aggregation."
+    )
+    copies: Annotated[int, Field(ge=1, le=MAX_REDUCERS)] = Field(
+        1,
+        description="Odd number of groups of `count` reducers that each compute the update. The "
+        "bitwise majority is used, so 3 tolerates one Byzantine group.",
+    )
+    attacks: dict[int, PlugIn] = Field(
+        {}, description="With replicas: Attack plug-ins by reducer index, for experiments."
+    )
+    sends: Literal["update", "weights"] = Field(
+        "update",
+        description="What learners receive. With `weights`, each reducer runs the optimizer on "
+        "its shard.",
+    )
+    averaging: str | PlugIn = Field(
+        "Cheapest",
+        description="All-reduce schedule of several reducers: `Cheapest`, `Direct`, `Ring`, "
+        "`Grid`, or a plug-in such as `{use: workflow.averaging:Mesh, rows: 2, "
+        "columns: 4}`.",
+    )
+    compression: PlugIn | None = Field(
+        None, description="Compression plug-in for the traffic between reducers."
+    )
+    rule: str | PlugIn = Field(
+        "mean",
+        description="Aggregation rule: a name in `learners.reducers`, such as `median`, or a "
+        "plug-in.",
+    )
+    quorum: Annotated[float, Field(gt=0)] = Field(
+        0.5,
+        description="Gradients required for an update: a fraction if below 1, otherwise a count.",
+    )
+    deadline_s: Seconds = Field(
+        20.0, description="Seconds to wait for the gradients of one training step."
+    )
+    max_skipped: Steps = Field(
+        20, description="Maximum number of consecutive training steps without an update."
+    )
+
+    @field_validator("redundancy", mode="before")
+    @classmethod
+    def _quoted_number(cls, value: object) -> object:
+        return parse_number(value) if isinstance(value, str) else value
+
+    @model_validator(mode="after")
+    def _checked(self) -> Reducer:
+        if self.copies % 2 == 0:
+            raise ValueError(f"replicas must be an odd number (got {self.copies})")
+        if self.count == 1 and self.averaging != "Cheapest":
+            raise ValueError(
+                "averaging has no effect with one reducer. Remove it, or set count to 2 or more"
+            )
+        against = {
+            "tolerance": self.tolerance is not None,
+            "sends": self.sends == "weights",
+            "compression": self.compression is not None,
+        }
+        if self.copies > 1 and (key := next((key for key, given in against.items() if given), "")):
+            raise ValueError(
+                f"replicas cannot be combined with '{key}', because their updates are compared "
+                "bit for bit. Remove one of the two"
+            )
+        there = self.copies * self.count if self.copies > 1 else 0
+        if wrong := [i for i in self.attacks if not 0 <= i < there]:
+            raise ValueError(
+                f"attacks names reducer {wrong[0]}, but there are {there} replicated reducers "
+                "(replicas x count)"
+            )
+        return self
+
+    @model_validator(mode="after")
+    def _with_votes(self) -> Reducer:
+        of_votes = {
+            "tolerance": self.tolerance is not None,
+            "max_byzantine": self.liars is not None,
+            "placement": self.placement != "Redrawn",
+        }
+        if not self.votes and (idle := [key for key, given in of_votes.items() if given]):
+            raise ValueError(
+                f"{', '.join(idle)}: has no effect without voting. Remove it, or set redundancy: 3"
+            )
+        if self.quorum > 1 and self.quorum % 1:
+            raise ValueError(
+                f"quorum must be a fraction below 1 or a whole number (got {self.quorum:g})"
+            )
+        return self
+
+    @model_validator(mode="after")
+    def _odd(self) -> Reducer:
+        if isinstance(self.redundancy, int) and self.redundancy % 2 == 0:
+            raise ValueError(
+                f"redundancy must be an odd number (got {self.redundancy}); an even number costs "
+                "more and tolerates no more Byzantine learners"
+            )
+        return self
+
+    @property
+    def votes(self) -> bool:
+        """Whether learners vote on what they computed."""
+        return self.redundancy != 1
+
+    def most_liars(self, learners: int) -> int:
+        """Return the number of Byzantine learners that voting assumes."""
+        return self.liars or max(1, (learners - 1) // 2)
+
+    def wanted(self, learners: int) -> int:
+        """Return the number of gradients that make a quorum."""
+        if self.quorum >= 1:
+            return int(self.quorum)
+        return max(1, int(-(-learners * self.quorum // 1)))

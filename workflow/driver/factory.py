@@ -1,0 +1,162 @@
+"""How each kind of node is made, from the plan: its class and its arguments.
+
+A name ends in an index.
+
+Which reducers a run has, by its config.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from workflow import plugins
+from workflow.aggregation.base import OneReducer, Reducers
+from workflow.aggregation.replicated import CheckedCrews, CheckedReducers
+from workflow.aggregation.sharded import SeveralReducers
+from workflow.driver.plan import Plan
+from workflow.driver.sources import partner_reader
+from workflow.ingest import chain as chains
+from workflow.ingest.cursor import MakeReader
+from workflow.ingest.secondary_actor import Handout
+from workflow.ingest.stream_join import Partner
+from workflow.ingest.transform_actor import Transit
+from workflow.protocols import Weighing
+from workflow.runtime.dispatcher import Driver
+from workflow.runtime.executor import Call, Handle, Host
+from workflow.training.learner_group import Team
+from workflow.training.sharded_optimizer import SteppingReducers
+
+SURVEY = "producers.survey:Survey"  # looked up by name, as a config's plug-ins are
+CHECKED = "learners.reducers.replica:CheckedReducer"
+STEPPING = "learners.reducers.optimizer_shard:SteppingReducer"
+
+
+class Nodes:
+    """Starts the nodes of one run on its host."""
+
+    def __init__(
+        self, host: Host, plan: Plan, make_reader: MakeReader, folder: Path | None = None
+    ) -> None:
+        self._host, self._plan, self._config = host, plan, plan.config
+        self._make_reader = make_reader
+        self._folder = folder  # of the run
+
+    def transform(self, name: str) -> tuple[Handle, Call]:
+        arguments = {
+            "name": name,
+            "make_reader": self._make_reader,
+            "chain": self._plan.chain,
+            "normaliser": self._plan.normaliser,
+            "seed": self._config.seed,
+            "shards": self._config.parts,
+        }
+        if self._config.transforms.look_at_plasma and _index(name) == 0:
+            species = [r.split("/")[0] for r in chains.needs(self._plan.chain) if "/" in r]
+            arguments["survey"] = plugins.load(SURVEY, "transforms.look_at_plasma")(species)
+        return self._host.start(name, "transform", Transit, arguments)
+
+    def partners(self) -> list[Partner]:
+        """The partners of the source; their readers are started by who drives them."""
+        found = []
+        for name, wanted in self._config.source.partners.items():
+            way, make_reader = partner_reader(self._config.source, name)
+            node = f"partner-{name}"
+            arguments = {
+                "name": node,
+                "make_reader": make_reader,
+                "chain": self._plan.chain,
+                "window": wanted.window,
+            }
+            start = partial(self._host.start, node, "partner", Handout, arguments)
+            found.append(Partner(name=name, way=way, window=wanted.window, start=start))
+        return found
+
+    def shard(self, name: str) -> tuple[Handle, Call]:
+        replay = self._config.replay
+        arguments = {
+            "part": _index(name),
+            "seed": self._config.seed,
+            "now": replay.now,
+            "reservoir": replay.reservoir,
+            "rows": replay.rows,
+            "replayed": replay.replayed,
+            "keep": self._plan.keep,
+            "draw": self._plan.draw,
+            "evict": self._plan.evict,
+            "memory_bytes": None if replay.memory_mb is None else int(replay.memory_mb * 2**20),
+            "folder": None if self._folder is None else self._folder / "replay" / name,
+            "normaliser": self._plan.normaliser,
+            "arrays": tuple(self._plan.model.needs()),
+        }
+        if self._config.reducer.votes:
+            arguments["digests"] = True
+        return self._host.start(name, "shard", self._plan.shard, arguments)
+
+    def learner(self, name: str) -> tuple[Handle, Call]:
+        arguments = {
+            "name": name,
+            "model": self._plan.model,
+            "optimizer": self._plan.optimizer,
+            "seed": self._config.seed,
+            "attack": self._plan.attacks.get(_index(name)),
+            "threads": self._config.learners.threads,
+        }
+        return self._host.start(name, "learner", self._plan.learner, arguments)
+
+    def reducer(self, name: str) -> tuple[Handle, Call]:
+        kind, arguments = self._reducer(name)
+        if self._config.reducer.sends == "weights":
+            arguments |= {
+                "use": kind,
+                "optimizer": self._plan.optimizer,
+                "threads": self._config.learners.threads,
+            }
+            kind = plugins.load(STEPPING, "reducer.sends")
+        return self._host.start(name, "reducer", kind, arguments)
+
+    def _reducer(self, name: str) -> tuple[Callable[..., Any], dict[str, Any]]:
+        """Its class and arguments."""
+        plan, wanted = self._plan, self._config.reducer
+        arguments = {"rule": plan.rule, "quorum": wanted.wanted(self._config.offers)}
+        if wanted.count > 1:
+            sums = getattr(plan.rule, "of_sums", False)
+            arguments = {"rule": None if sums else plan.rule, "compression": plan.compression}
+        if wanted.copies > 1:
+            liar = plan.reducer_attacks.get(_index(name))
+            arguments |= {"use": plan.reducer, "attack": liar}
+            return plugins.load(CHECKED, "reducer.copies"), arguments
+        return plan.reducer, arguments
+
+
+def _index(name: str) -> int:
+    return int(name.rpartition("-")[2])
+
+
+def make_reducers(
+    plan: Plan, driver: Driver, start: Callable[[str], tuple[Handle, Call]], team: Team
+) -> Reducers:
+    """One, several that share the work or check each other; and who takes the optimizer's step."""
+    wanted = plan.config.reducer
+    reducers: Reducers
+    if wanted.count == 1 and wanted.copies > 1:
+        reducers = CheckedReducers(driver, start=start, copies=wanted.copies)
+    elif wanted.count == 1:
+        reducers = OneReducer(driver, start=start)
+    else:
+        crew = partial(
+            SeveralReducers,
+            driver,
+            start=start,
+            count=wanted.count,
+            averaging=plan.averaging,
+            compressed=plan.compression is not None,
+            sums=getattr(plan.rule, "of_sums", False),
+            compares=isinstance(plan.rule, Weighing),
+            quorum=wanted.wanted(plan.config.offers),
+        )
+        crews = [crew(first=i * wanted.count) for i in range(wanted.copies)]
+        reducers = CheckedCrews(driver, crews) if wanted.copies > 1 else crews[0]
+    return SteppingReducers(driver, reducers, team) if wanted.sends == "weights" else reducers

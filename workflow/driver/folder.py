@@ -1,0 +1,106 @@
+"""Create the run folder, which all other tools read.
+
+config.yaml     the resolved config
+manifest.json   versions, seed, plug-ins, host facts
+journal/        *.jsonl, one file per process
+checkpoints/    weights, optimizer, normalisation
+recording/      an archive for each restart of the stream, if source.record is set
+tensorboard/    export of the journal, if the extra is installed
+stream/ logs/   the streams' contact files, and process output
+page.url        address of the live page; page.state caches the page's data
+summary.json    results of the run
+"""
+
+from __future__ import annotations
+
+import importlib.metadata
+import json
+import os
+import platform
+import socket
+import sys
+import time
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from workflow.config.loader import dump_config
+from workflow.driver.plan import Plan
+from workflow.errors import ConfigError
+from workflow.state.journal import encode
+
+PACKAGES = ("billow", "adios2", "numba", "numpy", "ray", "torch", "safetensors")
+
+
+def make_run_folder(out: Path | None, name: str) -> Path:
+    """Create an empty run folder; raise ConfigError if it is in use or cannot be written."""
+    folder = out or Path("runs") / f"{name}-{time.strftime('%Y%m%d-%H%M%S')}"
+    try:
+        if folder.exists() and any(folder.iterdir()):
+            raise ConfigError(
+                f"--out {folder}: the folder already contains files. Choose an empty or new folder."
+            )
+        (folder / "journal").mkdir(parents=True, exist_ok=True)
+    except OSError as e:
+        raise ConfigError(f"--out {folder}: cannot make the run folder: {e}.") from e
+    return folder.resolve()
+
+
+def describe_run(folder: Path, plan: Plan, *, inline: bool, command: list[str]) -> None:
+    """Write config.yaml and manifest.json. The manifest lists earlier starts of a resumed run."""
+    (folder / "config.yaml").write_text(dump_config(plan.config))
+    plug_ins = {
+        "producer": plan.producer,
+        "chain": plan.chain,
+        "normaliser": plan.normaliser,
+        "keep": plan.keep,
+        "draw": plan.draw,
+        "evict": plan.evict,
+        "model": plan.model,
+        "optimizer": plan.optimizer,
+        "rule": plan.rule,
+        "attacks": dict(plan.attacks),
+    }
+    manifest = {
+        "command": command,
+        "seed": plan.config.seed,
+        "inline": inline,
+        "plug_ins": {name: repr(plug_in) for name, plug_in in plug_ins.items()},
+        "versions": {name: _version(name) for name in PACKAGES},
+        "python": sys.version.split()[0],
+        "host": {
+            "name": socket.gethostname(),
+            "system": platform.platform(),
+            "cpus": os.cpu_count(),
+        },
+        "started": time.strftime("%Y-%m-%dT%H:%M:%S%z"),
+        "pid": os.getpid(),
+        "earlier": _starts(folder),
+    }
+    write_json(folder / "manifest.json", manifest)
+
+
+def _starts(folder: Path) -> list[dict[str, Any]]:
+    """Return the time, host and command of each earlier start of this run."""
+    try:
+        last = json.loads((folder / "manifest.json").read_text())
+    except (OSError, ValueError):
+        return []
+    return [
+        *last.get("earlier", ()),
+        {name: last[name] for name in ("started", "command", "host", "pid")},
+    ]
+
+
+def write_json(path: Path, value: Mapping[str, Any]) -> None:
+    """Write JSON atomically, encoding non-finite numbers as the journal does."""
+    temporary = path.with_name(f".{path.name}.{os.getpid()}")
+    temporary.write_text(json.dumps(json.loads(encode(value)), indent=2) + "\n")
+    temporary.replace(path)
+
+
+def _version(package: str) -> str | None:
+    try:
+        return importlib.metadata.version(package)
+    except importlib.metadata.PackageNotFoundError:
+        return None

@@ -1,0 +1,112 @@
+"""Start or resume a run. The command line and `import billow` both come through here."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager, nullcontext
+from pathlib import Path
+from typing import Any
+
+from workflow.config.loader import Config, load_config
+from workflow.driver.folder import describe_run, make_run_folder
+from workflow.driver.plan import Plan, plan
+from workflow.driver.resume import Saved, find, fits, take_up
+from workflow.driver.run import make_run
+from workflow.errors import ConfigError, RunFailed
+from workflow.monitor.run_data import Run, load_run
+
+PathLike = str | os.PathLike[str]
+ConfigLike = PathLike | Mapping[str, Any] | Config
+# Entered with the run folder while the run executes; yields a function that the run loop calls.
+Observer = Callable[[Path], AbstractContextManager[Callable[[], None]]]
+
+
+def run(
+    config: ConfigLike, *overrides: str, out: PathLike | None = None, inline: bool = False
+) -> Run:
+    """Train on a simulation until its stream ends or a limit is reached.
+
+    In the main thread, SIGINT, SIGTERM and SIGUSR1 stop the run with a checkpoint, and the
+    result's `state` is "stopped".
+
+    Args:
+        config: Path of a YAML file, a dict with the same keys, or the result of `load_config`.
+        *overrides: Settings such as "learners.count=4".
+        out: A new or empty run folder. The default is runs/<name>-<time>.
+        inline: Run every actor in the calling thread, without Ray.
+
+    Returns:
+        The finished run, as `load_run` reads it.
+
+    Raises:
+        ConfigError: The config is invalid. Nothing was started.
+        RunFailed: The run started and failed.
+    """
+    return _result(*launch(config, *overrides, out=out, inline=inline))
+
+
+def resume(
+    folder: PathLike, *overrides: str, out: PathLike | None = None, inline: bool = False
+) -> Run:
+    """Continue a stopped or killed run from its newest complete checkpoint.
+
+    Args:
+        folder: A run folder, or one of its checkpoints.
+        *overrides: Changes to the run's config, such as "limits.max_steps=2000".
+        out: Continue in this new folder and leave the original unchanged.
+        inline: Run every actor in the calling thread, without Ray.
+
+    Returns:
+        The finished run, as `load_run` reads it.
+
+    Raises:
+        CheckpointError: There is no complete checkpoint.
+        ConfigError: The run is still alive, or an override conflicts with the checkpoint.
+        RunFailed: The run started and failed.
+    """
+    saved = find(Path(folder).expanduser().resolve())
+    config = saved.home / "config.yaml"
+    return _result(*launch(config, *overrides, out=out, inline=inline, saved=saved))
+
+
+def load_plan(config: ConfigLike, *overrides: str) -> Plan:
+    """Load a config and build its plug-ins, naming the file in any ConfigError."""
+    loaded = load_config(config, *overrides)
+    try:
+        return plan(loaded)
+    except ConfigError as e:
+        if isinstance(config, str | os.PathLike):
+            raise ConfigError(f"{config}: {e}") from e
+        raise
+
+
+def launch(
+    config: ConfigLike,
+    *overrides: str,
+    out: PathLike | None,
+    inline: bool,
+    saved: Saved | None = None,
+    observer: Observer = lambda folder: nullcontext(lambda: None),
+) -> tuple[Path, dict[str, Any]]:
+    """Execute a run, from the checkpoint `saved` if given, and return its folder and summary."""
+    built = load_plan(config, *overrides)
+    place = None if out is None else Path(out).expanduser()
+    if saved is None:
+        folder = make_run_folder(place, built.config.name)
+    else:
+        fits(built, saved)
+        folder = take_up(saved, place)
+    try:
+        describe_run(folder, built, inline=inline, command=sys.argv)
+    except OSError as e:
+        raise RunFailed(f"Cannot write to the run folder {folder}: {e}", folder) from e
+    with observer(folder) as refresh:
+        return folder, make_run(built, folder, inline=inline, on_turn=refresh, saved=saved).go()
+
+
+def _result(folder: Path, summary: Mapping[str, Any]) -> Run:
+    if summary["status"] == "failed":
+        raise RunFailed(f"{summary['reason']} (run folder: {folder})", folder)
+    return load_run(folder)

@@ -1,0 +1,416 @@
+"""Build the plug-ins of a config and check that they are compatible, before anything starts.
+
+Every mismatch raises ConfigError: a missing plug-in, a field of the wrong type, a record that the
+stream lacks, a model input that no transform produces, or more actors than boxes.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+
+from workflow import plugins
+from workflow.averaging import Averaging, Cheapest, Direct, Grid, Mesh
+from workflow.averaging.plans import Links
+from workflow.config.loader import Config
+from workflow.config.schema import MAX_REDUCERS, PlugIn
+from workflow.driver.source_schema import Coming, what_comes
+from workflow.errors import ConfigError, DataError
+from workflow.ingest import chain as chains
+from workflow.ingest.assignments import Balanced, Everyone, RoundRobin
+from workflow.protocols import (
+    Assignment,
+    Attack,
+    Compression,
+    Normaliser,
+    Producer,
+    Rule,
+    Transform,
+    Weighing,
+)
+from workflow.training.pacing import check_pacing
+from workflow.votes.evidence import Evidence
+from workflow.votes.placements import Placement
+from workflow.votes.redundancy import Always, Redundancy
+
+MAX_MESSAGE_LENGTH = 1200  # plug-ins quote config values, which can be of any length
+MAX_GRID_DIMENSIONS = 16
+
+# Modules in which plug-ins given by a bare name are looked up.
+RULES = "learners.reducers"
+ASSIGNMENTS = "workflow.ingest.assignments"
+AVERAGING = "workflow.averaging"
+REDUNDANCY = "workflow.votes.redundancy"
+PLACEMENTS = "workflow.votes.placements"
+CHOICES = "learners.replay_policies"
+
+
+@dataclass(frozen=True, kw_only=True)
+class Plan:
+    """The components of a run. Plug-ins are picklable, so actors can be built remotely."""
+
+    config: Config
+    producer: Producer | None  # None for an external stream
+    chain: tuple[Transform, ...]
+    assignment: Assignment
+    averaging: Averaging
+    redundancy: Redundancy
+    placement: Placement
+    compression: Compression | None
+    normaliser: Normaliser | None
+    model: Any
+    optimizer: Any
+    rule: Rule
+    attacks: Mapping[int, Attack]
+    reducer_attacks: Mapping[int, Attack]
+    keep: Any  # replay policies
+    draw: Any
+    evict: Any
+    shard: Any  # classes
+    learner: Any
+    reducer: Any
+    boxes: int | None  # of an iteration, if known before the start
+    offers: tuple[str, ...] | None
+
+    @property
+    def lag(self) -> int:
+        """Delay in training steps before replay receives losses; 0 if no policy uses them."""
+        return max(getattr(choice, "lag", 0) for choice in (self.keep, self.draw, self.evict))
+
+    @property
+    def quorum(self) -> int:
+        """Gradients required for an update: the configured quorum, or more if the rule needs it."""
+        most = self.config.offers
+        wanted = range(self.config.reducer.wanted(most), most)
+        return next((offers for offers in wanted if _serves(self.rule, offers)), most)
+
+    @property
+    def stand_in(self) -> bool:
+        """Whether a learner may recompute another's micro-batch. Robust rules forbid this."""
+        takes = inspect.signature(getattr(self.learner, "gradient", len)).parameters
+        return _of_sums(self.rule) and "name" in takes
+
+
+def plan(config: Config) -> Plan:
+    """Build every plug-in of a config and check that they fit together; ConfigError if not."""
+    try:
+        return _plan(config)
+    except ConfigError as e:
+        e.args = (plugins.shorten(str(e), MAX_MESSAGE_LENGTH),)
+        raise
+
+
+def _plan(config: Config) -> Plan:
+    source = config.source
+    producer = None
+    if source.producer is not None:
+        producer = plugins.build(source.producer, "source.producer")
+        plugins.fits(producer, Producer, "source.producer")
+    chain = _chain(config)
+    assignment = _named(
+        config.transforms.assignment, ASSIGNMENTS, Assignment, "transforms.assignment"
+    )
+    _check_memories(config, assignment, chain)
+    normaliser = _optional(config.transforms.normaliser, Normaliser, "transforms.normaliser")
+    coming = what_comes(config, producer)
+    boxes = coming.boxes
+    chains.check(chain, coming.offers)
+    if boxes is not None:
+        shared = isinstance(assignment, Everyone)
+        _check_boxes(config, boxes, chain, actors=1 if shared else config.transforms.count)
+    if hasattr(normaliser, "check"):
+        normaliser.check(chains.makes(chain))
+    _check_training(config, coming)
+    model = plugins.build(config.learners.model, "learners.model")
+    _check_arrays(model, chain)
+    optimizer = _optimizer(config)
+    learner = plugins.load(config.learners.use, "learners.use")
+    if hasattr(learner, "check"):
+        learner.check(model, optimizer)
+    rule = _rule(config.reducer.rule)
+    _check_rule(rule, config.offers)
+    return Plan(
+        config=config,
+        producer=producer,
+        chain=chain,
+        assignment=assignment,
+        averaging=_averaging(config, rule),
+        redundancy=(redundancy := _redundancy(config)),
+        placement=_placement(config, redundancy),
+        compression=_compression(config, rule),
+        normaliser=normaliser,
+        model=model,
+        optimizer=optimizer,
+        rule=rule,
+        attacks={
+            i: _attack(spec, f"learners.attacks.{i}") for i, spec in config.learners.attacks.items()
+        },
+        reducer_attacks={
+            i: _attack(spec, f"reducer.attacks.{i}") for i, spec in config.reducer.attacks.items()
+        },
+        keep=_choice(config, "keep"),
+        draw=_choice(config, "draw"),
+        evict=_choice(config, "evict"),
+        shard=plugins.load(config.replay.use, "replay.use"),
+        learner=learner,
+        reducer=plugins.load(config.reducer.use or _reducer(config), "reducer.use"),
+        boxes=boxes,
+        offers=coming.offers,
+    )
+
+
+def _chain(config: Config) -> tuple[Transform, ...]:
+    chain = []
+    for i, spec in enumerate(config.transforms.chain):
+        where = f"transforms.chain.{i}"
+        stage = plugins.build(spec, where)
+        plugins.fits(stage, Transform, where)
+        chain.append(stage)
+    return tuple(chain)
+
+
+def _named(spec: str | PlugIn, module: str, protocol: type[Any], where: str) -> Any:
+    """Build a plug-in, looking up a bare name in `module`."""
+    if isinstance(spec, str):
+        spec = {"use": spec if ":" in spec else f"{module}:{spec}"}
+    plugin = plugins.build(spec, where)
+    plugins.fits(plugin, protocol, where)
+    return plugin
+
+
+def _optimizer(config: Config) -> Any:
+    """Build the optimizer, scaled for the total batch size of a training step."""
+    optimizer = plugins.build(config.learners.optimizer, "learners.optimizer")
+    if not hasattr(optimizer, "for_rows") or not hasattr(optimizer, "build"):
+        raise ConfigError(
+            f"learners.optimizer: {type(optimizer).__name__} does not implement Optimizer. See "
+            "learners/protocols.py."
+        )
+    return optimizer.for_rows(min(config.parts, config.offers) * config.replay.rows)
+
+
+def _optional(spec: PlugIn | None, protocol: type[Any], where: str) -> Any:
+    if spec is None:
+        return None
+    plugin = plugins.build(spec, where)
+    plugins.fits(plugin, protocol, where)
+    return plugin
+
+
+def _averaging(config: Config, rule: Rule) -> Averaging:
+    """Build the all-reduce schedule and check that it supports the rule."""
+    asked, where = config.reducer, "reducer.averaging"
+    averaging: Averaging = _named(asked.averaging, AVERAGING, Averaging, where)
+    if asked.count > 1 and not (getattr(rule, "by_column", False) or isinstance(rule, Weighing)):
+        raise ConfigError(
+            f"reducer.rule: {rule} needs complete gradients, but each of the {asked.count} "
+            "reducers sees only a shard. Use one reducer, or a coordinate-wise or distance-based "
+            "rule such as median or krum."
+        )
+    if not (asked.count == 1 or _of_sums(rule) or isinstance(averaging, Cheapest | Direct)):
+        raise ConfigError(
+            f"{where}: {averaging} exchanges partial sums, but {rule} needs the individual "
+            "gradients. Remove the key, or use the rule mean."
+        )
+    if asked.count > 1 and asked.copies > 1 and isinstance(rule, Weighing):
+        raise ConfigError(
+            f"reducer.replicas: {rule} weights gradients by sums whose rounding varies across "
+            f"{asked.count} reducers, so replicas cannot be compared bit for bit. Remove "
+            "reducer.replicas or reducer.count."
+        )
+    if isinstance(averaging, Grid) and averaging.dimensions > MAX_GRID_DIMENSIONS:
+        raise ConfigError(f"{where}: dimensions must be at most {MAX_GRID_DIMENSIONS}.")
+    if isinstance(averaging, Mesh) and averaging.rows * averaging.columns > MAX_REDUCERS:
+        raise ConfigError(f"{where}: rows x columns must be at most {MAX_REDUCERS}.")
+    averaging.plan(range(asked.count), size=1, links=Links())
+    return averaging
+
+
+def _compression(config: Config, rule: Rule) -> Compression | None:
+    """Build the compression, which requires several reducers that exchange sums."""
+    compression: Compression | None = _optional(
+        config.reducer.compression, Compression, "reducer.compression"
+    )
+    if compression is not None and (config.reducer.count == 1 or not _of_sums(rule)):
+        raise ConfigError(
+            "reducer.compression requires several reducers and the rule mean, because other "
+            f"rules treat omitted values as zeros. This config has {config.reducer.count} "
+            f"reducer(s) and the rule {rule}."
+        )
+    return compression
+
+
+def _of_sums(rule: Rule) -> bool:
+    """Return whether a rule can be computed from partial sums of gradients."""
+    return bool(getattr(rule, "of_sums", False))
+
+
+def _reducer(config: Config) -> str:
+    if config.reducer.count > 1:
+        return f"{RULES}.averager:Averager"
+    return f"{RULES}.voted:VotedReducer" if config.reducer.votes else f"{RULES}.reducer:Reducer"
+
+
+def _redundancy(config: Config) -> Redundancy:
+    """Build the redundancy policy and check that there are enough learners."""
+    asked, where = config.reducer.redundancy, "reducer.redundancy"
+    if isinstance(asked, int):
+        return Always(copies_each=asked)
+    chosen: Redundancy = _named(asked, REDUNDANCY, Redundancy, where)
+    if chosen.least() > config.learners.count:
+        raise ConfigError(
+            f"{where}: {chosen} needs at least {chosen.least()} learners, but learners.count is "
+            f"{config.learners.count}."
+        )
+    return chosen
+
+
+def _placement(config: Config, redundancy: Redundancy) -> Placement:
+    """Build the placement and check that it can group this number of learners."""
+    placement: Placement = _named(
+        config.reducer.placement, PLACEMENTS, Placement, "reducer.placement"
+    )
+    if config.reducer.votes:
+        names = [f"learner-{i}" for i in range(config.learners.count)]
+        copies = redundancy.copies(config.parts, Evidence(liars=1), step=0, key="0")
+        placement.groups(names, copies, key="0")
+    return placement
+
+
+def _rule(spec: str | PlugIn) -> Rule:
+    names = plugins.load(f"{RULES}:NAMES", "reducer.rule")
+    if isinstance(spec, str) and ":" not in spec:
+        if spec not in names:
+            raise ConfigError(
+                f"reducer.rule: '{RULES}' has no "
+                f"{plugins.show(spec)}.{plugins.nearest(spec, names)} To set a rule's fields, "
+                f"write {{use: package.module:Name, ...}}."
+            )
+        spec = f"{RULES}:{spec}"
+    if isinstance(spec, str):
+        rule = plugins.load(spec, "reducer.rule")
+    else:
+        rule = plugins.build(spec, "reducer.rule")
+    if not callable(rule) or isinstance(rule, type):
+        raise ConfigError(
+            f"reducer.rule: '{spec}' is not a rule (k, d) -> (d,). Use one of {', '.join(names)}, "
+            "or {use: package.module:Name, ...}."
+        )
+    return rule  # type: ignore[no-any-return]
+
+
+def _check_rule(rule: Rule, offers: int) -> None:
+    """Check that the rule produces an update when all gradients of a step arrive."""
+    try:
+        rule(np.zeros((offers, 1), dtype=np.float32))
+    except DataError as e:
+        raise ConfigError(
+            f"reducer.rule cannot produce an update from {offers} gradients per step: {e}"
+        ) from e
+
+
+def _serves(rule: Rule, offers: int) -> bool:
+    """Return whether the rule produces an update from this many gradients."""
+    try:
+        some = np.arange(1, offers + 1, dtype=np.float32)[:, None]
+        return bool(np.isfinite(rule(some)).all())
+    except Exception:  # a plug-in may raise anything when it has too few gradients
+        return False
+
+
+def _attack(spec: PlugIn, where: str) -> Attack:
+    attack = plugins.build(spec, where)
+    if not callable(attack) or isinstance(attack, type):
+        raise ConfigError(
+            f"{where}: '{spec['use']}' is not an attack on a single gradient. Learners in a run "
+            "cannot see each other's gradients; use an attack from learners.attacks."
+        )
+    return attack  # type: ignore[no-any-return]
+
+
+def _choice(config: Config, key: str) -> Any:
+    """Build the replay policy for `keep`, `draw` or `evict`."""
+    spec, where, method = getattr(config.replay, key), f"replay.{key}", f"{key}s"
+    if isinstance(spec, str):
+        spec = {"use": spec if ":" in spec else f"{CHOICES}:{spec}"}
+    choice = plugins.build(spec, where)
+    if not callable(getattr(choice, method, None)) or isinstance(choice, type):
+        raise ConfigError(
+            f"{where}: {choice!r} has no method '{method}'. See learners/replay_policies.py for "
+            "the "
+            "available policies."
+        )
+    lag, prepare = getattr(choice, "lag", None), config.replay.prepare
+    if lag is not None and lag <= prepare:
+        raise ConfigError(
+            f"{where}: lag ({lag}) must be greater than replay.prefetch ({prepare}), or a batch "
+            "would wait for the losses of later steps."
+        )
+    return choice
+
+
+def _check_training(config: Config, coming: Coming) -> None:
+    """Check that a source of known length is long enough for one training step."""
+    if coming.iterations is None or coming.boxes is None:
+        return
+    every = config.held_out.every
+    held_out = len(range(every // 2, coming.iterations, every))  # as in deal.is_held_out
+    trained_on = coming.iterations - held_out
+    check_pacing(config, trained_on * coming.boxes)
+
+
+def _check_memories(config: Config, assignment: Assignment, chain: tuple[Transform, ...]) -> None:
+    """Check that a stateful transform receives the same boxes in every iteration."""
+    moves = isinstance(assignment, RoundRobin | Balanced) and config.transforms.count > 1
+    if moves and chains.remembers(chain):
+        raise ConfigError(
+            f"transforms.assignment: {type(assignment).__name__} gives a box to another actor in "
+            "each iteration, but a transform in the chain keeps state per box. Use "
+            "SameHostFirst, Slabs or transforms.count=1."
+        )
+
+
+def _check_boxes(config: Config, boxes: int, chain: tuple[Transform, ...], *, actors: int) -> None:
+    per_actor = config.transforms.boxes_per_actor or 1
+    if actors * per_actor > boxes:
+        raise ConfigError(
+            f"transforms: {actors} actors with at least {per_actor} box(es) each need "
+            f"{actors * per_actor} boxes; an iteration of source '{config.source.name}' has {boxes}"
+            ". Lower transforms.count or boxes_per_actor, or give the producer more ranks."
+        )
+    for stage in chain:
+        wanted = getattr(stage, "indices", None)
+        if wanted and max(wanted) >= boxes:
+            raise ConfigError(
+                f"transforms.chain: {type(stage).__name__} selects box {max(wanted)}; an iteration "
+                f"of source '{config.source.name}' has boxes 0 to {boxes - 1}."
+            )
+
+
+def _check_arrays(model: Any, chain: tuple[Transform, ...]) -> None:
+    """Check that the transforms produce every model input in the right shape."""
+    if not hasattr(model, "needs") or not hasattr(model, "build"):
+        raise ConfigError(
+            f"learners.model: {type(model).__name__} does not implement Model. See "
+            "learners/protocols.py."
+        )
+    made = chains.makes(chain)
+    for name, shape in model.needs().items():
+        if name not in made:
+            raise ConfigError(
+                f"learners.model: {type(model).__name__} is trained on {plugins.show(name)}, but "
+                f"the transforms produce {plugins.show(sorted(made))}. Add a transform that "
+                "produces it."
+            )
+        fits = len(shape) == len(made[name]) and all(
+            want is None or want == got for want, got in zip(shape, made[name], strict=True)
+        )
+        if not fits:
+            raise ConfigError(
+                f"learners.model: {type(model).__name__} needs '{name}' of shape {shape}, but the "
+                f"transforms produce {made[name]} (None means any length)."
+            )

@@ -1,0 +1,147 @@
+"""The process that a producer lives in.
+
+    python -m workflow.driver.producer_main RUNFOLDER --epoch N --stream PATH --readers COUNT
+
+Publishes every iteration on the stream and writes each to its journal once the stream has it. Ends
+the stream only when the simulation is done: after any failure the process is gone without a
+goodbye, so that readers see a broken stream and never an end.
+"""
+
+from __future__ import annotations
+
+import argparse
+import logging
+import os
+import resource
+import signal
+import sys
+import time
+from collections.abc import Sequence
+from pathlib import Path
+from types import FrameType
+
+from workflow import plugins, streams
+from workflow.config.loader import read_config
+from workflow.errors import BillowError
+from workflow.protocols import Producer, StreamWriter
+from workflow.runtime.executor import process_facts
+from workflow.state.journal import Journal
+from workflow.streams.ipc.parent_death import end_with_parent
+from workflow.types import Hosting
+
+log = logging.getLogger(__name__)
+
+
+def main(argv: Sequence[str] | None = None) -> None:
+    """Run a producer to its end; never returns."""
+    parser = argparse.ArgumentParser(prog="workflow.driver.producer_main", description=__doc__)
+    parser.add_argument("folder", type=Path)
+    parser.add_argument("--epoch", type=int, required=True)
+    parser.add_argument("--stream", type=Path, required=True)
+    parser.add_argument("--readers", type=int, required=True)
+    options = parser.parse_args(argv)
+    logging.basicConfig(level=logging.INFO, format="%(asctime)s %(name)s: %(message)s")
+    end_with_parent()
+    signal.signal(signal.SIGUSR1, signal.SIG_IGN)  # a scheduler's warning is for the driver
+    code = 3
+    try:
+        with Journal(
+            options.folder / "journal" / f"producer-{options.epoch}.jsonl", source="producer"
+        ) as journal:
+            code = _produce(options, journal)
+    except BillowError as e:
+        log.error("%s: %s", type(e).__name__, e)
+    except Exception:  # of a plug-in, whatever it is: told whole, and never a success
+        log.exception("the producer failed")
+    logging.shutdown()
+    sys.stdout.flush()
+    sys.stderr.flush()
+    os._exit(code)  # no destructor may say goodbye on the stream in our place
+
+
+def _produce(options: argparse.Namespace, journal: Journal) -> int:
+    config = read_config(options.folder / "config.yaml")
+    assert config.source.producer is not None
+    producer: Producer = plugins.build(config.source.producer, "source.producer")
+    iterations = producer.iterations(config.seed, hosting=Hosting.PROCESSES)
+    journal.write("producer/load", epoch=options.epoch)  # may compile for a minute, once
+    frames = next(iterations, None)  # ranks start before the stream has threads of its own
+    ranks = list(getattr(iterations, "pids", ()))
+    journal.write("producer/start", pid=os.getpid(), ranks=ranks, epoch=options.epoch)
+    stream = config.source.stream
+    rendezvous = {"RendezvousReaderCount": str(options.readers)} if stream.engine == "sst" else {}
+    writer = streams.open_writer(
+        stream.engine,
+        options.stream,
+        producer.series(),
+        parameters={**stream.parameters, **rendezvous},
+        encoding=stream.encoding,
+        pressure=stream.pressure(options.folder / "stream" / f"spool-{options.epoch}"),
+    )
+    stop = _StopRequest(writer)
+    began = time.monotonic()
+    try:
+        while frames is not None and not stop.asked:
+            writer.put(frames)
+            journal.write(
+                "producer/iteration",
+                step=frames[0].iteration,
+                value=len(frames),
+                boxes=[frame.box.index for frame in frames],
+                time_s=frames[0].time_s,
+                wall_s=time.monotonic() - began,
+                **_counters(writer),
+            )
+            write_missed(journal, writer)
+            frames = next(iterations, None)
+        writer.close()
+    except BaseException:
+        writer.abandon()
+        raise
+    finally:
+        write_missed(journal, writer)
+    getattr(iterations, "close", lambda: None)()  # ranks on other hosts are told
+    journal.write(
+        "producer/end",
+        value="stopped" if stop.asked else "ended",
+        wall_s=time.monotonic() - began,
+        peak_bytes=process_facts()["peak_bytes"],
+        peak_bytes_rank=resource.getrusage(resource.RUSAGE_CHILDREN).ru_maxrss * 1024,
+        **_counters(writer),
+    )
+    return 0
+
+
+def write_missed(journal: Journal, writer: StreamWriter) -> None:
+    """Tell the journal of iterations that no reader gets."""
+    for missed in writer.missed():
+        event = "producer/dropped" if missed.fate == "dropped" else "producer/unread"
+        journal.write(
+            event,
+            step=missed.iteration,
+            value=len(missed.boxes),
+            boxes=list(missed.boxes),
+            why=missed.why,
+        )
+
+
+def _counters(writer: StreamWriter) -> dict[str, float]:
+    return {name: value for name, value in writer.stats().items() if name != "wall_s"}
+
+
+class _StopRequest:
+    """SIGTERM and SIGINT ask for a clean end after the iteration that is under way."""
+
+    def __init__(self, writer: StreamWriter) -> None:
+        self.asked = False
+        self._writer = writer
+        for number in (signal.SIGTERM, signal.SIGINT):
+            signal.signal(number, self._ask)
+
+    def _ask(self, number: int, frame: FrameType | None) -> None:
+        self.asked = True
+        self._writer.stop_waiting()
+
+
+if __name__ == "__main__":
+    main()

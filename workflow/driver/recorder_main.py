@@ -1,0 +1,102 @@
+"""The process that keeps a run's stream as an archive.
+
+    python -m workflow.driver.recorder_main RUNFOLDER --epoch N --stream PATH [--partner NAME]
+
+One more reader, and nothing else: whatever happens to it, the run goes on. It writes each iteration
+to its journal once the archive has it.
+"""
+
+from __future__ import annotations
+
+import argparse
+import logging
+import os
+import sys
+import time
+from collections.abc import Sequence
+from pathlib import Path
+
+from workflow import streams
+from workflow.config.loader import read_config
+from workflow.errors import BillowError
+from workflow.state.journal import Journal
+from workflow.streams.ipc.parent_death import end_with_parent
+from workflow.utils.signals import at_once, stop_requests
+
+log = logging.getLogger(__name__)
+
+
+def main(argv: Sequence[str] | None = None) -> None:
+    """Record one epoch of a run's stream to its end; never returns."""
+    parser = argparse.ArgumentParser(prog="workflow.driver.recorder_main", description=__doc__)
+    parser.add_argument("folder", type=Path)
+    parser.add_argument("--epoch", type=int, required=True)
+    parser.add_argument("--stream", type=Path, required=True)
+    parser.add_argument("--partner", default="", help="whose stream it is, if not the main one")
+    options = parser.parse_args(argv)
+    logging.basicConfig(level=logging.INFO, format="%(asctime)s %(name)s: %(message)s")
+    end_with_parent()
+    code = 3
+    try:
+        file = journal_of(options.folder, options.epoch, options.partner)
+        with Journal(file, source="recorder") as journal:
+            _record(options, journal)
+            code = 0
+    except BillowError as e:
+        log.error("%s: %s", type(e).__name__, e)
+    except Exception:  # told whole: the exit below, past Python's own, would not
+        log.exception("the recorder failed")
+    logging.shutdown()
+    sys.stdout.flush()
+    sys.stderr.flush()
+    os._exit(code)
+
+
+def _record(options: argparse.Namespace, journal: Journal) -> None:
+    source = read_config(options.folder / "config.yaml").source
+    stream, partner = source.stream, source.partners.get(options.partner)
+    own = None if partner is None else partner.parameters
+    with at_once():
+        reader = streams.open_reader(
+            "sst",
+            options.stream,
+            name="recorder",
+            silence_s=stream.silence_s,
+            parameters=stream.parameters if own is None else own,
+            deadline_s=stream.open_deadline_s,
+            apart=True,
+        )
+    journal.write("recorder/join", pid=os.getpid(), epoch=options.epoch)
+    # Only now: the producer waits for its readers, and not for what writes archives to be loaded.
+    from workflow.driver.recorder import Recorder
+    from workflow.streams.copier import POLL_S
+
+    archive = archive_of(options.folder, options.epoch, options.partner)
+    recorder = Recorder(reader, archive, live=True)
+    with stop_requests() as stop:
+        try:
+            while not (stop.asked or recorder.copies.over):
+                if recorder.turn():
+                    stats = recorder.stats()
+                    journal.write("recorder/iteration", step=stats["last_iteration"], **stats)
+                else:
+                    time.sleep(POLL_S)
+        except BaseException:
+            recorder.abandon()
+            raise
+        recorder.close()
+    ended = recorder.copies.state.value if recorder.copies.over else "stopped"
+    journal.write("recorder/end", value=ended, **recorder.stats())
+
+
+def archive_of(folder: Path, epoch: int, partner: str) -> Path:
+    """Where a run keeps an epoch of its main stream (partner ""), or of a partner's."""
+    return folder / "recording" / f"epoch-{epoch}{'-' * bool(partner)}{partner}.zarr"
+
+
+def journal_of(folder: Path, epoch: int, partner: str) -> Path:
+    return folder / "journal" / f"recorder-{epoch}{'-' * bool(partner)}{partner}.jsonl"
+
+
+if __name__ == "__main__":
+    main()

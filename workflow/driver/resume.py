@@ -1,0 +1,329 @@
+"""Resuming: from a checkpoint back to a run that goes on as if it had never stopped.
+
+    find ──▶ fits ──▶ restore ──▶ the stream goes on behind the last iteration that was taken
+
+A producer that the run starts computes from its seed again, and a file is read from its beginning;
+of both, what is in the checkpoint already is passed over. A live stream of somebody else goes on
+with what comes: it is a new epoch, and what had come after the checkpoint is counted lost.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import json
+import shutil
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from functools import partial
+from itertools import pairwise
+from pathlib import Path
+from typing import Any
+
+from workflow import plugins
+from workflow._compat import canonical_specs
+from workflow.driver.context import RunContext
+from workflow.driver.folder import make_run_folder
+from workflow.driver.plan import Plan
+from workflow.errors import ConfigError
+from workflow.ingest import chain as chains
+from workflow.state.checkpoint import (
+    FOLDER,
+    Rest,
+    from_text,
+    newest_whole,
+    read_checkpoint,
+    read_rest,
+    set_aside,
+)
+from workflow.state.journal import read_journal
+from workflow.state.ledger import Bytes, Fate, fill
+from workflow.state.liveness import SUMMARY, settled_state
+from workflow.types import Array, Batch, Key
+
+FREE = (  # keys of `replay` that may change
+    "rows", "replayed", "draw", "batches_per_sample", "memory_mb", "prepare",
+)  # fmt: skip
+FORGOTTEN = "came after the last checkpoint, and the run was stopped"
+WENT_BY = "went by while no run read the stream"
+
+
+@dataclass(frozen=True, kw_only=True)
+class Saved:
+    """A whole checkpoint."""
+
+    path: Path
+    state: Mapping[str, Array]
+    moments: Mapping[str, Array]
+    facts: Mapping[str, Any]
+    rest: Rest
+
+    @property
+    def home(self) -> Path:
+        """The run folder."""
+        return self.path.parents[1]
+
+    @property
+    def position(self) -> tuple[int, int]:
+        """Epoch and iteration up to which the stream is in the checkpoint."""
+        position = self.rest.plain["position"]
+        return epoch_of(position["stream"]), position["after"]
+
+    def includes(self, key: Key) -> bool:
+        """Return whether a box of the stored ledger had reached replay, or was only read ahead."""
+        position = self.rest.plain["position"]
+        if key.stream == position["stream"] and "ahead" in position:
+            return key.iteration not in position["ahead"]
+        return place(key) <= self.position
+
+
+def find(place: Path) -> Saved:
+    """The newest whole checkpoint of a run folder; torn ones are passed over with a warning."""
+    return newest_whole(place, read)
+
+
+def read(path: Path) -> Saved:
+    """All of a checkpoint."""
+    state, moments, facts = read_checkpoint(path)
+    return Saved(path=path, state=state, moments=moments, facts=facts, rest=read_rest(path))
+
+
+def take_up(saved: Saved, out: Path | None) -> Path:
+    """The folder in which a run goes on: its own, or a new one that begins with what it had.
+
+    What belonged to processes of before is removed or, if it is data, set aside.
+    """
+    state = settled_state(saved.home) if out is None else None
+    if state is not None and not state.over:
+        raise ConfigError(
+            f"--resume {saved.home}: wanted a run that is over, got one that runs ({state.why}). "
+            "Stop it first, or give --out a new folder."
+        )
+    folder = saved.home
+    if out is not None:
+        folder = make_run_folder(out, "")
+        for journal in (saved.home / "journal").glob("*.jsonl"):
+            if not journal.name.startswith("recorder-"):
+                shutil.copy(journal, folder / "journal")
+        shutil.copytree(saved.path, folder / FOLDER / saved.path.name)
+    set_aside(folder / FOLDER, after=saved.facts["step"])
+    for old in ("stream", "replay", "tensorboard"):  # of the dead; a mirror of the journal
+        shutil.rmtree(folder / old, ignore_errors=True)
+    (folder / SUMMARY).unlink(missing_ok=True)  # of an end that was none
+    _set_recordings_aside(folder)
+    for journal in (folder / "journal").glob("producer-*.jsonl"):
+        if int(journal.stem.removeprefix("producer-")) > saved.position[0]:
+            journal.rename(journal.with_suffix(".undone"))  # of an epoch that there will be again
+    return folder
+
+
+def _set_recordings_aside(folder: Path) -> None:
+    """An archive has one writer: the run that goes on makes new ones."""
+    if not (folder / "recording").exists():
+        return
+    lives = len([*folder.glob("recording-*")]) + 1
+    aside = (folder / "recording").rename(folder / f"recording-{lives}")
+    for journal in (folder / "journal").glob("recorder-*.jsonl"):
+        journal.rename(aside / journal.name)
+
+
+# ---------------------------------------------------------------- what must be as it was
+
+
+def kept(plan: Plan) -> dict[str, Any]:
+    """What a run that goes on must have as it was, by config key: plain values, fit for JSON."""
+    config = plan.config
+    replay = config.replay.model_dump(mode="json")
+    sums = {
+        "reducer.compression": described(plan.compression),
+        "reducer.count": config.reducer.count,
+    }
+    return {
+        **(sums if plan.compression is not None else {}),  # each keeps what it has left out
+        "seed": config.seed,
+        "source.name": config.source.name,
+        "transforms.chain": [described(stage) for stage in plan.chain],
+        "transforms.normaliser": described(plan.normaliser),
+        "replay": {k: v for k, v in replay.items() if k not in FREE} | {"parts": config.parts},
+        "learners.model": described(plan.model),
+        "learners.optimizer": {"use": described(plan.optimizer)["use"]},
+    }
+
+
+def described(plugin: Any) -> Any:
+    """A plug-in as `workflow.plugins.build` takes it."""
+    if plugin is None:
+        return None
+    if dataclasses.is_dataclass(plugin) and not isinstance(plugin, type):
+        try:
+            return plugins.spec(plugin)
+        except ConfigError:  # a field that no config could have: its text tells changes, too
+            return {"use": plugins.path_of(type(plugin)), "repr": repr(plugin)}
+    return {"use": plugins.path_of(plugin)}
+
+
+def fits(plan: Plan, saved: Saved) -> None:
+    """ConfigError that names every key that may not change in a resumed run, and did.
+
+    Or if there is nothing left to do.
+    """
+    limit, step = plan.config.limits.max_steps, saved.facts["step"]
+    if limit is not None and step >= limit:
+        raise ConfigError(
+            f"limits.max_steps: wanted more than the {step} training steps of {saved.path}, got "
+            f"{limit}. Give a larger one: billow run --resume {saved.home} "
+            f"limits.max_steps={2 * step}"
+        )
+    was = dict(leaves(canonical_specs(saved.facts["kept"])))
+    now = dict(leaves(canonical_specs(json.loads(json.dumps(kept(plan))))))
+    free = {key for key in now if key.startswith("reducer.")} - was.keys()  # it may begin now
+    free |= {"reducer.count"} - now.keys()
+    missing = "nothing"
+    wrong = [
+        f"{key}: wanted {was.get(key, missing)!r} as in the checkpoint, got "
+        f"{now.get(key, missing)!r}."
+        for key in {**was, **now}
+        if not (key in free or key.endswith(".device"))
+        and was.get(key, missing) != now.get(key, missing)
+    ]
+    if wrong:
+        raise ConfigError(
+            f"{saved.path} does not fit:\n  " + "\n  ".join(wrong) + "\n"
+            "What was learnt and what replay holds depend on these: leave them as they were, or "
+            "start a new run."
+        )
+
+
+def leaves(value: Any, key: str = "") -> Iterator[tuple[str, Any]]:
+    """Every plain value in nested ones, by its dotted key."""
+    inner = value.items() if isinstance(value, dict) else enumerate(value)
+    for name, item in inner:
+        here = f"{key}.{name}" if key else str(name)
+        if isinstance(item, dict | list) and item:
+            yield from leaves(item, here)
+        else:
+            yield here, item
+
+
+# ---------------------------------------------------------------- back to a run
+
+
+def epoch_of(stream: str) -> int:
+    """The epoch in a stream's name: "khi" is the first, "khi#2" the second."""
+    return int(stream.partition("#")[2] or 1)
+
+
+def first_epoch(plan: Plan, saved: Saved | None, journal: Path) -> int:
+    """The epoch that a run begins with: that of the checkpoint, or of a live stream a new one."""
+    if saved is None or not goes_on_elsewhere(plan):
+        return 1 if saved is None else saved.position[0]
+    events = read_journal(journal, undone=True)
+    return 1 + max((e["value"] for e in events if e["event"] == "stream/reach"), default=0)
+
+
+def goes_on_elsewhere(plan: Plan) -> bool:
+    """Whether the stream went on while no run read it: it cannot be had again."""
+    return plan.producer is None and plan.config.source.stream.engine == "sst"
+
+
+def restore(run: RunContext, saved: Saved) -> None:
+    """Bring a run that was just built to where the checkpoint was taken."""
+    plain, position = saved.rest.plain, saved.rest.plain["position"]
+    fill(run.ledger, part(saved, "ledger"), until=saved.includes)
+    for stream, fate, why, boxes in plain.get("unnumbered", ()):
+        if epoch_of(stream) < run.source.first:  # the others are read and counted again
+            run.ledger.unnumbered[stream, Fate(fate), why] = boxes
+    run.ledger.bytes -= Bytes(**position["bytes_ahead"])
+    if goes_on_elsewhere(run.plan):
+        forget(run, saved)
+    run.exam.load_state(part(saved, "held_out"))
+    run.feed.moments = saved.moments
+    batches = {name: part(saved, f"batches/{name}") for name in _batches(saved)}
+    run.feed.load_state(
+        plain["feed"],
+        {name: as_batch(arrays) for name, arrays in batches.items()},
+        [part(saved, f"replay/{i}") for i in range(run.config.parts)],
+    )
+    run.training.load_state(plain["training"])
+    run.training.reducers.load_state(partial(part, saved))
+    run.team.go_on(run.training.steps, run.host.keep(saved.state))
+    run.intake.under_way.go_on(position, remembers=chains.remembers(run.plan.chain))
+    run.began -= plain["wall_s"]
+    run.restarts.earlier = plain["restarts"]
+
+
+def said(saved: Saved) -> dict[str, Any]:
+    """What the journal has to know of it, to leave out what is done again."""
+    position = saved.rest.plain["position"]
+    return {
+        "value": saved.path.name,
+        "step": saved.facts["step"],
+        "since": saved.rest.plain["journal"],
+        "stream": position["stream"],
+        "after": position["after"],
+        "ahead": position.get("ahead"),
+    }
+
+
+def forget(run: RunContext, saved: Saved) -> None:
+    """Boxes that a stopped run had seen of a live stream, and that no checkpoint has."""
+    for event in read_journal(run.journal.path, undone=True):
+        if event["event"] == "stream/iteration":
+            boxes = [box for boxes in event["deal"].values() for box in boxes]
+        elif event["event"] == "frame/dropped":  # some are, before the others are dealt
+            boxes = event["boxes"]
+        else:
+            continue
+        for key in (Key(event["stream"], event["step"], box) for box in boxes):
+            if key not in run.ledger.entries:
+                run.ledger.produced(key)
+                run.ledger.end(key, Fate.LOST, by="run", why=FORGOTTEN)
+
+
+def count_gap(run: RunContext) -> None:
+    """Iterations of a live stream between the last one before the stop and the first one since.
+
+    Nobody saw them: they are counted if the simulation writes at a steady pace, as it did before.
+    """
+    if not goes_on_elsewhere(run.plan):
+        return
+    under_way = run.intake.under_way
+    keys = [key for key in run.ledger.entries if key.stream != under_way.stream]
+    dealt = {it.number for it in (*under_way.ready, *under_way.pending())}  # or set aside already
+    dealt |= {key.iteration for key in run.ledger.entries if key.stream == under_way.stream}
+    first = min(dealt)
+    numbers = sorted({key.iteration for key in keys})
+    if len(numbers) < 2:
+        return
+    last, period = numbers[-1], min(b - a for a, b in pairwise(numbers[-5:]))
+    missed = range(last + period, first, period) if (first - last) % period == 0 else ()
+    for seen in [key for key in keys if key.iteration == last]:
+        for iteration in missed:
+            key = seen._replace(iteration=iteration)
+            run.ledger.produced(key)
+            run.ledger.end(key, Fate.LOST, by="run", why=WENT_BY)
+    run.journal.write("stream/gap", value=len(missed), last=last, first=first, why=WENT_BY)
+
+
+def place(key: Key) -> tuple[int, int]:
+    """Where in the stream's epochs a box is."""
+    return epoch_of(key.stream), key.iteration
+
+
+def part(saved: Saved, name: str) -> dict[str, Array]:
+    """Arrays of one part of the run."""
+    prefix = f"{name}/"
+    arrays = saved.rest.arrays
+    return {n.removeprefix(prefix): a for n, a in arrays.items() if n.startswith(prefix)}
+
+
+def _batches(saved: Saved) -> set[str]:
+    names = (name.split("/") for name in saved.rest.arrays if name.startswith("batches/"))
+    return {f"{step}/{index}" for _, step, index, *_ in names}
+
+
+def as_batch(arrays: Mapping[str, Array]) -> Batch:
+    """The way back of workflow.driver.checkpointer.of_batch."""
+    about = from_text(arrays["of"])
+    rows = tuple(Key(*row) for row in about.pop("rows"))
+    data = {n.removeprefix("data/"): a for n, a in arrays.items() if n.startswith("data/")}
+    return Batch(**about, rows=rows, arrays=data)

@@ -1,0 +1,437 @@
+"""A run: the graph built from a plan, driven to its end, and what came of it.
+
+    producer ─▶ intake (transform actors) ─▶ training (shards, learners, reducer) ─▶ summary
+
+`Run.go` is the straight path; the same loop drives nodes in this thread (inline) and Ray actors.
+"""
+
+from __future__ import annotations
+
+import logging
+import shutil
+import signal
+import socket
+import time
+from collections.abc import Callable
+from contextlib import nullcontext
+from pathlib import Path
+from typing import Any
+
+from workflow.aggregation.base import Reducers
+from workflow.driver import recording, resume, sources, summary
+from workflow.driver.checkpointer import Keeper
+from workflow.driver.factory import Nodes, make_reducers
+from workflow.driver.plan import Plan
+from workflow.driver.source_restarts import Epochs
+from workflow.errors import BillowError, DataError
+from workflow.ingest.coordinator import Intake
+from workflow.runtime.dispatcher import Driver, Inbox, Restarts
+from workflow.runtime.executor import Handle, Host, InlineHost, answers
+from workflow.runtime.faults import Faults
+from workflow.state.journal import HOLD_S, RESUME, Journal, run_file
+from workflow.state.ledger import Ledger
+from workflow.state.liveness import Heartbeat
+from workflow.state.step_log import Past
+from workflow.training.batch_scheduler import Feed
+from workflow.training.learner_group import Team
+from workflow.training.loop import Training
+from workflow.training.pacing import make_pacing
+from workflow.training.validation import Exam
+from workflow.training.voting import Voting
+from workflow.types import StreamState
+from workflow.utils.processes import own_process
+from workflow.utils.signals import StopRequests, StopWaiting, handling
+
+log = logging.getLogger(__name__)
+
+TURN_S = 0.2  # longest wait for an answer before the run looks after deadlines
+DROPS_FROM = 20  # boxes received before the share of dropped ones is judged
+LEAVE_S = 5.0  # for transform actors to leave the stream
+DRAIN_S = 60.0  # for the last answers, at the end
+
+
+class Run:
+    """One run, from its plan, or from a checkpoint (`saved`), to its summary.
+
+    With a `past` its updates are made of the same offers as those.
+    """
+
+    def __init__(
+        self,
+        plan: Plan,
+        folder: Path,
+        *,
+        inline: bool,
+        on_turn: Callable[[], None] = lambda: None,
+        saved: resume.Saved | None = None,
+        past: Past | None = None,
+        signals: bool = False,
+    ) -> None:
+        self.plan, self.folder, self.inline = plan, folder, inline
+        self._on_turn, self._saved, self._past = on_turn, saved, past
+        self.config = plan.config
+        self.began = time.time()
+        self.ledger = Ledger()
+        self.journal = Journal(run_file(folder), "run", hold_s=HOLD_S)
+        self.exam = Exam(
+            self.config.held_out, plan.learner, normaliser=plan.normaliser, journal=self.journal
+        )
+        self._signals, self._stop = signals, StopRequests()
+        self.status, self.reason = "failed", ""
+        self.losses: dict[str, dict[str, float]] = {}
+        self.digests: dict[str, str] = {}
+        self.peaks: dict[str, int] = {}
+        self.restarts = Restarts(limit=self.config.learners.max_restarts)
+        self._faults = Faults(self.config.faults, self.journal, self._pid)
+        self.keeper: Keeper | None = None
+
+    # ------------------------------------------------------------ the straight path
+
+    def go(self) -> dict[str, Any]:
+        """Run to the end; the summary is returned and written whatever happens."""
+        with handling(self._stop.ask) if self._signals else nullcontext():
+            return self._execute()
+
+    def _execute(self) -> dict[str, Any]:
+        if self._saved is not None:
+            self.journal.write(RESUME, **resume.said(self._saved))
+        self.journal.write("run/start", **own_process(), name=self.config.name, inline=self.inline)
+        self.source = sources.make_source(
+            self.plan,
+            self.folder,
+            inline=self.inline,
+            first=resume.first_epoch(self.plan, self._saved, self.journal.path),
+        )
+        self.recorders = recording.make_recorders(
+            self.plan, self.folder, self.journal, inline=self.inline
+        )
+        host: Host | None = None
+        self._heartbeat = Heartbeat(self.journal)
+        try:
+            # Loading an inline producer, or connecting to a cluster, can block for minutes.
+            self._stop.waiting = self.inline
+            self.source.start()
+            self._stop.waiting = self.config.cluster.address is not None
+            host = self._make_host()
+            self._stop.waiting = False
+            self._build(host)
+            self._loop()
+            if self.team.initial_state is None and self.stop_asked:
+                raise StopWaiting  # the learners may never get their resources
+            self._last_answers()
+            self._measure()
+            if self.status == "ended":
+                self.reason = self.epochs.after_the_end()
+        except StopWaiting:
+            self.status, self.reason = "stopped", f"by {self.stop_asked}, before training began"
+        except BillowError as e:
+            self.status, self.reason = "failed", f"{type(e).__name__}: {e}"
+            log.error("%s", self.reason)
+        except BaseException as e:  # the summary says so, then it goes on its way
+            self.status, self.reason = "failed", repr(e)
+            raise
+        finally:
+            self._stop.waiting = False
+            self._heartbeat.by_itself = True
+            try:
+                summary = self._close(host)
+            finally:
+                self._heartbeat.close()
+            self.journal.write("run/end", value=self.status, why=self.reason)
+            self.journal.close()
+        return summary
+
+    def _close(self, host: Host | None) -> dict[str, Any]:
+        """End all that the run has started; returns the summary, which is written meanwhile."""
+        self._faults.close()
+        self._leave_stream(host)
+        self.source.stop()
+        if self.keeper is not None:
+            self.keeper.close()
+        try:
+            return self._summary()
+        finally:
+            if host is not None:
+                host.close()
+            shutil.rmtree(self.folder / "replay", ignore_errors=True)  # samples beyond memory_mb
+
+    def ask_to_stop(self, number: int = signal.SIGINT, frame: Any = None) -> None:
+        """Stop at the next step boundary with a checkpoint, or at once on a repeated SIGINT."""
+        self._stop.ask(number, frame)
+
+    @property
+    def stop_asked(self) -> str:
+        """The name of the signal that requested a stop, or an empty string."""
+        return self._stop.name
+
+    @stop_asked.setter
+    def stop_asked(self, name: str) -> None:
+        self._stop.name = name
+
+    def fail(self, reason: str) -> None:
+        """Mark the run as failed, keeping the reason of an earlier failure."""
+        log.error("%s", reason)
+        earlier = self.reason if self.status == "failed" else ""
+        self.status, self.reason = "failed", "; ".join(filter(None, [earlier, reason]))
+
+    # ------------------------------------------------------------ building
+
+    def _make_host(self) -> Host:
+        if self.inline:
+            return InlineHost()
+        from workflow.runtime.ray_executor import (
+            make_host,  # Ray is imported only by runs that use it
+        )
+
+        return make_host(self.config, self.journal)
+
+    def _build(self, host: Host) -> None:
+        config, plan = self.config, self.plan
+        self.host = host
+        self.inbox = Inbox(host)
+        nodes = Nodes(host, plan, self.source.make_reader(), self.folder)
+        driver = Driver(
+            host=host,
+            inbox=self.inbox,
+            ledger=self.ledger,
+            journal=self.journal,
+            restarts=self.restarts,
+            patience_s=config.reducer.deadline_s + config.learners.silent_s,
+        )
+        self.feed = Feed(
+            driver,
+            pacing=make_pacing(config),
+            normaliser=plan.normaliser,
+            start=nodes.shard,
+            prepare=config.replay.prepare,
+            lag=plan.lag,
+        )
+        self.team = Team(
+            driver,
+            start=nodes.learner,
+            names=[f"learner-{i}" for i in range(config.learners.count)],
+            silent_s=config.learners.silent_s,
+            compare_weights=not config.reducer.votes,
+        )
+        reducers = make_reducers(plan, driver, nodes.reducer, self.team)
+        self.training = Training(
+            driver,
+            feed=self.feed,
+            team=self.team,
+            reducers=reducers,
+            quorum=plan.quorum,
+            deadline_s=config.reducer.deadline_s,
+            max_skipped=config.reducer.max_skipped,
+            stand_in=plan.stand_in,
+            past=self._past,
+            voting=self._voting(driver, reducers) if config.reducer.votes else None,
+        )
+        transforms = config.transforms
+        if self.inline and self.source.live and self.plan.producer is None:
+            # a writer lets the second in at its next step, for which it waits for the first
+            transforms = transforms.model_copy(update={"count": 1})
+        self.intake = Intake(
+            driver,
+            start=nodes.transform,
+            transforms=transforms,
+            assignment=plan.assignment,
+            live=self.source.live,
+            silence_s=config.source.stream.silence_s,
+            shards=config.parts,
+            held_out_every=config.held_out.every,
+            open_deadline_s=config.source.stream.open_deadline_s,
+            sign_of_life=self.source.sign_of_life,
+            partners=nodes.partners(),
+            foreign=plan.producer is None,
+        )
+        self.epochs = Epochs(self.source, self.intake, self.training, config, self.journal)
+        self.epochs.begin()
+        if self._saved is not None:
+            resume.restore(self, self._saved)
+            self._faults.resume(self.training.steps)
+        self.keeper = Keeper(self)
+
+    def _voting(self, driver: Driver, reducers: Reducers) -> Callable[[dict[str, str]], Voting]:
+        """For training, which has the suspects."""
+        config = self.plan.config
+        return lambda suspects: Voting(
+            driver,
+            team=self.team,
+            redundancy=self.plan.redundancy,
+            placement=self.plan.placement,
+            tolerance=config.reducer.tolerance,
+            compare=reducers.compare,
+            liars=config.reducer.most_liars(config.learners.count),
+            seed=config.seed,
+            deadline_s=config.reducer.deadline_s,
+            suspects=suspects,
+        )
+
+    # ------------------------------------------------------------ the loop
+
+    def _loop(self) -> None:
+        assert self.keeper is not None
+        self._heartbeat.by_itself = False
+        while not self._finished():
+            # Inline, compiling and opening the stream block this thread before there is any state.
+            fresh = not (self.intake.iterations or self.training.steps)
+            self._stop.waiting = self.inline and fresh
+            self.epochs.produce()
+            if not self.keeper.due():
+                self.feed.turn(self.intake.ready)
+                self.training.turn()
+            self.intake.turn()
+            self._stop.waiting = False
+            self.inbox.turn(TURN_S)
+            self.keeper.turn()
+            self._look_after()
+        self._heartbeat.by_itself = True
+
+    def _look_after(self) -> None:
+        """What has to be done now and then: deadlines, faults, held-out loss."""
+        self.intake.watch()
+        self.team.watch()
+        self.training.watch()
+        self.epochs.watch()
+        begun = self.intake.under_way.begun
+        ways = {"": self.intake.contact} | self.intake.matching.contacts()
+        for name, recorder in self.recorders.items():
+            recorder.watch(self.source, ways[name], begun=begun)
+        if begun and self._saved is not None:
+            resume.count_gap(self)
+            self._saved = None  # it holds all that replay had
+        self._watch_drops()
+        self.exam.windows.collect(self.host, self.feed.held_out)
+        self._faults.turn(self.training.steps)
+        self.exam.watch(self.host, self.team, self.training.steps, self.feed.moments)
+        self._heartbeat.turn()
+        self._on_turn()
+
+    def _finished(self) -> bool:
+        """Whether the run is over, and why."""
+        limit = self.config.limits.max_steps
+        if self.stop_asked:
+            self.status, self.reason = "stopped", f"by {self.stop_asked}"
+            return self.training.between_steps()
+        if not self.team.prepared():
+            return False  # what it ends with would not be what was learnt
+        if limit is not None and self.training.steps >= limit:
+            self.status, self.reason = "stopped", f"limits.max_steps: {limit} reached"
+            return True
+        if not (self.intake.over() and not self.intake.ready and self.training.idle()):
+            return False
+        if self.intake.standing.state is StreamState.PRODUCER_LOST:
+            self.status, self.reason = "failed", self.epochs.lost_for_good()
+            return True
+        if lost := self.intake.matching.lost():
+            self.status, self.reason = "failed", f"{self.intake.stream} ended, but {lost}"
+            return True
+        after_end = self.config.limits.steps_after_end
+        if self.feed.pacing.warm and self.feed.pacing.after_end < after_end:
+            self.feed.pacing.after_end = after_end
+            return False
+        self.status, self.reason = "ended", ""
+        return True
+
+    def _watch_drops(self) -> None:
+        """A run that throws nearly everything away stops and says so."""
+        received, spoilt = self.intake.under_way.received, self.intake.under_way.spoilt
+        limit = self.config.limits.max_dropped
+        if received >= DROPS_FROM and spoilt > limit * received:
+            reasons = self.ledger.balance().reasons
+            worst = max((r for r in reasons if r.startswith("dropped")), key=reasons.__getitem__)
+            raise DataError(
+                f"limits.max_dropped: {spoilt} of {received} boxes were dropped, wanted at most "
+                f"{limit:.0%}; most often {worst}. The stream has "
+                f"{', '.join(self.intake.under_way.offers)}: mend it, or the transforms."
+            )
+
+    def _pid(self, name: str) -> int | None:
+        if name == "producer" or name.startswith("rank-"):
+            return self.source.pid(name)
+        if name == "recorder":
+            return self.recorders[""].pid if self.recorders else None
+        handles = [m.node for m in self.team.members.values()]
+        handles += [r.node for r in self.intake.readers.values()]
+        handles += [p.node for p in self.intake.matching.partners if p.node is not None]
+        handles += [*self.feed.shards, *self.training.reducers.nodes]
+        here = socket.gethostname()  # a pid of another machine is anybody's here
+        return next((h.pid for h in handles if h.name == name and h.host == here), None)
+
+    # ------------------------------------------------------------ measuring
+
+    def _last_answers(self) -> None:
+        """Wait for every call that is under way; nothing new is begun."""
+        self._leave_stream(self.host)
+        self.team.close()
+        until = time.monotonic() + DRAIN_S
+        while len(self.inbox) and time.monotonic() < until:
+            if self.stop_asked and self.team.able() and not self.inbox.busy():
+                break  # a replacement may never get its resources
+            self.inbox.turn(TURN_S)
+            self.team.watch()
+            self.training.watch()
+            self._faults.turn(self.training.steps)
+        self.exam.windows.collect(self.host, self.feed.held_out)
+
+    def _leave_stream(self, host: Host | None) -> None:
+        """A writer that waits for readers goes on when they have left."""
+        if host is not None and hasattr(self, "intake"):
+            newest = max((r.seen for r in self.intake.readers.values()), default=-1)
+            seen = {"": None if self.intake.standing.over() else newest}
+            seen |= self.intake.matching.seen()
+            for name, recorder in self.recorders.items():
+                recorder.finish(seen[name])
+            answers(host, self.intake.leave(), within_s=LEAVE_S)
+
+    def _measure(self) -> None:
+        """Digests of all learners, the last exam, checkpoint."""
+        learners = self.team.able()
+        if not self.team.prepared():
+            return
+        self.digests = summary.digests(self.host, learners)
+        if self.team.initial_state is None:
+            return
+        assert self.keeper is not None
+        self.keeper.finish()  # first: whoever goes on from it knows of no last exam
+        if self.keeper.error:
+            self.fail(f"The final weights were not saved: {self.keeper.error}")
+        if not learners:
+            return
+        self.losses = self.exam.conclude(
+            self.host,
+            learners[0].node,
+            self.training.steps,
+            self.feed.moments,
+            self.team.initial_state,
+        )
+        self.peaks = summary.peak_memory(self.host, self._nodes())
+
+    def replaced(self) -> int:
+        """How often nodes and producers were, since the run first began."""
+        comebacks = self.epochs.comebacks if hasattr(self, "epochs") else 0
+        return self.restarts.earlier + self.restarts.count + comebacks
+
+    def _nodes(self) -> list[Handle]:
+        return [
+            *(m.node for m in self.team.able()),
+            *(r.node for r in self.intake.readers.values() if r.left),
+            *(p.node for p in self.intake.matching.partners if p.node is not None and p.left),
+            *self.feed.shards,
+            *self.training.reducers.nodes,
+        ]
+
+    def _summary(self) -> dict[str, Any]:
+        return summary.write_summary(self)
+
+
+def make_run(
+    plan: Plan,
+    folder: Path,
+    *,
+    inline: bool,
+    on_turn: Callable[[], None] = lambda: None,
+    saved: resume.Saved | None = None,
+) -> Run:
+    """Return a run that SIGINT, SIGTERM and SIGUSR1 stop with a checkpoint while it executes."""
+    return Run(plan, folder, inline=inline, on_turn=on_turn, saved=saved, signals=True)

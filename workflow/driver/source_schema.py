@@ -1,0 +1,91 @@
+"""Determine the records, boxes and iterations of a source before the run starts."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from workflow import streams
+from workflow.config.loader import Config
+from workflow.config.schema import Partner
+from workflow.errors import BillowError, ConfigError
+from workflow.protocols import Producer
+from workflow.streams.series_files import engine_of, engine_of_contact, is_there
+
+if TYPE_CHECKING:
+    from workflow.streams.probe import Description
+
+
+@dataclass(frozen=True, kw_only=True)
+class Coming:
+    """The schema of a source. None means that a value is unknown before the run starts."""
+
+    offers: tuple[str, ...] | None = None  # records of an iteration
+    boxes: int | None = None  # of an iteration
+    iterations: int | None = None
+
+
+def what_comes(config: Config, producer: Producer | None) -> Coming:
+    """Inspect the producer or the files of a source; raise ConfigError if they are unusable."""
+    source, engine = config.source, config.source.stream.engine
+    try:
+        if producer is not None:
+            if hasattr(producer, "iteration_bytes"):
+                producer.iteration_bytes()  # overflows now, rather than after the start
+            outputs = getattr(producer, "outputs", None)
+            return Coming(
+                offers=producer.offers(),
+                boxes=producer.boxes(),
+                iterations=None if outputs is None else len(outputs),
+            )
+        assert source.contact is not None
+        if engine == "sst":
+            _refuse_file(source.contact)
+            return Coming()
+        described = _describe(source.contact, engine, "source.contact")
+        offers = set(described.offers)
+        known = Coming(
+            boxes=described.boxes,
+            iterations=len(described.iterations) if described.finished else None,
+        )
+        for name, partner in source.partners.items():
+            beside = engine_beside(engine, partner)
+            if beside == "sst":
+                return known
+            offers.update(_describe(partner.contact, beside, f"source.partners.{name}").offers)
+        return replace(known, offers=tuple(sorted(offers)))
+    except ConfigError:
+        raise
+    except ArithmeticError as e:
+        raise ConfigError(
+            f"source: a setting is too large or too small to compute with: {e!r}."
+        ) from e
+    except BillowError as e:
+        raise ConfigError(f"source: {e}") from e
+
+
+def _refuse_file(contact: str) -> None:
+    """Raise ConfigError if the config would wait for a stream at the path of a file series."""
+    engine = engine_of_contact(contact)
+    if engine != "sst" and is_there(Path(contact), engine):
+        raise ConfigError(
+            f"source.stream.engine is sst, but '{contact}' is a {engine} series. Remove the key "
+            "to infer the engine from the path."
+        )
+
+
+def engine_beside(engine: str, partner: Partner) -> str:
+    """Return the engine of a secondary stream, given that of the main stream."""
+    if partner.engine is not None or engine == "sst":
+        return partner.engine or "sst"
+    return engine_of(Path(partner.contact))
+
+
+def _describe(contact: str, engine: str, where: str) -> Description:
+    if not is_there(Path(contact), engine):
+        raise ConfigError(
+            f"{where}: there is no '{contact}'. Give the path of a series, or "
+            "engine: sst to wait for a stream."
+        )
+    return streams.describe(Path(contact), engine)

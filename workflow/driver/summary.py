@@ -1,0 +1,246 @@
+"""The end of a run: digests, peak memory, and the summary."""
+
+from __future__ import annotations
+
+import operator
+import resource
+import time
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from workflow.driver import resume
+from workflow.driver.context import RunContext
+from workflow.driver.folder import write_json
+from workflow.driver.plan import Plan
+from workflow.errors import DataError
+from workflow.runtime.executor import Handle, Host, answers
+from workflow.state.journal import read_journal
+from workflow.state.ledger import PASSED_OVER, Balance, Fate
+from workflow.training.learner_group import Member
+from workflow.types import Key, StreamState
+
+OF_BOXES = {  # events of a producer's journal -> what they say of the boxes they name
+    "producer/iteration": None,  # that they were produced
+    "producer/dropped": Fate.DROPPED,
+    "producer/unread": Fate.LOST,
+}
+QUEUE = (  # counters of a writer, in the summary
+    "queued", "dropped", "spilled", "drained", "waiting", "high_water", "blocked_s", "no_reader_s",
+)  # fmt: skip
+
+
+def digests(host: Host, learners: Sequence[Member]) -> dict[str, str]:
+    """The weights' digest of every learner that answers."""
+    return answers(host, {m.name: host.call(m.node, "digest") for m in learners})
+
+
+def peak_memory(host: Host, nodes: Sequence[Handle]) -> dict[str, int]:
+    """Peak resident memory per kind of process, of the biggest of its kind. [bytes]"""
+    calls = {node.name: host.about(node) for node in nodes}
+    kinds = {node.name: node.kind for node in nodes}
+    peaks: dict[str, int] = {}
+    for name, facts in answers(host, calls, within_s=5.0).items():
+        kind = kinds[name]
+        peaks[kind] = max(peaks.get(kind, 0), int(facts["peak_bytes"]))
+    own = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024
+    return {"driver": own, **peaks}
+
+
+def checkpoint_facts(plan: Plan, digest: str) -> dict[str, Any]:
+    """What has to be known to use the weights."""
+    return {
+        "weights_digest": digest,
+        "model": repr(plan.model),
+        "optimizer": repr(plan.optimizer),
+        "normaliser": repr(plan.normaliser),
+        "chain": [repr(stage) for stage in plan.chain],
+        "seed": plan.config.seed,
+        "kept": resume.kept(plan),
+    }
+
+
+def write_summary(run: RunContext) -> dict[str, Any]:
+    """Settle the ledger with the producer's own journal, and write summary.json."""
+    summary = summarise(run)
+    try:
+        write_json(run.folder / "summary.json", summary)
+    except OSError as e:
+        run.fail(f"summary.json could not be written: {e}")
+        summary |= {"status": run.status, "reason": run.reason}
+    return summary
+
+
+def summarise(run: RunContext) -> dict[str, Any]:
+    """The summary of a run; it is whole for a run that failed on its first step, too."""
+    _enter_unread(run)
+    run.ledger.reconcile()
+    produced = produced_facts(run)
+    balance = settle(run)
+    if run.status != "failed" and (problem := _problem(run, balance)):
+        run.fail(problem)
+    wall_s = time.time() - run.began
+    training, intake = getattr(run, "training", None), getattr(run, "intake", None)
+    losses = run.losses
+    agreed = Counter(run.digests.values()).most_common(1)
+    steps = training.steps if training else 0
+    samples = training.feed.pacing.samples if training else 0
+    first_at = training.first_step_at if training else None
+    training_s = time.time() - first_at if first_at else 0.0
+    producer_s = produced.get("wall_s", 0.0)
+    state = intake.standing.state if intake else None
+    return {
+        "status": run.status,
+        "reason": run.reason,
+        "signal": run.stop_asked or None,
+        "stream_state": state.value if state else None,
+        "frames_produced": balance.produced,
+        "frames_seen": balance.received,
+        "frames_lost": balance.fates["lost"],
+        "frames_dropped": balance.fates["dropped"],
+        "iterations": intake.iterations + intake.under_way.earlier if intake else 0,
+        "partners": intake.matching.counts() if intake else {},
+        "samples": samples,
+        "held_out_samples": balance.fates["held_out"],
+        "training_steps": steps,
+        "loss_first": losses.get("first", {}).get("total"),
+        "loss_last": losses.get("last", {}).get("total"),
+        "losses": losses,
+        "forgetting": {
+            **run.exam.matrix.as_dict(),
+            "busy_fraction": run.exam.busy_s / training_s if training_s else None,
+        },
+        "learner_wait_fraction": training.waited_s / training_s
+        if training and training_s
+        else None,
+        "producer_stall_fraction": produced["blocked_s"] / producer_s if producer_s else None,
+        "stream_queue": {
+            "on_full": run.config.source.stream.on_full if run.plan.producer else None,
+            **produced["queue"],
+        },
+        "recording": [line for r in run.recorders.values() for line in r.summary()],
+        "updates_skipped": training.skipped if training else 0,
+        "suspects": dict(training.suspects) if training else {},
+        "restarts": run.replaced(),
+        "learners_alive": len(run.digests),
+        "weights_digest": agreed[0][0] if agreed else None,
+        "weights_agree": len(set(run.digests.values())) == 1 if run.digests else None,
+        "ledger_closed": balance.closed,
+        "ledger": balance.as_dict(),
+        "bytes": vars(run.ledger.bytes),
+        "first_step_s": first_at - run.began if first_at else None,
+        "wall_s": wall_s,
+        "rates": rates(run, balance, produced, wall_s, training_s),
+        "peak_memory_bytes": {**run.peaks, **produced["peaks"]},
+    }
+
+
+def _problem(run: RunContext, balance: Balance) -> str:
+    """Return why a run that raised no error has failed all the same, or an empty string."""
+    if not balance.closed:
+        return f"The ledger does not close: {'; '.join(balance.open[:3])}."
+    if run.digests and 2 * max(Counter(run.digests.values()).values()) <= len(run.digests):
+        return f"The learners ended with different weights: {run.digests}."
+    if run.stop_asked or run.training.steps > run.training.skipped:
+        return ""
+    if run.training.steps:
+        return f"Nothing was learned: all {run.training.steps} updates were skipped."
+    return f"No training step was taken: {_why_untrained(run, balance)}"
+
+
+def _why_untrained(run: RunContext, balance: Balance) -> str:
+    pacing = run.feed.pacing
+    if not balance.produced:
+        return "the source delivered no boxes."
+    missing = Counter({r: n for r, n in balance.reasons.items() if not r.startswith("untrained")})
+    text = f"{pacing.samples} of {balance.produced} boxes became training samples"
+    text += "".join(f"; {boxes} were {reason}" for reason, boxes in missing.most_common(2))
+    if not pacing.samples:
+        return f"{text}."
+    if pacing.warm:
+        return f"{text}, too few for a step. Raise replay.batches_per_sample."
+    return (
+        f"{text}. Each of the {pacing.parts} replay shards needs {pacing.first_samples} samples to "
+        f"start, and one has {min(pacing.per_shard)}. Use more data, or lower learners.count or "
+        "replay.batch_size."
+    )
+
+
+def _enter_unread(run: RunContext) -> None:
+    """Enter the boxes that readers had seen but not read when the run ended."""
+    if (intake := getattr(run, "intake", None)) is None:
+        return
+    for key in intake.under_way.order.unassigned():
+        run.ledger.produced(key)
+    for key in intake.under_way.unread():
+        run.ledger.produced(key)
+        entry = run.ledger.entries[key]
+        if run.status == "stopped" and not (entry.received or entry.fates):
+            run.ledger.end(key, Fate.UNREAD)
+
+
+def rates(
+    run: RunContext, balance: Balance, produced: Mapping[str, Any], wall_s: float, training_s: float
+) -> dict[str, float | None]:
+    """Per-stage rates, each over the time that its stage was at work. [1/s], [bytes/s]"""
+    training, intake = getattr(run, "training", None), getattr(run, "intake", None)
+    if training is None or intake is None:
+        return {}
+
+    def per_s(amount: float, time_s: float) -> float | None:
+        return amount / time_s if time_s > 0 else None
+
+    return {
+        "producer_frames_per_s": per_s(balance.produced, produced.get("wall_s", 0.0)),
+        "read_bytes_per_s": per_s(run.ledger.bytes.read, intake.under_way.read_s),
+        "transform_frames_per_s": per_s(balance.transformed, intake.under_way.compute_s),
+        "samples_per_s": per_s(training.feed.pacing.samples, wall_s),
+        "training_steps_per_s": per_s(training.steps, training_s),
+    }
+
+
+def produced_facts(run: RunContext) -> dict[str, Any]:
+    """Enter what the producer says it produced into the ledger; its time blocked, its memory."""
+    facts: dict[str, Any] = {"blocked_s": 0.0, "wall_s": 0.0, "peaks": {}, "queue": Counter()}
+    for file in sorted((run.folder / "journal").glob("producer-*.jsonl")):
+        epoch = int(file.stem.removeprefix("producer-"))
+        last: Mapping[str, Any] = {}
+        try:
+            for event in read_journal(file):
+                for box in event["boxes"] if event["event"] in OF_BOXES else ():
+                    key = Key(run.source.name_of(epoch), int(event["step"]), int(box))
+                    if (fate := OF_BOXES[event["event"]]) is None:
+                        run.ledger.published(key)
+                    else:
+                        run.ledger.told(key, fate, why=event["why"])
+                last = event if "wall_s" in event else last
+        except DataError as e:
+            run.journal.write("journal/broken", why=str(e))
+        facts["blocked_s"] += float(last.get("blocked_s", 0.0))
+        facts["wall_s"] += float(last.get("wall_s", 0.0))
+        for name in QUEUE:
+            if name in last:
+                both = max if name == "high_water" else operator.add
+                facts["queue"][name] = both(facts["queue"][name], last[name])
+        if "peak_bytes" in last:
+            facts["peaks"]["producer"] = int(last["peak_bytes"])
+            if last["peak_bytes_rank"]:
+                facts["peaks"]["rank"] = int(last["peak_bytes_rank"])
+    return facts
+
+
+def settle(run: RunContext) -> Balance:
+    """Bring every box of the run to its end."""
+    intake = getattr(run, "intake", None)
+    whys = {
+        StreamState.PRODUCER_LOST: "the producer died before it was read",
+        StreamState.ENDED: PASSED_OVER,
+    }
+    ends = intake.standing.ends if intake is not None else {}
+    left = run.status == "stopped" and ends.get(run.source.name) not in whys
+    run.ledger.settle(
+        unread=run.source.name if left else None,
+        default_why="the run ended before it was read",
+        by_stream={stream: whys[state] for stream, state in ends.items() if state in whys},
+    )
+    return run.ledger.balance()

@@ -1,0 +1,448 @@
+"""Iterations under way: dealt to readers, answered for, handed on in order.
+
+Every box of an iteration is waited for from the readers that it was dealt to, until one of them
+has made something of it or none is left that could: then it is counted lost, with the reason. An
+iteration is handed on when nobody is waited for, oldest first. So the order of samples does not
+depend on which reader was faster.
+
+Where the simulation writes further streams (partners), readers copy their boxes out first, and make
+samples once the records of all streams are there; see workflow/ingest/stream_join.py.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from bisect import bisect
+from collections import deque
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+from workflow.config.schema import Transforms
+from workflow.ingest import assignments, partition
+from workflow.ingest.reconcile import ArrivalOrder
+from workflow.ingest.transform_actor import BY_CHOICE
+from workflow.protocols import Assignment
+from workflow.state.journal import Journal
+from workflow.state.ledger import Bytes, Fate, Ledger
+from workflow.types import Array, Box, Dropped, Key
+
+log = logging.getLogger(__name__)
+
+MAX_WARNINGS = 5  # distinct drop reasons that are logged; the summary has all of them
+BEYOND = "beyond transforms.boxes_per_actor"
+NO_PARTNER = "partner"  # who drops boxes that another stream of the simulation has nothing of
+TWICE = "came a second time, together with others that others had made"
+
+Hosts = Mapping[str, str | None]  # reader -> host
+Rows = tuple[frozenset[int], Any]  # box indices, payload: their records of another stream
+
+
+@dataclass
+class Iteration:
+    """One iteration on its way through the transforms."""
+
+    stream: str
+    number: int
+    time_s: float
+    offers: tuple[str, ...]  # records that the main stream has of it
+    shards: dict[int, int]  # box index -> shard
+    bytes: Bytes  # read and kept: so far
+    held_out: bool | None = None  # None: not decided yet, its partners have yet to come
+    waiting: dict[str, list[Box]] = field(default_factory=dict)  # reader -> boxes to come from it
+    ended: set[int] = field(default_factory=set)  # boxes that came, or were dropped or lost
+    packs: list[tuple[Any, ...]] = field(default_factory=list)  # payloads per shard + held out
+    firsts: list[Key] = field(default_factory=list)  # the first box of each pack, rising
+    made: list[Key] = field(default_factory=list)
+    moments: dict[Key, Mapping[str, Array]] = field(default_factory=dict)
+    copied: set[str] = field(default_factory=set)  # readers that wait for the partners
+    rows: dict[str, dict[str, Rows]] = field(default_factory=dict)  # by partner and reader
+    dealt_at: float = field(default_factory=time.monotonic)
+    alone: bool = False  # a partner does not have it: nothing is made of it
+    position: int = 0  # in the stream
+    highest_before: int = -1  # highest iteration number that preceded it
+
+    def to_come(self) -> bool:
+        """Whether a reader has yet to take or copy boxes."""
+        return not self.waiting.keys() <= self.copied
+
+    def rows_for(self, reader: str) -> list[Any]:
+        """Payloads with the partners' records of a reader's boxes; of a dead one's, too."""
+        found = []
+        for packs in self.rows.values():
+            left = {box.index for box in self.waiting[reader]}
+            for name in sorted(packs, key=lambda name: name != reader):  # its own first
+                indices, payload = packs[name]
+                if left & indices:
+                    found.append(payload)
+                    left -= indices
+        return found
+
+    def left_by(self, reader: str) -> list[Box]:
+        """Boxes that were to come from this reader and can come from nobody else any more."""
+        mine = self.waiting.pop(reader, [])
+        self.copied.discard(reader)
+        others = {box.index for boxes in self.waiting.values() for box in boxes}
+        return [box for box in mine if box.index not in self.ended | others]
+
+
+class UnderWay:
+    """Deals, takes answers, keeps the ledger of boxes; `ready` fills with what is finished."""
+
+    def __init__(
+        self,
+        ledger: Ledger,
+        journal: Journal,
+        *,
+        assignment: Assignment,
+        transforms: Transforms,
+        shards: int,
+        held_out_every: int,
+        foreign: bool = False,
+    ) -> None:
+        self._ledger, self._journal = ledger, journal
+        self._assignment, self._per_actor = assignment, transforms.boxes_per_actor
+        self._ahead = transforms.ahead
+        self.shards, self._held_out = shards, partition.HeldOut(held_out_every)
+        self.partnered = False  # whether a box needs records of further streams
+        self.stream = ""
+        self.begun = False  # whether any iteration of the stream was dealt
+        self.offers: tuple[str, ...] = ()  # records that the last one had
+        self.ready: deque[Iteration] = deque()
+        self.iterations = self.received = self.spoilt = 0  # spoilt: boxes dropped, not by choice
+        self.read_s = self.compute_s = 0.0
+        self._pending: dict[int, Iteration] = {}
+        self._foreign = foreign
+        self.order = ArrivalOrder("", ledger, foreign=foreign)
+        self._taken: set[int] = set()  # iteration numbers that were assigned, also before a resume
+        self.newest = self._highest = -1  # of these: the last, and the highest
+        self._skip_until = -1  # a resumed run skips everything up to this iteration
+        self._warned: set[tuple[str, str]] = set()
+        self.earlier = 0  # iterations before the run was resumed
+        self._recent: deque[int] = deque(maxlen=1000)  # iterations handed on
+        self._recalled: frozenset[int] = frozenset()  # of before the resume: stages remember them
+
+    # ------------------------------------------------------------ where things stand
+
+    def begin(self, stream: str) -> None:
+        """Another stream: its iterations are counted anew."""
+        for key in self.order.unassigned():
+            self._ledger.produced(key)
+        self.order = ArrivalOrder(stream, self._ledger, foreign=self._foreign)
+        self.stream, self.begun = stream, False
+        self.newest = self._highest = self._skip_until = -1
+        self._recent.clear()
+        self._taken.clear()
+
+    def arrived(self, answer: Mapping[str, Any]) -> int:
+        """Record an iteration that a reader found, and return its position in the stream."""
+        position, number = self.order.report(answer), answer["iteration"]
+        if number <= self._skip_until:
+            self._taken.add(number)
+        if number >= self._skip_until:
+            self._skip_until = -1
+        return position
+
+    def unread(self) -> list[Key]:
+        """Return the boxes that readers have seen and not yet read."""
+        waiting = (
+            self._key(it, box)
+            for it in self.pending()
+            for own in it.waiting.values()
+            for box in own
+        )
+        unassigned = (key for key in self.order.unassigned() if self.is_new(key.iteration))
+        return [*waiting, *unassigned]
+
+    def position(self) -> dict[str, Any]:
+        """Up to where replay has the stream; what is ahead of that comes again after a resume."""
+        ahead = [*self.ready, *self.pending()]
+        stream = ahead[0].stream if ahead else self.stream
+        again = [it.number for it in ahead if it.stream == stream]
+        return {
+            "stream": stream,
+            "after": ahead[0].highest_before if ahead else self._highest,
+            "ahead": again,
+            "recent": [number for number in self._recent if number not in again],
+            "iterations": self.earlier + self.iterations - len(ahead),
+            "held_out": self._held_out.state(ahead=sum(it.held_out is not None for it in ahead)),
+            "bytes_ahead": vars(sum((it.bytes for it in self.ready), Bytes())),
+            "read_s": self.read_s,
+            "compute_s": self.compute_s,
+        }
+
+    def go_on(self, position: Mapping[str, Any], *, remembers: int) -> None:
+        """Take of this stream what comes behind the position; the chain `remembers` so many."""
+        keys = self._ledger.entries
+        self._held_out.known = {key.iteration for key in keys}
+        self.order.counts_before_join = not keys
+        if position["stream"] == self.stream:
+            self._highest = self._skip_until = position["after"]
+            self._taken = {key.iteration for key in keys if key.stream == self.stream}
+            self._taken.update(position["recent"])
+            self._recent.extend(position["recent"])
+            self._recalled = frozenset([*self._recent][-remembers:] if remembers else ())
+        self.earlier = position["iterations"]
+        if "held_out" in position:  # of older versions: chosen anew
+            self._held_out.load_state(position["held_out"])
+        self.read_s, self.compute_s = position["read_s"], position["compute_s"]
+
+    def __len__(self) -> int:
+        return len(self._pending)
+
+    def get(self, number: int) -> Iteration | None:
+        """An iteration that is dealt and not finished."""
+        return self._pending.get(number)
+
+    def is_new(self, number: int) -> bool:
+        """Whether it still has to be dealt."""
+        return number not in self._taken
+
+    def pending(self) -> list[Iteration]:
+        """Iterations that are dealt and not finished, oldest first."""
+        return sorted(self._pending.values(), key=lambda it: it.position)
+
+    def waits_for(self, reader: str) -> bool:
+        """Whether boxes are still to come from a reader."""
+        return any(reader in it.waiting for it in self._pending.values())
+
+    def needs(self, reader: str, seen: int) -> bool:
+        """Whether a reader at position `seen` has to look on, to come to what it was dealt."""
+        later = [it for it in self._pending.values() if it.position > seen]
+        return any(reader in it.waiting and reader not in it.copied for it in later)
+
+    def room(self) -> bool:
+        """Whether readers may look on: what is finished, or under way, is not too much."""
+        under_way = sum(it.to_come() for it in self._pending.values())
+        return len(self.ready) + under_way < self._ahead
+
+    def run_on(self) -> int:
+        """How many iterations the only reader of a stream may take without asking."""
+        room = self._ahead - len(self.ready) - len(self._pending)
+        alone = self._per_actor is None and not self.partnered
+        return room if alone and self.begun else 0
+
+    # ------------------------------------------------------------ dealing
+
+    def deal(self, answer: Mapping[str, Any], readers: Hosts) -> Iteration:
+        """Deal an iteration to these readers, from what one of them saw of it."""
+        boxes = sorted(answer["boxes"], key=lambda b: b.index)
+        number = answer["iteration"]
+        iteration = self._pending[number] = Iteration(
+            stream=self.stream,
+            number=number,
+            time_s=answer["time_s"],
+            offers=answer["offers"],
+            shards=partition.shards_of(self.stream, number, boxes, self.shards),
+            bytes=Bytes(offered=answer["bytes"]),
+            position=self.order.report(answer),
+            highest_before=self._highest,
+        )
+        self.order.assigned(number)
+        self._taken.add(number)
+        self.iterations += 1
+        self.begun, self.offers = True, answer["offers"]
+        self.newest, self._highest = number, max(self._highest, number)
+        if not self.partnered:
+            self.count(iteration)
+        self._share_out(iteration, boxes, readers)
+        self._journal.write(
+            "stream/iteration",
+            step=number,
+            value=len(boxes),
+            stream=self.stream,
+            time_s=iteration.time_s,
+            held_out=iteration.held_out,
+            deal={name: [b.index for b in mine] for name, mine in iteration.waiting.items()},
+        )
+        self.hand_on()  # an iteration without boxes has nothing to wait for
+        return iteration
+
+    def count(self, iteration: Iteration) -> None:
+        """Samples are made of it: every so-manyth such iteration is held out."""
+        iteration.held_out = self._held_out.choose(iteration.number)
+
+    def set_aside(self, iteration: Iteration, why: str) -> None:
+        """What is left of an iteration is dropped: a partner has nothing of it."""
+        dealt = {box.index for boxes in iteration.waiting.values() for box in boxes}
+        keys = [Key(self.stream, iteration.number, i) for i in sorted(dealt - iteration.ended)]
+        for key in keys:
+            self._ledger.received(key)
+        iteration.waiting.clear()
+        iteration.alone = True
+        self._dropped([Dropped(key=key, by=NO_PARTNER, reason=why) for key in keys])
+        self.hand_on()
+
+    def hand_over(self, reader: str, why: str, seen: Mapping[str, int], hosts: Hosts) -> None:
+        """A reader is gone: what it was dealt goes to readers that have yet to come there.
+
+        `seen` is the position of each reader that stays. What none of them can still
+        reach is lost.
+        """
+        for iteration in self._pending.values():
+            boxes = iteration.left_by(reader)
+            heirs = {name: hosts[name] for name, at in seen.items() if at < iteration.position}
+            if boxes and heirs:
+                self._share_out(iteration, boxes, heirs)
+                self._journal.write(
+                    "stream/redeal",
+                    step=iteration.number,
+                    value=len(boxes),
+                    boxes=[box.index for box in boxes],
+                    stream=self.stream,
+                    node=reader,
+                    to=sorted(heirs),
+                )
+            else:
+                self._lose(iteration, boxes, reader, why)
+        self.hand_on()
+
+    def _share_out(self, iteration: Iteration, boxes: Sequence[Box], readers: Hosts) -> None:
+        """Deal boxes on top of what the readers have; past transforms.boxes_per_actor: dropped."""
+        dealt = self._assignment.deal(boxes, readers, iteration=iteration.number)
+        assignments.check(dealt, boxes, self._assignment)
+        kept: set[int] = set()
+        for name, mine in dealt.items():
+            has = iteration.waiting.get(name, [])
+            room = len(mine) if self._per_actor is None else self._per_actor - len(has)
+            if taken := list(mine[: max(room, 0)]):
+                iteration.waiting[name] = sorted(has + taken, key=lambda b: b.index)
+                kept.update(box.index for box in taken)
+        beyond = [box for box in boxes if box.index not in kept]
+        keys = [self._key(iteration, box) for box in beyond]
+        for key in keys:
+            self._ledger.received(key)
+        iteration.ended.update(box.index for box in beyond)
+        self._dropped([Dropped(key=key, by=BY_CHOICE, reason=BEYOND) for key in keys])
+
+    def share(
+        self, answer: Mapping[str, Any], reader: str, readers: Hosts
+    ) -> tuple[Sequence[Box], Mapping[int, int], bool | None]:
+        """Boxes that a reader takes of what it holds, their shards, whether they are held out."""
+        number = answer["iteration"]
+        if iteration := self._pending.get(number):
+            return iteration.waiting.get(reader, []), iteration.shards, iteration.held_out
+        if number not in self._recalled or self.partnered:  # else: only for stages to see it
+            return [], {}, False
+        dealt = self._assignment.deal(answer["boxes"], readers, iteration=number)
+        return dealt.get(reader, ())[: self._per_actor], {}, True
+
+    # ------------------------------------------------------------ answers
+
+    def has_copied(self, reader: str, receipt: Mapping[str, Any]) -> None:
+        """A reader has copied its boxes of an iteration out of the stream."""
+        self.read_s += receipt["read_s"]
+        moved = Bytes(read=receipt["bytes"])
+        iteration = self._pending.get(receipt["iteration"])
+        if iteration is not None and reader in iteration.waiting:
+            iteration.copied.add(reader)
+            iteration.bytes += moved
+        elif moved.read:
+            self.count_bytes(moved, receipt["iteration"], self.stream)
+
+    def took(self, reader: str, receipt: Mapping[str, Any], payloads: tuple[Any, ...]) -> None:
+        """What a reader made of its boxes. Of boxes dealt to several, the first answer counts."""
+        self.read_s += receipt["read_s"]
+        self.compute_s += receipt["compute_s"]
+        iteration = self._pending.get(receipt["iteration"])
+        if iteration is None or reader not in iteration.waiting:
+            return
+        iteration.bytes += Bytes(read=receipt["bytes"])
+        mine = {box.index: box for box in iteration.waiting[reader]}
+        lost = {key.box: why for key, why in receipt["lost"]}
+        made = [key for key in receipt["made"] if key.box not in iteration.ended]
+        whole = len(made) == len(receipt["made"])  # else a sample would be in replay twice
+        for key in made if whole else ():
+            self._came(iteration, key)
+            self._ledger.transformed(key)
+        if made and whole:
+            iteration.made += made
+            iteration.moments |= receipt["moments"]
+            place = bisect(iteration.firsts, made[0])  # whoever answers first
+            iteration.firsts.insert(place, made[0])
+            iteration.packs.insert(place, payloads)
+            iteration.bytes += Bytes(kept=receipt["kept"])
+        dropped = [item for item in receipt["dropped"] if item.key.box not in iteration.ended]
+        for item in dropped:
+            self._came(iteration, item.key)
+        self._dropped(dropped)
+        for box in iteration.left_by(reader):
+            self._lose(iteration, [mine[box.index]], reader, lost.get(box.index, TWICE))
+        self.hand_on()
+
+    def took_all(
+        self, reader: str, host: str | None, answer: Mapping[str, Any], payloads: tuple[Any, ...]
+    ) -> None:
+        """What the only reader made of a whole iteration, before anybody else heard of it."""
+        if self.is_new(answer["iteration"]):
+            self.deal(answer, {reader: host})
+            self.took(reader, answer["receipt"], payloads)
+
+    def _came(self, iteration: Iteration, key: Key) -> None:
+        iteration.ended.add(key.box)
+        self._ledger.received(key)
+        self.received += 1
+
+    def passed(self, reader: str, number: int | None) -> None:
+        """A reader is at position `number` (None: the end): its earlier boxes never came."""
+        for iteration in self._pending.values():
+            if reader in iteration.copied:
+                continue  # it waits for the partners
+            if number is None or iteration.position < number:
+                boxes = iteration.left_by(reader)
+                self._lose(iteration, boxes, reader, "the stream passed it over")
+        self.hand_on()
+
+    def hand_on(self) -> None:
+        """Move finished iterations to `ready`, oldest first."""
+        for iteration in self.pending():
+            if iteration.waiting:
+                return
+            del self._pending[iteration.number]
+            self._recent.append(iteration.number)
+            self.count_bytes(iteration.bytes, iteration.number, self.stream)
+            if not iteration.alone:
+                self.ready.append(iteration)
+
+    # ------------------------------------------------------------ ledger and journal
+
+    def _key(self, iteration: Iteration, box: Box) -> Key:
+        return Key(self.stream, iteration.number, box.index)
+
+    def count_bytes(self, moved: Bytes, number: int, stream: str) -> None:
+        """Of an iteration of this stream or of a partner; the journal's lines add up to all."""
+        self._ledger.bytes += moved
+        self._journal.write("stream/bytes", step=number, stream=stream, terms=vars(moved))
+
+    def _lose(self, iteration: Iteration, boxes: Iterable[Box], by: str, why: str) -> None:
+        for box in boxes:
+            key = self._key(iteration, box)
+            iteration.ended.add(box.index)
+            self._ledger.produced(key)  # its iteration was seen, so it was there
+            self._ledger.end(key, Fate.LOST, by=by, why=why)
+            self._journal.write(
+                "frame/lost", step=key.iteration, box=key.box, stream=key.stream, by=by, why=why
+            )
+
+    def _dropped(self, dropped: Sequence[Dropped]) -> None:
+        """Enter dropped boxes into the ledger; the journal gets one line per reason."""
+        by_reason: dict[tuple[str, str], list[Dropped]] = {}
+        for item in dropped:
+            self._ledger.end(item.key, Fate.DROPPED, by=item.by, why=item.reason)
+            self.spoilt += item.by not in (BY_CHOICE, NO_PARTNER)
+            by_reason.setdefault((item.by, item.reason), []).append(item)
+        for (by, why), items in by_reason.items():
+            news = (by, why) not in self._warned and len(self._warned) < MAX_WARNINGS
+            if news and by not in (BY_CHOICE, NO_PARTNER):
+                self._warned.add((by, why))
+                log.warning("%s drops boxes of iteration %d: %s", by, items[0].key.iteration, why)
+            self._journal.write(
+                "frame/dropped",
+                value=len(items),
+                step=items[0].key.iteration,
+                boxes=[item.key.box for item in items],
+                stream=items[0].key.stream,
+                by=by,
+                why=why,
+            )

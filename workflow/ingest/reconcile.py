@@ -1,0 +1,94 @@
+"""Order a stream's iterations by arrival, and count the boxes that no transform can use.
+
+Iteration numbers are labels: they may decrease or repeat. The order of a stream is given by
+*positions*. A live stream numbers its steps, so readers that join late agree with the others.
+Every reader of a file starts at the beginning, so the first to report an iteration fixes its
+position.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from workflow.state.ledger import PASSED_OVER, Fate, Ledger
+from workflow.types import Key
+
+log = logging.getLogger(__name__)
+
+REPEATED = "the iteration number was repeated; only its first occurrence is used"
+UNREADABLE = "the iteration could not be read"
+
+
+class ArrivalOrder:
+    """The iterations that readers reported of one stream.
+
+    Args:
+        foreign: The writer keeps no journal in this run, so missed iterations are counted here.
+            Each is assumed to have as many boxes as the largest one that was seen.
+    """
+
+    def __init__(self, stream: str, ledger: Ledger, *, foreign: bool) -> None:
+        self._stream, self._ledger, self._foreign = stream, ledger, foreign
+        self.counts_before_join = True  # False if a resumed run has accounted for that time
+        self.first: dict[int, int] = {}  # iteration number -> position of its first occurrence
+        self._in_file: dict[tuple[int, int], int] = {}  # (number, occurrence) -> position
+        self._repeats: set[int] = set()  # positions
+        self._unassigned: dict[int, list[int]] = {}  # iteration number -> box indices
+        self._steps: set[int] = set()  # of a live stream, as its writer counts them
+        self._first_step = self._last_step = 0
+        self._boxes = self._unreadable = 0
+
+    def report(self, answer: Mapping[str, Any]) -> int:
+        """Record an iteration that a reader found, and return its position."""
+        number, boxes = answer["iteration"], answer["boxes"]
+        position: int | None = answer.get("position")
+        if position is None:
+            key = number, answer.get("occurrence", 1)
+            position = self._in_file.setdefault(key, len(self._in_file))
+        if number not in self.first:
+            self.first[number] = position
+            self._unassigned[number] = [box.index for box in boxes]
+        elif position != self.first[number] and position not in self._repeats:
+            if not self._repeats:
+                log.warning("Stream '%s', iteration %d: %s.", self._stream, number, REPEATED)
+            self._repeats.add(position)
+            self._ledger.unnumbered[self._stream, Fate.DROPPED, REPEATED] += len(boxes)
+        self._boxes = max(self._boxes, len(boxes))
+        for step in answer.get("steps", ()) if self._foreign else ():
+            self._first_step = min(self._first_step, step) if self._steps else step
+            self._last_step = max(self._last_step, step)
+            self._steps.add(step)
+        self._count_missed()
+        return position
+
+    def is_repeat(self, position: int) -> bool:
+        """Return whether an earlier iteration had the same number."""
+        return position in self._repeats
+
+    def assigned(self, number: int) -> None:
+        """Note that an iteration's boxes are accounted for elsewhere from now on."""
+        self._unassigned.pop(number, None)
+
+    def unassigned(self) -> Iterator[Key]:
+        """Yield the boxes that a reader saw and that were never assigned to one."""
+        for number, boxes in self._unassigned.items():
+            yield from (Key(self._stream, number, box) for box in boxes)
+
+    def unreadable(self, total: int) -> None:
+        """Note that one reader has failed to read this many iterations so far."""
+        self._unreadable = max(self._unreadable, total)
+        self._count_missed()
+
+    def _count_missed(self) -> None:
+        if not self._foreign:
+            return
+        gaps = self._last_step - self._first_step + 1 - len(self._steps) if self._steps else 0
+        missed = {
+            (Fate.BEFORE_JOIN, ""): self._first_step * self.counts_before_join,
+            (Fate.LOST, PASSED_OVER): max(0, gaps - self._unreadable),
+            (Fate.LOST, UNREADABLE): self._unreadable,
+        }
+        for (fate, why), iterations in missed.items():
+            self._ledger.unnumbered[self._stream, fate, why] = iterations * self._boxes

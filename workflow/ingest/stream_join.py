@@ -1,0 +1,428 @@
+"""Partners: further streams of the simulation, matched with its main stream by iteration.
+
+    main stream   deal ─▶ copy, close (transforms) ──▶ make ─▶ samples
+    radiation     look ─▶ hand out just these boxes ───┘
+
+A simulation opens its streams one after the other, each open waiting for a reader, and puts an
+iteration first on one, then on the other. So every partner has a reader of its own, in a process of
+its own (an open holds up all threads), and no stream is ever held up for the sake of another:
+
+- What was dealt of the main stream is copied out at once and waits for its partners. A partner that
+  is further has nothing of it: the iteration is set aside, with that reason. So is the oldest one
+  when more than `window` wait, and the partner, asked since the next one came, had nothing new.
+- A partner's iteration that the main stream has yet to come to is held open, and copied out once
+  the main stream has nothing new; `window` copies are kept.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field, replace
+from functools import partial
+from typing import Any
+
+from workflow.errors import BillowError, DataError, NodeLost, StreamBroken
+from workflow.ingest.in_flight import Iteration, UnderWay
+from workflow.ingest.readers import AGAIN_S, LOOK_S, STUCK_S, Reader, pass_over
+from workflow.ingest.secondary_actor import following
+from workflow.runtime.dispatcher import Driver
+from workflow.runtime.executor import Call, Handle, Joined
+from workflow.state.ledger import Bytes
+from workflow.streams.contact import Contact
+from workflow.streams.endpoint import Way
+from workflow.types import StreamState
+
+log = logging.getLogger(__name__)
+
+STRANGERS = 20  # iterations without a partner from the start on: a warning
+GLANCE_S = 0.02  # how long a stream is looked at for something new while the other waits
+
+
+@dataclass(eq=False, kw_only=True)
+class Partner:
+    """A partner as the driver knows it."""
+
+    name: str
+    way: Way
+    window: int
+    start: Callable[[], tuple[Handle, Call]]
+    node: Handle | None = None
+    call: Call | None = None  # the one call under way
+    opened: bool = False
+    why_not: str = ""  # it could not be opened
+    try_at: float = 0.0  # when that is tried again
+    at: int = -1  # newest iteration that it reported
+    highest: int = -1  # of the iteration numbers that it reported
+    held: bool = False  # its node holds that one open
+    copies: list[int] = field(default_factory=list)  # iterations that its node has in memory
+    vain_at: float = 0.0  # asked then, it had nothing new; time.monotonic()
+    silent: bool = False  # for longer than the configured silence
+    state: StreamState | None = None  # ENDED or PRODUCER_LOST, once it said so
+    told: bool = False  # that the main stream goes on without it
+    unreadable: int = 0  # steps in a row that were not as they should be
+    left: bool = False  # at the end of the run
+    seen: int = 0  # iterations, in the whole run
+    matched: int = 0  # of these
+    alone: int = 0  # iterations of the main stream that it has nothing of
+
+    def has(self, number: int) -> bool:
+        """Whether its node can hand out records of this iteration."""
+        return (self.held and self.at == number) or number in self.copies
+
+    def absent(self) -> bool:
+        """Whether the main stream need not wait for it to be opened."""
+        return not self.opened and (self.way.live or bool(self.why_not))
+
+    def reset(self) -> None:
+        """For another stream."""
+        self.opened, self.why_not, self.try_at, self.state = False, "", 0.0, None
+        self.at, self.held, self.silent, self.told, self.unreadable = -1, False, False, False, 0
+        self.copies.clear()
+        self.highest = -1
+
+
+class Matching:
+    """Drives the partners' readers, and says which iterations have all their streams."""
+
+    def __init__(
+        self,
+        driver: Driver,
+        under_way: UnderWay,
+        partners: Sequence[Partner],
+        *,
+        silent_s: float,
+        open_deadline_s: float,
+    ) -> None:
+        self._host, self._inbox = driver.host, driver.inbox
+        self._journal, self._restarts = driver.journal, driver.restarts
+        self._under_way, self.partners = under_way, tuple(partners)
+        self._silent_s, self._open_deadline_s = silent_s, open_deadline_s
+        self._over = False  # the main stream
+        under_way.partnered = bool(partners)
+
+    # ------------------------------------------------------------ for the main stream's readers
+
+    def begin(self) -> None:
+        """The first or another epoch of the simulation: all its streams are opened anew."""
+        self._over = False
+        for partner in self.partners:
+            if partner.node is None:
+                self._spawn(partner)
+                continue
+            partner.way.again()
+            partner.reset()
+            if partner.call is not None and partner.node.pid is not None:
+                if time.monotonic() - partner.call.made_at > STUCK_S:
+                    self._lose(partner, NodeLost(f"it hung in '{partner.call.method}'"))
+                else:
+                    self._inbox.forget(partner.call)
+                    partner.call = None
+
+    def may_look(self, reader: Reader) -> bool:
+        """Whether a reader looks on: it has to, or there is room for what it finds."""
+        partners_follow = all(len(self._waiting(p)) <= p.window for p in self.partners)
+        room = partners_follow and self._under_way.room()
+        reader.empty = reader.empty and room
+        return room or self._under_way.needs(reader.name, reader.position)
+
+    def patience_s(self) -> float:
+        """How long to look for something new of the main stream: a partner may wait for it."""
+        return GLANCE_S if any(p.held or p.copies for p in self.partners) else LOOK_S
+
+    def due(self, reader: str) -> tuple[Any, ...] | None:
+        """What `make` needs, of the oldest iteration that a reader and all partners have ready."""
+        for it in self._under_way.pending() if self.partners else ():
+            if reader in it.copied and len(it.rows) == len(self.partners):
+                return it.number, it.shards, it.held_out, Joined(it.rows_for(reader))
+        return None
+
+    # ------------------------------------------------------------ one turn
+
+    def turn(self, *, empty: bool, over: bool) -> None:
+        """Give partners something to do. `empty`: the main stream has nothing new by now."""
+        self._over = over
+        self.settle()
+        for partner in self.partners:
+            if partner.call is None:
+                self._next(partner, empty)
+
+    def _waiting(self, partner: Partner) -> list[Iteration]:
+        """Iterations of the main stream that this partner has yet to come to."""
+        return [
+            it
+            for it in self._under_way.pending()
+            if it.waiting and partner.name not in it.rows and not partner.has(it.number)
+        ]
+
+    def settle(self) -> None:
+        """Set aside what has no partner."""
+        for partner in self.partners:
+            waiting = self._waiting(partner)
+            while waiting and (why := self._why_alone(partner, waiting)):
+                self._under_way.set_aside(waiting.pop(0), f"'{partner.name}' {why}")
+                partner.alone += 1
+                self._warn(partner, why)
+
+    def _warn(self, partner: Partner, why: str) -> None:
+        """Say it once where a stream goes on without its partner, or never meets it."""
+        if not partner.told and partner.state is not None:
+            partner.told = True
+            log.warning(
+                "partner '%s' %s after iteration %d: what '%s' has of later ones is set aside",
+                partner.name,
+                why,
+                partner.at,
+                self._under_way.stream,
+            )
+        if partner.alone == STRANGERS and not partner.matched:
+            log.warning(
+                "none of %d iterations of '%s' was in its partner '%s' (newest: %d and %d). Have "
+                "the simulation write both at the same iterations",
+                STRANGERS,
+                self._under_way.stream,
+                partner.name,
+                self._under_way.newest,
+                partner.at,
+            )
+
+    def _why_alone(self, partner: Partner, waiting: Sequence[Iteration]) -> str:
+        """Why the oldest of these will never have this partner; nothing if it may."""
+        position, oldest = self._under_way.order.first.get(partner.at), waiting[0]
+        if partner.at > oldest.number if position is None else position > oldest.position:
+            return "has no such iteration"
+        if partner.state is not None:
+            return "has ended" if partner.state is StreamState.ENDED else "was lost"
+        if self._over and (partner.silent or partner.absent()):
+            return "did not come to it"
+        if len(waiting) > partner.window and (
+            partner.absent() or partner.vain_at > waiting[1].dealt_at
+        ):
+            return f"did not come to it while {partner.window} further ones came"
+        return ""
+
+    def _next(self, partner: Partner, empty: bool) -> None:
+        """What a partner's idle node does next."""
+        if not partner.opened:
+            self._seek(partner)
+            return
+        for iteration in self._under_way.pending():
+            wanted = iteration.waiting and partner.name not in iteration.rows
+            if wanted and partner.has(iteration.number):
+                self._hand_out(partner, iteration)
+                return
+        if partner.state is not None or (self._over and not len(self._under_way)):
+            return
+        later = partner.at > self._under_way.newest
+        unordered = partner.at < partner.highest  # then its number says nothing about its place
+        expected = (later or unordered) and self._under_way.is_new(partner.at)
+        ahead = partner.held and expected and not self._over
+        if ahead and not empty and not self._waiting(partner):
+            return  # the main stream may be about to come to it
+        if ahead:
+            partner.copies = [*partner.copies, partner.at][-partner.window :]
+        partner.held = False
+        wait_s = GLANCE_S if self._waiting(partner) else LOOK_S
+        self._ask(partner, self._looked, "look", ahead, wait_s=wait_s)
+
+    # ------------------------------------------------------------ calls and answers
+
+    def _ask(
+        self,
+        partner: Partner,
+        take: Callable[[Partner, Call, Any], None],
+        method: str,
+        *arguments: Any,
+        payloads: int = 0,
+        wait_s: float = 0.0,
+    ) -> None:
+        assert partner.node is not None
+        call = self._host.call(partner.node, method, *arguments, payloads=payloads, wait_s=wait_s)
+        self._expect(partner, take, call)
+
+    def _expect(
+        self, partner: Partner, take: Callable[[Partner, Call, Any], None], call: Call
+    ) -> None:
+        def answered(answer: Any) -> None:
+            partner.call = None
+            take(partner, call, answer)
+
+        partner.call = self._inbox.expect(call, answered, partial(self._failed, partner, call))
+
+    def _spawn(self, partner: Partner) -> None:
+        partner.node, call = partner.start()
+        self._expect(partner, self._started, call)
+
+    def _started(self, partner: Partner, call: Call, about: Any) -> None:
+        call.node.pid, call.node.host = about["pid"], about["host"]
+        self._journal.write(
+            "partner/join", node=call.node.name, pid=about["pid"], host=about["host"]
+        )
+
+    def _seek(self, partner: Partner) -> None:
+        """Open it as soon as it is there."""
+        if time.monotonic() < partner.try_at or (self._over and partner.way.live):
+            return
+        partner.try_at = time.monotonic() + AGAIN_S
+        found, partner.why_not = partner.way.look()
+        if found is not None:
+            late = partner.way.live and self._under_way.begun
+            self._ask(partner, self._opened, "open", partner.name, replace(found, late=late))
+
+    def _opened(self, partner: Partner, call: Call, answer: Any) -> None:
+        partner.opened, partner.why_not = True, ""
+        self._tell(partner, StreamState.RUNNING)
+
+    def _looked(self, partner: Partner, call: Call, answer: Any) -> None:
+        if answer is None:
+            partner.vain_at = call.made_at
+        elif "iteration" in answer:
+            partner.at, partner.held, partner.silent = answer["iteration"], True, False
+            partner.highest = max(partner.highest, partner.at)
+            offered = Bytes(offered=answer["bytes"])
+            self._under_way.count_bytes(offered, partner.at, partner.name)
+            partner.seen, partner.unreadable = partner.seen + 1, 0
+            self._journal.write("partner/iteration", step=partner.at, stream=partner.name)
+        elif (state := StreamState(answer["state"])) is not StreamState.RUNNING:
+            partner.vain_at, partner.silent = call.made_at, state is StreamState.STALLED
+            partner.state = None if partner.silent else state
+            self._tell(partner, state)
+
+    def _tell(self, partner: Partner, state: StreamState) -> None:
+        self._journal.write(
+            "partner/state", value=state.value, stream=partner.name, last_iteration=partner.at
+        )
+
+    def _hand_out(self, partner: Partner, iteration: Iteration) -> None:
+        names = sorted(iteration.waiting)
+        dealt = [iteration.waiting[name] for name in names]
+        self._ask(
+            partner,
+            partial(self._handed_out, iteration, names, dealt),
+            "hand_out",
+            iteration.number,
+            iteration.offers,
+            len(iteration.shards),
+            dealt,
+            payloads=len(names),
+        )
+
+    def _handed_out(
+        self,
+        iteration: Iteration,
+        names: Sequence[str],
+        dealt: Sequence[Any],
+        partner: Partner,
+        call: Call,
+        receipt: Any,
+    ) -> None:
+        partner.held = partner.held and partner.at != iteration.number
+        partner.copies = following(partner.copies, iteration.number)
+        read = Bytes(read=receipt["bytes"])
+        self._under_way.count_bytes(read, iteration.number, partner.name)
+        self._under_way.read_s += receipt["read_s"]
+        if not iteration.waiting:
+            return  # another partner has nothing of it, or its readers died
+        partner.matched += 1
+        iteration.rows[partner.name] = {
+            name: (frozenset(box.index for box in boxes), payload)
+            for name, boxes, payload in zip(names, dealt, call.payloads, strict=True)
+        }
+        if len(iteration.rows) == len(self.partners):
+            self._under_way.count(iteration)
+
+    # ------------------------------------------------------------ faults
+
+    def _failed(self, partner: Partner, call: Call, error: BillowError) -> None:
+        partner.call = None
+        if call.method == "open" and isinstance(error, StreamBroken):
+            partner.why_not = str(error)
+        elif call.method == "look" and isinstance(error, DataError):
+            partner.unreadable += 1
+            pass_over(call.node.name, partner.unreadable, error, self._journal)
+        elif isinstance(error, NodeLost):
+            self._lose(partner, error)
+        else:
+            raise error
+
+    def watch(self) -> None:
+        """Take down a reader that does not answer: a frozen one stalls the simulation."""
+        for partner in self.partners:
+            if partner.call is None:
+                continue
+            if partner.call.method == "open" and self._under_way.begun:
+                continue  # it is let in at the writer's next step, whenever that is
+            starting = partner.call.method in ("start", "open")
+            limit_s = self._silent_s + (self._open_deadline_s if starting else 0.0)
+            if time.monotonic() - partner.call.made_at > limit_s:
+                self._lose(partner, NodeLost(f"silent for more than {limit_s:g} s"))
+
+    def _lose(self, partner: Partner, error: BillowError) -> None:
+        """A reader is gone, with what it had; another one takes its place."""
+        assert partner.node is not None
+        self._inbox.forget(partner.call)
+        self._host.kill(partner.node)
+        self._journal.write("partner/lost", node=partner.node.name, why=str(error))
+        for iteration in self._under_way.pending():
+            if partner.name not in iteration.rows and partner.has(iteration.number):
+                self._under_way.set_aside(iteration, f"'{partner.name}': its reader died: {error}")
+        if partner.opened:
+            self._restarts.note(partner.node.name, str(error))
+        partner.opened, partner.held, partner.call = False, False, None
+        partner.copies.clear()
+        self._spawn(partner)
+
+    # ------------------------------------------------------------ in words and numbers
+
+    def counts(self) -> dict[str, dict[str, Any]]:
+        """What became of the iterations of each partner, for the summary."""
+        return {
+            p.name: {
+                "state": None if p.state is None else p.state.value,
+                "iterations": p.seen,
+                "matched": p.matched,
+                "unmatched": p.seen - p.matched,
+            }
+            for p in self.partners
+        }
+
+    def contacts(self) -> dict[str, Contact | None]:
+        """How each partner is reached, once that is known."""
+        return {p.name: p.way.found for p in self.partners}
+
+    def seen(self) -> dict[str, int | None]:
+        """The newest iteration of each partner that somebody saw; None: it has come to its end."""
+        return {p.name: p.at if p.state is None else None for p in self.partners}
+
+    def missing(self) -> str:
+        """Partners that nobody could open yet, in words; nothing if all are there."""
+        return "; ".join(
+            f"its partner '{p.name}' is not there, and it may wait for a reader of that: "
+            f"{p.way.path}: {p.why_not or 'the open hangs'}"
+            for p in self.partners
+            if not p.opened
+        )
+
+    def lost(self) -> str:
+        """Partners that broke while the main stream went on to its end."""
+        return "; ".join(
+            f"its partner '{p.name}' was lost after iteration {p.at}"
+            for p in self.partners
+            if p.state is StreamState.PRODUCER_LOST
+        )
+
+    def leave(self) -> dict[str, Call]:
+        """Have every partner's reader leave its stream."""
+        calls = {}
+        for partner in self.partners:
+            if partner.node is None or partner.left:
+                continue
+            self._inbox.forget(partner.call)
+            if partner.opened:
+                calls[partner.node.name] = self._host.call(partner.node, "close")
+                partner.left = True
+            else:
+                self._host.kill(partner.node)
+                partner.node = None
+        return calls

@@ -1,0 +1,38 @@
+"""The tables of a run as CSV files, one for each name of an event."""
+
+from __future__ import annotations
+
+import csv
+import json
+import re
+from pathlib import Path
+from typing import Any
+
+from workflow.monitor.run_data import Run
+
+FORMULA = ("=", "+", "-", "@", "\t", "\r")  # a spreadsheet runs a text that begins so
+
+
+def write_csv(run: Run, folder: Path) -> list[Path]:
+    """Write `learner.loss.csv` and so on, over older ones; returns the files."""
+    folder.mkdir(parents=True, exist_ok=True)
+    files: list[Path] = []
+    for name, table in run.tables.items():
+        plain = re.sub(r"[^A-Za-z0-9_-]+", ".", name).strip(".")[:80] or "unnamed"
+        file = folder / f"{plain}.csv"
+        if file in files:
+            file = folder / f"{plain}.{len(files)}.csv"
+        with file.open("w", newline="", encoding="utf-8") as text:
+            rows = csv.writer(text)
+            rows.writerow(map(cell, table))
+            columns = [column.tolist() for column in table.columns.values()]
+            rows.writerows(map(cell, row) for row in zip(*columns, strict=True))
+        files.append(file)
+    return files
+
+
+def cell(value: Any) -> Any:
+    """A number as it is; a text so that no spreadsheet takes it for a formula."""
+    if isinstance(value, str):
+        return f"'{value}" if value.startswith(FORMULA) else value
+    return json.dumps(value) if isinstance(value, list | dict) else value

@@ -1,0 +1,277 @@
+"""A run as one HTML file that can be mailed: words, curves, ledger, forgetting, events, config.
+
+Nothing in it is fetched from elsewhere and nothing runs: what came from a stream or a config is
+text, and the page forbids its browser anything but its own style.
+"""
+
+from __future__ import annotations
+
+import base64
+import math
+import time
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from html import escape
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from workflow.monitor import svg
+from workflow.monitor.run_data import Run, Table
+from workflow.monitor.run_stats import clean
+from workflow.monitor.terminal import LiveView
+from workflow.monitor.thumbnails import axis_of, pixels_of, png_of
+from workflow.state.journal import number
+from workflow.state.journal_reader import events_of
+from workflow.state.ledger import Fate
+
+MOST_NOTES = 400
+MOST_CONFIG = 200_000  # characters
+FAULTS = ("learner/lost", "transform/lost", "shard/lost", "reducer/lost", "producer/lost")
+TITLES = {
+    "density": "Density", "field": "B_z", "truth": "Phase space, held-out particles",
+    "model": "Phase space, the model's particles",
+}  # fmt: skip
+STATES = {
+    "running": "is under way",
+    "ended": "went to its end",
+    "stopped": "was stopped",
+    "failed": "failed",
+    "lost": "was lost: it was killed, or its machine was",
+}
+STYLE = """
+:root { color-scheme: light dark; }
+body { font: 16px/1.5 system-ui, sans-serif; max-width: 60rem; margin: 2rem auto; padding: 0 1rem; }
+h1, h2 { line-height: 1.2; } h2 { margin-top: 2.2rem; }
+table { border-collapse: collapse; font-variant-numeric: tabular-nums; }
+th, td { padding: .2rem .7rem .2rem 0; text-align: left; vertical-align: top; }
+td.n { text-align: right; } td, th, li { overflow-wrap: anywhere; }
+.wide { overflow-x: auto; } .wide td, .wide th { overflow-wrap: normal; }
+figure { display: inline-block; margin: .5rem 1.5rem .5rem 0; }
+figure img { height: 15rem; image-rendering: pixelated; }
+.bar { display: inline-block; height: .7em; background: #0072b2; }
+pre { white-space: pre-wrap; overflow-wrap: anywhere; font-size: 13px; }
+"""
+HEAD = """<!doctype html>
+<html lang="en"><head><meta charset="utf-8">
+<meta http-equiv="Content-Security-Policy" content="default-src 'none'; style-src 'unsafe-inline';
+img-src data:">
+<meta name="viewport" content="width=device-width, initial-scale=1">
+"""
+
+
+def html_of(run: Run) -> str:
+    """The whole page."""
+    view = LiveView(run.folder)
+    notes = [note for note in map(view.feed, events_of(run.folder)) if note is not None]
+    name = clean(run.config.get("name") or run.folder.resolve().name)
+    parts = {
+        "": _table(view.rows()),
+        "Curves": "".join(curves(run)) or "<p>Nothing was measured yet.</p>",
+        "Physics": "".join(physics(run.tables)) or "<p>No iteration was looked at.</p>",
+        "Ledger": ledger(run.summary),
+        "Forgetting": matrix(view.tally.forgetting.as_dict()),
+        "Events": _notes(notes),
+        "Config": f"<pre>{escape(_text_of(run.folder / 'config.yaml'))}</pre>",
+    }
+    made = time.strftime("%Y-%m-%d %H:%M %Z")
+    return "\n".join(
+        [
+            f"{HEAD}<title>{escape(name)}</title><style>{STYLE}{svg.STYLE}</style></head><body>",
+            f"<h1>{escape(name)}</h1><p>{escape(story(run, view))}</p>",
+            *(f"{f'<h2>{title}</h2>' if title else ''}{part}" for title, part in parts.items()),
+            f"<p><small>Written by <code>billow report</code>, {made}, the zone of all times here.",
+            "</small></p></body></html>\n",
+        ]
+    )
+
+
+def story(run: Run, view: LiveView) -> str:
+    """What became of the run, in sentences."""
+    tally = view.tally
+    lasted = (tally.last_t or 0.0) - (tally.first_t or 0.0)
+    told = [
+        f"This run {STATES[run.state]}.",
+        f"In {lasted:.0f} s it saw {tally.seen:,} boxes of the simulation, made {tally.samples:,} "
+        f"samples of them, and took {tally.steps:,} training steps.",
+    ]
+    first, last = (number(run.summary.get(f"loss_{end}")) for end in ("first", "last"))
+    if first is None or last is None:  # it has no summary: as measured on the way
+        first, last = tally.held_out.first, tally.held_out.last
+    if first is not None and last is not None:
+        told.append(f"On data that was held out, its loss went from {first:.4g} to {last:.4g}.")
+    if tally.restarts:
+        told.append(f"{tally.restarts} of its processes were lost and replaced.")
+    if tally.suspects:
+        told.append(f"Learners that opposed the others: {', '.join(sorted(tally.suspects))}.")
+    if run.broken:
+        told.append(f"{run.broken} lines of its journal could not be read.")
+    return " ".join(told)
+
+
+def curves(run: Run) -> Iterator[str]:
+    """Charts of what was learnt, and of how the data came."""
+    tables = run.tables
+    losses = [*_lines_by(tables.get("learner/loss"), "learner")]
+    held_out = tables.get("learner/heldout_loss")
+    if held_out is not None:
+        losses.append(_line("held out", held_out, "step", "value"))
+    yield _titled(
+        "Loss of each learner, and on held-out data",
+        losses,
+        x="training step",
+        y="loss",
+        marks=[*_faults(tables)],
+    )
+    windows = tables.get("forgetting/loss")
+    if windows is not None:
+        names = [name for name in windows if name.startswith("terms/")]
+        lines = [_line(name.removeprefix("terms/"), windows, "step", name) for name in names]
+        yield _titled(
+            "Loss on each held-out window of simulation time", lines, x="training step", y="loss"
+        )
+    came = [*_lines_by(tables.get("stream/iteration"), "stream", x="run_s", y="step")]
+    yield _titled("Newest iteration that came", came, x="time since the start [s]", y="iteration")
+
+
+def physics(tables: Mapping[str, Table]) -> Iterator[str]:
+    """Field energy, and the newest picture of each kind."""
+    fields = tables.get("physics/fields")
+    parts = [c for c in fields or () if c.startswith("terms/")]
+    lines = [_line(c.removeprefix("terms/"), fields, "step", c) for c in parts if fields]
+    yield _titled("Field energy", lines, x="iteration", y="mean energy density [J/m³]")
+    for name in ("physics/picture", "learner/picture"):
+        table = tables.get(name)
+        if table is None or "name" not in table:
+            continue
+        newest = {str(what): row for row, what in enumerate(table["name"])}
+        for what, row in sorted(newest.items())[:4]:
+            columns = table.columns.items()
+            event = {column: values[row : row + 1].tolist()[0] for column, values in columns}
+            if pixels_of(event) is not None:
+                yield _picture(TITLES.get(what, what), event)
+
+
+def _picture(title: str, event: Mapping[str, Any]) -> str:
+    image = base64.b64encode(png_of(event)).decode()
+    low, high = (f"{number(event.get(end)) or 0.0:.4g}" for end in ("low", "high"))
+    about = f"{title} {event.get('what') or ''}, step {event.get('step')}"
+    axes = [axis_of(event.get(axis)) for axis in "xy"]
+    ends = "; ".join(f"{label} {first:.4g} to {last:.4g}" for label, first, last in axes)
+    words = clean(f"{about}: {low} (dark or blue) to {high} {event.get('unit') or ''}. {ends}", 400)
+    return (
+        f'<figure><img alt="{escape(clean(title))}" src="data:image/png;base64,{image}">'
+        f"<figcaption><small>{escape(words)}</small></figcaption></figure>"
+    )
+
+
+def ledger(summary: Mapping[str, Any]) -> str:
+    """What became of every box, from the summary."""
+    told = summary.get("ledger")
+    if not isinstance(told, dict):
+        return "<p>The ledger is closed when a run ends; this one has not written its summary.</p>"
+    produced = number(told.get("produced")) or 0.0
+    closed = "Its sums close" if summary.get("ledger_closed") is True else "Its sums do NOT close"
+    rows = []
+    for fate in Fate:
+        boxes = number(told.get(fate.value)) or 0.0
+        width = 20 * min(1.0, boxes / produced) if produced else 0.0
+        bar = f'<span class="bar" style="width:{width:.2f}rem"></span>'
+        name = fate.value.replace("_", " ")
+        rows.append(f'<tr><th>{name}</th><td class="n">{boxes:,.0f}</td><td>{bar}</td></tr>')
+    reasons = told.get("reasons")
+    why = reasons.items() if isinstance(reasons, dict) else ()
+    return (
+        f"<p>{closed}: {produced:,.0f} boxes were produced, and this is what became of them.</p>"
+        f"<table>{''.join(rows)}</table>{_table((f'{clean(n)} boxes', text) for text, n in why)}"
+    )
+
+
+def matrix(told: Mapping[str, Any]) -> str:
+    """Rows by time, a column for each window; the darker, the higher the loss."""
+    windows, rows = told["windows"], told["losses"]
+    if len(windows) < 2:
+        return "<p>Not measured: it takes two held-out windows of simulation time.</p>"
+    known = [loss for row in rows for loss in row if loss is not None and math.isfinite(loss)]
+    low, high = min(known, default=0.0), max(known, default=1.0)
+    lines = []
+    for step, row in zip(told["steps"], rows, strict=True):
+        cells = "".join(_cell(loss, low, high) for loss in row)
+        lines.append(f"<tr><th>step {step}</th>{cells}</tr>")
+    heads = "".join(f"<th>{escape(clean(window, 40))}</th>" for window in windows)
+    return (
+        "<p>Loss on each window of simulation time (columns, oldest first), as last measured when "
+        "the time of each was over (rows). Backward transfer "
+        f"{told['backward_transfer']:+.3g}: below zero, earlier windows were forgotten.</p>"
+        f'<div class="wide"><table><tr><th></th>{heads}</tr>{"".join(lines)}</table></div>'
+    )
+
+
+def _cell(loss: float | None, low: float, high: float) -> str:
+    if loss is None:
+        return "<td></td>"
+    share = (loss - low) / ((high - low) or 1.0) if math.isfinite(loss) else 1.0
+    style = f"background:rgba(213,94,0,{0.05 + 0.5 * share:.2f})"
+    return f'<td class="n" style="{style}">{loss:.4g}</td>'
+
+
+def _lines_by(
+    table: Table | None, field: str, x: str = "step", y: str = "value"
+) -> Iterator[svg.Line]:
+    """A line for each text in a column."""
+    if table is None or not {field, x, y} <= set(table):
+        return
+    for name in sorted({str(value) for value in table[field]}):
+        yield _line(name, table.where(**{field: name}), x, y)
+
+
+def _line(name: str, table: Table, x: str, y: str) -> svg.Line:
+    """Two columns as a line; none of it where they are no numbers."""
+    if not {x, y} <= set(table) or any(table[c].dtype.kind not in "if" for c in (x, y)):
+        return svg.Line(name=name, x=np.zeros(0), y=np.zeros(0))
+    order = np.argsort(table[x], kind="stable")
+    return svg.Line(name=clean(name, 60), x=table[x][order], y=table[y][order])
+
+
+def _faults(tables: Mapping[str, Table]) -> Iterator[tuple[float, str]]:
+    """Losses of processes, at the training step in which they happened."""
+    for name in FAULTS:
+        table = tables.get(name)
+        if table is not None and "step" in table and table["step"].dtype.kind in "if":
+            who = table["learner"] if "learner" in table else [""] * len(table)
+            for step, learner in zip(table["step"][:100], who, strict=False):
+                yield float(step), clean(f"{name.replace('/', ' ')} {learner}")
+
+
+def _titled(title: str, lines: Sequence[svg.Line], **axes: Any) -> str:
+    drawn = svg.chart(title, lines, **axes)
+    return f"<h3>{title}</h3>{drawn}" if drawn else ""
+
+
+def _table(rows: Iterable[tuple[str, str]]) -> str:
+    cells = (
+        f"<tr><th>{escape(name)}</th><td>{escape(clean(text, 2000))}</td></tr>"
+        for name, text in rows
+    )
+    return f"<table>{''.join(cells)}</table>"
+
+
+def _notes(notes: Sequence[str]) -> str:
+    """The first and the last of them, if there are very many."""
+    half = MOST_NOTES // 2
+    left_out = len(notes) - MOST_NOTES
+    shown = (
+        notes
+        if left_out <= 0
+        else [*notes[:half], f"... {left_out} more, in the journal ...", *notes[-half:]]
+    )
+    return f"<ul>{''.join(f'<li>{escape(note)}</li>' for note in shown)}</ul>"
+
+
+def _text_of(file: Path) -> str:
+    if not file.resolve().is_relative_to(file.parent.resolve()):
+        return "It leads out of the run folder, and was not read."
+    try:
+        return file.read_text(errors="replace")[:MOST_CONFIG]
+    except OSError:
+        return "The run folder has none."

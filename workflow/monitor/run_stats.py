@@ -1,0 +1,402 @@
+"""Events of a journal added up: what a view of a run shows. Never raises on what they contain."""
+
+from __future__ import annotations
+
+import time
+from collections import Counter, deque
+from collections.abc import Callable, Mapping
+from dataclasses import fields
+from functools import lru_cache
+from typing import Any
+
+from workflow.monitor.curve import Curve
+from workflow.state.forgetting import ForgettingMatrix
+from workflow.state.journal import Event, number
+from workflow.state.ledger import Bytes
+
+NOTES = 8  # last events that are shown
+DAY_S = 86_400  # after which a time of day alone says too little
+NOT_OPEN = "not open yet"
+COMPILING = f"{NOT_OPEN}, the producer is loading or compiling"
+NOTED = ("learner", "node", "value", "signal")  # their fields that are
+
+
+class Digests:
+    """Whether learners hold equal weights, step by step. Remembers the last few steps only."""
+
+    def __init__(self, steps: int = 8) -> None:
+        self._steps = steps
+        self._seen: dict[int, dict[str, str]] = {}  # step -> learner -> digest
+        self.differ: int | None = None  # the first step at which they were not equal
+
+    def add(self, step: int, learner: str, digest: str) -> None:
+        self._seen.setdefault(step, {})[learner] = digest
+        if len(set(self._seen[step].values())) > 1 and self.differ is None:
+            self.differ = step
+        while len(self._seen) > self._steps:
+            del self._seen[min(self._seen)]
+
+    def words(self) -> str:
+        if self.differ is not None:
+            return f"NOT equal in all learners, first at step {self.differ}"
+        if not self._seen:
+            return ""
+        step = max(self._seen, key=lambda s: (len(self._seen[s]), s))
+        held = self._seen[step]
+        digest = next(iter(held.values()))
+        return f"{digest[:16]} in {len(held)} learner(s) at step {step}"
+
+
+class Tally:
+    """Counters, curves and notable events of a run."""
+
+    def __init__(self) -> None:
+        self.first_t: float | None = None
+        self.last_t: float | None = None
+        self.stream_state = NOT_OPEN
+        self.producer = ""
+        self.iteration: int | None = None
+        self.produced = self.seen = self.lost = self.samples = 0
+        self.dropped: Counter[str] = Counter()  # by whom
+        self.bytes = Bytes()
+        self.plasma = ""  # in words
+        self.fill: dict[int, tuple[int, int]] = {}  # part -> (reservoir, now)
+        self.steps = 0  # training steps taken; they are numbered from 0
+        self.skipped = self.late = self.restarts = 0
+        self.wait_s: float | None = None
+        self.loss = Curve()  # mean over the learners of a step
+        self.held_out = Curve()
+        self.forgetting = ForgettingMatrix()
+        self.learners: set[str] = set()
+        self.suspects: dict[str, str] = {}
+        self.digests = Digests()
+        self.checkpoint = ""
+        self.notes: deque[str] = deque(maxlen=NOTES)
+        self._epoch: int | None = None  # of the simulation
+        self._made: dict[int | None, int] = {}  # epoch -> number of iterations produced
+        self._in_this_life = 0  # iterations since the producer last started
+        self._losses: dict[str, float] = {}  # of the learners, at step `_loss_step`
+        self._loss_step: int | None = None
+
+    def add(self, event: Event) -> str | None:
+        """Take in one event; a line about it if a user should hear of it at once."""
+        self.first_t = event["t"] if self.first_t is None else self.first_t
+        self.last_t = event["t"]
+        name = event["event"]
+        if name in _TAKE:
+            _TAKE[name](self, event)
+        if not _notable(name):
+            return None
+        note = _note(event, self.first_t)
+        self.notes.append(note)
+        return note
+
+    # ------------------------------------------------------------ words
+
+    def stream_words(self) -> str:
+        where = "" if self.iteration is None else f", iteration {self.iteration}"
+        return self.stream_state + where + (f"; producer {self.producer}" if self.producer else "")
+
+    def frame_words(self, settled_lost: int = 0) -> str:
+        """In words; a run that is over knows of losses that no event told (`settled_lost`)."""
+        words = f"{self.seen} seen"
+        if self.produced:
+            words = f"{self.produced} produced, " + words
+        if self.dropped:
+            by = ", ".join(f"{who} {n}" for who, n in self.dropped.most_common(4))
+            words += f", {sum(self.dropped.values())} set aside (by {by})"
+        return words + f", {max(self.lost, settled_lost)} lost"
+
+    def sample_words(self) -> str:
+        if not self.fill:
+            return str(self.samples)
+        reservoir, now = (sum(column) for column in zip(*self.fill.values(), strict=True))
+        return f"{self.samples}; in replay {reservoir} reservoir + {now} now"
+
+    def training_words(self) -> str:
+        words = f"{self.steps} steps, {self.skipped} updates skipped, {self.late} late offers"
+        return words if self.wait_s is None else words + f", waited {self.wait_s:.1f} s for data"
+
+    def learner_words(self, when: str = "alive") -> str:
+        names = ", ".join(sorted(self.learners)) or "none"
+        return f"{len(self.learners)} {when} ({names}), {self.restarts} restarts in the run"
+
+    def forgetting_words(self) -> str:
+        """Backward transfer, and the oldest window: when its time was over, and now."""
+        transfer = self.forgetting.backward_transfer()
+        if transfer is None:
+            return "not measured yet"
+        first, *others = self.forgetting.windows
+        then, now = self.forgetting.learnt(first), self.forgetting.rows[-1].losses[first]
+        return (
+            f"backward transfer {transfer:+.3g} over {len(others)} window(s); the first, "
+            f"{clean(first, 40)}: {then:.4g} -> {now:.4g}"
+        )
+
+    # ------------------------------------------------------------ events
+
+    def _run_start(self, event: Event) -> None:
+        self.learners.clear()  # of an earlier life of this run
+
+    def _run_end(self, event: Event) -> None:
+        self._close_loss()
+
+    def _stream_state(self, event: Event) -> None:
+        state = event.get("value", event.get("state", ""))
+        self.stream_state = clean(state).replace("_", " ")
+
+    def _stream_iteration(self, event: Event) -> None:
+        step = step_of(event)
+        self.iteration = self.iteration if step is None else step
+        self.seen += _count(event)
+        if self.stream_state in (NOT_OPEN, COMPILING):
+            self.stream_state = "running"
+
+    def _stream_bytes(self, event: Event) -> None:
+        terms = event.get("terms")
+        known = {f.name for f in fields(Bytes)}
+        said = terms.items() if isinstance(terms, dict) else ()
+        self.bytes += Bytes(**{name: whole(n) or 0 for name, n in said if name in known})
+
+    def _producer_iteration(self, event: Event) -> None:
+        """Boxes that a resumed run's simulation makes once more count once."""
+        self._in_this_life += 1
+        if self._in_this_life > self._made.get(self._epoch, 0):
+            self.produced += _count(event)
+            self._made[self._epoch] = self._in_this_life
+
+    def _producer_load(self, event: Event) -> None:
+        if self.stream_state == NOT_OPEN:
+            self.stream_state = COMPILING
+
+    def _producer_start(self, event: Event) -> None:
+        self.producer, self._epoch = "running", whole(event.get("epoch"))
+        self._in_this_life = 0
+        if self.stream_state == COMPILING:
+            self.stream_state = NOT_OPEN
+
+    def _producer_lost(self, event: Event) -> None:
+        self.producer = f"lost: {_why(event)}"
+
+    def _producer_restart(self, event: Event) -> None:
+        self.producer = "restarted"
+        self.restarts += 1
+
+    def _producer_await(self, event: Event) -> None:
+        self.producer = "lost, awaited"
+
+    def _stream_reach(self, event: Event) -> None:
+        back = self.producer == "lost, awaited"
+        self.producer = "back" if back else self.producer
+        self.restarts += back
+
+    def _producer_end(self, event: Event) -> None:
+        self.producer = clean(event.get("value", "ended"))
+
+    def _frame_dropped(self, event: Event) -> None:
+        by = clean(event.get("by", "?"), 40)
+        who = by if by in self.dropped or len(self.dropped) < 50 else "others"
+        self.dropped[who] += _count(event)
+
+    def _frame_lost(self, event: Event) -> None:
+        self.lost += 1
+
+    def _sample_insert(self, event: Event) -> None:
+        self.samples += _count(event)
+
+    def _physics_fields(self, event: Event) -> None:
+        """How fast the leading wave has grown, once that is known."""
+        growth = event.get("growth")
+        told = growth if isinstance(growth, dict) else {}
+        rate, mode = number(told.get("rate_per_s")), whole(told.get("mode"))
+        times = number(told.get("efoldings"))
+        if rate is not None and mode is not None and times is not None:
+            grown = f"wave {mode} of B_z along x grew e-fold {times:.1f} times"
+            self.plasma = f"{grown}, at {rate_of(told)}"
+
+    def _replay_fill(self, event: Event) -> None:
+        part, now = whole(event.get("part", 0)), whole(event.get("now", 0))
+        value = whole(event.get("value"))
+        if part is not None and value is not None:
+            self.fill[part] = (value, now or 0)
+
+    def _learner_loss(self, event: Event) -> None:
+        value, step = number(event.get("value")), step_of(event)
+        if value is None:
+            return
+        if step != self._loss_step:
+            self._close_loss()
+            self._loss_step = step
+        self._losses[_who(event)] = value
+
+    def _close_loss(self) -> None:
+        """The mean over the learners of the step that is over becomes a point of the curve."""
+        if self._losses:
+            self.loss.add(sum(self._losses.values()) / len(self._losses))
+        self._losses = {}
+
+    def _held_out_loss(self, event: Event) -> None:
+        value = number(event.get("value"))
+        if value is not None:
+            self.held_out.add(value)
+
+    def _forgetting_loss(self, event: Event) -> None:
+        terms, step = event.get("terms"), step_of(event)
+        if isinstance(terms, dict) and step is not None:
+            losses = {name: number(loss) for name, loss in terms.items()}
+            self.forgetting.add(step, {n: loss for n, loss in losses.items() if loss is not None})
+
+    def _learner_join(self, event: Event) -> None:
+        self.learners.add(_who(event))
+
+    def _learner_lost(self, event: Event) -> None:
+        self.learners.discard(_who(event))
+        self.restarts += 1
+
+    def _node_lost(self, event: Event) -> None:
+        self.restarts += 1
+
+    def _learner_wait(self, event: Event) -> None:
+        self.wait_s = number(event.get("value"))
+
+    def _learner_late(self, event: Event) -> None:
+        self.late += 1
+
+    def _reduce_update(self, event: Event) -> None:
+        step, suspects = step_of(event), event.get("suspects")
+        self.steps = self.steps if step is None else max(self.steps, step + 1)
+        self._close_loss()
+        self._loss_step = None
+        if isinstance(suspects, dict):
+            self.suspects.update({clean(n, 40): clean(why) for n, why in suspects.items()})
+        elif isinstance(suspects, list):
+            self.suspects.update({clean(n, 40): "" for n in suspects})
+
+    def _excluded(self, event: Event) -> None:
+        self.suspects[_who(event)] = _why(event)
+
+    def _reduce_skipped(self, event: Event) -> None:
+        self.skipped += 1
+
+    def _digest(self, event: Event) -> None:
+        step = step_of(event)
+        if step is not None:
+            self.digests.add(step, _who(event), clean(event.get("value", ""), 80))
+
+    def _checkpoint(self, event: Event) -> None:
+        step = step_of(event)
+        self.checkpoint = clean(event.get("value", "")) + ("" if step is None else f", step {step}")
+
+
+def rate_of(growth: Mapping[str, Any]) -> str:
+    """A growth rate in words: in plasma frequencies, where that is known."""
+    rate, omega_pe = number(growth.get("rate_per_s")) or 0.0, number(growth.get("omega_pe"))
+    return f"{rate / omega_pe:.3g} omega_pe" if omega_pe else f"{rate:.3g}/s"
+
+
+def clean(text: object, limit: int = 200) -> str:
+    """Text of unknown origin made harmless for a terminal: printable, on one line, not long."""
+    if type(text) is str and len(text) <= limit and text.isprintable():
+        return text  # nearly always
+    return _cleaned(str(text)[: limit + 1], limit)
+
+
+@lru_cache(maxsize=1024)  # names come again with every event
+def _cleaned(shown: str, limit: int) -> str:
+    if not shown.isprintable():
+        shown = "".join(c if c.isprintable() else "?" for c in shown)
+    return shown if len(shown) <= limit else shown[: limit - 3] + "..."
+
+
+_TAKE: dict[str, Callable[[Tally, Event], None]] = {
+    "run/start": Tally._run_start,
+    "run/end": Tally._run_end,
+    "stream/state": Tally._stream_state,
+    "stream/iteration": Tally._stream_iteration,
+    "stream/bytes": Tally._stream_bytes,
+    "producer/iteration": Tally._producer_iteration,
+    "producer/load": Tally._producer_load,
+    "producer/start": Tally._producer_start,
+    "producer/lost": Tally._producer_lost,
+    "producer/restart": Tally._producer_restart,
+    "producer/await": Tally._producer_await,
+    "stream/reach": Tally._stream_reach,
+    "producer/end": Tally._producer_end,
+    "frame/dropped": Tally._frame_dropped,
+    "frame/lost": Tally._frame_lost,
+    "sample/insert": Tally._sample_insert,
+    "physics/fields": Tally._physics_fields,
+    "replay/fill": Tally._replay_fill,
+    "learner/loss": Tally._learner_loss,
+    "learner/heldout_loss": Tally._held_out_loss,
+    "forgetting/loss": Tally._forgetting_loss,
+    "learner/join": Tally._learner_join,
+    "learner/lost": Tally._learner_lost,
+    "learner/wait_s": Tally._learner_wait,
+    "learner/late": Tally._learner_late,
+    "transform/lost": Tally._node_lost,
+    "shard/lost": Tally._node_lost,
+    "reducer/lost": Tally._node_lost,
+    "reduce/update": Tally._reduce_update,
+    "reduce/skipped": Tally._reduce_skipped,
+    "vote/excluded": Tally._excluded,
+    "weights/digest": Tally._digest,
+    "checkpoint/written": Tally._checkpoint,
+}
+
+_QUIET = {"frame/lost", "frame/dropped"}  # counted; one line each would bury the others
+_LOUD = {
+    "run/state", "run/end", "stream/state", "reduce/skipped", "fault/inject", "fault/missed",
+    "checkpoint/written", "checkpoint/refused", "learner/doubted", "learner/late",
+    "learner/rewound", "reducer/excluded", "vote/excluded", "cluster/small", "learner/diverged",
+}  # fmt: skip
+_LOUD_VERBS = {"lost", "join", "start", "restart", "resume", "end", "torn", "broken"}
+
+
+@lru_cache(maxsize=1024)
+def _notable(name: str) -> bool:
+    return name not in _QUIET and (name in _LOUD or name.rpartition("/")[2] in _LOUD_VERBS)
+
+
+def _note(event: Event, first_t: float) -> str:
+    """One line: when, what, who, why."""
+    clock = _clock(event["t"], with_day=event["t"] - first_t > DAY_S)
+    said = [event[field] for field in NOTED if event.get(field) not in (None, "")]
+    words = [clock, clean(event["event"], 60), *(clean(word, 80) for word in said)]
+    step, why = step_of(event), _why(event)
+    words += [f"at step {step}"] if step is not None else []
+    return " ".join(words) + (f": {why}" if why else "")
+
+
+def _clock(t: Any, *, with_day: bool) -> str:
+    """In one word."""
+    try:
+        return time.strftime("%Y-%m-%dT%H:%M:%S" if with_day else "%H:%M:%S", time.localtime(t))
+    except (ValueError, OverflowError, OSError):
+        return "??:??:??"
+
+
+def _why(event: Event) -> str:
+    return clean(event.get("why") or event.get("reason") or "")
+
+
+def _who(event: Event) -> str:
+    return clean(event.get("learner") or event.get("node") or event["source"], 40)
+
+
+def step_of(event: Event) -> int | None:
+    return whole(event.get("step"))
+
+
+def _count(event: Event) -> int:
+    """How many things an event is about; 1 if it does not say."""
+    value = whole(event.get("value"))
+    return 1 if value is None else value
+
+
+def whole(field: object) -> int | None:
+    """The whole number in a field; None for anything else, infinities and NaN included."""
+    if type(field) is int and -(2**53) < field < 2**53:
+        return field
+    value = number(field)
+    return int(value) if value is not None and abs(value) < 2**53 else None

@@ -1,0 +1,164 @@
+"""The journal as TensorBoard curves, if the extra `tensorboard` is installed.
+
+One directory per writer (a learner, a shard, else the source), because TensorBoard shows each as
+a curve of its own and stands still when two processes write into one. Everything mirrored is in
+the journal as well: a mirror that fails is switched off, and the run goes on.
+
+Scalar event files, written with TensorBoard's own messages and record writer.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import re
+import socket
+import time
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from functools import lru_cache
+from importlib.util import find_spec
+from pathlib import Path
+
+from workflow.monitor.run_stats import step_of
+from workflow.state.journal import Event, number
+from workflow.utils.install import install_command
+
+log = logging.getLogger(__name__)
+
+FOLDER = "tensorboard"  # in the run folder
+FLUSH_S = 2.0
+SIDE_FIELDS = ("norm", "busy_s", "wait_s", "blocked_s", "bytes")  # numbers beside `value`
+
+
+class ScalarFile:
+    """One event file. Scalars are buffered until `flush`. Needs the `tensorboard` extra."""
+
+    def __init__(self, folder: Path) -> None:
+        from tensorboard.compat.proto import event_pb2
+        from tensorboard.summary.writer.record_writer import RecordWriter
+
+        self._event, self._writer = event_pb2.Event, RecordWriter
+        folder.mkdir(parents=True, exist_ok=True)
+        name = f"events.out.tfevents.{time.time_ns()}.{socket.gethostname()}.{os.getpid()}"
+        self._path = folder / name
+        self._events = [self._event(wall_time=time.time(), file_version="brain.Event:2")]
+        self._path.touch()
+
+    def add(self, numbers: Iterable[tuple[str, float]], *, step: int, t: float) -> None:
+        """Add (tag, value) pairs for one step at Unix time `t`."""
+        event = self._event(wall_time=t, step=step)
+        for tag, value in numbers:
+            event.summary.value.add(
+                tag=tag.encode(errors="replace"),
+                tensor={"dtype": "DT_FLOAT", "tensor_shape": {}, "float_val": [value]},
+                metadata={
+                    "plugin_data": {"plugin_name": "scalars"},
+                    "data_class": "DATA_CLASS_SCALAR",
+                },
+            )
+        self._events.append(event)
+
+    def flush(self) -> None:
+        """Append the buffered events to the file. Raises OSError if that fails."""
+        events, self._events = self._events, []
+        if events:
+            with self._path.open("ab") as file:
+                writer = self._writer(file)
+                for event in events:
+                    writer.write(event.SerializeToString())
+
+
+class Mirror:
+    """Writes the numbers of events as scalars. Feed it events in order of time."""
+
+    def __init__(self, folder: Path) -> None:
+        self._folder = Path(folder) / FOLDER
+        self._files: dict[str, ScalarFile] = {}
+        self._steps: Counter[tuple[str, str]] = Counter()  # of events that name no step
+        self._flushed = time.monotonic()
+        self._off = False
+
+    def feed(self, event: Event) -> None:
+        """Mirror one event; those without a number leave no trace."""
+        if self._off:
+            return
+        numbers = list(scalars(event))
+        try:
+            name = writer_name(event)
+            if numbers and name not in self._files:
+                self._files[name] = ScalarFile(self._folder / name)
+            for step, some in self._by_step(event, name, numbers) if numbers else ():
+                self._files[name].add(some, step=step, t=event["t"])
+            if time.monotonic() - self._flushed > FLUSH_S:
+                self.flush()
+        except Exception as e:  # a full disk, or a broken TensorBoard installation
+            self._off = True
+            log.error("%s: TensorBoard is no longer written: %s. See the journal.", self._folder, e)
+
+    def flush(self) -> None:
+        """Bring everything fed so far onto the file system."""
+        self._flushed = time.monotonic()
+        for file in self._files.values():
+            file.flush()
+
+    def close(self) -> None:
+        """Nothing more is to come."""
+        try:
+            self.flush()
+        except OSError as e:
+            log.error("%s: the end is not written: %s", self._folder, e)
+        self._files.clear()
+
+    def _by_step(
+        self, event: Event, name: str, numbers: list[tuple[str, float]]
+    ) -> Iterator[tuple[int, list[tuple[str, float]]]]:
+        """The numbers of an event at its step; where it has none, each curve counts its own."""
+        step = step_of(event)
+        if step is not None:
+            yield step, numbers
+            return
+        for tag, value in numbers:
+            self._steps[name, tag] += 1
+            yield self._steps[name, tag] - 1, [(tag, value)]
+
+
+def mirror_or_none(folder: Path) -> Mirror | None:
+    """A mirror into the run folder, or None (and a line in the log) where TensorBoard is not."""
+    if find_spec("tensorboard") is None:
+        log.info("For TensorBoard curves, run: %s", install_command("tensorboard"))
+        return None
+    return Mirror(folder)
+
+
+def scalars(event: Event) -> Iterator[tuple[str, float]]:
+    """Tags and numbers of an event: its value, its terms, and known numbers beside them."""
+    name = event["event"]
+    value = number(event.get("value"))
+    if value is not None:
+        yield name, value
+    terms = event.get("terms")
+    if isinstance(terms, dict):
+        for term, part in terms.items():
+            value = number(part)
+            if value is not None:
+                yield f"{name}/{term}", value
+    area = name.partition("/")[0]
+    for field in SIDE_FIELDS:
+        value = number(event.get(field))
+        if value is not None:
+            yield f"{area}/{field}", value
+
+
+def writer_name(event: Event) -> str:
+    """The directory of an event's curves: a plain name, whatever the event says."""
+    who = event.get("learner") or event.get("node")
+    if who is None and number(event.get("part")) is not None:
+        who = f"part-{event['part']}"
+    return _plain(str(who or event["source"])[:1000])
+
+
+@lru_cache(maxsize=1024)
+def _plain(name: str) -> str:
+    plain = re.sub(r"[^A-Za-z0-9_.-]+", "_", name)[:80]
+    return plain if plain.strip(".") else "unnamed"

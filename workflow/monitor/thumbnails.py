@@ -1,0 +1,113 @@
+"""Small pictures in a journal: 256 steps of grey, some kilobytes, for whoever watches a run."""
+
+from __future__ import annotations
+
+import base64
+import struct
+import zlib
+from collections.abc import Mapping
+from typing import Any
+
+import numpy as np
+
+from workflow.monitor.run_stats import clean
+from workflow.state.journal import number
+from workflow.types import Array
+
+EVENT = "physics/picture"  # `step` is the iteration that it shows
+LEARNT = "learner/picture"  # `step` is the training step
+MISSING = "physics/missing"  # `value` is the name of a picture or curve that cannot be, `why`
+SIDE = 96  # of a picture at most [pixels]
+MOMENTUM_BINS = 40
+SEQUENTIAL = (
+    (13, 8, 60), (84, 15, 109), (158, 41, 99), (219, 80, 69), (249, 150, 34), (252, 230, 130),
+)  # fmt: skip
+DIVERGING = ((20, 70, 160), (110, 165, 215), (245, 245, 245), (230, 140, 100), (165, 25, 35))
+
+Axis = tuple[str, float, float]  # label with its unit, from, to
+
+
+def pictured(name: str, what: str, unit: str, values: Array, *, x: Axis, y: Axis) -> Any:
+    """Fields of an event with a picture of `values` (y, x), the first row at the bottom.
+
+    `name` is its place on the page: density, field, truth or model. Every finite value is one of
+    256 steps from `low` to `high`; what is not finite is `low`.
+    """
+    finite = values[np.isfinite(values)]
+    low, high = (float(finite.min()), float(finite.max())) if finite.size else (0.0, 0.0)
+    whole = np.where(np.isfinite(values), values, low)
+    steps = np.rint((whole - low) * (255.0 / ((high - low) or 1.0))).astype(np.uint8)
+    return {
+        "name": name,
+        "what": what,
+        "unit": unit,
+        "low": low,
+        "high": high,
+        "x": list(x),
+        "y": list(y),
+        "pixels": list(steps.shape),
+        "base64": base64.b64encode(steps.tobytes()).decode(),
+    }
+
+
+def pixels_of(event: Mapping[str, Any]) -> Array | None:
+    """The values (y, x) of a picture, to a 255th of their range; None if it is none."""
+    try:
+        rows, columns = (int(n) for n in event["pixels"])
+        steps = np.frombuffer(base64.b64decode(event["base64"], validate=True), dtype=np.uint8)
+        low, high = number(event["low"]), number(event["high"])
+        if low is None or high is None or not 0 < rows * columns <= 1024**2:
+            return None
+        return low + (high - low) / 255.0 * steps.reshape(rows, columns)
+    except (KeyError, ValueError, TypeError, OverflowError):
+        return None
+
+
+def axis_of(said: object) -> Axis:
+    """Label and ends of an axis, whatever an event says."""
+    label, low, high = said if isinstance(said, list) and len(said) == 3 else ("", 0.0, 1.0)
+    first, last = number(low) or 0.0, number(high) or 0.0
+    return clean(label, 40), first, last if last > first else first + 1.0
+
+
+def png_of(picture: Mapping[str, Any]) -> bytes:
+    """A picture as a PNG file, a pixel for each value, the first row at the bottom."""
+    values = pixels_of(picture)
+    assert values is not None
+    low, high = float(values.min()), float(values.max())
+    most = max(-low, high)  # white is zero, where both signs are there
+    stops, ends = (DIVERGING, (-most, most)) if low < 0 < high else (SEQUENTIAL, (low, high))
+    steps = np.linspace(low, high, 256)
+    places = np.linspace(*ends, len(stops))
+    palette = np.stack([np.interp(steps, places, channel) for channel in zip(*stops, strict=True)])
+    grey = np.rint((values - low) * (255.0 / ((high - low) or 1.0))).astype(np.uint8)[::-1]
+    rows = np.pad(grey, ((0, 0), (1, 0)))  # each begins with its filter: none
+    parts = {
+        b"IHDR": struct.pack(">IIBBBBB", grey.shape[1], grey.shape[0], 8, 3, 0, 0, 0),
+        b"PLTE": palette.T.astype(np.uint8).tobytes(),
+        b"IDAT": zlib.compress(rows.tobytes()),
+        b"IEND": b"",
+    }
+    return b"\x89PNG\r\n\x1a\n" + b"".join(
+        struct.pack(">I", len(data)) + kind + data + struct.pack(">I", zlib.crc32(kind + data))
+        for kind, data in parts.items()
+    )
+
+
+def momenta(truth: Array, model: Array, *, window: str, way: str) -> list[Any]:
+    """Two pictures with the same axes: where in u_x and u_y particles of a held-out `window` are,
+    and where a model has them, in some `way`. Both (..., at least 2) [m c]; a share of all in each
+    pixel."""
+    points = [np.reshape(cloud[..., :2], (-1, 2)).astype(np.float64) for cloud in (truth, model)]
+    ends = np.percentile(points[0], (0.5, 99.5), axis=0)  # (2, 2)
+    margin = 0.25 * np.maximum(ends[1] - ends[0], 1e-12)
+    (left, bottom), (right, top) = (ends + np.stack([-margin, margin])).tolist()
+    made = []
+    for name, what, cloud in (("truth", window, points[0]), ("model", way, points[1])):
+        counts, _, _ = np.histogram2d(
+            cloud[:, 1], cloud[:, 0], bins=MOMENTUM_BINS, range=[(bottom, top), (left, right)]
+        )
+        share = 100.0 * counts / max(1, len(cloud))
+        x, y = ("u_x [m c]", left, right), ("u_y [m c]", bottom, top)
+        made.append(pictured(name, what, "% of them", share, x=x, y=y))
+    return made

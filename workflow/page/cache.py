@@ -1,0 +1,155 @@
+"""What the page knows of a long run, kept beside its journal: to be opened again in a moment.
+
+`page.state` in the run folder has the page's memory and how far it had read the journal. It is a
+help and no source: whoever lacks it, or cannot use it, reads the journal from its beginning. Plain
+values and arrays of the classes below, nothing else; a run folder may come from anybody.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import os
+import zlib
+from collections import Counter, deque
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Any, BinaryIO
+
+import numpy as np
+
+from workflow.monitor import curve, run_stats, terminal
+from workflow.page import charts, plasma, series, state
+from workflow.state import forgetting, ledger, liveness
+from workflow.state.journal_reader import Tail
+from workflow.types import Array
+
+log = logging.getLogger(__name__)
+
+NAME = "page.state"
+MODULES = (charts, curve, forgetting, ledger, state, plasma, series, run_stats, terminal, liveness)
+CLASSES = {
+    kind.__name__: kind
+    for kind in (
+        charts.About,
+        charts.Album,
+        charts.Bars,
+        charts.Chart,
+        charts.Lanes,
+        charts.Marks,
+        charts.Means,
+        charts.Slope,
+        curve.Curve,
+        forgetting.ForgettingMatrix,
+        forgetting.Row,
+        ledger.Bytes,
+        state.Picture,
+        plasma.Ages,
+        series.Series,
+        run_stats.Digests,
+        run_stats.Tally,
+        terminal.LiveView,
+        liveness.Pulse,
+        liveness.Sign,
+    )
+}
+SEQUENCES: dict[str, Callable[[list[Any]], Any]] = {"list": list, "tuple": tuple, "set": set}
+
+
+def save(folder: Path, known: state.Picture, tail: Tail) -> None:
+    """Keep what is known; OSError where that cannot be written."""
+    arrays: list[Array] = []
+    head = {
+        "code": _code(),
+        "places": tail.places(),
+        "known": _plain(known, arrays),
+        "arrays": [(array.dtype.str, len(array)) for array in arrays],
+    }
+    torn = folder / f".{NAME}.{os.getpid()}"
+    try:
+        with torn.open("wb") as file:
+            file.write(json.dumps(head).encode("ascii") + b"\n")
+            for array in arrays:
+                array.tofile(file)
+        torn.replace(folder / NAME)
+    finally:
+        torn.unlink(missing_ok=True)
+
+
+def load(folder: Path, tail: Tail) -> state.Picture | None:
+    """What was known, with the tail behind it; None if there is nothing of use."""
+    try:
+        with (folder / NAME).open("rb") as file:
+            head = json.loads(file.readline())
+            if head["code"] != _code():
+                return None  # of another version of Billow
+            arrays = [_array(file, np.dtype(kind), int(n)) for kind, n in head["arrays"]]
+        known = _restored(head["known"], arrays, folder)
+        if isinstance(known, state.Picture) and tail.go_on(head["places"]):
+            return known
+    except FileNotFoundError:
+        return None
+    except Exception as e:  # the folder may be somebody else's, and anything in the file
+        log.warning("%s: is not used: %s", folder / NAME, e)
+    return None
+
+
+def _array(file: BinaryIO, kind: np.dtype[Any], count: int) -> Array:
+    array: Array = np.fromfile(file, kind, count)
+    if kind.kind not in "fi" or len(array) != count:
+        raise ValueError("it is torn")
+    return array
+
+
+def _code() -> int:
+    """Another number for another version of what is kept."""
+    files = [Path(str(module.__file__)) for module in MODULES]
+    return zlib.crc32(b"".join(file.read_bytes() for file in files))
+
+
+def _plain(value: Any, arrays: list[Array]) -> Any:
+    """As JSON has it: objects are [kind, ...], arrays are put aside."""
+    if value is None or isinstance(value, bool | int | float | str):
+        return value
+    if isinstance(value, np.ndarray):
+        arrays.append(value)
+        return ["array", len(arrays) - 1]
+    if isinstance(value, Path):
+        return ["folder"]
+    if isinstance(value, dict):
+        pairs = [[_plain(k, arrays), _plain(v, arrays)] for k, v in value.items()]
+        return ["Counter" if isinstance(value, Counter) else "dict", *pairs]
+    if isinstance(value, deque):
+        return ["deque", value.maxlen, *(_plain(item, arrays) for item in value)]
+    kind = type(value).__name__
+    if kind in SEQUENCES:
+        return [kind, *(_plain(item, arrays) for item in value)]
+    if CLASSES.get(kind) is not type(value):
+        raise TypeError(f"the page's memory has a {type(value)}, which cannot be kept")
+    fields = value.state() if isinstance(value, series.Series) else vars(value)
+    return [kind, {name: _plain(item, arrays) for name, item in fields.items()}]
+
+
+def _restored(plain: Any, arrays: Sequence[Array], folder: Path) -> Any:
+    """The way back."""
+    if not isinstance(plain, list):
+        return plain
+    kind, *rest = plain
+    if kind == "array":
+        return arrays[rest[0]]
+    if kind == "folder":
+        return folder
+    if kind in CLASSES:
+        made = object.__new__(CLASSES[kind])
+        fields = {name: _restored(item, arrays, folder) for name, item in rest[0].items()}
+        if isinstance(made, series.Series):
+            made.load_state(fields)
+        else:
+            vars(made).update(fields)
+        return made
+    if kind in ("dict", "Counter"):
+        pairs = {_restored(k, arrays, folder): _restored(v, arrays, folder) for k, v in rest}
+        return Counter(pairs) if kind == "Counter" else pairs
+    if kind == "deque":
+        return deque((_restored(item, arrays, folder) for item in rest[1:]), maxlen=rest[0])
+    return SEQUENCES[kind]([_restored(item, arrays, folder) for item in rest])

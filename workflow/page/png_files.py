@@ -1,0 +1,101 @@
+"""The charts of a run's page as PNG files, for a paper or a talk. Needs matplotlib."""
+
+from __future__ import annotations
+
+import importlib.util
+import math
+from datetime import datetime
+from pathlib import Path
+from typing import Any
+
+from workflow.errors import ConfigError
+from workflow.monitor.thumbnails import pixels_of
+from workflow.page.charts import UNITS_OF_X, WIDEST, Chart, Told
+from workflow.page.state import Picture
+from workflow.state.journal_reader import events_of
+from workflow.utils.install import install_command
+
+COLOURS = ("#0067b0", "#c24e00", "#00835c", "#a8408a", "#7a6a00", "#2f8fc4", "#6b4fc8", "#5b6472")
+
+
+def write_png(folder: Path, out: Path) -> list[Path]:
+    """A file for each chart of the page that has anything; they are light, whatever the screen."""
+    if importlib.util.find_spec("matplotlib") is None:
+        raise ConfigError(f"--png: matplotlib is not installed. Run: {install_command('plot')}")
+    known = Picture(folder)
+    for event in events_of(folder):
+        known.take(event)
+    out.mkdir(parents=True, exist_ok=True)
+    return [
+        _write(told, out / f"{name.replace('/', '-').replace(' ', '_')}.png")
+        for name, chart in known.charts.items()
+        if (told := _drawn(chart))["curves"] or "picture" in told
+    ]
+
+
+def _drawn(chart: Chart) -> Told:
+    return chart.drawn(-math.inf, math.inf, width=WIDEST, mean=1)
+
+
+def _write(told: Told, path: Path) -> Path:
+    from matplotlib.backends.backend_agg import FigureCanvasAgg
+    from matplotlib.figure import Figure
+
+    figure = Figure(figsize=(6.4, 4.0), layout="constrained")
+    axes = figure.add_subplot()
+    if "picture" in told:
+        _picture(figure, axes, told["picture"])
+    else:
+        _curves(axes, told)
+    axes.set_title(told["title"], parse_math=False)
+    figure.set_canvas(FigureCanvasAgg(figure))
+    figure.savefig(path, dpi=150)
+    return path
+
+
+def _curves(axes: Any, told: Told) -> None:
+    wide = 0.0
+    for i, curve in enumerate(told["curves"]):
+        x: list[Any] = curve["x"]
+        y = [math.nan if value is None else value for value in curve["y"]]
+        if told["x"] == "time":
+            x = [datetime.fromtimestamp(t) for t in x]
+        style = {"color": COLOURS[i % len(COLOURS)], "label": curve["name"].lstrip("_")}
+        if told.get("bars"):
+            wide = wide or (0.8 * abs(x[1] - x[0]) if len(x) > 1 else 1.0)
+            axes.bar(x, y, width=wide, **style)
+        elif told.get("marks"):
+            axes.plot(x, y, "o", **style)
+        else:
+            dashed = {"linestyle": "--", "color": "black"} if curve.get("line") else {}
+            axes.plot(x, y, **{"linewidth": 6 if told.get("lanes") else 1.3, **style, **dashed})
+    if told.get("lanes"):
+        axes.set_yticks(range(len(told["lanes"])), told["lanes"], parse_math=False)
+    else:
+        axes.set_ylabel(told["unit"].removesuffix(", logarithmic"))
+        for text in axes.legend(fontsize=8, ncols=2).get_texts():
+            text.set_parse_math(False)
+    if told["log"]:
+        axes.set_yscale("log")
+    axes.set_xlabel("" if told["x"] == "time" else UNITS_OF_X[told["x"]])
+    axes.grid(alpha=0.3)
+
+
+def _picture(figure: Any, axes: Any, picture: Told) -> None:
+    values = pixels_of(picture)
+    assert values is not None
+    (across, left, right), (up, bottom, top) = picture["x"], picture["y"]
+    both = picture["low"] < 0 < picture["high"]
+    most = max(abs(picture["low"]), abs(picture["high"]))
+    ends = {"vmin": -most, "vmax": most, "cmap": "RdBu_r"} if both else {"cmap": "inferno"}
+    image = axes.imshow(
+        values,
+        origin="lower",
+        extent=(left, right, bottom, top),
+        interpolation="nearest",
+        aspect="equal" if "cells" in across else "auto",
+        **ends,
+    )
+    axes.set_xlabel(across, parse_math=False)
+    axes.set_ylabel(up, parse_math=False)
+    figure.colorbar(image, ax=axes, label=picture["unit"])

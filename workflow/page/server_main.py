@@ -1,0 +1,121 @@
+"""The page of a run that goes on, in a process of its own: it can neither harm nor slow the run.
+
+The run only opens the socket, so that the address is known at once. The process gives way to all
+others on the CPU. It reads nothing until a browser asks or the journal has grown long, and ends
+when the run is gone and nobody looks. A run without a page has such a process once its journal is
+long, so that a page opens at once whenever somebody wants one; see cache.py.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import socket
+import subprocess
+import sys
+import threading
+import time
+from pathlib import Path
+
+from workflow.page.reader import Reader
+from workflow.page.server import HERE, Server, listen, read_assets
+from workflow.utils.processes import PYTHON, python_environment
+
+log = logging.getLogger(__name__)
+
+URL = "page.url"  # in the run folder, while the page is there
+LOG = "logs/page.log"
+LOOKED_S = 90.0  # a browser in the background asks once a minute
+NO_PAGE = -1  # in place of a socket
+
+
+def start(folder: Path) -> tuple[subprocess.Popen[bytes], str]:
+    """Start the page of a run; its process and its address."""
+    read_assets()
+    listening, _, url = listen()
+    with listening:
+        (folder / URL).write_text(url + "\n")
+        return _process(folder, listening.fileno()), url
+
+
+def start_or_none(folder: Path) -> str | None:
+    """The address of the page; None (and a line in the log) where it cannot start."""
+    try:
+        process, url = start(folder)
+    except Exception as e:  # whatever it is, the run matters more
+        log.warning("the run has no page: %s. `billow watch %s --page` shows it.", e, folder)
+        return None
+    threading.Thread(target=_report_exit, args=(process, folder), daemon=True).start()
+    return url
+
+
+def _report_exit(process: subprocess.Popen[bytes], folder: Path) -> None:
+    """Log an error when the server exits, which it should only do after this process."""
+    code = process.wait()
+    (folder / URL).unlink(missing_ok=True)
+    how = f"was killed by signal {-code}" if code < 0 else f"exited with code {code}"
+    log.error(
+        "The page server %s (log: %s). The run continues; `billow watch %s --page` shows it.",
+        how,
+        folder / LOG,
+        folder,
+    )
+
+
+def keep_up(folder: Path) -> None:
+    """For a run with a long journal: if it has no page, somebody still reads it for one."""
+    if not (folder / URL).exists():
+        try:
+            _process(folder, NO_PAGE)
+        except OSError as e:
+            log.info("%s: its page will take a while to open: %s", folder, e)
+
+
+def _process(folder: Path, listening: int) -> subprocess.Popen[bytes]:
+    (folder / LOG).parent.mkdir(exist_ok=True)
+    with (folder / LOG).open("ab") as errors:
+        return subprocess.Popen(
+            [*PYTHON, "-m", __name__, str(listening), str(folder), str(os.getpid())],
+            pass_fds=[] if listening == NO_PAGE else [listening],
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.DEVNULL,
+            stderr=errors,
+            env={**python_environment(), "OMP_NUM_THREADS": "1"},
+            start_new_session=True,  # Ctrl-C is for the run
+        )
+
+
+def serve(listening: socket.socket, folder: Path, run: int) -> None:
+    """Serve until process `run`, our parent, is gone and nobody looks any more."""
+    with Server(listening, folder, keeps_up=True) as server:
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        while os.getppid() == run or _looked_at(server):
+            time.sleep(1.0)
+        server.shutdown()
+        server.reader.finish()
+    url = folder / URL
+    if url.exists() and url.read_text() == f"http://{HERE}:{server.server_address[1]}/\n":
+        url.unlink()  # a resumed run may have another page by now
+
+
+def read_along(folder: Path, run: int) -> None:
+    """Keep what a page would know until process `run` is gone."""
+    reader = Reader(folder, keeps_up=True)
+    reader.start()
+    while os.getppid() == run:
+        time.sleep(1.0)
+    reader.finish()
+
+
+def _looked_at(server: Server) -> bool:
+    asked = server.reader.asked_at
+    return asked is not None and time.monotonic() - asked < LOOKED_S
+
+
+if __name__ == "__main__":
+    os.nice(15)
+    number, place, parent = int(sys.argv[1]), Path(sys.argv[2]), int(sys.argv[3])
+    if number == NO_PAGE:
+        read_along(place, parent)
+    else:
+        serve(socket.socket(fileno=number), place, parent)

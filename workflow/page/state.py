@@ -1,0 +1,357 @@
+"""All that the page knows of one run: its state in words, its curves, what happened."""
+
+from __future__ import annotations
+
+from collections import Counter, deque
+from collections.abc import Callable, Iterable
+from itertools import islice
+from pathlib import Path
+from typing import Any
+
+from workflow.monitor.run_stats import clean, step_of, whole
+from workflow.monitor.terminal import LiveView
+from workflow.page import plasma
+from workflow.page.charts import (
+    Album,
+    Bars,
+    Chart,
+    Lanes,
+    Marks,
+    Means,
+    Slope,
+    Told,
+    degrees,
+    losses,
+    numbers,
+)
+from workflow.page.labels import ABOUT, MEANINGS, kind, loss_about
+from workflow.state.journal import Event, number
+from workflow.state.liveness import read_summary
+
+CHARTS = 40  # each term of the loss has one
+NOTES = 300  # of what happened, the newest
+REASONS = 50  # for which data did not get into training
+UNREAD = 100_000  # iterations that the simulation is ahead, at most
+SPECIAL: dict[str, type[Chart]] = {
+    "learners/members": Lanes, "events/times": Marks, "replay/ages": Bars,
+    **dict.fromkeys(("physics/density", "physics/field", "physics/truth", "physics/model"), Album),
+}  # fmt: skip
+ENDS = {  # of a box, in the ledger of summary.json
+    "trained": "learnt from",
+    "held_out": "held out for tests",
+    "untrained": "made into samples, not learnt from",
+    "dropped": "set aside",
+    "lost": "lost",
+    "unread": "unread when the run stopped",
+    "before_join": "before the run joined",
+}
+
+
+class Picture:
+    """Feed it events in order of time; it never raises on their contents."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder = Path(folder).resolve()
+        self.events = 0  # taken in so far: the cursor of whoever asks what is new
+        self.name = self.folder.name
+        self.charts: dict[str, Chart] = {}
+        for about in ABOUT:
+            self.charts[about.name] = SPECIAL.get(about.name, Chart)(about)
+        self._view = LiveView(self.folder)
+        self._notes: deque[Told] = deque(maxlen=NOTES)
+        self._reasons: Counter[tuple[str, str, str]] = Counter()
+        self._held_out = 0  # boxes
+        self._unread: deque[int] = deque(maxlen=UNREAD)
+        self._epoch: int | None = None  # of the simulation
+        self._newest = -1  # iteration that came of it
+        self._means = Means()
+        self._ages = plasma.Ages()
+        self._fill: dict[str, dict[int, float]] = {"reservoir": {}, "now-buffer": {}}
+        self._slopes: dict[str, Slope] = {}
+        self._busy_s: Counter[str] = Counter()
+        self._received = 0
+        self._gone: set[str] = set()  # nodes that are lost, and not back yet
+        self._faults: Counter[tuple[str, str]] = Counter()  # of learners, found by votes
+
+    def take(self, event: Event) -> None:
+        """Take in one event."""
+        self.events += 1
+        t, name = float(event["t"]), event["event"]
+        accused = len(self._view.tally.suspects)  # they only become more
+        note = self._view.feed(event)
+        if note is not None:
+            self._note(t, self._lane(event), note.partition(" ")[2])  # the browser has its own time
+        elif name == "reduce/update":
+            for who, why in islice(self._view.tally.suspects.items(), accused, None):
+                self._note(t, "verdicts", f"{who} is suspected: {why}")
+        if name in _TAKE:
+            _TAKE[name](self, event, t)
+
+    def _note(self, t: float, lane: str, text: str) -> None:
+        self._notes.append({"n": self.events, "t": t, "kind": lane, "text": text})
+        self._add("events/times", lane, t, 0.0)
+
+    def _lane(self, event: Event) -> str:
+        """On the common time line; who joins after it was lost was started again."""
+        name, who = event["event"], str(event.get("learner") or event.get("node"))
+        if name.endswith("/lost"):
+            self._gone.add(who)
+        elif name.endswith("/join") and who in self._gone:
+            self._gone.remove(who)
+            return "restarts"
+        return kind(name)
+
+    def news(self, since: int, now: float) -> Told:
+        """The state of the run at unix time `now`, and what happened after event `since`."""
+        state, tally = self._view.state(now), self._view.tally
+        words: dict[str, list[list[str]]] = {}
+        for label, text in self._view.rows():
+            panel, meaning = MEANINGS.get(label, ("run", ""))
+            words.setdefault(panel, []).append([label, text, meaning])
+        summary = read_summary(self.folder) if state.over else None
+        return {
+            "events": self.events,
+            "name": self.name,
+            "folder": str(self.folder),
+            "times": [tally.first_t, now if tally.first_t and not state.over else tally.last_t],
+            "state": state.state,
+            "why": clean(state.why),
+            "over": state.over,
+            "words": words,
+            "ledger": self._settled(summary) if summary else self._under_way(),
+            "reasons": [[*reason, n] for reason, n in self._reasons.most_common()],
+            "faults": [[*fault, n] for fault, n in self._faults.most_common()],
+            "forgetting": self._forgetting(),
+            "notes": [note for note in self._notes if note["n"] > since],
+            "charts": {name: chart.changed for name, chart in self.charts.items()},
+        }
+
+    # ------------------------------------------------------------ parts of the news
+
+    def _under_way(self) -> Told:
+        """Where the boxes are that the simulation has made so far."""
+        tally = self._view.tally
+        parts = {
+            "made into samples": tally.samples,
+            "held out for tests": self._held_out,
+            "set aside": sum(tally.dropped.values()),
+            "lost": tally.lost,
+        }
+        made = max(tally.produced, tally.seen, sum(parts.values()))
+        parts["under way"] = made - sum(parts.values())
+        return {"made": made, "parts": list(parts.items()), "closed": None}
+
+    @staticmethod
+    def _settled(summary: dict[str, Any]) -> Told:
+        """The ledger of a run that is over."""
+        ledger = summary.get("ledger")
+        counts = {name: whole(count) or 0 for name, count in numbers(ledger).items()}
+        parts = [(words, counts.get(name, 0)) for name, words in ENDS.items()]
+        closed = summary.get("ledger_closed") is True
+        return {"made": counts.get("produced", 0), "parts": parts, "closed": closed}
+
+    def _forgetting(self) -> list[list[Any]]:
+        """By window: the loss when its time was over, and now."""
+        matrix = self._view.tally.forgetting
+        if not matrix.rows:
+            return []
+        now = matrix.rows[-1].losses
+        return [[clean(w, 60), matrix.learnt(w), now[w]] for w in matrix.windows if w in now]
+
+    # ------------------------------------------------------------ events
+
+    def _add(self, chart: str, curve: str, x: float, y: float | None) -> None:
+        if y is not None:
+            self.charts[chart].add(curve, x, y)
+            self.charts[chart].changed = self.events
+
+    def _slope(self, curve: str, x: float, y: float) -> float | None:
+        return self._slopes.setdefault(curve, Slope()).at(x, y)
+
+    def _run_start(self, event: Event, t: float) -> None:
+        self.name = clean(event.get("name") or self.name, 100)
+        self._lanes.all_go(self._lanes.now)  # with the last sign of an earlier life of this run
+        self._slopes.clear()
+        for chart in self.charts.values():
+            chart.interrupt(t)
+
+    def _alive(self, event: Event, t: float) -> None:
+        if t > self._lanes.now:
+            self._lanes.now, self._lanes.changed = t, self.events
+
+    def _produced(self, event: Event, t: float) -> None:
+        step = step_of(event)
+        if step is not None and step > self._newest:
+            self._unread.append(step)
+            self._add("stream/lag", "behind", t, len(self._unread))
+        done = number(event.get("iterations"))
+        if done is not None:
+            self._add("stream/rate", "simulated", t, self._slope("simulated", t, done))
+        blocked, wall = number(event.get("blocked_s")), number(event.get("wall_s"))
+        if blocked is not None and wall is not None:
+            self._add("stream/held_up", "held up", t, _percent(self._slope("held", wall, blocked)))
+        self._add("stream/queue", "waiting", t, number(event.get("waiting")))
+
+    def _producer_starts(self, event: Event, t: float) -> None:
+        self._unread.clear()
+        epoch = whole(event.get("epoch"))
+        if epoch != self._epoch:  # else a resumed run, which has learnt from the first of these
+            self._epoch, self._newest = epoch, -1
+
+    def _arrived(self, event: Event, t: float) -> None:
+        step, boxes = step_of(event), number(event.get("value"))
+        self._received += 1
+        self._newest = self._newest if step is None else step
+        self._add("stream/rate", "received", t, self._slope("received", t, self._received))
+        if event.get("held_out") is True:
+            self._held_out += int(_sane(boxes))
+        if step is not None and self._unread:
+            while self._unread and self._unread[0] <= step:
+                self._unread.popleft()
+            self._add("stream/lag", "behind", t, len(self._unread))
+
+    def _not_used(self, event: Event, t: float) -> None:
+        what = {"frame/dropped": "set aside", "frame/lost": "lost"}.get(event["event"], "went by")
+        why = clean(event.get("why") or "no reason given").partition(":")[0]
+        reason = (what, clean(event.get("by") or event["source"], 40), why)
+        full = len(self._reasons) >= REASONS and reason not in self._reasons
+        count = number(event.get("value", 1))
+        self._reasons[(what, "others", "other reasons") if full else reason] += int(_sane(count))
+
+    def _filled(self, event: Event, t: float) -> None:
+        part = int(_sane(number(event.get("part"))))
+        for curve, value in (("reservoir", event.get("value")), ("now-buffer", event.get("now"))):
+            self._fill[curve][part] = _sane(number(value))
+            self._add("replay/fill", curve, t, sum(self._fill[curve].values()))
+
+    def _came(self, event: Event, t: float) -> None:
+        step = step_of(event)
+        if step is not None:
+            self._ages.came(step)
+
+    def _aged(self, event: Event, t: float) -> None:
+        self._changed(self._ages.take(self.charts, event, t))
+
+    def _changed(self, charts: Iterable[str]) -> None:
+        for name in charts:
+            self.charts[name].changed = self.events
+
+    def _loss(self, event: Event, t: float) -> None:
+        step = step_of(event)
+        if step is None:
+            return
+        if self._means.step is not None and step != self._means.step:
+            self._close_step()
+        self._means.step = step
+        self._means.add(losses(event))
+        busy, who = number(event.get("busy_s")), clean(event.get("learner") or "?", 40)
+        if busy is not None:
+            self._busy_s[who] += _sane(busy)  # type: ignore[assignment]
+            busy = _percent(self._slope(f"busy {who}", t, self._busy_s[who]))
+            self._add("learners/wait", who, t, None if busy is None else 100.0 - busy)
+
+    def _close_step(self) -> None:
+        """The means over the learners of a step become points."""
+        for term, value in self._means.take().items():
+            self._add_loss(term, "training", self._means.step or 0, value)
+
+    def _add_loss(self, term: str, curve: str, step: float, value: float) -> None:
+        name = f"learning/{term}"
+        if name not in self.charts and len(self.charts) < CHARTS:
+            self.charts[name] = Chart(loss_about(term))
+        if name in self.charts:
+            self._add(name, curve, step, value)
+
+    def _held_out_loss(self, event: Event, t: float) -> None:
+        step = step_of(event)
+        for term, value in losses(event).items() if step is not None else ():
+            self._add_loss(term, "held out", step or 0, value)
+
+    def _windows(self, event: Event, t: float) -> None:
+        step, terms = step_of(event), numbers(event.get("terms"))
+        curves = self.charts["forgetting/windows"].curves
+        for gone in [name for name in curves if name not in terms]:
+            del curves[gone]
+        for window, loss in terms.items() if step is not None else ():
+            self._add("forgetting/windows", window, step or 0, loss)
+
+    @property
+    def _lanes(self) -> Lanes:
+        lanes = self.charts["learners/members"]
+        assert isinstance(lanes, Lanes)
+        return lanes
+
+    def _comes(self, event: Event, t: float) -> None:
+        self._lanes.come(clean(event.get("learner") or "?", 40), t)
+        self._alive(event, t)
+
+    def _goes(self, event: Event, t: float) -> None:
+        self._lanes.go(clean(event.get("learner") or "?", 40), t)
+        self._alive(event, t)
+
+    def _updated(self, event: Event, t: float) -> None:
+        self._close_step()
+        step = step_of(event)
+        if step is None:
+            return
+        self._add("learners/rate", "training steps", t, self._slope("steps", t, step))
+        for curve in ("heard", "missing"):
+            said = event.get(curve)
+            self._add("reducer/heard", curve, step, len(said) if isinstance(said, list) else None)
+        for who, norm in numbers(event.get("norms")).items():
+            self._add("reducer/norms", who, step, norm)
+        self._add("reducer/norms", "the update", step, number(event.get("norm")))
+        for who, angle in degrees(numbers(event.get("cosines"))).items():
+            self._add("reducer/angles", who, step, angle)
+
+    def _voted(self, event: Event, t: float) -> None:
+        """Whose ballots on a part did not count."""
+        self._add("events/times", "verdicts", t, 0.0)
+        faults = event.get("faults")
+        for who, why in faults.items() if isinstance(faults, dict) else ():
+            fault = (clean(who, 40), clean(why))
+            if fault in self._faults or len(self._faults) < REASONS:
+                self._faults[fault] += 1
+
+
+def _percent(share: float | None) -> float | None:
+    return None if share is None else min(100.0, 100.0 * share)
+
+
+def _sane(value: float | None) -> float:
+    """A number that can be summed up; 0 for none."""
+    return value if value is not None and abs(value) < 2**53 else 0.0
+
+
+def _of_plasma(
+    take: Callable[[plasma.Charts, Event], Iterable[str]],
+) -> Callable[[Picture, Event, float], None]:
+    """An event that only charts of the plasma are of."""
+    return lambda picture, event, t: picture._changed(take(picture.charts, event))
+
+
+_TAKE: dict[str, Callable[[Picture, Event, float], None]] = {
+    "run/start": Picture._run_start,
+    "run/heartbeat": Picture._alive,
+    "run/end": Picture._alive,
+    "producer/start": Picture._producer_starts,
+    "producer/iteration": Picture._produced,
+    "stream/iteration": Picture._arrived,
+    "stream/gap": Picture._not_used,
+    "frame/dropped": Picture._not_used,
+    "frame/lost": Picture._not_used,
+    "replay/fill": Picture._filled,
+    "replay/ages": Picture._aged,
+    "physics/fields": _of_plasma(plasma.fields),
+    "physics/picture": _of_plasma(plasma.picture),
+    "learner/picture": _of_plasma(plasma.picture),
+    "physics/missing": _of_plasma(plasma.missing),
+    "sample/insert": Picture._came,
+    "learner/loss": Picture._loss,
+    "learner/heldout_loss": Picture._held_out_loss,
+    "forgetting/loss": Picture._windows,
+    "learner/join": Picture._comes,
+    "learner/lost": Picture._goes,
+    "reduce/update": Picture._updated,
+    "vote/fault": Picture._voted,
+}

@@ -1,0 +1,302 @@
+"""Nodes as Ray actors: the only room that knows Ray.
+
+Every node has a process of its own. Ray's restarts are off: an actor that Ray restarts comes back
+without its state, so the run itself replaces a lost node and gives it its state.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import logging
+import math
+import os
+import signal
+import socket
+import time
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+import ray
+import ray.exceptions
+from ray.util.metrics import Counter
+
+from workflow.config.loader import Config
+from workflow.errors import ClusterLost, ConfigError, NodeLost, PayloadLost
+from workflow.runtime import ray_start
+from workflow.runtime.executor import Call, Handle, arrange, flatten, process_facts
+from workflow.runtime.head_monitor import Head
+from workflow.runtime.ray_start import start_ray as start_ray
+from workflow.state.journal import Journal
+
+log = logging.getLogger(__name__)
+
+POLL_S = 0.002  # between two looks at something that cannot wake us: ADIOS2 has no callback
+TRIM_S = 2.0  # after so long a node gives back what memory it has freed
+GATHER_S = 0.03  # for so long what comes is gathered, and looked for more often
+
+
+class _Meter:
+    """What a node does, among Ray's own metrics of its machine (there with `ray_` in front)."""
+
+    def __init__(self, node: str) -> None:
+        keys, own = ("node", "method"), {"node": node}
+        self._calls = Counter("billow_node_calls", "Calls that a node answered", keys)
+        self._busy = Counter("billow_node_busy_seconds", "Time that a node was at work", keys)
+        for counter in (self._calls, self._busy):
+            counter.set_default_tags(own)
+
+    def note(self, method: str, busy_s: float) -> None:
+        """A call was answered."""
+        tags = {"method": method}
+        self._calls.inc(1.0, tags)
+        self._busy.inc(max(busy_s, 1e-9), tags)
+
+
+class _Heap:
+    """Gives freed memory back to the system.
+
+    glibc keeps what Ray frees after each call, in pieces: hundreds of MB after some minutes.
+    """
+
+    def __init__(self) -> None:
+        self._trim = getattr(ctypes.CDLL(None), "malloc_trim", None)  # only glibc has it
+        self._trimmed = time.monotonic()
+
+    def tidy(self) -> None:
+        now = time.monotonic()
+        if self._trim is not None and now - self._trimmed > TRIM_S:
+            self._trimmed = now
+            self._trim(0)
+
+
+class _Actor:
+    """Hosts one node in a process of its own."""
+
+    def __init__(
+        self, factory: Callable[..., Any], arguments: Mapping[str, Any], measured: str = ""
+    ) -> None:
+        self.node = factory(**arguments)
+        self._heap = _Heap()
+        self._meter = _Meter(measured) if measured else None
+        self._late: Exception | None = None  # after something had been gathered
+
+    def about(self) -> dict[str, Any]:
+        return process_facts()
+
+    def invoke(self, order: tuple[Any, ...], *payloads: Any) -> Any:
+        """`order`: method, wait_s, spans, and the flat arguments with the places of payloads."""
+        self._heap.tidy()
+        method, wait_s, spans, flat, places = order
+        for place, payload in zip(places, payloads, strict=True):
+            flat[place] = payload
+        arguments = arrange(flat, spans)
+        bound = getattr(self.node, method)
+        began = time.monotonic()
+        until = began + wait_s
+        returned = bound(*arguments)
+        while returned is None and time.monotonic() < until:
+            time.sleep(POLL_S)
+            began = time.monotonic()
+            returned = bound(*arguments)
+        if self._meter is not None:
+            self._meter.note(method, time.monotonic() - began)
+        return returned
+
+    def gather(self, method: str, most: int, payloads: int, wait_s: float) -> tuple[Any, ...]:
+        if self._late is not None:
+            late, self._late = self._late, None
+            raise late
+        receipts: list[Any] = []
+        found: list[Any] = []
+        until = time.monotonic() + wait_s
+        while len(receipts) < most:
+            began = time.monotonic()
+            try:
+                returned = getattr(self.node, method)()
+            except Exception as e:
+                if not receipts:
+                    raise
+                self._late = e  # for the next call: what came before is whole
+                break
+            if returned is not None:
+                until = until if receipts else began + GATHER_S  # what takes longer goes by itself
+                receipts.append(returned[0])
+                found += returned[1:]
+            if time.monotonic() > until:
+                break
+            if returned is None:
+                time.sleep(POLL_S / 10 if receipts else POLL_S)
+        found += [None] * (most * payloads - len(found))
+        return (receipts or None, *found)
+
+
+def make_host(config: Config, journal: Journal) -> RayHost:
+    """The host that a config asks for; ConfigError if this machine is too small for its nodes.
+
+    A cluster may grow: that is waited for, and told.
+    """
+    cluster = config.cluster
+    host = RayHost(
+        address=cluster.address,
+        object_store_mb=cluster.object_store_mb,
+        cpus={str(kind): n for kind, n in cluster.cpus.items()},
+        gpus={str(kind): n for kind, n in cluster.gpus.items()},
+    )
+    if lacks := host.lacks({str(kind): n for kind, n in config.nodes.items()}):
+        if cluster.address is None:
+            host.close()
+            raise ConfigError(
+                f"cluster: wanted {lacks} on this machine. Start fewer nodes, or let each reserve "
+                "less, as in cluster.gpus={learner: 0.5}."
+            )
+        log.warning("the cluster is too small: wanted %s; nodes wait for machines", lacks)
+        journal.write("cluster/small", why=f"wanted {lacks}: nodes wait for machines")
+    return host
+
+
+def whole_gpus(share: float, nodes: int) -> float:
+    """GPUs that so many nodes take, of which each reserves a share of one, or some."""
+    return math.ceil(nodes / int(1 / share + 1e-9)) if 0 < share < 1 else share * nodes
+
+
+class RayHost:
+    """Starts Ray on this machine, or joins a cluster, and runs nodes as its actors."""
+
+    def __init__(
+        self,
+        *,
+        address: str | None,
+        object_store_mb: int,
+        cpus: Mapping[str, float],
+        gpus: Mapping[str, float],
+    ) -> None:
+        """`cpus` and `gpus` are what a node of each kind reserves."""
+        self._cpus, self._gpus = cpus, gpus
+        self._nodes: list[Handle] = []
+        self._ours = ray_start.acquire(address, object_store_mb)
+        self._alone = self._ours and address is None  # then nobody collects Ray's metrics
+        service = ray.get_runtime_context().gcs_address
+        self._head: Head | None = Head(service, own=address is None)
+
+    def lacks(self, nodes: Mapping[str, int]) -> str:
+        """What the cluster has too little of for so many nodes of each kind, in words; or "".
+
+        Some of them would wait for their turn, and never get it unless machines join.
+        """
+        there = ray.cluster_resources()
+        cpus = math.fsum(self._cpus.get(kind, 0) * n for kind, n in nodes.items())
+        gpus = math.fsum(whole_gpus(self._gpus.get(kind, 0), n) for kind, n in nodes.items())
+        wanted = {"CPU": round(cpus, 4), "GPU": round(gpus, 4)}
+        return ", ".join(
+            f"{amount:g} {name}s, got {there.get(name, 0):g}"
+            for name, amount in wanted.items()
+            if amount > there.get(name, 0)
+        )
+
+    def start(
+        self, name: str, kind: str, factory: Callable[..., Any], arguments: Mapping[str, Any]
+    ) -> tuple[Handle, Call]:
+        actor = (
+            ray.remote(_Actor)
+            .options(
+                num_cpus=self._cpus.get(kind, 0),
+                num_gpus=self._gpus.get(kind, 0),
+                max_restarts=0,
+                max_task_retries=0,
+            )
+            .remote(factory, dict(arguments), "" if self._alone else name)
+        )
+        node = Handle(name=name, kind=kind, engine=actor)
+        self._nodes.append(node)
+        return node, self.about(node)
+
+    def about(self, node: Handle) -> Call:
+        receipt = node.engine.about.remote()
+        return Call(node=node, method="start", receipt=receipt, payloads=())
+
+    def call(
+        self, node: Handle, method: str, *arguments: Any, payloads: int = 0, wait_s: float = 0.0
+    ) -> Call:
+        flat, spans = flatten(arguments)
+        places = [i for i, a in enumerate(flat) if isinstance(a, ray.ObjectRef)]
+        given = [flat[i] for i in places]  # Ray brings them only if they are arguments themselves;
+        for i in places:  # the others travel as one, which takes a third of the time
+            flat[i] = None
+        remote = node.engine.invoke.options(num_returns=1 + payloads)
+        refs = remote.remote((method, wait_s, spans, flat, places), *given)
+        receipt, *rest = refs if payloads else (refs,)
+        return Call(node=node, method=method, receipt=receipt, payloads=tuple(rest))
+
+    def gather(self, node: Handle, method: str, *, most: int, payloads: int, wait_s: float) -> Call:
+        remote = node.engine.gather.options(num_returns=1 + most * payloads)
+        receipt, *rest = remote.remote(method, most, payloads, wait_s)
+        each = tuple(tuple(rest[i : i + payloads]) for i in range(0, len(rest), payloads))
+        return Call(node=node, method=method, receipt=receipt, payloads=each)
+
+    def wait(self, calls: Sequence[Call], timeout_s: float) -> list[Call]:
+        if self._head is not None and self._head.lost:
+            self._give_up(self._head)
+        if not calls:
+            time.sleep(min(timeout_s, 0.05))
+            return []
+        refs = [call.receipt for call in calls]
+        done, _ = ray.wait(refs, num_returns=1, timeout=timeout_s)
+        if done and len(refs) > 1:  # whatever else is there by now
+            done, _ = ray.wait(refs, num_returns=len(refs), timeout=0)
+        there = set(done)
+        return [call for call in calls if call.receipt in there]
+
+    def result(self, call: Call) -> Any:
+        try:
+            return ray.get(call.receipt)
+        except ray.exceptions.RayTaskError as e:
+            if isinstance(e.cause, ray.exceptions.RayError):  # of a payload, or its maker
+                raise PayloadLost(f"{call.node.name}: a payload is lost ({_why(e.cause)})") from e
+            raise (e.cause if isinstance(e.cause, Exception) else e) from e
+        except ray.exceptions.RayActorError as e:
+            raise NodeLost(f"{call.node.name}: its process is gone ({_why(e)})") from e
+        except ray.exceptions.RayError as e:  # out of memory, an object lost, a node gone
+            raise NodeLost(f"{call.node.name}: {type(e).__name__} ({_why(e)})") from e
+
+    def fetch(self, payload: Any) -> Any:
+        try:
+            return ray.get(payload) if isinstance(payload, ray.ObjectRef) else payload
+        except ray.exceptions.RayError as e:
+            raise PayloadLost(f"a payload is lost ({_why(e)})") from e
+
+    def keep(self, value: Any) -> Any:
+        return ray.put(value)
+
+    def kill(self, node: Handle) -> None:
+        if node.pid is not None and node.host == socket.gethostname():
+            try:
+                os.kill(node.pid, signal.SIGKILL)  # a stopped process does not hear Ray
+            except ProcessLookupError:
+                log.debug("%s: its process %d is gone already", node.name, node.pid)
+        ray.kill(node.engine, no_restart=True)
+
+    def _give_up(self, head: Head) -> None:
+        """Say once that the head is lost: nodes still answer, and may be asked what they know."""
+        head.close()
+        self._head = None
+        raise ClusterLost(
+            f"Ray's head at {head.address} is gone: no node can be started or replaced any more. "
+            "`billow run --resume` goes on from the last checkpoint."
+        )
+
+    def close(self) -> None:
+        """End every node that was started here, and Ray itself if it was."""
+        for node in self._nodes:
+            ray.kill(node.engine, no_restart=True)
+        if self._head is not None:
+            self._head.close()
+        if self._ours:
+            self._ours = False
+            ray_start.release()
+
+
+def _why(error: Exception) -> str:
+    """The telling sentence of one of Ray's long messages."""
+    text = " ".join(str(error).split())
+    detail = text.partition("Worker exit detail: ")[2] or text
+    return detail.partition(". ")[0][:200]

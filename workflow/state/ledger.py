@@ -1,0 +1,371 @@
+"""The ledger: what became of every (stream, iteration, box). Its sums close to zero at the end.
+
+Every box that the run heard of ends in exactly one of these:
+
+    before_join   the stream carried it before any reader of ours was there
+    lost          it was produced and never came, or died with its reader (by whom, why)
+    unread        it was still in the stream when the run was stopped
+    dropped       it came and was set aside on purpose (by whom, why)
+    held_out      it became a sample of the held-out window
+    trained       it became a sample that at least one applied update was computed from
+    untrained     it became a sample that no update ever used (why)
+
+and on the way it is counted: produced, received, transformed, drawn (rows of batches), replayed
+(rows from the reservoir). A box without an end, or with two, keeps the ledger from closing. So does
+a box that a stream's reader counted and the ledger never heard of.
+
+Beside the boxes stands how much data was offered, read and kept.
+
+The ledger as arrays, for checkpoints, and back.
+
+A long run has millions of boxes, of which a few hundred change between two checkpoints: only these
+are entered anew.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections import Counter
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass, field
+from typing import Any
+
+import numpy as np
+
+from workflow.errors import CheckpointError
+from workflow.state.checkpoint import as_text, from_text
+from workflow.types import Array, Key
+
+PASSED_OVER = "its queue dropped it, or no reader was there"
+
+COLUMNS = 7  # stream, iteration, box, flags, drawn, replayed, ends
+PRODUCED, RECEIVED, TRANSFORMED = 1, 2, 4  # flags
+
+
+class Fate(enum.Enum):
+    BEFORE_JOIN = "before_join"
+    LOST = "lost"
+    UNREAD = "unread"
+    DROPPED = "dropped"
+    HELD_OUT = "held_out"
+    TRAINED = "trained"
+    UNTRAINED = "untrained"
+
+
+@dataclass
+class Entry:
+    """What is known of one box."""
+
+    produced: bool = False  # its producer says so
+    received: bool = False
+    transformed: bool = False
+    drawn: int = 0
+    replayed: int = 0
+    fates: list[tuple[Fate, str, str]] = field(default_factory=list)  # (fate, by whom, why)
+
+
+@dataclass(frozen=True, kw_only=True)
+class Bytes:
+    """How much data there was: in the iterations that were seen, and on its way to learners."""
+
+    offered: int = 0  # all that the iterations published, each counted once
+    read: int = 0  # what crossed the stream, to all transform actors together
+    kept: int = 0  # what became samples
+
+    def __add__(self, other: Bytes) -> Bytes:
+        return Bytes(
+            offered=self.offered + other.offered,
+            read=self.read + other.read,
+            kept=self.kept + other.kept,
+        )
+
+    def __sub__(self, other: Bytes) -> Bytes:
+        return Bytes(**{name: size - getattr(other, name) for name, size in vars(self).items()})
+
+    def __str__(self) -> str:
+        return ", ".join(f"{amount(size)} {name}" for name, size in vars(self).items())
+
+
+def amount(size: float) -> str:
+    """So many bytes in words: two digits or more, 3.1 GB."""
+    for unit in ("B", "kB", "MB", "GB", "TB"):
+        if size < 999.5 or unit == "TB":
+            break
+        size /= 1000
+    return f"{size:.1f} {unit}" if size < 9.95 and unit != "B" else f"{size:.0f} {unit}"
+
+
+@dataclass(frozen=True, kw_only=True)
+class Balance:
+    """The sums of a ledger."""
+
+    produced: int
+    received: int
+    transformed: int
+    drawn: int
+    replayed: int
+    fates: Mapping[str, int]
+    reasons: Mapping[str, int]  # "lost: transform-1: its process died" -> boxes
+    open: tuple[str, ...]  # what does not close, in words; empty when all does
+
+    @property
+    def closed(self) -> bool:
+        return not self.open
+
+    def as_dict(self) -> dict[str, Any]:
+        return {
+            "produced": self.produced,
+            "received": self.received,
+            "transformed": self.transformed,
+            "drawn": self.drawn,
+            "replayed": self.replayed,
+            **self.fates,
+            "reasons": dict(self.reasons),
+            "open": list(self.open),
+        }
+
+
+class Ledger:
+    """Counts boxes; kept by the driver, fed by receipts."""
+
+    def __init__(self) -> None:
+        self.entries: dict[Key, Entry] = {}
+        self.bytes = Bytes()  # of the iterations that were handed on
+        # Boxes whose iteration number is unknown or repeated, by (stream, fate, why).
+        self.unnumbered: Counter[tuple[str, Fate, str]] = Counter()
+        self._reader_counts: dict[str, int] = {}  # stream -> most boxes that one reader counted
+        self._mismatches: list[str] = []
+        self._published: dict[str, dict[int, int]] = {}  # stream -> iteration -> place in it
+        self._told: dict[Key, tuple[Fate, str]] = {}
+        self._changed: set[Key] = set()  # since the last checkpoint
+
+    def take_changed(self) -> set[Key]:
+        """Boxes of which anything was entered since the last time; workflow/state/ledger.py."""
+        changed, self._changed = self._changed, set()
+        return changed
+
+    def enter(self, key: Key, entry: Entry) -> None:
+        """All that is known of a box, from a checkpoint."""
+        self._changed.add(key)
+        self.entries[key] = entry
+
+    def _entry(self, key: Key) -> Entry:
+        key = Key(*key)
+        self._changed.add(key)
+        if key not in self.entries:
+            self.entries[key] = Entry()
+        return self.entries[key]
+
+    def produced(self, key: Key) -> None:
+        self._entry(key).produced = True
+
+    def published(self, key: Key) -> None:
+        """Enter a box from its producer's journal. Call this in the order of the stream."""
+        self.produced(key)
+        places = self._published.setdefault(key.stream, {})
+        places.setdefault(key.iteration, len(places))
+
+    def reader_counted(self, stream: str, boxes: int) -> None:
+        """Record how many boxes one reader has seen since it opened the stream."""
+        self._reader_counts[stream] = max(self._reader_counts.get(stream, 0), boxes)
+
+    def reconcile(self) -> None:
+        """Compare the entries with the readers' own counts; a shortfall keeps the ledger open.
+
+        Call this before entering the producer's journal, which would fill the holes.
+        """
+        known = Counter(key.stream for key in self.entries)
+        for (stream, fate, _), boxes in self.unnumbered.items():
+            known[stream] += boxes if fate is Fate.DROPPED else 0  # no reader saw the others
+        self._mismatches = [
+            f"{stream}: a reader counted {boxes} boxes, but the ledger has {known[stream]}"
+            for stream, boxes in self._reader_counts.items()
+            if boxes > known[stream]
+        ]
+
+    def told(self, key: Key, fate: Fate, *, why: str) -> None:
+        """Its producer says that no reader gets it, and why: so it ends if it never comes."""
+        self.produced(key)
+        self._told[Key(*key)] = fate, why
+
+    def received(self, key: Key) -> None:
+        """A transform copied it out of the stream: so it was produced, whoever says what."""
+        entry = self._entry(key)
+        entry.produced = entry.received = True
+
+    def transformed(self, key: Key) -> None:
+        self._entry(key).transformed = True
+
+    def end(self, key: Key, fate: Fate, *, by: str = "", why: str = "") -> None:
+        """The box has come to its end; LOST, DROPPED and UNTRAINED say by whom and why."""
+        self._entry(key).fates.append((fate, by, why))
+
+    def trained(self, now: Iterable[Key], replayed: Iterable[Key]) -> None:
+        """Rows that an applied update was computed from."""
+        for keys, again in ((now, 0), (replayed, 1)):
+            for key in keys:
+                entry = self._entry(key)
+                if not entry.drawn:
+                    entry.fates.append((Fate.TRAINED, "", ""))
+                entry.drawn += 1
+                entry.replayed += again
+
+    def untrained(self, keys: Iterable[Key], *, by: str, why: str) -> None:
+        """Samples that left without an update having used them; those that were used stay so."""
+        for key in keys:
+            if not self._entry(key).fates:
+                self.end(key, Fate.UNTRAINED, by=by, why=why)
+
+    def without_end(self) -> list[Key]:
+        """Boxes that have not come to an end yet."""
+        return [key for key, entry in self.entries.items() if not entry.fates]
+
+    def settle(
+        self,
+        *,
+        default_why: str,
+        by_stream: Mapping[str, str] | None = None,
+        unread: str | None = None,
+    ) -> None:
+        """At the end of a run: boxes that were produced but never came, and samples never drawn.
+
+        `by_stream`, else `default_why`, says why what a stream had after the last received
+        iteration never came ("the producer died"). What the producer told of a box comes first. A
+        box below the first received iteration of its stream was there before we were; one in
+        between was dropped by the stream's queue, or nobody read then. `unread` names the stream
+        that a cleanly stopped run left: its remaining boxes are unread, not lost.
+        """
+        first: dict[str, int] = {}
+        last: dict[str, int] = {}
+        for key, entry in self.entries.items():
+            if entry.received:
+                place = self._place(key)
+                first[key.stream] = min(first.get(key.stream, place), place)
+                last[key.stream] = max(last.get(key.stream, place), place)
+        for key in self.without_end():
+            entry, place = self.entries[key], self._place(key)
+            gap = place < last.get(key.stream, place)
+            fate, why = self._told.get(key, (Fate.LOST, ""))
+            if entry.transformed:
+                self.end(
+                    key, Fate.UNTRAINED, by="run", why="no update had used it when the run ended"
+                )
+            elif entry.received:
+                continue  # no end for a box that came: the ledger stays open and says so
+            elif key.stream == unread and fate is Fate.LOST and not gap:
+                self.end(key, Fate.UNREAD)
+            elif key in self._told:
+                self.end(key, fate, by="stream", why=why)
+            elif place < first.get(key.stream, place):
+                self.end(key, Fate.BEFORE_JOIN)
+            else:
+                why = (by_stream or {}).get(key.stream, default_why)
+                self.end(key, Fate.LOST, by="stream", why=PASSED_OVER if gap else why)
+
+    def _place(self, key: Key) -> int:
+        """Return a box's place in the producer's order, or else its iteration number."""
+        places = self._published.get(key.stream)
+        return key.iteration if places is None else places.get(key.iteration, len(places))
+
+    def balance(self) -> Balance:
+        """The sums, and every box for which they do not close."""
+        fates = Counter({fate.value: 0 for fate in Fate})
+        reasons: Counter[str] = Counter()
+        wrong = [*self._mismatches]
+        for (_, fate, why), boxes in self.unnumbered.items():
+            fates[fate.value] += boxes
+            if why and boxes:
+                reasons[f"{fate.value}: stream: {why}"] += boxes
+        for key, entry in self.entries.items():
+            for fate, by, why in entry.fates:
+                fates[fate.value] += 1
+                if by or why:
+                    reasons[f"{fate.value}: {by}: {why}"] += 1
+            if problem := _problem(entry):
+                wrong.append(f"{key.stream} iteration {key.iteration} box {key.box}: {problem}")
+        entries = self.entries.values()
+        return Balance(
+            produced=sum(e.produced for e in entries) + self.unnumbered.total(),
+            received=sum(e.received for e in entries),
+            transformed=sum(e.transformed for e in entries),
+            drawn=sum(e.drawn for e in entries),
+            replayed=sum(e.replayed for e in entries),
+            fates=dict(fates),
+            reasons=dict(reasons),
+            open=tuple(wrong),
+        )
+
+
+def _problem(entry: Entry) -> str:
+    """Why an entry does not close, or nothing."""
+    if not entry.fates:
+        return "has no end"
+    if len(entry.fates) > 1:
+        return "has several ends: " + ", ".join(fate.value for fate, _, _ in entry.fates)
+    fate = entry.fates[0][0]
+    made_sample = fate in (Fate.HELD_OUT, Fate.TRAINED, Fate.UNTRAINED)
+    if made_sample != entry.transformed:
+        return f"ended as {fate.value} but transformed is {entry.transformed}"
+    if fate is Fate.BEFORE_JOIN and entry.received:
+        return "ended as before_join but was received"
+    if entry.transformed and not entry.received:
+        return "was transformed but never received"
+    return ""
+
+
+class LedgerTable:
+    """A row of whole numbers for every box; what is text is numbered."""
+
+    def __init__(self) -> None:
+        self._places: dict[Key, int] = {}
+        self._rows: Array = np.zeros((1024, COLUMNS), dtype=np.int64)
+        self._streams: dict[str, int] = {}
+        self._ends: dict[tuple[tuple[str, str, str], ...], int] = {}  # distinct ends of boxes
+
+    def of(self, ledger: Ledger) -> dict[str, Array]:
+        """All of the ledger: "boxes" (n, 7), "streams" and "ends" (JSON as bytes), "bytes" (3,)."""
+        for key in sorted(ledger.take_changed()):
+            place = self._places.setdefault(key, len(self._places))
+            if place == len(self._rows):
+                self._rows = np.concatenate([self._rows, np.zeros_like(self._rows)])
+            self._rows[place] = self._row(key, ledger.entries[key])
+        sizes = vars(ledger.bytes)
+        return {
+            "boxes": self._rows[: len(self._places)].copy(),
+            "streams": as_text([*self._streams]),
+            "ends": as_text([*self._ends]),
+            "bytes": np.array([*sizes.values()], dtype=np.int64),
+        }
+
+    def _row(self, key: Key, entry: Entry) -> tuple[int, ...]:
+        ends = tuple((fate.value, by, why) for fate, by, why in entry.fates)
+        flags = (
+            PRODUCED * entry.produced + RECEIVED * entry.received + TRANSFORMED * entry.transformed
+        )
+        stream = self._streams.setdefault(key.stream, len(self._streams))
+        end = self._ends.setdefault(ends, len(self._ends))
+        return stream, key.iteration, key.box, flags, entry.drawn, entry.replayed, end
+
+
+def fill(ledger: Ledger, state: Mapping[str, Array], *, until: Callable[[Key], bool]) -> None:
+    """Enter what `LedgerTable.of` gave into an empty ledger, of the boxes that `until` says."""
+    try:
+        streams, ends = from_text(state["streams"]), from_text(state["ends"])
+        fates = [[(Fate(fate), by, why) for fate, by, why in end] for end in ends]
+        for stream, iteration, box, flags, drawn, replayed, end in state["boxes"].tolist():
+            entry = Entry(
+                produced=bool(flags & PRODUCED),
+                received=bool(flags & RECEIVED),
+                transformed=bool(flags & TRANSFORMED),
+                drawn=drawn,
+                replayed=replayed,
+                fates=[*fates[end]],
+            )
+            if until(key := Key(streams[stream], iteration, box)):
+                ledger.enter(key, entry)
+        ledger.bytes = Bytes(**dict(zip(vars(Bytes()), state["bytes"].tolist(), strict=True)))
+    except (KeyError, ValueError, IndexError) as e:
+        raise CheckpointError(
+            f"ledger: wanted boxes, streams, ends and bytes, got {sorted(state)} ({e!r}). "
+            "Use a checkpoint of this version."
+        ) from e

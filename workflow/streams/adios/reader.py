@@ -1,0 +1,482 @@
+"""The reader's end of an ADIOS2 stream: SST, a BP file being written, or a recording.
+
+Only `begin_step` with time-out 0 is used: a positive one can crash the process when a step arrives
+near it. The four states are never mixed up: EndOfStream is ENDED, OtherError is PRODUCER_LOST,
+NotReady is neither, and becomes STALLED after a silence.
+
+Two waits remain inside the engine. A reader that joins late is let in when the writer ends its
+next step. And after steps were thrown away (QueueFullPolicy Discard) even a `begin_step` with
+time-out 0 waits for the next one that is kept, or the end: poll() then blocks that long.
+
+Opening an ADIOS2 stream for reading, within our own deadline.
+"""
+
+from __future__ import annotations
+
+import logging
+import socket
+import time
+from collections.abc import Callable, Mapping
+from contextlib import nullcontext
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from workflow.errors import ConfigError, DataError, StreamBroken, StreamError, StreamTimeout
+from workflow.streams.adios.bp_files import check_whole
+from workflow.streams.adios.engine import (
+    EngineStep,
+    adios2,
+    engine_room,
+    message_of,
+    sst_parameters,
+)
+from workflow.streams.adios.identity import Number, own_number
+from workflow.streams.adios.index import CHANGED, Recall
+from workflow.streams.contact import GRACE_S, Contact, contact_name, hanging, look, note_of, private
+from workflow.streams.ipc.watchdog import killed_after
+from workflow.streams.openpmd.contents import Contents
+from workflow.streams.openpmd.iteration import Iteration
+from workflow.streams.openpmd.schema import GROUPS, RANK_TABLE, hosts_of
+from workflow.streams.openpmd.step import Notices, iterations_of, software_of
+from workflow.streams.presence import Life, ReaderNote, Seat, WriterNote
+from workflow.streams.series_files import files_of
+from workflow.streams.tuning import PromptSockets, keep_freed_memory
+from workflow.types import StreamState
+
+log = logging.getLogger(__name__)
+Status = engine_room.StepStatus
+PER_STEP = 2**16  # positions reserved for the iterations of one engine step
+
+PAUSE_S = 0.02  # between looks at a contact file or a folder
+REFUSED_S = 0.3  # a contact that was handed over and refuses us for so long has no writer
+
+
+class AdiosReader:
+    """One consumer's end; see `StreamReader`. Holds one iteration at a time.
+
+    `waits`: `poll` and the opening of a live stream take as long as they take. `seat`: the note
+    that says who reads, if that is not this process.
+    """
+
+    def __init__(
+        self,
+        engine: str,
+        path: Path | str,
+        *,
+        contact: Contact | None = None,
+        name: str,
+        parameters: Mapping[str, str],
+        silence_s: float = 0.0,
+        deadline_s: float,
+        lost_s: float = 300.0,
+        follow: bool = True,
+        waits: bool = False,
+        seat: ReaderNote | None = None,
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
+        self.name = name
+        self._parameters, self._deadline_s, self._lost_s = parameters, deadline_s, lost_s
+        self._silence_s, self._follow, self._clock = silence_s, follow, clock
+        self._live = engine == "SST"
+        self._files: list[Path] = []
+        self._state = StreamState.RUNNING
+        self._quiet_since: float | None = None
+        self._held: Iteration | None = None
+        self._waiting: list[tuple[int, str]] = []  # further iterations of the open step
+        self._step: EngineStep | None = None
+        self._is_first = False  # of the engine's steps
+        self._inside = False  # between the engine's BeginStep and EndStep
+        self._notices, self._recall = Notices(name), Recall()
+        self._last: tuple[int, Contents | None] = -1, None  # mark of its names, what it had
+        self._hosts: list[str] = []
+        self._last_step: int | None = None
+        self._empty_steps = 0  # since the last iteration
+        self._stats = dict.fromkeys(("iterations", "bytes_read", "gaps", "missed_before_join"), 0.0)
+        self._stats["last_iteration"] = -1.0
+        self._wait_s = -1.0 if waits else 0.0  # of a begin_step: for ever, or not at all
+        self._seat = seat or ReaderNote.of(contact_name(path), name)
+        if self._live:
+            keep_freed_memory()
+            self._opened: Opened | None = self._join(path, contact)
+        else:
+            self._path, series = Path(path), files_of(Path(path))
+            self._files = [Path(path)] if series is None else series
+            self._known = {*self._files}
+            self._opened = self._open_file()
+
+    def _join(self, path: Path | str, contact: Contact | None) -> Opened:
+        """Open a live stream; its writer finds our note beside it."""
+        self._seat.write(Seat.COMING)
+        try:
+            opened = open_sst(
+                path,
+                contact=contact,
+                parameters=self._parameters,
+                name=self.name,
+                deadline_s=self._deadline_s,
+                watched=not self._wait_s,
+            )
+        except BaseException:
+            self._seat.remove()
+            raise
+        self._seat.write(Seat.INSIDE)
+        if opened.number is not None:
+            opened.number.let_go()
+        return opened
+
+    def _open_file(self) -> Opened:
+        return open_bp(
+            self._files.pop(0),
+            parameters=self._parameters,
+            name=self.name,
+            deadline_s=self._deadline_s,
+        )
+
+    # ------------------------------------------------------------ the next iteration
+
+    def poll(self) -> Iteration | None:
+        """The next iteration if one is there. Raises DataError on a step that is not openPMD."""
+        if self._held is not None:
+            raise StreamError(
+                f"{self.name}: iteration {self._held.iteration} is still held; release() it before "
+                "the next poll()."
+            )
+        while self._opened is not None and self._state is not StreamState.PRODUCER_LOST:
+            if not self._waiting and not self._begin(self._opened):
+                return None
+            if not self._waiting:
+                self._end_step()  # a step without an iteration, such as one of root attributes
+                self._empty_steps += 1
+                continue
+            assert self._step is not None
+            number, base = self._waiting.pop(0)
+            try:
+                self._held = Iteration(
+                    self._step,
+                    stream=self.name,
+                    number=number,
+                    base=base,
+                    hosts=self._hosts,
+                    on_release=self._released,
+                    notices=self._notices,
+                    fresh=self._is_first,
+                    like=self._like(base),
+                )
+                self._last = self._recall.mark, self._held.contents
+            except StreamBroken as e:
+                self._break_off(e)
+                return None
+            except Exception as e:  # ours, the engine's, or of data that no check foresaw
+                self._released()
+                raise DataError(
+                    f"{self.name}: iteration {number} is not laid out as openPMD asks: "
+                    f"{message_of(e)}. Leave it out, or check that its file is whole."
+                ) from e
+            self._stats["iterations"] += 1
+            self._stats["last_iteration"] = float(number)
+            self._note_position(self._step)
+            return self._held
+        return None
+
+    def _note_position(self, step: EngineStep) -> None:
+        """Record where the held iteration is in a live stream; all its readers agree on this."""
+        if self._last_step is None:
+            return
+        number, empty, self._empty_steps = self._last_step, self._empty_steps, 0
+        self._stats["position"] = float((number + 1) * PER_STEP - len(self._waiting))
+        if step.attribute(CHANGED) is not None:
+            # Billow's writer counts its iterations, leaving out steps that only admit readers.
+            number, empty = int(step.attribute(GROUPS + "/")), 0
+        self._stats["step"], self._stats["empty_steps"] = float(number), float(empty)
+
+    def _like(self, base: str) -> Contents | None:
+        """What the last iteration had, if this one has the same."""
+        mark, last = self._last
+        same = self._recall.alike and self._recall.mark == mark and not self._waiting
+        return last if same and last is not None and last.base == base else None
+
+    def _begin(self, opened: Opened) -> bool:
+        """Ask the engine for a step. True if there is one, or the next file was opened."""
+        why = "the connection to its producer broke"
+        try:
+            status = opened.engine.BeginStep(engine_room.StepMode.Read, self._wait_s)
+        except Exception as e:
+            status, why = Status.OtherError, f"the engine reads no further: {message_of(e)}"
+        if status == Status.OK:
+            self._quiet_since, self._state, self._inside = None, StreamState.RUNNING, True
+            if self._live:
+                opened.sockets.turn()
+            try:
+                self._look_into(opened)
+            except StreamBroken as e:
+                self._break_off(e)
+                return False
+            except Exception as e:
+                self._waiting.clear()
+                self._end_step()
+                if isinstance(e, DataError):
+                    raise
+                raise DataError(
+                    f"{self.name}: a step cannot be read: {message_of(e)}. Check that its file is "
+                    "whole, and that all its texts are UTF-8."
+                ) from e
+            return True
+        if status == Status.EndOfStream:
+            return self._at_end(opened)
+        if status == Status.NotReady:
+            self._be_quiet(opened)
+        else:
+            self._lose(why)
+        return False
+
+    def _look_into(self, opened: Opened) -> None:
+        number = opened.engine.CurrentStep()
+        self._is_first = number == 0
+        self._note_gap(number)
+        self._step = EngineStep(opened.io, opened.engine, self._notices, self._recall)
+        self._waiting = iterations_of(self._step, name=self.name)
+        self._read_hosts()
+
+    def _at_end(self, opened: Opened) -> bool:
+        """The engine says the end: believe it, unless the writer's note says otherwise."""
+        if opened.note.life() is Life.LOST:
+            self._lose("its writer ended without a goodbye")
+            return False
+        if self._files or self._written_meanwhile():
+            opened.engine.Close()
+            self._opened, self._recall = self._open_file(), Recall()
+            return True
+        self._state = StreamState.ENDED
+        return False
+
+    def _written_meanwhile(self) -> bool:
+        """Whether a series has files that were not there before."""
+        if self._live:
+            return False
+        try:
+            series = files_of(self._path) or []
+        except (ConfigError, DataError):  # those that were read are gone
+            return False
+        self._files = [file for file in series if file not in self._known]
+        self._known.update(self._files)
+        return bool(self._files)
+
+    def _be_quiet(self, opened: Opened) -> None:
+        now = self._clock()
+        if self._quiet_since is None:
+            self._quiet_since = now
+        quiet_s = now - self._quiet_since
+        if quiet_s > self._silence_s:
+            self._state = StreamState.STALLED
+        if self._live:
+            return  # the engine tells when an SST writer is gone
+        life = opened.note.life()
+        if life is Life.LOST:
+            self._lose("its writer is gone and did not close it")
+        elif not self._follow:
+            self._lose("the file is truncated: its writer did not close it")
+        elif (
+            life is Life.UNKNOWN
+            and self._state is StreamState.STALLED
+            and (silent_s := opened.note.silent_s()) > self._lost_s
+        ):
+            self._lose(f"nothing was written to it for {silent_s:.0f} s")
+
+    def _lose(self, why: str) -> None:
+        """The stream is over: broken, unless its writer had said goodbye before the line went."""
+        if self._live and self._opened is not None and self._opened.note.life() is Life.CLOSED:
+            self._state = StreamState.ENDED
+            return
+        self._state = StreamState.PRODUCER_LOST
+        log.warning(
+            "%s: %s; the last iteration seen is %d", self.name, why, self._stats["last_iteration"]
+        )
+
+    def _break_off(self, error: StreamBroken) -> None:
+        """The writer died while a step was looked into: not a fault of the step."""
+        self._waiting.clear()
+        self._end_step()
+        if self._state is not StreamState.PRODUCER_LOST:
+            self._lose(str(error))
+
+    def _note_gap(self, step: int) -> None:
+        """Steps that the queue's policy discarded leave a gap in the engine's count."""
+        if not self._live:
+            return
+        if self._last_step is None:
+            self._stats["missed_before_join"] = float(step)
+        else:
+            self._stats["gaps"] += step - self._last_step - 1
+        self._last_step = step
+
+    def _read_hosts(self) -> None:
+        """openPMD-api writes the table of hosts once, in the first step."""
+        assert self._step is not None
+        if RANK_TABLE in self._step.variables():
+            shape = self._step.shape(RANK_TABLE)
+            if len(shape) == 2:
+                table = self._step.fetch([(RANK_TABLE, ((0, 0), shape))])[0]
+                self._hosts = hosts_of(table.astype(np.int8, copy=False))
+
+    def _released(self) -> None:
+        self._held = None
+        if not self._waiting:
+            self._end_step()
+
+    def _end_step(self) -> None:
+        if not self._inside or self._opened is None:
+            return
+        self._stats["bytes_read"] += 0 if self._step is None else self._step.bytes_read
+        self._step, self._inside = None, False
+        try:
+            self._opened.engine.EndStep()
+        except Exception as e:
+            self._lose(f"it broke at the end of a step ({message_of(e)})")
+
+    # ------------------------------------------------------------ the rest
+
+    def software(self) -> tuple[str, str]:
+        """Name and version of what wrote the iteration that is held."""
+        return software_of(self._step, self.name)
+
+    def state(self) -> StreamState:
+        """After the last poll."""
+        return self._state
+
+    def close(self) -> None:
+        """Leave the stream; a held iteration is released."""
+        if self._held is not None:
+            self._held.release()
+        self._end_step()
+        opened, self._opened = self._opened, None
+        self._last = -1, None
+        if opened is not None:
+            self._seat.remove()
+            try:
+                opened.engine.Close()
+            except Exception as e:
+                log.warning("%s: closing failed: %s", self.name, message_of(e))
+
+    def stats(self) -> Mapping[str, float]:
+        """iterations, bytes_read, gaps, missed_before_join, last_iteration (-1: none), quiet_s.
+
+        A live stream adds, for the last iteration: its `position`, the writer's `step`, and the
+        `empty_steps` directly before it.
+        """
+        quiet = 0.0 if self._quiet_since is None else self._clock() - self._quiet_since
+        now = 0 if self._step is None else self._step.bytes_read
+        return {**self._stats, "bytes_read": self._stats["bytes_read"] + now, "quiet_s": quiet}
+
+
+@dataclass(frozen=True, kw_only=True)
+class Opened:
+    """An open engine and what keeps it alive."""
+
+    adios: Any
+    io: Any
+    engine: Any
+    note: WriterNote
+    sockets: PromptSockets
+    number: Number | None = None  # to let go of once the writer knows that somebody is inside
+
+
+def open_sst(
+    path: Path | str,
+    *,
+    contact: Contact | None,
+    parameters: Mapping[str, str],
+    name: str,
+    deadline_s: float,
+    watched: bool = True,
+) -> Opened:
+    """Join a stream; a missing or stale contact file is tried again until the deadline.
+
+    With a contact, the file is not looked for here; StreamBroken if nobody answers there. Open
+    itself cannot be interrupted: a process that hangs in it past the deadline is killed by its
+    watchdog, after saying why, unless it is not `watched`. A writer known to be dead or suspended
+    is not called at all.
+    """
+    chosen = {**sst_parameters(parameters, writer=False), "OpenTimeoutSecs": "1"}
+    ends = time.monotonic() + (deadline_s if contact is None else REFUSED_S)
+    words = (
+        f"stream '{name}' ({path}): {hanging(deadline_s, adios2.__version__)} Ending this process."
+    )
+    with killed_after(deadline_s + GRACE_S, words=words) if watched else nullcontext():
+        while True:
+            found, why = look(path) if contact is None else (contact, "")
+            if found is not None:
+                try:
+                    with private(found) as file:
+                        return _open_apart(file, chosen, path, found.text)
+                except RuntimeError as e:
+                    why = f"nobody answers at its contact: {message_of(e)}"
+            if time.monotonic() > ends:
+                break
+            time.sleep(PAUSE_S)
+    if contact is not None:
+        raise StreamBroken(
+            f"stream '{name}' ({path}): {why}. Its writer is gone, or is not to be reached from "
+            f"{socket.gethostname()}: between machines, give both ends the interface that they "
+            "share, as in stream.parameters: {NetworkInterface: eth0}."
+        )
+    raise StreamTimeout(
+        f"stream '{name}': wanted a writer at {path} within {deadline_s} s, got none ({why}). "
+        "Start the writer, check the path, and that both sides use one version of ADIOS2: SST of "
+        f"2.10 and of 2.11 or later refuse each other (this side: {adios2.__version__})."
+    )
+
+
+def _open_apart(file: str, parameters: Mapping[str, str], path: Path | str, contact: str) -> Opened:
+    """Open an SST stream as a process that the engine can tell from its other readers."""
+    number = own_number(contact_name(path), contact)
+    try:
+        return replace(_open("SST", file, parameters, note_of(path)), number=number)
+    except BaseException:
+        number.let_go()
+        raise
+
+
+def open_bp(path: Path, *, parameters: Mapping[str, str], name: str, deadline_s: float) -> Opened:
+    """Open a BP5 or BP4 folder, finished or growing; waits for it until the deadline."""
+    ends = time.monotonic() + deadline_s
+    while True:
+        why = ""
+        index = path / "md.idx"
+        if path.exists() and not path.is_dir():
+            raise DataError(
+                f"stream '{name}': wanted a BP5 or BP4 folder, got the file {path}. Give the "
+                "folder that ADIOS2 writes (it has md.idx in it), or a pattern of such."
+            )
+        if index.exists() and index.stat().st_size:
+            kind = "BP5" if (path / "mmd.0").exists() else "BP4"
+            note = WriterNote(file=path / "billow.writer")
+            if note.life() is not Life.ALIVE:
+                check_whole(path, known=note.checksums())
+            try:
+                return _open(kind, str(path), {**parameters, "OpenTimeoutSecs": "0"}, note)
+            except RuntimeError as e:
+                why = message_of(e)
+        if time.monotonic() > ends:
+            if why:
+                raise DataError(
+                    f"stream '{name}': {path} cannot be read as BP: {why}. Is it whole?"
+                )
+            raise StreamTimeout(
+                f"stream '{name}': wanted a BP folder at {path} within {deadline_s} s, got "
+                "none. Check the path, and that its writer has started."
+            )
+        time.sleep(PAUSE_S)
+
+
+def _open(engine: str, path: str, parameters: Mapping[str, str], note: WriterNote) -> Opened:
+    sockets = PromptSockets()
+    adios = engine_room.ADIOS()
+    io = adios.DeclareIO("reader")
+    io.SetEngine(engine)
+    quiet = {} if engine == "SST" else {"Profile": "Off"}  # it leaves files in the temporary folder
+    io.SetParameters({**quiet, **{k: str(v) for k, v in parameters.items()}})
+    opened = io.Open(path, engine_room.Mode.Read)
+    return Opened(adios=adios, io=io, engine=opened, note=note, sockets=sockets)

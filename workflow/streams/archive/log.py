@@ -1,0 +1,211 @@
+"""The log of an archive: one JSON line per iteration, appended last and in one write.
+
+An iteration is there when its line is. A line holds what of the openPMD attributes changed since
+the line before, the small tables (particle patches, hosts) in full, and for each array where this
+iteration's part of it starts:
+
+    {"iteration": 600, "written_s": 1764..., "attributes": {name: value, ...}, "gone": [name, ...],
+     "tables": {variable: value, ...}, "spans": [[[start, count], ...], ...],
+     "arrays": {variable: {"array": path, "at": element, "shape": [n], "spans": 0}, ...}}
+
+Numbers keep their type: {"type": "<u8", "shape": [2], "values": [1, 2]}; what JSON cannot carry
+(NaN, complex) goes as "hex" instead of "values". Nothing in a log is ever executed or unpickled.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import os
+import re
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from workflow.errors import DataError
+from workflow.streams.archive.array import checked_type
+from workflow.streams.openpmd.step import Span
+from workflow.types import Array
+
+LOG = Path("iterations") / "log.jsonl"  # inside an array's folder, where zarr looks for no node
+NOTE = Path("iterations") / "billow.writer"
+SAFE = re.compile(r"(?!__)[A-Za-z0-9_][A-Za-z0-9_.+\-]*")
+READ_BYTES = 1 << 20
+
+
+@dataclass(frozen=True, kw_only=True)
+class Part:
+    """Where one variable of one iteration lies: elements from `at` on of an array."""
+
+    array: str
+    at: int
+    shape: tuple[int, ...]
+    spans: int  # index into Row.spans
+
+
+@dataclass(frozen=True, kw_only=True)
+class Row:
+    """One iteration."""
+
+    iteration: int
+    written_s: float  # [s] since 1970, by the clock of the writer; NaN (null): nobody knows
+    attributes: Mapping[str, Any]  # all of them
+    tables: Mapping[str, Array]
+    arrays: Mapping[str, Part]
+    spans: tuple[tuple[Span, ...], ...]
+
+
+def safe_path(name: str) -> str:
+    """A variable's name as a path inside the archive; DataError if it could lead elsewhere."""
+    parts = name.strip("/").split("/")
+    wrong = [part for part in parts if not SAFE.fullmatch(part) or part == "zarr.json"]
+    if wrong or len(name) > 512:
+        raise DataError(
+            f"{name!r}: wanted names of letters, digits, '_', '.', '+' and '-', got {wrong}. An "
+            "archive keeps each record in a folder of its name, and no name leads out of it."
+        )
+    return "/".join(parts)
+
+
+# ---------------------------------------------------------------- writing
+
+
+class LogWriter:
+    """Appends lines; remembers the attributes of the last one."""
+
+    def __init__(self, root: Path) -> None:
+        flags = os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_EXCL
+        self._descriptor = os.open(root / LOG, flags, 0o644)
+        self._said: dict[str, Any] = {}
+
+    def append(self, row: Row) -> int:
+        """The line of one iteration, in one write; returns its length."""
+        now = {name: plain(value) for name, value in row.attributes.items()}
+        line = {
+            "iteration": row.iteration,
+            "written_s": None if math.isnan(row.written_s) else row.written_s,
+            "attributes": {n: v for n, v in now.items() if self._said.get(n) != v},
+            "gone": [n for n in self._said if n not in now],
+            "tables": {name: plain(value) for name, value in row.tables.items()},
+            "spans": row.spans,
+            "arrays": {name: vars(part) for name, part in row.arrays.items()},
+        }
+        content = json.dumps(line, allow_nan=False, separators=(",", ":")).encode() + b"\n"
+        if os.write(self._descriptor, content) != len(content):
+            raise OSError("the log could not be written whole: is the disk full?")
+        self._said = now
+        return len(content)
+
+    def close(self) -> None:
+        os.close(self._descriptor)
+
+
+def plain(value: Any) -> Any:
+    """Text, a list of texts, or numbers, as JSON."""
+    if isinstance(value, str):
+        return value
+    if isinstance(value, (list, tuple)) and value and isinstance(value[0], str):
+        return list(value)
+    array = np.asarray(value)
+    if array.dtype.kind == "b":
+        array = array.astype(np.uint8)
+    dtype = checked_type(array.dtype, "attribute")
+    array = array.astype(dtype, copy=False)
+    about: dict[str, Any] = {"type": dtype.str, "shape": list(array.shape)}
+    if dtype.kind in "iu" or (dtype.kind == "f" and np.isfinite(array).all()):
+        return {**about, "values": array.ravel().tolist()}
+    return {**about, "hex": array.tobytes().hex()}
+
+
+# ---------------------------------------------------------------- reading
+
+
+class LogReader:
+    """Follows a log that may be growing; a line counts once its end is there."""
+
+    def __init__(self, root: Path) -> None:
+        self._file = (root / LOG).open("rb")
+        self._path, self._rest = root / LOG, b""
+        self.lines = 0  # read so far
+        self._attributes: dict[str, Any] = {}
+        self._whole: Iterator[bytes] = iter(())
+
+    @property
+    def torn(self) -> int:
+        """Bytes after the last whole line."""
+        return len(self._rest)
+
+    def next(self) -> Row | None:
+        """The next row, if it is there. Raises DataError on a line that is not one."""
+        line = next(self._whole, None)
+        while line is None:
+            new = self._file.read(READ_BYTES)
+            if not new:
+                return None
+            *whole, self._rest = (self._rest + new).split(b"\n")
+            self._whole = iter(whole)
+            line = next(self._whole, None)
+        self.lines += 1
+        try:
+            return self._row(json.loads(line))
+        except (
+            ValueError,
+            KeyError,
+            TypeError,
+            AttributeError,
+            OverflowError,
+            RecursionError,
+        ) as e:
+            raise DataError(f"{self._path}, line {self.lines}: damaged: {e!r}") from e
+
+    def _row(self, line: dict[str, Any]) -> Row:
+        gone = set(line["gone"])
+        self._attributes = {n: v for n, v in self._attributes.items() if n not in gone}
+        self._attributes |= {n: _value(v) for n, v in line["attributes"].items()}
+        spans = tuple(
+            tuple((_whole(start), _whole(count)) for start, count in span) for span in line["spans"]
+        )
+        return Row(
+            iteration=int(line["iteration"]),
+            written_s=math.nan if line["written_s"] is None else float(line["written_s"]),
+            attributes=self._attributes,
+            tables={n: np.asarray(_value(v)) for n, v in line["tables"].items()},
+            arrays={n: _part(p, len(spans)) for n, p in line["arrays"].items()},
+            spans=spans,
+        )
+
+    def close(self) -> None:
+        self._file.close()
+
+
+def _part(told: Mapping[str, Any], spans: int) -> Part:
+    at, span = int(told["at"]), int(told["spans"])
+    if at < 0 or not 0 <= span < spans:
+        raise ValueError(f"a part at {at} with spans {span} of {spans}")
+    return Part(array=safe_path(told["array"]), at=at, shape=_whole(told["shape"]), spans=span)
+
+
+def _whole(numbers: Any) -> tuple[int, ...]:
+    found = tuple(int(n) for n in numbers)
+    if any(n < 0 for n in found):
+        raise ValueError(f"negative: {found}")
+    return found
+
+
+def _value(told: Any) -> Any:
+    """The way back from `plain`."""
+    if isinstance(told, str):
+        return told
+    if isinstance(told, list):
+        return [str(text) for text in told]
+    dtype, shape = checked_type(told["type"], "attribute"), _whole(told["shape"])
+    if "hex" in told:
+        array = np.frombuffer(bytes.fromhex(told["hex"]), dtype)
+    else:
+        array = np.array(told["values"], dtype)
+    if array.size != math.prod(shape):
+        raise ValueError(f"{array.size} values of shape {shape}")
+    return array.reshape(shape)

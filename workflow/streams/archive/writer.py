@@ -1,0 +1,277 @@
+"""The writer's end of an archive: a folder that plain zarr opens, growing by whole iterations."""
+
+from __future__ import annotations
+
+import json
+import logging
+import math
+import time
+from collections.abc import Collection, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from workflow.errors import ConfigError, DataError, StreamError
+from workflow.streams.archive.array import Compression, GrowingArray, checked_type
+from workflow.streams.archive.log import NOTE, LogWriter, Part, Row, plain, safe_path
+from workflow.streams.openpmd.layout import lay_out, rank_table
+from workflow.streams.openpmd.schema import RANK_TABLE, GlobalArray, Layout
+from workflow.streams.openpmd.step import Span
+from workflow.streams.presence import WriterNote
+from workflow.streams.writer_context import Goodbye
+from workflow.types import Array, Frame, Missed, Series
+
+log = logging.getLogger(__name__)
+
+COMPRESSIONS = ("lz4", "zstd", "none")  # zstd: a tenth smaller for twice the time
+MARK = {"billow_archive": 1}  # in the root's attributes
+SETTLE_S = 1.0  # so far behind may zarr be in how long arrays are
+
+
+class ArchiveWriter(Goodbye):
+    """Puts whole iterations; see `StreamWriter`. The path must be new: an archive has one writer.
+
+    Only `close` says goodbye. As a context manager it closes after success and abandons after an
+    error. `parameters`: compression ("lz4", "zstd", "none"), level (1 to 9).
+    """
+
+    def __init__(
+        self, path: Path | str, series: Series | None, *, parameters: Mapping[str, str]
+    ) -> None:
+        self._root, self._series = Path(path), series
+        self._compression = _compression(parameters)
+        if self._root.exists():
+            raise ConfigError(
+                f"{path}: wanted a new path for the archive, this one is taken. Give another one, "
+                "or remove it."
+            )
+        self._arrays: dict[tuple[str, np.dtype[Any], tuple[int, ...] | None], GrowingArray] = {}
+        self._names: dict[Any, str] = {}
+        self._groups: set[Path] = set()  # that have their attributes
+        self._settled_at = -math.inf  # time.monotonic()
+        self._began = time.monotonic()
+        self._stats = dict.fromkeys(("iterations", "bytes", "bytes_on_disk", "blocked_s"), 0.0)
+        self._stats["last_iteration"] = -1.0
+        try:
+            self._root.parent.mkdir(parents=True, exist_ok=True)
+            self._root.mkdir()
+            _write_group(self._root, MARK)
+            self._iterations = GrowingArray(
+                self._root,
+                "iterations",
+                dtype=np.dtype("<u8"),
+                row=None,
+                expect=0,
+                compression=self._compression,
+                attributes={},
+            )
+            self._note = WriterNote(file=self._root / NOTE)
+            self._note.write("open")
+            self._log: LogWriter | None = LogWriter(self._root)
+        except OSError as e:
+            raise StreamError(f"{path}: cannot be opened for writing: {e}") from e
+
+    def put(self, frames: Sequence[Frame]) -> None:
+        """Keep one iteration; readers see it when this returns, and not before."""
+        assert self._series is not None, "frames are put with a series"
+        self.put_layout(lay_out(self._series, frames, "variable_based"))
+
+    def put_layout(self, layout: Layout, *, written_s: float | None = None) -> None:
+        """Keep one iteration as it is laid out, under the names of a variable-based series.
+
+        written_s: when it came, in seconds since 1970; NaN: nobody knows; default: now.
+        """
+        if self._log is None:
+            raise StreamError("the archive is closed; put is possible until close().")
+        began = time.monotonic()
+        for name, array in layout.variables.items():
+            checked_type(array.dtype, safe_path(name))
+        tables = {n: a for n, a in layout.variables.items() if _is_table(n, a)}
+        if layout.hosts:
+            tables[RANK_TABLE] = rank_table([host or "" for host in layout.hosts])
+        try:
+            arrays, spans = self._keep(layout, tables)
+            written = self._iterations.extend(np.array([layout.iteration], "<u8"))[1]
+            written += self._log.append(
+                Row(
+                    iteration=layout.iteration,
+                    written_s=time.time() if written_s is None else written_s,
+                    attributes=layout.attributes,
+                    tables={n: assembled(a) for n, a in tables.items()},
+                    arrays=arrays,
+                    spans=spans,
+                )
+            )
+            if time.monotonic() - self._settled_at > SETTLE_S:
+                self._settle()
+        except OSError as e:
+            self.abandon()
+            raise StreamError(f"{self._root}: cannot be written: {e}") from e
+        self._stats["iterations"] += 1
+        self._stats["last_iteration"] = float(layout.iteration)
+        self._stats["bytes_on_disk"] += written
+        self._stats["bytes"] += sum(
+            block.nbytes for array in layout.variables.values() for _, block in array.blocks
+        )
+        self._stats["blocked_s"] += time.monotonic() - began
+
+    def _keep(
+        self, layout: Layout, tables: Collection[str]
+    ) -> tuple[dict[str, Part], tuple[tuple[Span, ...], ...]]:
+        """Append the data of all variables but the tables; where it lies, and in which blocks."""
+        parts: dict[str, Part] = {}
+        known: dict[tuple[Span, ...], int] = {}
+        ordinal = int(self._stats["iterations"])
+        for name, variable in layout.variables.items():
+            if name in tables:
+                continue
+            span = tuple((start, block.shape) for start, block in variable.blocks)
+            where, array = self._array(name, variable, layout.attributes)
+            content = assembled(variable)
+            if len(variable.shape) == 1:
+                at, written = array.extend(content)
+            else:
+                at, written = array.put_row(ordinal, content)
+            self._stats["bytes_on_disk"] += written
+            parts[name] = Part(
+                array=where, at=at, shape=variable.shape, spans=known.setdefault(span, len(known))
+            )
+        return parts, tuple(known)
+
+    def _array(
+        self, name: str, variable: GlobalArray, attributes: Mapping[str, Any]
+    ) -> tuple[str, GrowingArray]:
+        """The array of a variable; one whose type or mesh is another now goes on in another."""
+        dtype = checked_type(variable.dtype, name)
+        row = None if len(variable.shape) == 1 else variable.shape
+        key = (name, dtype, row)
+        if key not in self._arrays:
+            path, taken = safe_path(name), set(self._names.values())
+            n = 2
+            while path in taken:
+                path, n = f"{safe_path(name)}.{n}", n + 1
+            self._names[key] = path
+            self._arrays[key] = GrowingArray(
+                self._root,
+                path,
+                dtype=dtype,
+                row=row,
+                expect=variable.shape[0],
+                compression=self._compression,
+                attributes=_below(name, attributes),
+            )
+            self._describe_groups(name, self._root / path, attributes)
+        return self._names[key], self._arrays[key]
+
+    def _describe_groups(self, name: str, folder: Path, attributes: Mapping[str, Any]) -> None:
+        """Give the groups above a new array their attributes, for those who read with plain zarr.
+
+        They, and those of arrays, are of the first iteration; the log has them of each.
+        """
+        while folder != self._root:
+            name, folder = name.rpartition("/")[0], folder.parent
+            if folder not in self._groups:
+                self._groups.add(folder)
+                mark = MARK if folder == self._root else {}
+                _write_group(folder, mark | _below(name, attributes))
+
+    def _settle(self) -> None:
+        """Have plain zarr see all that is there."""
+        for array in (self._iterations, *self._arrays.values()):
+            array.settle()
+        self._settled_at = time.monotonic()
+
+    def missed(self) -> Sequence[Missed]:
+        """None: an archive keeps every iteration."""
+        return ()
+
+    def stop_waiting(self) -> None:
+        """A disk is never waited for."""
+
+    def close(self) -> None:
+        """Say goodbye: readers then see ENDED."""
+        self._end("closed")
+
+    def abandon(self) -> None:
+        """Leave without a goodbye: readers then see PRODUCER_LOST. So does a killed process."""
+        self._end("abandoned")
+
+    def _end(self, how: str) -> None:
+        if self._log is not None:
+            self._log.close()
+            self._log = None
+            try:
+                self._settle()
+                self._note.write(how)
+            except OSError as e:  # its readers see PRODUCER_LOST when this process is gone
+                log.warning("%s: its end cannot be written: %s", self._root, e)
+
+    def stats(self) -> Mapping[str, float]:
+        """iterations, bytes, bytes_on_disk, blocked_s (in put), last_iteration, wall_s."""
+        return {**self._stats, "wall_s": time.monotonic() - self._began}
+
+
+def _compression(parameters: Mapping[str, str]) -> Compression:
+    unknown = set(parameters) - {"compression", "level"}
+    name, level = parameters.get("compression", "lz4"), parameters.get("level", "1")
+    if unknown or name not in COMPRESSIONS or level not in "123456789":
+        raise ConfigError(
+            f"archive: wanted compression of {', '.join(COMPRESSIONS)} and level 1 to 9, got "
+            f"{dict(parameters)}."
+        )
+    return Compression(name=name, level=int(level))
+
+
+def leave_out(layout: Layout) -> dict[str, str]:
+    """Take out of a layout what no archive can hold; its names, and why."""
+    reasons = {}
+    for name, array in list(layout.variables.items()):
+        try:
+            checked_type(array.dtype, safe_path(name))
+        except DataError as e:
+            reasons[name] = str(e)
+            del layout.variables[name]
+    for name, value in list(layout.attributes.items()):
+        try:
+            plain(value)
+        except DataError as e:
+            reasons[name] = str(e)
+            del layout.attributes[name]
+    return reasons
+
+
+def _is_table(name: str, array: GlobalArray) -> bool:
+    """Small, and kept in the log: patches, single numbers, meshes without a cell."""
+    no_cells = len(array.shape) > 1 and 0 in array.shape
+    return "/particlePatches/" in name or not array.shape or no_cells
+
+
+def _below(path: str, attributes: Mapping[str, Any]) -> dict[str, Any]:
+    """The attributes of a group or array as JSON has them; without what it has not."""
+    found = {n.rpartition("/")[2]: v for n, v in attributes.items() if n.rpartition("/")[0] == path}
+    plain = {n: v if isinstance(v, (str, list)) else np.asarray(v) for n, v in found.items()}
+    return {
+        name: value.tolist() if isinstance(value, np.ndarray) else value
+        for name, value in plain.items()
+        if not isinstance(value, np.ndarray)
+        or (value.dtype.kind in "iufb" and np.isfinite(value).all())
+    }
+
+
+def _write_group(folder: Path, attributes: Mapping[str, Any]) -> None:
+    about = {"zarr_format": 3, "node_type": "group", "attributes": attributes}
+    (folder / "zarr.json").write_text(json.dumps(about))
+
+
+def assembled(variable: GlobalArray) -> Array:
+    """A variable in one piece; where no block lies it is zero."""
+    dtype = variable.dtype.newbyteorder("<")
+    if len(variable.blocks) == 1 and variable.blocks[0][1].shape == variable.shape:
+        return np.ascontiguousarray(variable.blocks[0][1], dtype).reshape(variable.shape)
+    covered = sum(math.prod(block.shape) for _, block in variable.blocks)
+    make = np.empty if covered == math.prod(variable.shape) else np.zeros
+    whole = make(variable.shape, dtype)
+    for start, block in variable.blocks:
+        whole[tuple(slice(s, s + n) for s, n in zip(start, block.shape, strict=True))] = block
+    return whole

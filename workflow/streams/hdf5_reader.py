@@ -1,0 +1,272 @@
+"""The reader's end of a recording in HDF5 or JSON, read by openPMD-api in a process of its own.
+
+A finished file has no producer that could be lost: its state is RUNNING, then ENDED. A file that is
+cut off or damaged is a DataError of `poll`, whatever it does to the process that reads it; the
+next `poll` goes on with the next file, and the end is then PRODUCER_LOST and not ENDED. Nothing is
+followed: a series is the files that are there when it is opened.
+"""
+
+from __future__ import annotations
+
+import logging
+import socket
+import subprocess
+import time
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, field
+from importlib.util import find_spec
+from multiprocessing.connection import Connection
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from workflow.errors import ConfigError, DataError, StreamError, StreamTimeout
+from workflow.streams.openpmd.iteration import Iteration
+from workflow.streams.openpmd.step import Notices, Span, software_of
+from workflow.streams.series_files import files_of
+from workflow.types import Array, StreamState
+from workflow.utils.install import install_command
+from workflow.utils.processes import PYTHON, python_environment
+
+log = logging.getLogger(__name__)
+
+PAUSE_S = 0.02  # between looks for a file that is not there yet
+ANSWER_S = 30.0  # a damaged file may have its reader run in circles
+DATA_S = 300.0  # for the data of one iteration
+
+
+@dataclass(kw_only=True)
+class Contents:
+    """What an iteration holds, under the full names that ADIOS2 would show."""
+
+    number: int
+    base: str
+    variables: dict[str, tuple[int, ...]] = field(default_factory=dict)  # name -> shape
+    itemsizes: dict[str, int] = field(default_factory=dict)  # of the variables
+    attributes: dict[str, Any] = field(default_factory=dict)
+    hosts: list[str] = field(default_factory=list)
+
+
+class Room:
+    """Our end of the process that knows openPMD-api; started when first asked."""
+
+    def __init__(self) -> None:
+        if find_spec("openpmd_api") is None:
+            raise ConfigError(
+                "engines hdf5 and json: wanted the package openpmd-api, got none. Install it: "
+                f"Run: {install_command('hdf5')}"
+            )
+        self._process: subprocess.Popen[bytes] | None = None
+
+    def _start(self) -> None:
+        ours, theirs = socket.socketpair()
+        with theirs:
+            self._process = subprocess.Popen(
+                [*PYTHON, "-m", "workflow.streams.hdf5_main", str(theirs.fileno())],
+                stdin=subprocess.DEVNULL,
+                stdout=subprocess.DEVNULL,
+                stderr=subprocess.DEVNULL,
+                pass_fds=[theirs.fileno()],
+                env=python_environment(),
+            )
+        self._connection = Connection(ours.detach())
+
+    def ask(self, *request: Any, within_s: float = ANSWER_S) -> Any:
+        """The answer without its first word. Raises DataError with what went wrong."""
+        if self._process is None:
+            self._start()
+        try:
+            self._connection.send(request)
+            if not self._connection.poll(within_s):
+                raise DataError(f"nothing was read within {within_s:g} s: {self._end()}")
+            word, *answer = self._connection.recv()
+        except (EOFError, OSError) as e:
+            raise DataError(f"reading it killed the process that did: {self._end()}") from e
+        if word == "error":
+            raise DataError(" ".join(str(answer[0]).split())[:300])
+        return answer[0] if answer else None
+
+    def arrays(self, wanted: Sequence[tuple[str, Span]]) -> list[Array]:
+        """Parts of variables."""
+        told = self.ask("fetch", list(wanted), within_s=DATA_S)
+        arrays = [np.zeros(shape, dtype) for shape, dtype in told]
+        try:
+            for array in arrays:
+                if array.size:
+                    self._connection.recv_bytes_into(array.reshape(-1).view(np.uint8).data)
+        except (EOFError, OSError) as e:
+            raise DataError(f"reading it killed the process that did: {self._end()}") from e
+        return arrays
+
+    def _end(self) -> str:
+        """Take the process down, if it is still there; how it ended."""
+        process, self._process = self._process, None
+        if process is None:
+            return "it was gone"
+        self._connection.close()
+        try:
+            code = process.wait(1.0)  # it is on its way, or it runs in circles
+        except subprocess.TimeoutExpired:
+            process.kill()
+            process.wait()
+            return "it did not answer"
+        return f"killed by signal {-code}" if code < 0 else f"exit code {code}"
+
+    def close(self) -> None:
+        """The process ends when nobody is at the other end."""
+        if self._process is not None:
+            self._end()
+
+
+class ApiStep:
+    """One iteration that the room holds open; see `step.Step`."""
+
+    def __init__(self, room: Room, contents: Contents) -> None:
+        self._room, self._contents = room, contents
+        self.bytes_read = 0
+
+    def variables(self) -> Collection[str]:
+        return self._contents.variables.keys()
+
+    def attributes(self) -> Collection[str]:
+        return self._contents.attributes.keys()
+
+    def attribute(self, name: str) -> Any:
+        return self._contents.attributes.get(name)
+
+    def shape(self, variable: str) -> tuple[int, ...]:
+        return self._contents.variables[variable]
+
+    def itemsize(self, variable: str) -> int:
+        return self._contents.itemsizes[variable]
+
+    def spans(self, variable: str) -> list[Span]:
+        spans: list[Span] = self._room.ask("spans", variable)
+        return spans
+
+    def writers(self, variable: str) -> list[int]:
+        return []
+
+    def fetch(self, wanted: Sequence[tuple[str, Span]]) -> list[Array]:
+        if missing := [name for name, _ in wanted if name not in self._contents.variables]:
+            raise DataError(f"missing: {missing[0]}")
+        arrays = self._room.arrays(wanted) if wanted else []
+        self.bytes_read += sum(a.nbytes for a in arrays)
+        return arrays
+
+
+class ApiReader:
+    """One consumer's end; see `StreamReader`. Holds one iteration at a time."""
+
+    def __init__(self, engine: str, path: Path | str, *, name: str, deadline_s: float) -> None:
+        self.name = name
+        self._room, self._notices = Room(), Notices(name)
+        self._files = self._wait(engine, Path(path), deadline_s)
+        self._file: Path | None = None
+        self._step: ApiStep | None = None
+        self._held: Iteration | None = None
+        self._state = StreamState.RUNNING
+        self._damaged = False
+        self._stats = dict.fromkeys(("iterations", "bytes_read", "gaps"), 0.0)
+        self._stats["last_iteration"] = -1.0
+
+    def _wait(self, engine: str, path: Path, deadline_s: float) -> list[Path]:
+        ends = time.monotonic() + deadline_s
+        while True:
+            try:
+                files = files_of(path, engine) or ([path] if path.exists() else [])
+            except DataError:
+                files = []  # none of this pattern yet
+            if files:
+                return files
+            if time.monotonic() > ends:
+                raise StreamTimeout(
+                    f"stream '{self.name}': wanted a file at {path} within {deadline_s} s, got "
+                    "none. Check the path."
+                )
+            time.sleep(PAUSE_S)
+
+    def poll(self) -> Iteration | None:
+        """The next iteration. Raises DataError where a file cannot be read."""
+        if self._held is not None:
+            raise StreamError(
+                f"{self.name}: iteration {self._held.iteration} is still held; release() it before "
+                "the next poll()."
+            )
+        while self._state is StreamState.RUNNING:
+            if self._file is None and not self._next_file():
+                return None
+            contents = self._ask("next")
+            if contents is None:
+                self._file = None
+                continue
+            try:
+                self._step = ApiStep(self._room, contents)
+                self._held = Iteration(
+                    self._step,
+                    stream=self.name,
+                    number=contents.number,
+                    base=contents.base,
+                    hosts=contents.hosts,
+                    on_release=self._released,
+                    notices=self._notices,
+                    fresh=True,
+                )
+            except (ValueError, KeyError, TypeError) as e:
+                self._released()
+                raise DataError(
+                    f"{self.name}: iteration {contents.number} is not laid out as openPMD asks: {e}"
+                ) from e
+            self._stats["iterations"] += 1
+            self._stats["last_iteration"] = float(contents.number)
+            return self._held
+        return None
+
+    def _next_file(self) -> bool:
+        if not self._files:
+            self._state = StreamState.PRODUCER_LOST if self._damaged else StreamState.ENDED
+            self._room.close()
+            return False
+        self._file = self._files.pop(0)
+        self._ask("open", str(self._file))
+        return True
+
+    def _ask(self, *request: Any) -> Any:
+        try:
+            return self._room.ask(*request)
+        except DataError as e:
+            file, self._file, self._damaged = self._file, None, True
+            raise DataError(
+                f"stream '{self.name}': {file} cannot be read by openPMD-api: {e}. Is it whole, "
+                "and an openPMD file?"
+            ) from e
+
+    def _released(self) -> None:
+        step, self._held, self._step = self._step, None, None
+        if step is not None:
+            self._stats["bytes_read"] += step.bytes_read
+            try:
+                self._room.ask("release")
+            except DataError as e:
+                log.warning("%s: %s: %s", self.name, self._file, e)
+                self._file, self._damaged = None, True
+
+    def software(self) -> tuple[str, str]:
+        """Name and version of what wrote the iteration that is held."""
+        return software_of(self._step, self.name)
+
+    def state(self) -> StreamState:
+        """After the last poll."""
+        return self._state
+
+    def close(self) -> None:
+        """Leave the recording; a held iteration is released."""
+        if self._held is not None:
+            self._held.release()
+        self._room.close()
+
+    def stats(self) -> Mapping[str, float]:
+        """iterations, bytes_read, gaps (always 0), last_iteration (-1: none)."""
+        now = 0 if self._step is None else self._step.bytes_read
+        return {**self._stats, "bytes_read": self._stats["bytes_read"] + now}

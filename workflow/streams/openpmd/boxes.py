@@ -1,0 +1,234 @@
+"""The boxes of an openPMD iteration, and which particles lie in each.
+
+From the particle patches where a species has right ones; else from the blocks in which a mesh was
+written; else from those of a species, which then lie nowhere in particular. A species without
+right patches is divided by its blocks, if there is one for each box. If not, nobody can say whose
+particles they are without reading them: the whole iteration is then one box.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+import numpy as np
+
+from workflow.errors import DataError
+from workflow.streams.openpmd.contents import Contents
+from workflow.streams.openpmd.meshes import Lattice, Meshes
+from workflow.streams.openpmd.schema import AXES, OFF_GRID, PATCHES, RANK
+from workflow.streams.openpmd.step import Span
+from workflow.types import Box
+
+Part = tuple[int, int]  # first particle, how many
+
+
+@dataclass(frozen=True, kw_only=True)
+class Boxes:
+    """`parts`: of a species, the particles of each box; `axes`: of offsets, None if not known."""
+
+    boxes: tuple[Box, ...]
+    axes: tuple[str, ...] | None
+    parts: dict[str, list[Part]]
+
+    def particles(self, species: str, component: str) -> list[Part]:
+        """Start and count of each box's particles. Raises DataError if nobody can say."""
+        if species not in self.parts:
+            raise DataError(
+                f"{component}: {species} has no valid patches and not one block for each of "
+                f"{len(self.boxes)} boxes: whose particles they are is not known"
+            )
+        return self.parts[species]
+
+
+@dataclass(frozen=True, kw_only=True)
+class Patches:
+    """Right particle patches of one species."""
+
+    axes: tuple[str, ...]
+    spans: list[Span]  # of the boxes, x, y(, z)
+    parts: list[Part]
+
+
+def find_boxes(meshes: Meshes, hosts: Sequence[str]) -> Boxes:
+    """The boxes of an iteration; `hosts` are those of the ranks, if the stream says so."""
+    contents = meshes.contents
+    patches = {k: p for k in sorted(contents.patched) if (p := patches_of(contents, k))}
+    first = next(iter(patches.values()), None)
+    axes: tuple[str, ...] | None
+    if first is not None:
+        spans, axes = first.spans, first.axes
+    else:
+        spans, axes, writers = _of_meshes(meshes)
+        written = [k for k in contents.species() if contents.components_of(k)]
+        if spans and not all(_blocks(contents, k, len(spans), writers) for k in written):
+            contents.notice(
+                "whole",
+                f"a species has other blocks than the mesh, and no right {PATCHES} say whose "
+                "particles they are: the whole iteration is one box. Have the code write patches.",
+            )
+            low = np.min([start for start, _ in spans], axis=0)
+            high = np.max([np.add(*span) for span in spans], axis=0)
+            spans = [(tuple(low.tolist()), tuple((high - low).tolist()))]
+        spans = spans or _of_species(contents)
+    parts = {}
+    for kind in contents.species():
+        own = patches.get(kind)
+        part = _in_order(own, spans, axes) if own is not None and axes is not None else None
+        if own is not None and part is None:
+            contents.notice(
+                f"other {kind}",
+                f"{PATCHES} of {kind} name other boxes than those of {next(iter(patches))}; "
+                "ignored",
+            )
+        part = part or _blocks(contents, kind, len(spans))
+        if part is not None:
+            parts[kind] = part
+    named = list(hosts) if len(hosts) == len(spans) else [""] * len(spans)
+    told = bool(parts) and set(contents.species()) <= parts.keys()
+    boxes = tuple(
+        Box(
+            index=i,
+            offset=offset,
+            extent=extent,
+            host=named[i] or None,
+            particles=sum(part[i][1] for part in parts.values()) if told else None,
+        )
+        for i, (offset, extent) in enumerate(spans)
+    )
+    return Boxes(boxes=boxes, axes=axes, parts=parts)
+
+
+def _in_order(own: Patches, spans: list[Span], axes: tuple[str, ...]) -> list[Part] | None:
+    """The particles of each box, if the patches are of just these boxes, in whatever order."""
+    if own.axes != axes or sorted(own.spans) != sorted(spans) or len(set(spans)) != len(spans):
+        return own.parts if own.axes == axes and own.spans == spans else None
+    place = {span: i for i, span in enumerate(own.spans)}
+    return [own.parts[place[span]] for span in spans]
+
+
+def patches_of(contents: Contents, species: str) -> Patches | None:
+    """Boxes and particle ranges that the patches of a species tell, if they are right."""
+    try:
+        return _right(contents, species)
+    except (DataError, ValueError) as e:
+        contents.notice(
+            f"patches {species}",
+            f"{PATCHES} of {species} are ignored ({e}); boxes are taken from the blocks of "
+            "variables",
+        )
+        return None
+
+
+def _right(contents: Contents, species: str) -> Patches | None:
+    folder = f"{contents.base}{contents.particles_path}{species}/{PATCHES}/"
+    axes = tuple(a for a in AXES if f"{folder}offset/{a}" in contents.step.variables())
+    if not axes:
+        raise DataError("they have no offset/x")
+    names = [folder + n for n in ("numParticles", "numParticlesOffset")]
+    names += [f"{folder}{n}/{a}" for n in ("offset", "extent") for a in axes]
+    columns = [np.atleast_1d(column) for column in contents.whole(names)]
+    for name, column in zip(names, columns, strict=True):
+        whole = column.dtype.kind in "iu"
+        if not whole and (column.dtype.kind != "f" or not np.array_equal(np.rint(column), column)):
+            raise DataError(f"{name} has values that are no whole numbers")
+        if column.ndim != 1 or len(column) != len(columns[0]):
+            raise DataError(f"columns of {[c.shape for c in columns]} patches")
+    sizes, starts, *places = (column.astype(np.int64) for column in columns)
+    total = contents.count(species)
+    if int(sizes.sum()) != total:
+        raise DataError(f"they sum to {sizes.sum()} particles of {total}")
+    parts = [(int(s), int(n)) for s, n in zip(starts, sizes, strict=True)]
+    if not _covers(parts, total):
+        raise DataError(f"they overlap or leave gaps: (start, count) {parts[:4]} of {total}")
+    if not parts:
+        return None
+    offsets = np.array(places[: len(axes)], np.int64).reshape(len(axes), -1).T.tolist()
+    extents = np.array(places[len(axes) :], np.int64).reshape(len(axes), -1).T.tolist()
+    if any(n < 0 for extent in extents for n in extent):
+        raise DataError("a box has a negative extent")
+    spans = [(tuple(o), tuple(e)) for o, e in zip(offsets, extents, strict=True)]
+    return Patches(axes=axes, spans=spans, parts=parts)
+
+
+def _covers(parts: Sequence[Part], total: int) -> bool:
+    """Whether the parts are all particles, each once."""
+    at = 0
+    for start, count in sorted((s, n) for s, n in parts if n):
+        if start != at or count < 0:
+            return False
+        at += count
+    return at == total and all(n >= 0 for _, n in parts)
+
+
+def _blocks(
+    contents: Contents, species: str, boxes: int, writers: Sequence[int] = ()
+) -> list[Part] | None:
+    """One part for each box: of the blocks of a species, in their order.
+
+    `writers`: the rank that wrote each box; others may not have written its particles.
+    """
+    total = contents.count(species)
+    if boxes == 1 or total == 0:
+        return [(0, total if i == 0 else 0) for i in range(boxes)]
+    for component in contents.components_of(species):
+        spans = contents.step.spans(contents.full(component))
+        if contents.shape(component) != (total,) or not spans:
+            continue
+        parts = [(start[0], count[0]) for start, count in spans]
+        theirs = contents.step.writers(contents.full(component))
+        same = len(parts) == boxes and (theirs == list(writers) or not theirs or not writers)
+        return parts if same and _covers(parts, total) else None
+    return None
+
+
+def _of_meshes(meshes: Meshes) -> tuple[list[Span], tuple[str, ...] | None, list[int]]:
+    """Blocks of the mesh with the most dimensions, then the most cells; its axes; its writers."""
+    contents = meshes.contents
+    best: tuple[str, Lattice] | None = None
+    for mesh in sorted(contents.meshes):
+        component, lattice = meshes.first(mesh)
+        if lattice is None or (best is not None and lattice.size <= best[1].size):
+            continue
+        if component not in contents.constants and contents.step.spans(contents.full(component)):
+            best = component, lattice
+    if best is None:
+        return _rows(contents), None, []
+    component, lattice = best
+    blocks = contents.step.spans(contents.full(component))
+    ranks = contents.step.writers(contents.full(component))
+    spans, writers = [], []
+    for i, (start, count) in enumerate(blocks):
+        if len(start) == len(count) == len(lattice.turn) and all(count):
+            low = np.array([start[axis] for axis in lattice.turn]) + lattice.corner
+            cells = tuple(count[axis] for axis in lattice.turn)
+            spans.append((tuple(low[::-1].tolist()), cells[::-1]))
+            writers += ranks[i : i + 1]
+    return spans, lattice.axes[::-1], writers
+
+
+def _rows(contents: Contents) -> list[Span]:
+    """Of a stream of nothing but lists by rank, such as radiation: a box for each row."""
+    if any(contents.components_of(kind) for kind in contents.species()):
+        return []
+    for mesh in sorted(contents.meshes):
+        if OFF_GRID.get(mesh, ("",))[0] == RANK:
+            return [((), ()) for _ in range(contents.shape(contents.records[mesh][0])[0])]
+    return []
+
+
+def _of_species(contents: Contents) -> list[Span]:
+    """One box per block of the first particle variable; where it lies is not known."""
+    for kind in contents.species():
+        for component in contents.components_of(kind):
+            spans = contents.step.spans(contents.full(component))
+            if not spans:
+                continue
+            parts = [(start[0], count[0]) for start, count in spans]
+            if len(parts) > 1 and _covers(parts, contents.count(kind)):
+                ranks = contents.step.writers(contents.full(component))
+                species = contents.species()
+                agree = all(_blocks(contents, k, len(parts), ranks) for k in species)
+                return [((), ())] * (len(parts) if agree else 1)
+            break
+    return [((), ())]

@@ -1,0 +1,264 @@
+"""What one openPMD iteration has: its records, their shapes and units. Pure; see `Step`.
+
+Nothing is remembered from earlier iterations, because shapes, counts, records and species may
+change in every one. What does not fit is named and left out, and the rest is read.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from copy import copy
+from typing import Any
+
+import numpy as np
+
+from workflow.errors import DataError
+from workflow.streams.openpmd.schema import JSON_SUFFIX, PATCHES
+from workflow.streams.openpmd.step import (
+    Notices,
+    Step,
+    attribute_of,
+    is_marked,
+    number_of,
+    path_of,
+    vector_of,
+)
+from workflow.types import DIMENSIONLESS, Array, Unit
+
+
+class Contents:
+    """Records by name, as in a Frame: "e/momentum", "E"; components "e/momentum/x", "E/x".
+
+    `fresh`: nothing can have been left over from earlier steps.
+    """
+
+    def __init__(
+        self, step: Step, *, base: str, iteration: int, notices: Notices, fresh: bool
+    ) -> None:
+        self.step, self.base, self.iteration = step, base, iteration
+        self._notices, self._fresh = notices, fresh
+        self.meshes_path = path_of(step.attribute("/meshesPath"), "meshes/")
+        self.particles_path = path_of(step.attribute("/particlesPath"), "particles/")
+        self.records: dict[str, list[str]] = {}
+        self.meshes: set[str] = set()
+        self.patched: set[str] = set()  # species with particle patches
+        self.constants: dict[str, Array] = {}  # component -> value ()
+        self._shapes: dict[str, tuple[int, ...]] = {}
+        self._list_variables()
+        self._list_constants()
+        self._leave_out_namesakes()
+        self._units: dict[str, Unit] = {}
+        self._species = {kind: self._variables_of(kind) for kind in self._kinds()}
+        self._counts = {kind: self._count(kind) for kind in self._species}
+
+    def again(self, step: Step, *, iteration: int) -> Contents:
+        """What the next iteration has, if only sizes and times are other ones: step.alike()."""
+        new = copy(self)
+        new.step, new.iteration = step, iteration
+        new._shapes = {
+            c: step.shape(self.full(c))
+            if c not in self.constants
+            else self._constant_shape(step, c)
+            for c in self._shapes
+        }
+        new._counts = {kind: new._count(kind) for kind in self._species}
+        return new
+
+    def _constant_shape(self, step: Step, component: str) -> tuple[int, ...]:
+        name = f"{self.full(component)}/shape"
+        return tuple(int(n) for n in vector_of(step.attribute(name), name=name))
+
+    # ------------------------------------------------------------ what is there
+
+    def _list_variables(self) -> None:
+        for variable in sorted(self.step.variables()):
+            found = self.placed(variable)
+            if found is None:
+                continue
+            path, mesh = found
+            shape = self.step.shape(variable)
+            if not mesh and f"/{PATCHES}/" in path:
+                self.patched.add(path.split("/")[0])
+            elif not mesh and len(shape) != 1:
+                self.notice(
+                    path,
+                    f"{path} has shape {shape}: a particle record has one axis. It is left out.",
+                )
+            else:
+                self._add(path, shape, mesh=mesh)
+
+    def placed(self, full: str) -> tuple[str, bool] | None:
+        """Path below meshes or particles, and which; None for anything else."""
+        if not full.startswith(self.base):
+            return None
+        path = full[len(self.base) :]
+        roots = [(self.meshes_path, True), (self.particles_path, False)]
+        inside = [(len(root), root, mesh) for root, mesh in roots if path.startswith(root)]
+        if not inside:
+            return None
+        _, root, mesh = max(inside)
+        path = path[len(root) :]
+        depth = path.count("/")
+        if mesh:
+            return (path, True) if depth <= 1 else None
+        return (path, False) if depth in (1, 2) or f"/{PATCHES}/" in path else None
+
+    def _list_constants(self) -> None:
+        """Constant components have no variable, only the attributes `value` and `shape`."""
+        species = {r.split("/")[0] for r in self.records if r not in self.meshes} | self.patched
+        for name in sorted(self.step.attributes()):
+            if not name.endswith("/value"):
+                continue
+            full = name[: -len("/value")]
+            found = self.placed(full)
+            shape = self.step.attribute(f"{full}/shape")
+            if found is None or shape is None or f"/{PATCHES}" in found[0]:
+                continue
+            path, mesh = found
+            if path in self._shapes or not self._is_current(full, path, mesh, species):
+                continue  # a variable of this step, or a constant of another one
+            value = np.asarray(self.step.attribute(name))
+            if value.size != 1 or value.dtype.kind not in "iufcb":
+                self.notice(
+                    path, f"{path} is constant, but no number: {value.tolist()!r}. It is left out."
+                )
+                continue
+            self.constants[path] = value.reshape(())
+            lengths = vector_of(shape, name=f"{full}/shape")
+            self._add(path, tuple(int(n) for n in lengths), mesh=mesh)
+
+    def _is_current(self, full: str, path: str, mesh: bool, species: set[str]) -> bool:
+        """Whether a constant is of this step: attributes of earlier steps stay visible.
+
+        Below a number they are of that iteration, whatever the group table says: in BP4 it is that
+        of the last step from the start.
+        """
+        if self.base.rstrip("/").rpartition("/")[2].isdigit():
+            return True
+        marked = is_marked(self.step, full, self.base)
+        if marked is not None:
+            return marked
+        return mesh or self._fresh or path.split("/")[0] in species
+
+    def _add(self, component: str, shape: tuple[int, ...], *, mesh: bool) -> None:
+        parts = component.split("/")
+        record = parts[0] if mesh else "/".join(parts[:2])
+        if mesh:
+            self.meshes.add(record)
+        self._shapes[component] = shape
+        self.records.setdefault(record, []).append(component)
+
+    def _leave_out_namesakes(self) -> None:
+        """A mesh with the name of a species cannot be told from it in a Frame."""
+        for mesh in self.meshes & {r.split("/")[0] for r in self.records if "/" in r}:
+            self.notice(mesh, f"the mesh '{mesh}' has the name of a species and is left out.")
+            self.meshes.discard(mesh)
+            for component in self.records.pop(mesh):
+                self.constants.pop(component, None)
+                if component not in {c for cs in self.records.values() for c in cs}:
+                    del self._shapes[component]
+
+    def species(self) -> list[str]:
+        """Names of species with records, in order."""
+        return list(self._species)
+
+    def components_of(self, species: str) -> list[str]:
+        """Components of a species that have a variable."""
+        return self._species.get(species, [])
+
+    def _kinds(self) -> list[str]:
+        return sorted({r.split("/")[0] for r in self.records if r not in self.meshes})
+
+    def _variables_of(self, species: str) -> list[str]:
+        return [
+            c
+            for r in sorted(self.records)
+            if r not in self.meshes and r.split("/")[0] == species
+            for c in self.records[r]
+            if c not in self.constants
+        ]
+
+    # ------------------------------------------------------------ how much
+
+    def shape(self, component: str) -> tuple[int, ...]:
+        """Global shape of a component, variable or constant."""
+        return self._shapes[component]
+
+    def count(self, species: str) -> int:
+        """Particles of a species."""
+        return self._counts.get(species, 0)
+
+    def _count(self, species: str) -> int:
+        """What most variables say, and of constants only if there are none."""
+        variables = self.components_of(species)
+        lengths = [self.shape(c)[0] for c in variables]
+        if not lengths:
+            said = [self.shape(c) for c in self.constants if self._is_of(c, species)]
+            lengths = [int(np.prod(shape)) for shape in said]
+        return max(sorted(set(lengths)), key=lengths.count)
+
+    def _is_of(self, component: str, species: str) -> bool:
+        return component.split("/")[0] == species and not self.is_mesh(component)
+
+    # ------------------------------------------------------------ names, attributes
+
+    def is_mesh(self, component: str) -> bool:
+        return component.split("/")[0] in self.meshes
+
+    def full(self, component: str) -> str:
+        """The whole path of a component."""
+        return self.base + self._root(component) + component
+
+    def _root(self, component: str) -> str:
+        return self.meshes_path if self.is_mesh(component) else self.particles_path
+
+    def record(self, component: str) -> str:
+        """The whole path of the record of a component."""
+        parts = component.split("/")
+        name = parts[0] if self.is_mesh(component) else "/".join(parts[:2])
+        return self.base + self._root(component) + name
+
+    def vector(self, name: str) -> Array:
+        """An attribute by its whole path as numbers (n,)."""
+        return vector_of(self.step.attribute(name), name=name)
+
+    def number(self, name: str, otherwise: float) -> float:
+        """An attribute by its whole path as a number."""
+        return number_of(self.step.attribute(name), otherwise, name=name)
+
+    def unit(self, component: str) -> Unit:
+        """Of one component, from the attributes of this iteration."""
+        if component not in self._units:
+            self._units[component] = self._unit(component)
+        return self._units[component]
+
+    def _unit(self, component: str) -> Unit:
+        record = self.record(component)
+        dimension = self.vector(f"{record}/unitDimension")
+        return Unit(
+            si=self.number(f"{self.full(component)}/unitSI", 1.0),
+            dimension=tuple(dimension.tolist()) if len(dimension) == 7 else DIMENSIONLESS,
+            macro_weighted=bool(self.number(f"{record}/macroWeighted", 0.0)),
+            weighting_power=self.number(f"{record}/weightingPower", 0.0),
+            time_offset=self.number(f"{record}/timeOffset", 0.0),
+        )
+
+    def below(self) -> Mapping[str, Any]:
+        """All attributes of this iteration by name without base path, lists restored."""
+        start = len(self.base)
+        names = sorted(n for n in self.step.attributes() if n.startswith(self.base))
+        return {n[start:]: attribute_of(self.step, n) for n in names if not n.endswith(JSON_SUFFIX)}
+
+    def notice(self, about: str, words: str) -> None:
+        """Warn once in a stream."""
+        self._notices.say(about, words, iteration=self.iteration)
+
+    def whole(self, variables: list[str]) -> list[Array]:
+        """Small variables by their whole paths."""
+        there = self.step.variables()
+        if missing := [v for v in variables if v not in there]:
+            raise DataError(f"missing: {missing[0]}")
+        shapes = [self.step.shape(v) for v in variables]
+        return self.step.fetch(
+            [(v, ((0,) * len(s), s)) for v, s in zip(variables, shapes, strict=True)]
+        )

@@ -1,0 +1,318 @@
+"""One openPMD iteration as a reader sees it: boxes, records, units, and what to transfer.
+
+Pure: the engine stands behind `Step`. What the iteration has is in `Contents`, where its boxes
+lie in `find_boxes`, and how meshes are cut in `meshes`.
+
+An iteration as it stands, laid out to be written again: what recordings keep and replays put.
+
+A frame has what a transform can use of one box, in one order of axes. Here every variable keeps its
+type and the blocks that it was written in, and every attribute its value, whatever they mean: so a
+reader finds in the copy what it found in the original. Only the encoding is another one: names are
+those of a variable-based series.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from dataclasses import dataclass
+
+import numpy as np
+
+from workflow.errors import DataError, StreamError
+from workflow.ranges import Draw, Ranges
+from workflow.streams.openpmd.boxes import find_boxes
+from workflow.streams.openpmd.contents import Contents
+from workflow.streams.openpmd.meshes import Lattice, Meshes, check_places
+from workflow.streams.openpmd.schema import (
+    JSON_SUFFIX,
+    PATCHES,
+    RANK_TABLE,
+    SNAPSHOT,
+    GlobalArray,
+    Layout,
+    base_path,
+    encoding_attributes,
+    record_of,
+)
+from workflow.streams.openpmd.series import series_of
+from workflow.streams.openpmd.step import Notices, Span, Step, attribute_of
+from workflow.types import Array, Box, Dropped, Frame, Key, Series, Unit
+
+BOOLEAN = "__is_boolean__"  # before an attribute's name: openPMD-api's mark of one that is a truth
+BOOKKEEPING = ("__openPMD_", "__billow_")  # attributes that every writer makes anew
+BASE = base_path("variable_based", 0)
+
+
+@dataclass(frozen=True, kw_only=True)
+class Piece:
+    """What of a component is read for a box, and how to hand it on; see `Meshes.part`."""
+
+    spans: Sequence[Span]  # several only of particles
+    how: Lattice | bool = False
+    constant: Array | None = None
+
+    def hand_on(self, transferred: Iterator[Array]) -> Array:
+        """What was transferred as a frame has it; a constant is not."""
+        if self.constant is not None:
+            array: Array = np.broadcast_to(self.constant, self.spans[0][1])
+        else:
+            parts = [next(transferred) for _ in self.spans]
+            array = parts[0] if len(parts) == 1 else np.concatenate(parts)
+        if isinstance(self.how, Lattice):
+            return self.how.turned(array)
+        row: Array = array[0] if self.how else array
+        return row
+
+
+class Iteration:
+    """An `Arrival`: one iteration that the engine holds open."""
+
+    def __init__(
+        self,
+        step: Step,
+        *,
+        stream: str,
+        number: int,
+        base: str,
+        hosts: Sequence[str],
+        on_release: Callable[[], None],
+        notices: Notices,
+        fresh: bool,
+        like: Contents | None = None,  # those of the last iteration, if only sizes are other ones
+    ) -> None:
+        self._step, self._stream = step, stream
+        self._on_release: Callable[[], None] | None = on_release
+        self.iteration, self.hosts = number, tuple(hosts)
+        self.contents = (
+            Contents(step, base=base, iteration=number, notices=notices, fresh=fresh)
+            if like is None
+            else like.again(step, iteration=number)
+        )
+        self.meshes = Meshes(self.contents)
+        unit_s = self.contents.number(base + "timeUnitSI", 1.0)
+        self.time_s = self.contents.number(base + "time", float(number)) * unit_s
+        self.dt_s = self.contents.number(base + "dt", 1.0) * unit_s
+        self._found = find_boxes(self.meshes, hosts)
+        self.boxes = self._found.boxes
+
+    def offers(self) -> tuple[str, ...]:
+        """Records of this very iteration."""
+        return tuple(sorted(self.contents.records))
+
+    def series(self) -> Series:
+        """What holds for all iterations, as far as this one tells."""
+        return series_of(self, "", "")
+
+    def size(self) -> int:
+        """Bytes of all records; constant components take none."""
+        there = {c for components in self.contents.records.values() for c in components}
+        return sum(
+            math.prod(self.contents.shape(c)) * self._step.itemsize(self.contents.full(c))
+            for c in there - self.contents.constants.keys()
+        )
+
+    def read(
+        self, boxes: Sequence[Box], records: Sequence[str], draw: Draw | None = None
+    ) -> list[Frame | Dropped]:
+        """The named records of some boxes, copied out; one transfer for all of them."""
+        if self._on_release is None:
+            raise StreamError(
+                f"{self._stream}: iteration {self.iteration} is released; read before release()."
+            )
+        components, missing = self._choose(records)
+        if missing:
+            return [self._dropped(box, f"missing: {missing}") for box in boxes]
+        plans: list[dict[str, Piece] | Dropped] = []
+        try:
+            units = {c: self.contents.unit(c) for c in components}
+            plans = [self._plan(components, box, draw) for box in boxes]
+            arrays = iter(self._step.fetch(list(self._wanted(plans))))
+        except DataError as e:
+            return [self._dropped(box, f"unreadable: {e}") for box in boxes]
+        return [
+            plan if isinstance(plan, Dropped) else self._frame(box, plan, arrays, units)
+            for box, plan in zip(boxes, plans, strict=True)
+        ]
+
+    def _choose(self, records: Sequence[str]) -> tuple[list[str], str]:
+        """Components of the records, and the first record that is not there."""
+        there = self.contents.records
+        components: list[str] = []
+        for record in records:
+            whole = there.get(record)
+            if whole is None and record in there.get(record.rsplit("/", 1)[0], ()):
+                whole = [record]
+            if whole is None:
+                return [], record
+            components += [c for c in whole if c not in components]
+        return components, ""
+
+    def _plan(
+        self, components: Sequence[str], box: Box, draw: Draw | None
+    ) -> dict[str, Piece] | Dropped:
+        drawn: dict[str, Ranges | None] = {}
+        try:
+            if draw is not None:
+                key = Key(self._stream, self.iteration, box.index)
+                particles = self._particles(components, box)
+                drawn = {kind: draw(key, kind, count) for kind, count in particles.items()}
+            return {c: self._piece(c, box, drawn.get(c.split("/")[0])) for c in components}
+        except DataError as e:
+            return self._dropped(box, f"unreadable: {e}")
+
+    def _particles(self, components: Iterable[str], box: Box) -> dict[str, int]:
+        """How many a box has of each species that these components are of."""
+        of_species = [c for c in components if not self.contents.is_mesh(c)]
+        return {
+            kind: self._found.particles(kind, c)[box.index][1]
+            for c in of_species
+            for kind in [c.split("/")[0]]
+        }
+
+    def _piece(self, component: str, box: Box, ranges: Ranges | None) -> Piece:
+        """Starts and counts, in this component's global shape, of what is read for a box."""
+        contents = self.contents
+        constant = contents.constants.get(component)
+        if contents.is_mesh(component):
+            span, how = self.meshes.part(component, box, self.boxes, self._found.axes)
+            return Piece(spans=[span], how=how, constant=constant)
+        kind = component.split("/")[0]
+        shape, count = contents.shape(component), contents.count(kind)
+        if constant is None and shape != (count,):
+            raise DataError(f"{component} has {shape[0]} values, for {count} particles of {kind}")
+        if constant is not None and int(np.prod(shape)) != count:
+            contents.notice(
+                component, f"the constant {component} says shape {shape}, for {count} particles"
+            )
+        start, n = self._found.particles(kind, component)[box.index]
+        parts = [(0, n)] if ranges is None else ranges
+        if constant is not None:
+            parts = [(0, sum(length for _, length in parts))]
+        spans = [((start + first,), (length,)) for first, length in parts]
+        return Piece(spans=spans, constant=constant)
+
+    def _wanted(self, plans: Sequence[dict[str, Piece] | Dropped]) -> Iterator[tuple[str, Span]]:
+        for plan in plans:
+            if not isinstance(plan, Dropped):
+                for c, piece in plan.items():
+                    if piece.constant is None:
+                        yield from ((self.contents.full(c), span) for span in piece.spans)
+
+    def _frame(
+        self, box: Box, plan: dict[str, Piece], arrays: Iterator[Array], units: dict[str, Unit]
+    ) -> Frame:
+        got = {c: piece.hand_on(arrays) for c, piece in plan.items()}
+        check_places(self.meshes, got, units)
+        return Frame(
+            stream=self._stream,
+            iteration=self.iteration,
+            time_s=self.time_s,
+            dt_s=self.dt_s,
+            box=box,
+            arrays=got,
+            units=units,
+            particles=self._particles(plan, box),
+        )
+
+    def _dropped(self, box: Box, reason: str) -> Dropped:
+        return Dropped(
+            key=Key(self._stream, self.iteration, box.index),
+            by=f"stream {self._stream}",
+            reason=reason,
+        )
+
+    def copy(self, records: Collection[str] | None = None) -> Layout:
+        """All that the iteration has, or the chosen records, to be written again as it stands."""
+        return copy_of(self, records)
+
+    def release(self) -> None:
+        """End the step: the writer may go on. Twice is once."""
+        if self._on_release is not None:
+            on_release, self._on_release = self._on_release, None
+            on_release()
+
+
+def copy_of(arrival: Iteration, records: Collection[str] | None = None) -> Layout:
+    """All that an iteration has; or of records the chosen ones, and the constants beside them.
+
+    One transfer. Raises DataError if data cannot be read, StreamBroken if the producer dies.
+    """
+    contents, step = arrival.contents, arrival.contents.step
+    copy = Layout(iteration=arrival.iteration, hosts=arrival.hosts, boxes=len(arrival.boxes))
+    places = {
+        name: place
+        for name in sorted(step.variables())
+        if name not in (RANK_TABLE, contents.base + "snapshot")  # hosts and an attribute say it
+        and (place := _place(name, arrival))
+        and _is_chosen(contents, name, records)
+    }
+    spans = {name: _spans(contents, name) for name in places}
+    arrays = iter(step.fetch([(name, span) for name in places for span in spans[name]]))
+    for name, place in places.items():
+        blocks = tuple((start, next(arrays)) for start, _ in spans[name])
+        copy.variables[place] = GlobalArray(
+            dtype=blocks[0][1].dtype, shape=step.shape(name), blocks=blocks
+        )
+        if place.startswith(BASE):
+            copy.group(place.rpartition("/")[0])
+    for name in step.attributes():
+        if (place := _place(name, arrival)) and not _is_left_out(contents, name, records):
+            copy.attributes[place] = attribute_of(step, name)
+    for component in contents.constants:
+        full = contents.full(component)
+        if _is_chosen(contents, full, records):
+            copy.group(_place(full, arrival))
+    copy.attributes.update(encoding_attributes("variable_based"))
+    copy.attributes[SNAPSHOT] = np.array([arrival.iteration], np.uint64)
+    return copy
+
+
+def _place(name: str, arrival: Iteration) -> str:
+    """Where a name of this iteration goes; nowhere, if it is of another one."""
+    mark = BOOLEAN if name.startswith(BOOLEAN) else ""
+    path, base = name[len(mark) :], arrival.contents.base
+    if path.startswith(base):
+        return mark + BASE + path[len(base) :]
+    return "" if path.startswith(base.removesuffix(f"{arrival.iteration}/")) else name
+
+
+def _spans(contents: Contents, variable: str) -> list[Span]:
+    """The blocks of a variable; particle patches, a number for each rank, are read in one piece."""
+    shape = contents.step.shape(variable)
+    whole = [((0,) * len(shape), shape)]
+    if f"/{PATCHES}/" in variable or not shape:
+        return whole
+    return contents.step.spans(variable) or whole  # of bytes the engine cannot tell them
+
+
+def _is_chosen(contents: Contents, full: str, records: Collection[str] | None) -> bool:
+    """Whether a variable or constant is to be copied."""
+    if records is None:
+        return True
+    found = contents.placed(full)
+    if found is None:
+        return False
+    path, mesh = found
+    if not mesh and (f"/{PATCHES}/" in path or path in contents.constants):
+        return path.split("/")[0] in {record.split("/")[0] for record in records}
+    return record_of(path, contents.meshes) in records
+
+
+def _is_left_out(contents: Contents, name: str, records: Collection[str] | None) -> bool:
+    """Bookkeeping, twins of lists, and the values of constants that this iteration does not have.
+
+    In a stream the attributes of earlier iterations stay visible: a copy must not revive them.
+    """
+    known = contents.step.attributes()
+    twin = name.endswith(JSON_SUFFIX) and name.removesuffix(JSON_SUFFIX) in known
+    if twin or name.startswith(BOOKKEEPING):
+        return True
+    full, _, last = name.rpartition("/")
+    if last not in ("value", "shape") or f"/{PATCHES}" in full:
+        return False
+    found = contents.placed(full)
+    both = f"{full}/value" in known and f"{full}/shape" in known
+    if found is None or not both or full in contents.step.variables():
+        return False
+    return found[0] not in contents.constants or not _is_chosen(contents, full, records)

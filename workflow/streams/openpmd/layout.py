@@ -1,0 +1,235 @@
+"""Frames laid out as PIConGPU writes them: the variables and blocks of one iteration.
+
+Pure: nothing here knows an engine.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+
+import numpy as np
+
+from workflow.errors import DataError
+from workflow.streams.openpmd.schema import (
+    MESHES,
+    OFF_GRID,
+    PARTICLES,
+    PATCHES,
+    RANK,
+    SNAPSHOT,
+    Attribute,
+    Encoding,
+    Form,
+    GlobalArray,
+    Layout,
+    base_path,
+    patch_columns,
+    say,
+    spacing_of,
+)
+from workflow.types import Array, Frame, Series
+
+Blocks = tuple[tuple[tuple[int, ...], Array], ...]
+
+
+def lay_out(
+    series: Series, frames: Sequence[Frame], encoding: Encoding, *, last: Layout | None = None
+) -> Layout:
+    """One iteration as variables, attributes and groups. Raises DataError on frames that differ.
+
+    `last`: the layout of an earlier iteration, which this one shares its standing attributes with
+    where they are the same.
+    """
+    frames = sorted(frames, key=lambda frame: frame.box.index)
+    first = _check(frames)
+    base = base_path(encoding, first.iteration)
+    units = {**series.units, **{k: u for frame in frames for k, u in frame.units.items()}}
+    form = Form(
+        series=series,
+        encoding=encoding,
+        base=base,
+        units=units,
+        components={name: a.ndim for frame in frames for name, a in frame.arrays.items()},
+        dimensions=len(first.box.offset),
+    )
+    said = None if last is None else last.said
+    if said is None or not said.form.same(form):
+        said = say(form)
+    layout = Layout(
+        iteration=first.iteration,
+        hosts=tuple(frame.box.host for frame in frames),
+        boxes=len(frames),
+        groups=said.groups,
+        said=said,
+        passing=_times(base, first, series, encoding),
+    )
+    species: dict[str, list[str]] = {}
+    for name in form.components:
+        kind = name.split("/")[0]
+        if kind in series.meshes:
+            layout.variables[base + MESHES + name] = _mesh(name, series, frames)
+        else:
+            species.setdefault(kind, []).append(name)
+    for kind, names in species.items():
+        _species(layout, base + PARTICLES, kind, names, series, frames)
+    layout.attributes.update({**said.attributes, **layout.passing})
+    return layout
+
+
+def _check(frames: Sequence[Frame]) -> Frame:
+    if not frames:
+        raise DataError("an iteration needs at least one frame, got none: put one per box.")
+    first = frames[0]
+    for index, frame in enumerate(frames):
+        if frame.iteration != first.iteration or frame.box.index != index:
+            raise DataError(
+                f"frames of one put: wanted iteration {first.iteration}, boxes 0 to "
+                f"{len(frames) - 1}, got iteration {frame.iteration}, box {frame.box.index}. "
+                "Put all boxes of one iteration together."
+            )
+    return first
+
+
+def _times(base: str, first: Frame, series: Series, encoding: Encoding) -> dict[str, Attribute]:
+    """time and dt in steps, as PIConGPU has them: seconds = time * timeUnitSI.
+
+    Always double: a float ends at 2^24 steps, and in a stream an attribute keeps its type for ever.
+    """
+    times = {
+        base + "time": np.float64(_in_steps(first.time_s, series.dt_s, first.iteration)),
+        base + "dt": np.float64(_in_steps(first.dt_s, series.dt_s, 1)),
+        base + "iteration": np.uint32(first.iteration),
+    }
+    if encoding == "variable_based":
+        return {**times, SNAPSHOT: np.array([first.iteration], np.uint64)}
+    return times
+
+
+def _in_steps(seconds: float, step_s: float, likely: int) -> float:
+    """A time in steps such that a reader, who multiplies, gets the same bits if that can be."""
+    if likely * step_s == seconds:
+        return float(likely)
+    steps = seconds / step_s
+    near = (steps, math.nextafter(steps, math.inf), math.nextafter(steps, -math.inf))
+    same = [t for t in near if t * step_s == seconds]
+    on_the_step = math.isclose(steps, likely, rel_tol=1e-9, abs_tol=1e-9)
+    return same[0] if same else float(likely) if on_the_step else steps
+
+
+def _mesh(name: str, series: Series, frames: Sequence[Frame]) -> GlobalArray:
+    """One component of a mesh: of the grid; or a row per box; or one array that all boxes share."""
+    kind = name.split("/")[0]
+    first = next(frame.arrays[name] for frame in frames if name in frame.arrays)
+    if kind in OFF_GRID and OFF_GRID[kind][0] != RANK:
+        blocks: Blocks = (((0,) * first.ndim, first),)
+        shape = first.shape
+    elif kind not in OFF_GRID and first.ndim == len(series.grid.shape):
+        # A recorded range lies somewhere in the full grid: blocks are relative to its corner.
+        spacing, _ = spacing_of(series)
+        corner = series.attributes.get(f"{MESHES}{kind}/gridGlobalOffset", 0.0 * spacing)
+        shift = np.rint(corner / spacing).astype(int)
+        blocks, shape = _cut(name, frames, shift), series.grid.shape[::-1]
+    else:
+        blocks, shape = _rows(name, frames, first.shape), (len(frames), *first.shape)
+    return GlobalArray(dtype=first.dtype, shape=shape, blocks=blocks)
+
+
+def _cut(name: str, frames: Sequence[Frame], shift: Array) -> Blocks:
+    """Each box's part of the grid, less `shift` cells (z, y, x)."""
+    return tuple(
+        (
+            tuple((np.array(frame.box.offset[::-1]) - shift).tolist()),
+            _of_mesh(name, frame, frame.box.extent[::-1]),
+        )
+        for frame in frames
+    )
+
+
+def _rows(name: str, frames: Sequence[Frame], shape: tuple[int, ...]) -> Blocks:
+    """A row per box."""
+    return tuple(
+        ((frame.box.index, *(0,) * len(shape)), _of_mesh(name, frame, shape)[np.newaxis])
+        for frame in frames
+    )
+
+
+def _of_mesh(name: str, frame: Frame, wanted: tuple[int, ...]) -> Array:
+    array = frame.arrays.get(name)
+    if array is None or array.shape != wanted:
+        raise DataError(
+            f"{name}: wanted shape {wanted} of box {frame.box.index} in iteration "
+            f"{frame.iteration}, got {'nothing' if array is None else array.shape}. A mesh is "
+            "put by every box."
+        )
+    return array
+
+
+def _species(
+    layout: Layout,
+    root: str,
+    kind: str,
+    names: Sequence[str],
+    series: Series,
+    frames: Sequence[Frame],
+) -> None:
+    counts = [_count(kind, names, frame) for frame in frames]
+    starts = [sum(counts[:i]) for i in range(len(counts))]
+    total = sum(counts)
+    for name in names:
+        if name in series.constants:
+            continue  # goes out as a constant
+        found = [frame.arrays[name] for frame in frames if name in frame.arrays]
+        nothing = np.zeros(0, found[0].dtype) if len(found) < len(frames) else found[0]
+        layout.variables[root + name] = GlobalArray(
+            dtype=found[0].dtype,
+            shape=(total,),
+            blocks=tuple(
+                ((start,), frame.arrays.get(name, nothing))
+                for start, frame in zip(starts, frames, strict=True)
+            ),
+        )
+    for name in series.constants:
+        if name.split("/")[0] == kind:
+            layout.passing[f"{root}{name}/shape"] = np.array([total], np.uint64)
+    _patches(layout, f"{root}{kind}/{PATCHES}/", counts, starts, frames)
+
+
+def _count(kind: str, names: Sequence[str], frame: Frame) -> int:
+    """Particles of a species in a box."""
+    lengths = {name: len(frame.arrays[name]) for name in names if name in frame.arrays}
+    if len(set(lengths.values())) > 1 or (lengths and len(lengths) < len(names)):
+        raise DataError(
+            f"{kind} in box {frame.box.index} of iteration {frame.iteration}: wanted all of "
+            f"{', '.join(names)} with one length, got {lengths}."
+        )
+    return next(iter(lengths.values()), 0)
+
+
+def _patches(
+    layout: Layout, path: str, counts: Sequence[int], starts: Sequence[int], frames: Sequence[Frame]
+) -> None:
+    """One patch per box: how many particles, where they start, and the box in cells."""
+    places = (
+        zip(*(f.box.offset for f in frames), strict=True),
+        zip(*(f.box.extent for f in frames), strict=True),
+    )
+    columns = [counts, starts, *(column for pair in zip(*places, strict=True) for column in pair)]
+    table = np.array(columns, np.uint64)
+    for name, column in zip(patch_columns(len(frames[0].box.offset)), table, strict=True):
+        layout.variables[path + name] = GlobalArray(
+            dtype=table.dtype,
+            shape=(len(frames),),
+            blocks=tuple(((i,), column[i : i + 1]) for i in range(len(frames))),
+        )
+
+
+def rank_table(hosts: Sequence[str]) -> GlobalArray:
+    """Host of each rank, as rows of zero-ended characters: (ranks, longest + 1) int8."""
+    width = max(len(host.encode()) for host in hosts) + 1
+    rows = [np.frombuffer(h.encode().ljust(width, b"\0"), np.int8)[np.newaxis] for h in hosts]
+    return GlobalArray(
+        dtype=np.dtype(np.int8),
+        shape=(len(hosts), width),
+        blocks=tuple(((i, 0), row) for i, row in enumerate(rows)),
+    )

@@ -1,0 +1,274 @@
+"""Meshes of an openPMD iteration: where their cells lie, and which part of one belongs to a box.
+
+Boxes are in physics order x, y(, z), frames have arrays (z,) y, x. A mesh says by its axisLabels
+how it is stored; one that is stored in another order is turned round. With dataOrder "F" the
+attributes of a mesh are in the other order than its array; the array itself is the same.
+
+Whether particles lie where the mesh is: a warning for data whose positions mean another thing.
+
+PIConGPU wrote positionOffset relative to the moving window until its IO version 2.0, and wrongly
+at times: particles then leave the mesh as soon as the window moves.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+
+import numpy as np
+
+from workflow.errors import DataError
+from workflow.streams.openpmd.contents import Contents
+from workflow.streams.openpmd.schema import AXES, ID_PROVIDER, OFF_GRID, RANK
+from workflow.streams.openpmd.step import Span, attribute_of
+from workflow.types import Array, Box, Grid, Unit
+
+WRONG_BEFORE = 2  # major IO version of PIConGPU
+SLACK = 1e-3  # cells: single precision rounds a particle at the border into the next cell
+
+
+@dataclass(frozen=True, kw_only=True)
+class Lattice:
+    """Cells of a mesh on the grid; everything is in the frame's order z, y, x but `turn`."""
+
+    axes: tuple[str, ...]
+    shape: tuple[int, ...]
+    spacing: tuple[float, ...]  # in units of gridUnitSI
+    offset: tuple[float, ...]  # of the first cell, likewise
+    unit_m: float  # [m]
+    turn: tuple[int, ...]  # axes of the stored array, in the order z, y, x
+
+    @property
+    def size(self) -> tuple[int, float, int]:
+        """Dimensions, volume, cells: the greatest is the grid of a simulation."""
+        return len(self.shape), float(f"{self.volume:.3g}"), math.prod(self.shape)
+
+    @property
+    def volume(self) -> float:
+        """That it covers [m^dimensions]; 0 if it does not tell."""
+        volume = math.prod(
+            n * s * self.unit_m for n, s in zip(self.shape, self.spacing, strict=True)
+        )
+        return volume if 0 < volume < math.inf else 0.0
+
+    @property
+    def corner(self) -> tuple[int, ...]:
+        """First cell in the full grid: not zero where a range was written, or the origin is."""
+        if not all(0 < s < np.inf for s in self.spacing) or not np.isfinite(self.offset).all():
+            return (0,) * len(self.shape)
+        return tuple(int(n) for n in np.rint(np.array(self.offset) / self.spacing))
+
+    def grid(self) -> Grid:
+        """As a grid, x, y(, z), in metres."""
+        spacing = np.array(self.spacing[::-1]) * self.unit_m
+        return Grid(shape=self.shape[::-1], spacing_m=tuple(spacing.tolist()))
+
+    def stored(self, spans: Sequence[int]) -> tuple[int, ...]:
+        """From the order z, y, x to that of the stored array."""
+        out = [0] * len(spans)
+        for place, axis in enumerate(self.turn):
+            out[axis] = int(spans[place])
+        return tuple(out)
+
+    def turned(self, array: Array) -> Array:
+        """A stored array in the order z, y, x."""
+        if self.turn == tuple(range(len(self.turn))):
+            return array
+        return np.ascontiguousarray(array.transpose(self.turn))
+
+
+class Meshes:
+    """The meshes of one iteration."""
+
+    def __init__(self, contents: Contents) -> None:
+        self.contents = contents
+        self._lattices: dict[str, Lattice | None] = {}
+        self._volume: float | None = None  # of what the boxes divide
+
+    def lattice(self, component: str) -> Lattice | None:
+        """Where the cells of a component lie; None for one that is not on a cartesian grid."""
+        if component not in self._lattices:
+            self._lattices[component] = _lattice_of(self.contents, component)
+        return self._lattices[component]
+
+    def first(self, mesh: str) -> tuple[str, Lattice | None]:
+        """The first component of a mesh."""
+        component = self.contents.records[mesh][0]
+        return component, self.lattice(component)
+
+    def is_divided(
+        self, lattice: Lattice, boxes: Sequence[Box], axes: tuple[str, ...] | None
+    ) -> bool:
+        """Whether each box has its part of a mesh: a refined one, of a corner, may have as many
+        cells."""
+        if not is_cut(lattice, boxes, axes):
+            return False
+        if self._volume is None:
+            found = [self.first(mesh)[1] for mesh in self.contents.meshes]
+            self._volume = max(
+                (one.volume for one in found if one and is_cut(one, boxes, axes)), default=0.0
+            )
+        return lattice.volume > 0.99 * self._volume or not lattice.volume
+
+    def part(
+        self, component: str, box: Box, boxes: Sequence[Box], axes: tuple[str, ...] | None
+    ) -> tuple[Span, Lattice | bool]:
+        """What of a mesh to transfer for a box; and how to hand it on.
+
+        That is the lattice of a mesh that is cut, True for one row of a list by rank, False for
+        an array that all boxes share. Raises DataError if the box leaves the mesh.
+        """
+        shape = self.contents.shape(component)
+        lattice = self.lattice(component)
+        if lattice is not None and self.is_divided(lattice, boxes, axes):
+            start = [b - c for b, c in zip(box.offset[::-1], lattice.corner, strict=True)]
+            if min(start) < 0:
+                raise DataError(f"{component} begins at cell {lattice.corner[::-1]}, after the box")
+            return (lattice.stored(start), lattice.stored(box.extent[::-1])), lattice
+        if is_per_box(self.contents, component, boxes):
+            return ((box.index, *(0,) * (len(shape) - 1)), (1, *shape[1:])), True
+        return ((0,) * len(shape), shape), False
+
+
+def _lattice_of(contents: Contents, component: str) -> Lattice | None:
+    mesh = component.split("/")[0]
+    path = contents.record(component)
+    shape = contents.shape(component)
+    geometry = contents.step.attribute(f"{path}/geometry")
+    spacing, offset = (contents.vector(f"{path}/{n}") for n in ("gridSpacing", "gridGlobalOffset"))
+    if mesh in OFF_GRID or geometry not in (None, "", "cartesian") or not shape:
+        return None
+    if len(spacing) != len(shape):
+        return None
+    if len(offset) != len(shape):
+        offset = np.zeros(len(shape))
+    names = _labels(contents, path, len(shape))
+    if names is None:
+        return None
+    if contents.step.attribute(f"{path}/dataOrder") == "F":
+        names, spacing, offset = names[::-1], spacing[::-1], offset[::-1]
+    turn = tuple(sorted(range(len(names)), key=lambda i: names[i], reverse=True))
+    return Lattice(
+        axes=tuple(names[i] for i in turn),
+        shape=tuple(shape[i] for i in turn),
+        spacing=tuple(float(spacing[i]) for i in turn),
+        offset=tuple(float(offset[i]) for i in turn),
+        unit_m=contents.number(f"{path}/gridUnitSI", 1.0),
+        turn=turn,
+    )
+
+
+def _labels(contents: Contents, path: str, dimensions: int) -> list[str] | None:
+    """Names of the axes; z, y, x where they were lost on the way; None if they are others."""
+    labels = attribute_of(contents.step, f"{path}/axisLabels")
+    names = [labels] if isinstance(labels, str) else labels
+    is_list = isinstance(names, list) and all(isinstance(n, str) for n in names)
+    if is_list and len(names) == dimensions and all(names):
+        known = len(set(names)) == dimensions and set(names) <= set(AXES)
+        return list(names) if known else None
+    if dimensions > len(AXES):
+        return None
+    usual = list(AXES[:dimensions])[::-1]
+    contents.notice(
+        "axisLabels",
+        f"{path}/axisLabels: wanted {dimensions} names, got {labels!r}; taken as "
+        f"{', '.join(usual)}. SST loses lists of texts unless the writer sets MarshalMethod: BP.",
+    )
+    order = contents.step.attribute(f"{path}/dataOrder")
+    return usual[::-1] if order == "F" else usual
+
+
+def is_cut(lattice: Lattice, boxes: Sequence[Box], axes: tuple[str, ...] | None) -> bool:
+    """Whether the boxes cover just this mesh, so that each has its part of it."""
+    if len(lattice.shape) != len(boxes[0].offset):
+        return False
+    if axes is not None and lattice.axes != axes[::-1]:
+        return False
+    ends = [np.add(b.offset, b.extent)[::-1] for b in boxes]
+    return tuple((np.max(ends, axis=0) - lattice.corner).tolist()) == lattice.shape
+
+
+def is_per_box(contents: Contents, component: str, boxes: Sequence[Box]) -> bool:
+    """Whether a mesh that is not cut has a row for each box: PIConGPU's lists by rank."""
+    mesh, shape = component.split("/")[0], contents.shape(component)
+    if OFF_GRID.get(mesh, (RANK,))[0] != RANK or not shape or shape[0] != len(boxes):
+        return False
+    if mesh in OFF_GRID or mesh == ID_PROVIDER:  # HDF5 does not tell the blocks
+        return True
+    if component in contents.constants:
+        return False
+    rows = [((i, *(0,) * (len(shape) - 1)), (1, *shape[1:])) for i in range(len(boxes))]
+    return contents.step.spans(contents.full(component)) == rows
+
+
+def check_places(meshes: Meshes, arrays: Mapping[str, Array], units: Mapping[str, Unit]) -> None:
+    """Warn, once for each species, of particles outside the mesh; looks at what was read."""
+    for path in arrays:
+        kind, _, rest = path.partition("/")
+        axis = rest.removeprefix("position/")
+        if axis in AXES and rest.startswith("position/") and not meshes.contents.is_mesh(path):
+            _check(meshes, arrays, units, kind, axis)
+
+
+def _check(
+    meshes: Meshes, arrays: Mapping[str, Array], units: Mapping[str, Unit], kind: str, axis: str
+) -> None:
+    contents = meshes.contents
+    place, offset = f"{kind}/position/{axis}", f"{kind}/positionOffset/{axis}"
+    has_offset = any(r.startswith(f"{kind}/positionOffset") for r in contents.records)
+    if not arrays[place].size or (offset not in arrays and has_offset):
+        return
+    edges = _edges(meshes, axis)
+    if edges is None:
+        return
+    low, high = _range(arrays[place], units[place])
+    if offset in arrays:
+        more = _range(arrays[offset], units[offset])
+        low, high = low + more[0], high + more[1]
+    first, last, cell = edges
+    if low >= first - SLACK * cell and high <= last + SLACK * cell:
+        return  # so much is sure without adding up each particle
+    metres = arrays[place].astype(np.float64) * units[place].si
+    if offset in arrays:
+        metres = metres + arrays[offset].astype(np.float64) * units[offset].si
+    outside = np.count_nonzero((metres < first - SLACK * cell) | (metres > last + SLACK * cell))
+    if outside:
+        contents.notice(
+            f"places {kind}",
+            f"{outside} of {metres.size} particles of {kind} lie outside the mesh: "
+            f"{axis} from {metres.min():.4g} to {metres.max():.4g} m, the mesh from {first:.4g} to "
+            f"{last:.4g} m. {_advice(contents)}",
+        )
+
+
+def _advice(contents: Contents) -> str:
+    """What the writer's version says about positions."""
+    major = contents.step.attribute("/picongpuIOVersionMajor")
+    if contents.step.attribute("/software") != "PIConGPU":
+        return "Check position, positionOffset and their unitSI."
+    version = 0 if major is None else int(contents.number("/picongpuIOVersionMajor", 0.0))
+    if version < WRONG_BEFORE:
+        return (
+            f"PIConGPU's IO version {version} wrote positionOffset relative to the moving window; "
+            "use PIConGPU 0.7 or later, or add the window's offset."
+        )
+    return f"PIConGPU's IO version {version} should write them right."
+
+
+def _range(array: Array, unit: Unit) -> tuple[float, float]:
+    ends = float(array.min()) * unit.si, float(array.max()) * unit.si
+    return min(ends), max(ends)
+
+
+def _edges(meshes: Meshes, axis: str) -> tuple[float, float, float] | None:
+    """Where the meshes begin and end along an axis, and the size of a cell [m]."""
+    found = [meshes.first(mesh)[1] for mesh in sorted(meshes.contents.meshes)]
+    on_grid = [lattice for lattice in found if lattice is not None and axis in lattice.axes]
+    if not on_grid:
+        return None
+    best = max(on_grid, key=lambda lattice: lattice.size)
+    i = best.axes.index(axis)
+    cell = best.spacing[i] * best.unit_m
+    first = best.offset[i] * best.unit_m
+    return first, first + best.shape[i] * cell, cell

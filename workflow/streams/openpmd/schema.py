@@ -1,0 +1,298 @@
+"""The openPMD layout as PIConGPU writes it: its names, and what one iteration consists of.
+
+Pure: nothing here knows an engine. Names follow the openPMD standard 1.1.0 and its ED-PIC
+extension. Order of axes: `Box` and `Grid` are x, y(, z); whatever belongs to a mesh is z, y, x,
+except `position` of a component, which PIConGPU writes as x, y(, z).
+
+What an iteration says of itself, as PIConGPU writes it: its attributes and groups.
+
+Nearly all of them are the same in every iteration: they follow from a `Form`, and are made once as
+long as that stays the same. The others, such as the time, are made by workflow/streams/
+layout.py.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any, Literal, get_args
+
+import numpy as np
+
+from workflow.errors import ConfigError, DataError
+from workflow.types import DIMENSIONLESS, Array, Series, Unit
+
+Encoding = Literal["variable_based", "group_based"]
+Attribute = Any  # a string, a list of strings, a number or an array of numbers
+
+MESHES = "fields/"
+PARTICLES = "particles/"
+GROUPS = "__openPMD_groups"
+RANK_TABLE = "/rankTable"
+PATCHES = "particlePatches"
+SNAPSHOT = "/data/snapshot"
+JSON_SUFFIX = "_json"  # twin of a list of strings, which SST loses
+AXES = ("x", "y", "z")
+# Meshes of PIConGPU's radiation plugin lie on no grid: names of their axes. With a first axis
+# RANK each box has a row of its own; the others are the same for all boxes.
+RANK, DIRECTION, FREQUENCY = "rank", "detector direction index", "detector frequency index"
+OFF_GRID = {
+    "Amplitude": (DIRECTION, FREQUENCY, "None"),
+    "Amplitude_distributed": (RANK, DIRECTION, FREQUENCY),
+    "DetectorDirection": (DIRECTION, "None", "None"),
+    "DetectorFrequency": ("None", FREQUENCY, "None"),
+}
+ID_PROVIDER = "picongpu_idProvider"  # PIConGPU's counters of particle ids, a row per rank
+
+
+@dataclass(frozen=True, kw_only=True)
+class GlobalArray:
+    """One variable: a global shape, and one block (start, values) per box."""
+
+    dtype: np.dtype[Any]
+    shape: tuple[int, ...]
+    blocks: tuple[tuple[tuple[int, ...], Array], ...]
+
+
+@dataclass(frozen=True, kw_only=True)
+class Layout:
+    """All that one iteration puts: full paths of variables, attributes and groups."""
+
+    iteration: int
+    hosts: tuple[str | None, ...]  # of the ranks; None: the writer's own, "": not known
+    boxes: int
+    variables: dict[str, GlobalArray] = field(default_factory=dict)
+    attributes: dict[str, Attribute] = field(default_factory=dict)
+    groups: set[str] = field(default_factory=set)
+    said: Said | None = None  # those of the attributes that other iterations have, too
+    passing: dict[str, Attribute] = field(default_factory=dict)  # and the others, if so
+
+    def group(self, path: str) -> None:
+        """Mark a group and all groups above it."""
+        parts = path.strip("/").split("/")
+        self.groups.update("/" + "/".join(parts[:i]) for i in range(1, len(parts) + 1))
+
+
+def check_encoding(encoding: str) -> Encoding:
+    """The encoding, if it is one."""
+    if encoding not in get_args(Encoding):
+        raise ConfigError(
+            f"encoding: '{encoding}' is not known; wanted one of {', '.join(get_args(Encoding))}."
+        )
+    return encoding  # type: ignore[return-value]
+
+
+def base_path(encoding: Encoding, iteration: int) -> str:
+    """Where an iteration's names begin."""
+    return "/data/" if encoding == "variable_based" else f"/data/{iteration}/"
+
+
+def record_of(component: str, meshes: frozenset[str] | set[str]) -> str:
+    """The record that a component path belongs to: "e/momentum/x" -> "e/momentum"."""
+    parts = component.split("/")
+    return parts[0] if parts[0] in meshes else "/".join(parts[:2])
+
+
+def number_as_it_is(value: Any) -> Any:
+    """A NumPy scalar of its own type, which it keeps for ever; any other number as double."""
+    return value if isinstance(value, np.generic) else np.float64(value)
+
+
+def hosts_of(table: Array) -> list[str]:
+    """The way back from a rank table."""
+    rows = np.ascontiguousarray(table).view(np.uint8)
+    return [bytes(row).split(b"\0")[0].decode(errors="replace") for row in rows]
+
+
+def list_as_json(values: Sequence[str]) -> str:
+    """A list of strings in one string."""
+    return json.dumps(list(values))
+
+
+@dataclass(frozen=True, kw_only=True, eq=False)
+class Form:
+    """All that the standing attributes of an iteration follow from."""
+
+    series: Series
+    encoding: Encoding
+    base: str
+    units: Mapping[str, Unit]
+    components: Mapping[str, int]  # dimensions of their arrays
+    dimensions: int  # of space
+
+    def same(self, other: Form) -> bool:
+        """Whether the other one leads to the same attributes."""
+        return (
+            self.series is other.series
+            and self.base == other.base
+            and self.components == other.components
+            and self.units == other.units
+            and self.dimensions == other.dimensions
+        )
+
+    def unit(self, name: str) -> Unit:
+        """Of one component; DataError if nobody gave it."""
+        if name not in self.units:
+            raise DataError(
+                f"{name}: wanted its unit, got units of "
+                f"{', '.join(sorted(self.units)) or 'nothing'}. Add it to Series.units."
+            )
+        return self.units[name]
+
+
+@dataclass(frozen=True, kw_only=True, eq=False)
+class Said:
+    """Attributes and groups by their full paths."""
+
+    form: Form
+    attributes: dict[str, Attribute] = field(default_factory=dict)
+    groups: set[str] = field(default_factory=set)
+
+    def group(self, path: str) -> None:
+        """Mark a group and all groups above it."""
+        parts = path.strip("/").split("/")
+        self.groups.update("/" + "/".join(parts[:i]) for i in range(1, len(parts) + 1))
+
+
+def say(form: Form) -> Said:
+    """The standing attributes of iterations of this form."""
+    said, series = Said(form=form), form.series
+    said.attributes.update(root_attributes(series, form.encoding))
+    said.attributes[form.base + "timeUnitSI"] = np.float64(series.dt_s)
+    said.group(form.base)
+    species: dict[str, None] = {}
+    for name, dimensions in form.components.items():
+        kind = name.split("/")[0]
+        if kind in series.meshes:
+            _mesh(said, form, name, dimensions)
+            continue
+        species[kind] = None
+        if name not in series.constants:  # which go out below
+            _record(said, form, name)
+            said.group((form.base + PARTICLES + name).rsplit("/", 1)[0])
+    for name, value in series.constants.items():
+        if name.split("/")[0] in species:
+            path = form.base + PARTICLES + name
+            _record(said, form, name)
+            said.attributes[f"{path}/timeOffset"] = np.float64(form.unit(name).time_offset)
+            said.attributes[f"{path}/value"] = number_as_it_is(value)
+            said.group(path)
+    for kind in species:
+        _patches(said, f"{form.base}{PARTICLES}{kind}/{PATCHES}", form.dimensions)
+    _others(said, form)
+    return said
+
+
+def root_attributes(series: Series, encoding: Encoding) -> dict[str, Attribute]:
+    """What stands at the root of the series, once; a path only when something lies there."""
+    paths = {}
+    if series.meshes:
+        paths["/meshesPath"] = MESHES
+    if any(name.split("/")[0] not in series.meshes for name in series.units):
+        paths["/particlesPath"] = PARTICLES
+    return {
+        **{name: value for name, value in series.attributes.items() if name.startswith("/")},
+        **paths,
+        "/openPMD": "1.1.0",
+        "/openPMDextension": np.uint32(1),
+        "/software": series.software,
+        "/softwareVersion": series.software_version or "unknown",
+        "/picongpuIOVersionMajor": np.int32(3),
+        "/picongpuIOVersionMinor": np.int32(0),
+        **encoding_attributes(encoding),
+    }
+
+
+def encoding_attributes(encoding: Encoding) -> dict[str, Attribute]:
+    """What the root says of where iterations are found."""
+    varies = encoding == "variable_based"
+    return {
+        "/basePath": "/data" if varies else "/data/%T/",
+        "/iterationEncoding": "variableBased" if varies else "groupBased",
+        "/iterationFormat": "/data" if varies else "/data/%T/",
+        "__openPMD_internal/openPMD2_adios2_schema": np.uint64(0),
+        "__openPMD_internal/useSteps": np.uint8(1),
+        "__openPMD_internal/useModifiableAttributes": np.uint8(varies),
+    }
+
+
+def spacing_of(series: Series) -> tuple[Array, float]:
+    """Of the grid, z, y, x, in the series' unit of length; and that unit [m]."""
+    unit_length = float(series.attributes.get("unit_length", 1.0))
+    return np.array(series.grid.spacing_m[::-1]) / unit_length, unit_length
+
+
+def _single(value: float | tuple[float, ...]) -> Array:
+    """As float, PIConGPU's choice, where that loses nothing; else as double."""
+    exact = np.asarray(value, np.float64)
+    single = exact.astype(np.float32)
+    return single if np.array_equal(single, exact) else exact
+
+
+def _mesh(said: Said, form: Form, name: str, dimensions: int) -> None:
+    """Of one component of a mesh, and of the mesh."""
+    kind, series = name.split("/")[0], form.series
+    mesh, path, unit = form.base + MESHES + kind, form.base + MESHES + name, form.unit(name)
+    labels = list(OFF_GRID.get(kind, ("x",)))
+    spacing, unit_length = np.ones(len(labels)), 1.0
+    if kind not in OFF_GRID and dimensions == len(series.grid.shape):
+        labels = list(AXES[:dimensions][::-1])
+        spacing, unit_length = spacing_of(series)
+        said.attributes[f"{mesh}/fieldSmoothing"] = "none"
+    said.attributes.update(
+        {
+            f"{mesh}/axisLabels": labels,
+            f"{mesh}/dataOrder": "C",
+            f"{mesh}/geometry": "cartesian",
+            f"{mesh}/gridSpacing": spacing,
+            f"{mesh}/gridGlobalOffset": np.zeros(len(spacing)),
+            f"{mesh}/gridUnitSI": np.float64(unit_length),
+            f"{mesh}/timeOffset": _single(unit.time_offset),
+            f"{mesh}/unitDimension": np.array(unit.dimension),
+            f"{path}/unitSI": np.float64(unit.si),
+            f"{path}/position": _single(series.mesh_position.get(name, (0.0,) * len(spacing))),
+        }
+    )
+    said.group(mesh if "/" in name else form.base + MESHES)
+
+
+def _record(said: Said, form: Form, name: str) -> None:
+    """Of one component of a particle record, and of the record."""
+    record, unit = form.base + PARTICLES + "/".join(name.split("/")[:2]), form.unit(name)
+    said.attributes.update(
+        {
+            f"{record}/unitDimension": np.array(unit.dimension),
+            f"{record}/timeOffset": _single(unit.time_offset),
+            f"{record}/macroWeighted": np.uint32(unit.macro_weighted),
+            f"{record}/weightingPower": np.float64(unit.weighting_power),
+            f"{form.base}{PARTICLES}{name}/unitSI": np.float64(unit.si),
+        }
+    )
+
+
+def patch_columns(dimensions: int) -> Iterable[str]:
+    """Names of the columns of particle patches."""
+    yield from ("numParticles", "numParticlesOffset")
+    for axis in AXES[:dimensions]:
+        yield from (f"offset/{axis}", f"extent/{axis}")
+
+
+def _patches(said: Said, path: str, dimensions: int) -> None:
+    for name in patch_columns(dimensions):
+        said.attributes[f"{path}/{name}/unitSI"] = np.float64(1.0)
+        said.attributes[f"{path}/{name.split('/')[0]}/unitDimension"] = np.array(DIMENSIONLESS)
+    said.group(f"{path}/offset")
+    said.group(f"{path}/extent")
+
+
+def _others(said: Said, form: Form) -> None:
+    """What the series says below an iteration; of a mesh or species only where that is there."""
+    meshes = {form.base + MESHES + n for n in form.components if n in form.series.meshes}  # scalar
+    there = said.groups | meshes
+    for name, value in form.series.attributes.items():
+        parts = name.split("/")
+        if not name.startswith("/") and (
+            len(parts) < 3 or form.base + "/".join(parts[:2]) in there
+        ):
+            said.attributes[form.base + name] = value

@@ -1,0 +1,101 @@
+"""What a recording holds, read before a run starts: its Series, records, boxes, iterations."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from workflow.errors import ConfigError, DataError
+from workflow.streams.adios.reader import AdiosReader
+from workflow.streams.openpmd.series import series_of
+from workflow.types import Series, StreamState
+
+if TYPE_CHECKING:
+    from workflow.streams.archive.reader import ArchiveReader
+    from workflow.streams.hdf5_reader import ApiReader
+
+
+@dataclass(frozen=True, kw_only=True)
+class Description:
+    """All that is needed to check a config against a recording, and to publish it again."""
+
+    series: Series
+    offers: tuple[str, ...]  # records that every iteration has
+    boxes: int  # the most that an iteration has
+    iterations: tuple[int, ...]
+    finished: bool  # False: its writer did not close it
+    iteration_bytes: int  # of the largest iteration
+
+
+def describe(
+    path: Path | str, engine: str = "bp5", *, tell: Callable[[int], None] = lambda _: None
+) -> Description:
+    """Look through a recording. Raises DataError if it is not openPMD.
+
+    `tell` hears of every iteration. A damaged BP file may end the process: see `probe_main`.
+    """
+    reader = _open(path, engine.lower())
+    series: Series | None = None
+    offers: set[str] = set()
+    varied: set[str] = set()  # components that are not the same constant in every iteration
+    boxes = most = 0
+    iterations: list[int] = []
+    try:
+        while (arrival := reader.poll()) is not None:
+            here = series_of(arrival, *reader.software())
+            series = here if series is None else _wider(series, here, varied)
+            offers = set(arrival.offers()) if not iterations else offers & set(arrival.offers())
+            boxes = max(boxes, len(arrival.boxes))
+            most = max(most, arrival.size())
+            iterations.append(arrival.iteration)
+            tell(arrival.iteration)
+            arrival.release()
+    finally:
+        reader.close()
+    if series is None:
+        raise DataError(f"{path}: wanted at least one iteration, got none.")
+    return Description(
+        series=series,
+        offers=tuple(sorted(offers)),
+        boxes=boxes,
+        iterations=tuple(iterations),
+        finished=reader.state() is StreamState.ENDED,
+        iteration_bytes=most,
+    )
+
+
+def _open(path: Path | str, engine: str) -> AdiosReader | ArchiveReader | ApiReader:
+    name = Path(path).name
+    if engine == "zarr":
+        from workflow.streams.archive.reader import ArchiveReader
+
+        return ArchiveReader(path, name=name, silence_s=0.0, deadline_s=0.0, follow=False)
+    if engine in ("hdf5", "json"):
+        from workflow.streams.hdf5_reader import ApiReader
+
+        return ApiReader(engine, path, name=name, deadline_s=0.0)
+    if engine in ("bp5", "bp4", "bp"):
+        return AdiosReader(
+            "BP", path, name=name, parameters={}, silence_s=0.0, deadline_s=0.0, follow=False
+        )
+    raise ConfigError(
+        f"describe: wanted engine bp5, zarr, hdf5 or json, got '{engine}'. A live stream cannot "
+        "be described before it runs."
+    )
+
+
+def _wider(old: Series, new: Series, varied: set[str]) -> Series:
+    """Species may come late: what a later iteration adds is added, what was known stays."""
+    both = old.units.keys() & new.units.keys()
+    varied |= {c for c in both if old.constants.get(c) != new.constants.get(c)}
+    constants = {**new.constants, **old.constants}
+    return replace(
+        old,
+        units={**new.units, **old.units},
+        meshes=old.meshes | new.meshes,
+        mesh_position={**new.mesh_position, **old.mesh_position},
+        constants={c: v for c, v in constants.items() if c not in varied},
+        attributes={**new.attributes, **old.attributes},
+    )

@@ -1,0 +1,424 @@
+"""Team: the learners of a run. A lost one is replaced, takes a peer's state, and rejoins.
+
+Learners hold bit-equal weights: they begin with the same (which depend on the seed only), apply the
+same updates in the same order, and a newcomer takes weights and optimizer from a peer between two
+steps, because calls to an actor are carried out in the order in which they were made.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections import Counter
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+from workflow.aggregation.base import Sent, Weights
+from workflow.digests import digest_of_weights
+from workflow.errors import BillowError, PayloadLost, QuorumError
+from workflow.runtime.dispatcher import Driver, if_dead
+from workflow.runtime.executor import Call, Handle
+
+log = logging.getLogger(__name__)
+
+
+@dataclass
+class Member:
+    """A learner as the driver knows it."""
+
+    name: str
+    node: Handle
+    starting: bool = True
+    active: bool = False  # updates are sent to it
+    behind: Call | None = None  # it gets no part until this is answered: it missed a deadline,
+    # or takes over a peer's state
+
+
+class Team:
+    """Starts, heals and replaces learners."""
+
+    def __init__(
+        self,
+        driver: Driver,
+        *,
+        start: Callable[[str], tuple[Handle, Call]],
+        names: list[str],
+        silent_s: float,
+        compare_weights: bool = True,
+    ) -> None:
+        """Start the learners. Turn `compare_weights` off where voting already compares them."""
+        self._compare_weights = compare_weights
+        self.diverged: set[Handle] = set()  # their gradients must not be used
+        self._host, self._inbox, self._journal = driver.host, driver.inbox, driver.journal
+        self._restarts, self._start, self._silent_s = driver.restarts, start, silent_s
+        self.initial_state: Any = None  # payload: the state before the first step
+        self._saved: tuple[int, Any] = (0, None)  # (step, payload) of the newest checkpoint
+        self._resumed: Any = None  # payload: the state that all begin with, in place of the first
+        self._newest: Weights | None = None  # where reducers send them
+        self.members: dict[str, Member] = {}
+        self._doubted: set[str] = set()  # names of learners whose state is not asked for any more
+        self._said: dict[str, tuple[int, str]] = {}  # by learner, also of those that are gone: the
+        # last update that it applied, and the digest of its weights then
+        self._closing = self._asked = False  # asked for the first state
+        self.steps = 0  # applied so far
+        for name in names:
+            self._spawn(name)
+
+    def able(self) -> list[Member]:
+        """Learners that take part, those in step with the run first."""
+        active = [m for m in self.members.values() if m.active]
+        return sorted(active, key=lambda m: (m.behind is not None, m.name))
+
+    def in_step(self) -> list[str]:
+        """Names of those that can take a part now."""
+        return [m.name for m in self.able() if m.behind is None]
+
+    def begin(self) -> bool:
+        """Whether training can begin: all are there from the first step. Keeps the first state."""
+        if self.initial_state is not None:
+            return bool(self.able())
+        if not any(m.starting for m in self.members.values()) and self.able() and not self._asked:
+            self._asked, node = True, self.able()[0].node
+            self._inbox.expect(
+                self._host.call(node, "state"), self._begun, partial(self._not_begun, node)
+            )
+        return False
+
+    def _begun(self, state: Any) -> None:
+        """States that may be needed once all learners are gone are kept on the driver's machine."""
+        self.initial_state = self._host.keep(state)
+        self._saved = (self.steps, self._resumed or self.initial_state)
+        if self._resumed:
+            self.rewind()
+
+    def _not_begun(self, node: Handle, error: BillowError) -> None:
+        self._asked = False
+        self.lose(node, error)
+
+    def prepared(self) -> bool:
+        """Whether learners have the weights that they are to begin with."""
+        return self._resumed is None or self.initial_state is not None
+
+    def rewind(self) -> None:
+        """All learners go back to the newest checkpoint."""
+        self._said.clear()
+        for member in self.able():
+            call = self._host.call(member.node, "load_state", self._saved[1])
+            lose = partial(self.lose, member.node)
+            self._inbox.expect(call, partial(self._healed, member), if_dead(lose))
+
+    def keep(self, step: int, state: Any) -> None:
+        """The newest checkpoint's state (a payload of ours), for when all learners die."""
+        self._saved = (step, state)
+
+    def go_on(self, step: int, state: Any) -> None:
+        """Begin with the state (a payload) of a checkpoint; for a team that has not begun."""
+        self.steps, self._resumed = step, state
+
+    def call(self, name: str, method: str, *arguments: Any, payloads: int = 0) -> Call:
+        return self._host.call(self.members[name].node, method, *arguments, payloads=payloads)
+
+    def apply(self, update: Any) -> None:
+        """Send an update (a payload, or Sealed), or the Weights that it gave, to everybody."""
+        self.steps += 1
+        if isinstance(update, Weights):
+            self._newest = update
+        sent = Sent(update=update, step=self.steps, waiting={m.name for m in self.able()})
+        sent.in_sync = set(self.in_step())
+        for member in self.able():
+            self._send(member, sent)
+
+    def _send(self, member: Member, sent: Sent) -> None:
+        call = self._host.call(member.node, *sent.order())
+        self._inbox.expect(
+            call,
+            partial(self._applied, sent, member),
+            partial(self._not_applied, sent, member, call),
+        )
+
+    def evaluate(
+        self, windows: Any, take: Callable[[Any], None], *, method: str = "evaluate_windows"
+    ) -> None:
+        """Losses on held-out windows (a payload) with the newest weights."""
+        for member in self.able()[:1]:
+            call = self._host.call(member.node, method, windows)
+            self._inbox.expect(call, take, partial(self.lose, member.node))
+
+    def source(self, but: Member | None = None) -> Member | None:
+        """Whose state is asked for: of a learner in step, if there is one."""
+        return next((m for m in self.able() if m is not but and m.name not in self._doubted), None)
+
+    def doubt(self, name: str) -> None:
+        """Do not ask this learner for its state again."""
+        why = "gave weights that most learners do not have"
+        self._journal.write("learner/doubted", learner=name, why=why, step=self.steps)
+        log.warning("%s %s", name, why)
+        self._doubted.add(name)
+
+    def agreed(self, take: Callable[[str], None]) -> None:
+        """Have the digest told of the weights that more than half of the learners in step have.
+
+        "" if there is none. Those that are gone count with what they said of the newest weights:
+        else one that lies could outvote the only one that is left. Who stands still is taken down.
+        """
+        asked, told = self.in_step(), dict[str, str]()
+        said = {name: digest for name, (step, digest) in self._said.items() if step == self.steps}
+        gone = [digest for name, digest in said.items() if name not in asked]
+        voices = len(asked) + len(gone)
+        waiting = [take]  # until it is known
+
+        def tell(name: str, digest: str) -> None:
+            told[name] = digest
+            most, count = Counter([*gone, *told.values()]).most_common(1)[0]
+            agreed = most if 2 * count > voices else ""
+            if waiting and (len(told) == len(asked) or agreed):
+                waiting.pop()(agreed)
+
+        def lost(name: str, node: Handle, error: BillowError) -> None:
+            self.lose(node, error)
+            tell(name, said.get(name, ""))
+
+        for name in asked:
+            call = self.call(name, "digest")
+            self._inbox.expect(
+                call, partial(tell, name), partial(lost, name, call.node), within_s=self._silent_s
+            )
+        if not asked:
+            take("")
+
+    def state(self, take: Callable[[Any], None]) -> None:
+        """Have the state told (a payload) of a learner that has the weights of most.
+
+        For a moment in which nobody applies an update.
+        """
+        source, told = self.source(), dict[str, str]()
+        if source is None:
+            take(self._saved[1])
+            return
+        call = self._host.call(source.node, "state")
+
+        def tell(what: str, digest: str) -> None:
+            told[what] = digest
+            if len(told) < 2:
+                return
+            if told["most"] in ("", told["given"]):
+                take(call.receipt)
+            else:
+                self.doubt(source.name)
+                self.state(take)
+
+        def lost(error: BillowError) -> None:
+            self.lose(source.node, error)
+            self.state(take)
+
+        self._inbox.expect(
+            call,
+            lambda state: tell("given", digest_of_weights(state)),
+            lost,
+            within_s=self._silent_s,
+        )
+        self.agreed(partial(tell, "most"))
+
+    def wait_for(self, name: str) -> None:
+        """It missed a deadline: no part for it until it has caught up with its calls."""
+        member = self.members.get(name)
+        if member is None or member.behind is not None:
+            return
+        member.behind = self._inbox.expect(
+            self._host.call(member.node, "digest"),
+            partial(self._caught_up, member),
+            partial(self.lose, member.node),
+        )
+
+    def close(self) -> None:
+        """Nobody is replaced any more; who does not answer in time is left out."""
+        self._closing = True
+        for member in self.able():
+            self.wait_for(member.name)
+
+    def watch(self) -> None:
+        """Replace a learner that has been behind for too long."""
+        now = time.monotonic()
+        for member in list(self.members.values()):
+            late = member.behind is not None and now - member.behind.made_at > self._silent_s
+            if late and member.behind in self._inbox:
+                why = QuorumError(f"silent for more than {self._silent_s:g} s")
+                self.lose(member.node, why)
+
+    def lose(self, node: Handle, error: BillowError) -> None:
+        """A learner is gone: it is replaced."""
+        member = self.members.get(node.name)
+        if member is None or member.node is not node:
+            return  # it is replaced already
+        del self.members[node.name]
+        self._inbox.forget(member.behind)
+        self._host.kill(node)
+        self._journal.write("learner/lost", learner=node.name, why=str(error), step=self.steps)
+        if not self._closing:
+            self._restarts.note(node.name, str(error))
+            self._spawn(node.name)
+
+    # ------------------------------------------------------------ inside
+
+    def _spawn(self, name: str) -> None:
+        node, call = self._start(name)
+        member = self.members[name] = Member(name=name, node=node)
+        self._inbox.expect(call, partial(self._started, member), partial(self.lose, node))
+
+    def _started(self, member: Member, about: Mapping[str, Any]) -> None:
+        member.starting = False
+        member.node.pid, member.node.host = about["pid"], about["host"]
+        if self.initial_state is None:
+            self._join(member, "")
+            return
+        self._heal(member)
+
+    def _heal(self, member: Member) -> None:
+        """Give a newcomer a peer's state; if most have other weights, that of another peer."""
+        told: dict[str, str] = {}
+        source = self.source(but=member)
+        if source is not None:
+            state = self._host.call(source.node, "state").receipt
+            self.agreed(partial(self._told, member, source, told, "most"))
+        else:
+            state, told["most"] = self._of_nobody(member), ""
+        member.active = True  # updates queue up behind the state
+        member.behind = self._inbox.expect(
+            self._host.call(member.node, "load_state", state),
+            partial(self._told, member, source, told, "loaded"),
+            partial(self.lose, member.node),
+        )
+        if source is None and self._newest is not None:
+            newest = Sent(update=self._newest)
+            self._inbox.expect(
+                self._host.call(member.node, *newest.order()),
+                partial(self._applied, newest, member),
+                partial(self._not_there, member),
+            )
+
+    def _not_there(self, member: Member, error: BillowError) -> None:
+        """The newest weights are gone with a machine: what came after the checkpoint is lost."""
+        if isinstance(error, PayloadLost):
+            self._newest = None
+            self._tell_rewound(member)
+        else:
+            self.lose(member.node, error)
+
+    def _tell_rewound(self, member: Member) -> None:
+        step, _ = self._saved
+        self._journal.write("learner/rewound", learner=member.name, step=step, was=self.steps)
+
+    def _of_nobody(self, member: Member) -> Any:
+        """The state for a newcomer where nobody holds the weights any more.
+
+        That of the checkpoint. What came after it is gone, too, unless reducers still have it.
+        """
+        self._said.clear()
+        for other in [m for m in self.able() if m is not member]:
+            self.lose(other.node, QuorumError("nobody has the weights that it says it has"))
+        if self._newest is None:
+            self._tell_rewound(member)
+        return self._saved[1]
+
+    def _told(
+        self, member: Member, source: Member | None, told: dict[str, str], what: str, digest: str
+    ) -> None:
+        told[what] = digest
+        if len(told) < 2 or self.members.get(member.name) is not member:
+            return
+        if source is not None and told["most"] not in ("", told["loaded"]):
+            self.doubt(source.name)
+            self._heal(member)
+            return
+        self._healed(member, told["loaded"])
+
+    def _healed(self, member: Member, digest: str) -> None:
+        member.behind = None
+        self._join(member, digest)
+
+    def _join(self, member: Member, digest: str) -> None:
+        member.active = True
+        self._journal.write(
+            "learner/join",
+            learner=member.name,
+            pid=member.node.pid,
+            host=member.node.host,
+            step=self.steps,
+            digest=digest,
+        )
+
+    def _caught_up(self, member: Member, digest: str) -> None:
+        member.behind = None
+
+    def _applied(self, sent: Sent, member: Member, receipt: Mapping[str, Any]) -> None:
+        self._journal.write(
+            "weights/digest", step=receipt["step"], learner=member.name, value=receipt["digest"]
+        )
+        sent.applied = True
+        if sent.step:
+            self._said[member.name] = sent.step, receipt["digest"]
+        if member.name in sent.again:
+            member.behind = None
+        if self._compare_weights and member.name in sent.in_sync and member.behind is None:
+            sent.digests[member.node] = receipt["digest"]
+        self._settle(sent, member)
+
+    def _check_divergence(self, sent: Sent) -> None:
+        """Replace learners whose weights differ from the majority's after an update.
+
+        Raises:
+            QuorumError: The weights differ and there is no majority.
+        """
+        counts = Counter(sent.digests.values())
+        if len(counts) < 2:
+            return
+        (most, count), outstanding = counts.most_common(1)[0], sent.waiting & sent.in_sync
+        step = sent.step - 1
+        if 2 * count > len(sent.digests) + len(outstanding):
+            why = "its weights diverged from those of the majority"
+            for node in {n for n, digest in sent.digests.items() if digest != most} - self.diverged:
+                self.diverged.add(node)
+                self._journal.write("learner/diverged", learner=node.name, step=step, why=why)
+                self._said.pop(node.name, None)
+                self.lose(node, QuorumError(why))
+        elif not outstanding:
+            why = ", ".join(sorted(f"{n.name} has {d[:8]}" for n, d in sent.digests.items()))
+            self._journal.write("learner/diverged", step=step, why=why)
+            raise QuorumError(
+                f"The learners' weights diverged at step {step} and no majority agrees ({why}). "
+                "Check that the model and optimizer are deterministic and change weights only in "
+                "the optimizer step. On mixed hardware, set reducer.sends=weights."
+            )
+
+    def _not_applied(self, sent: Sent, member: Member, call: Call, error: BillowError) -> None:
+        """It is lost; or it lives, and the update is gone with a machine before it came here."""
+        if not isinstance(error, PayloadLost):
+            self.lose(member.node, error)
+        elif sent.step == self.steps and sent.left_for(member.name, self._host):
+            member.behind = call  # what it makes until then is of old weights
+            self._send(member, sent)
+            return
+        else:
+            member.behind = call
+            sent.missed.append(member)
+        self._settle(sent, member)
+
+    def _settle(self, sent: Sent, member: Member) -> None:
+        """Once all have answered, those who missed the update take over the weights of the others.
+
+        If nobody got it, all still have the same weights: it is as if there had been none.
+        """
+        sent.waiting.discard(member.name)
+        self._check_divergence(sent)
+        missed: list[Member] = [m for m in sent.missed if m in self.members.values()]
+        if sent.waiting or not missed:
+            return
+        if not sent.applied:
+            self._journal.write("update/lost", step=self.steps)
+        for one in missed:
+            if sent.applied:
+                self._heal(one)
+            else:
+                one.behind = None

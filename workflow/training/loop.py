@@ -1,0 +1,325 @@
+"""Training: one update a step, from the offers of a quorum of learners.
+
+    batches (feed) -> gradients (team; quorum, deadline) -> update (reducer) -> applied by all
+
+Faults are data. The part of a learner that is dead or slow is computed by another one, which makes
+the same offer of it, so that the batch stays whole and no bit of the update changes. Not with a
+rule that bears liars: there each learner has one voice, and is missing in the update.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any
+
+from workflow.aggregation.base import Offered, Reducers
+from workflow.errors import BillowError, PayloadLost, QuorumError
+from workflow.ingest import partition
+from workflow.runtime.dispatcher import Driver
+from workflow.runtime.executor import Call
+from workflow.state.step_log import Past
+from workflow.training.batch_scheduler import Feed, Prepared
+from workflow.training.learner_group import Team
+from workflow.training.voting import Chosen, Voting
+from workflow.types import Key
+
+TRIES = 3  # learners that are asked for the same part: it may be what they die of
+
+
+@dataclass
+class Step:
+    """One training step under way."""
+
+    prepared: Prepared
+    parts: dict[str, int]  # learner -> the part dealt to it
+    waiting: dict[str, Call] = field(default_factory=dict)  # gradients that have not come
+    owed: set[str] = field(default_factory=set)  # whose part nobody computes
+    asked: Counter[str] = field(default_factory=Counter)  # for the part of each, how many learners
+    offers: dict[str, Call] = field(default_factory=dict)
+    losses: dict[str, float] = field(default_factory=dict)  # by learner
+    digests: Mapping[str, str] = field(default_factory=dict)  # with votes: of each part
+    unverified: frozenset[str] = frozenset()  # parts that no majority made
+    began: float = field(default_factory=time.monotonic)  # [s]
+
+    @property
+    def number(self) -> int:
+        return self.prepared.step
+
+
+class Training:
+    """Takes steps, one at a time."""
+
+    def __init__(
+        self,
+        driver: Driver,
+        *,
+        feed: Feed,
+        team: Team,
+        reducers: Reducers,
+        quorum: int,
+        deadline_s: float,
+        max_skipped: int,
+        stand_in: bool,
+        past: Past | None = None,
+        voting: Callable[[dict[str, str]], Voting] | None = None,
+    ) -> None:
+        self._inbox = driver.inbox
+        self._ledger, self._journal = driver.ledger, driver.journal
+        self._patience_s = driver.patience_s
+        self.feed, self.team, self.reducers = feed, team, reducers
+        self._quorum, self._deadline_s = quorum, deadline_s
+        self._max_skipped, self._past = max_skipped, past
+        self._stand_in = stand_in  # whether learners compute the parts of others
+        self.steps = 0  # taken
+        self.skipped = 0
+        self.suspects: dict[str, str] = {}
+        self._voting = voting(self.suspects) if voting else None
+        self.waited_s = 0.0  # with nothing to train on, since the first step
+        self.first_step_at: float | None = None  # time.time()
+        self._current: Step | None = None
+        self._skipped_in_row = 0
+        self._short_since: float | None = None  # of learners
+        self._idle_since = time.monotonic()
+
+    # ------------------------------------------------------------ one turn
+
+    def between_steps(self) -> bool:
+        """Whether no training step is under way."""
+        return self._current is None
+
+    def idle(self) -> bool:
+        """Whether everything that was owed has been done."""
+        return self._current is None and self.feed.idle()
+
+    def turn(self) -> None:
+        """Begin the next step if none is under way and its batches and learners are there."""
+        if self._current is not None or not self.team.begin():
+            return
+        if not (self._voting.ready() if self._voting else self._enough()):
+            return
+        prepared = self.feed.take()
+        if prepared is None:
+            return
+        if self.first_step_at is not None:
+            self.waited_s += time.monotonic() - self._idle_since
+        if self._past is not None and prepared.step in self._past.rewound:
+            self.team.rewind()
+        self._ask_learners(prepared)
+
+    def _enough(self) -> bool:
+        """Whether the learners in step can make an update; others come back, mostly soon."""
+        if self._stand_in or self._past or len(self.team.in_step()) >= self._quorum:
+            self._short_since = None
+            return True
+        self._short_since = self._short_since or time.monotonic()
+        waited_s = time.monotonic() - self._short_since
+        return waited_s > self._patience_s / (1 + self._skipped_in_row)
+
+    def watch(self) -> None:
+        """Learners that were lost meanwhile, and the deadline of the step's offers."""
+        step = self._current
+        self.reducers.watch()
+        if self._voting:
+            self._voting.watch()
+        if step is None or not (step.waiting or step.owed):
+            return
+        now, enough = time.monotonic(), len(step.offers) >= self._quorum
+        at_last = now - step.began > self._patience_s
+        for name, call in list(step.waiting.items()):
+            member = self.team.members.get(call.node.name)
+            gone = member is None or member.node is not call.node
+            late = at_last or (enough and now - call.made_at > self._deadline_s)
+            if gone or late:
+                self._inbox.forget(step.waiting.pop(name))
+                step.owed.add(name)
+            if late and not gone:
+                self._leave_late(step, call.node.name)
+        if at_last:
+            step.owed.clear()
+        self._go_on(step)
+
+    # ------------------------------------------------------------ checkpoints
+
+    def state(self) -> dict[str, Any]:
+        """Its counts between two steps, fit for JSON."""
+        since = self.first_step_at
+        return {
+            "steps": self.steps,
+            "skipped": self.skipped,
+            "skipped_in_row": self._skipped_in_row,
+            "suspects": {**self.suspects},
+            "waited_s": self.waited_s,
+            "trained_s": None if since is None else time.time() - since,
+            "votes": self._voting.state() if self._voting else None,
+        }
+
+    def load_state(self, state: Mapping[str, Any]) -> None:
+        """Go on from these counts."""
+        self.steps, self.skipped = state["steps"], state["skipped"]
+        self._skipped_in_row = state["skipped_in_row"]
+        self.suspects.update(state["suspects"])  # the same mapping: voting writes into it, too
+        self.waited_s = state["waited_s"]
+        if self._voting and state.get("votes"):
+            self._voting.load_state(state["votes"])
+        if state["trained_s"] is not None:
+            self.first_step_at = time.time() - state["trained_s"]
+
+    # ------------------------------------------------------------ offers
+
+    def _ask_learners(self, prepared: Prepared) -> None:
+        self._short_since = None
+        if self._voting and prepared.batches:
+            voted = {f"part-{part}": part for part in sorted(prepared.batches)}
+            self._current = Step(prepared=prepared, parts=voted)
+            self._voting.begin(prepared, partial(self._chosen, self._current))
+            return
+        parts = self._deal(prepared.step)
+        parts = {name: part for name, part in parts.items() if part in prepared.batches}
+        self._current = Step(prepared=prepared, parts=parts, owed=set(parts))
+        self._go_on(self._current)
+
+    def _deal(self, step: int) -> dict[str, int]:
+        if self._past is not None:
+            return self._past.dealt(step)
+        names = sorted(self.team.members) if self._stand_in else self.team.in_step()
+        return partition.parts_to_learners(step, names, self.feed.pacing.parts)
+
+    def _go_on(self, step: Step) -> None:
+        """Have what is owed computed, as far as somebody is there; reduce once all has come."""
+        for name in [n for n, call in step.offers.items() if call.node in self.team.diverged]:
+            del step.offers[name]
+            step.owed.add(name)
+        there = self.team.in_step()
+        for name in sorted(step.owed):
+            others = there if self._stand_in else ()
+            if name in there and not step.asked[name]:
+                self._ask(step, name, by=name)
+            elif others and step.asked[name] < TRIES:
+                busy = Counter(call.node.name for call in step.waiting.values())
+                self._ask(step, name, by=min(others, key=lambda n: (busy[n], n)))
+            elif not self._stand_in or step.asked[name] >= TRIES:
+                step.owed.remove(name)
+        if not (step.waiting or step.owed):
+            self._reduce(step)
+
+    def _ask(self, step: Step, name: str, *, by: str) -> None:
+        """Have the part of a learner computed, by itself or by another one in its name."""
+        batch = step.prepared.batches[step.parts[name]]
+        call = self.team.call(by, "gradient", batch, *([] if by == name else [name]), payloads=1)
+        step.asked[name] += 1
+        step.owed.remove(name)
+        step.waiting[name] = self._inbox.expect(
+            call, partial(self._offered, step, name, call), partial(self._no_offer, step, name)
+        )
+
+    def _chosen(self, step: Step, chosen: Chosen) -> None:
+        """What learners agreed on; the offers go by the names of parts."""
+        step.offers, step.losses = dict(chosen.offers), dict(chosen.losses)
+        step.digests, step.unverified = chosen.digests, chosen.unverified
+        if self._past is not None:
+            update = self._past.updates[step.number]
+            step.offers = {n: call for n, call in step.offers.items() if n in update["heard"]}
+            step.digests = {n: d if n in update["heard"] else "" for n, d in step.digests.items()}
+            step.unverified = frozenset(update.get("unverified", ()))
+        self._reduce(step)
+
+    def _offered(self, step: Step, name: str, call: Call, receipt: Mapping[str, Any]) -> None:
+        step.waiting.pop(name)
+        by = call.node.name
+        member = self.team.members.get(by)
+        if member is not None and member.node is call.node and member.behind is not None:
+            # it missed an update: this is of old weights
+            step.owed.add(name)
+            self._go_on(step)
+            return
+        step.offers[name], step.losses[name] = call, receipt["loss"]["total"]
+        self._journal.write(
+            "learner/loss",
+            step=step.number,
+            learner=by,
+            part=step.parts[name],
+            value=receipt["loss"]["total"],
+            terms=dict(receipt["loss"]),
+            busy_s=receipt["busy_s"],
+            **({} if by == name else {"instead_of": name}),
+        )
+        if not (step.waiting or step.owed):
+            self._go_on(step)
+
+    def _no_offer(self, step: Step, name: str, error: BillowError) -> None:
+        call = step.waiting.pop(name)
+        step.owed.add(name)
+        if isinstance(error, PayloadLost):  # of its batch, whoever computes it
+            step.asked[name] = TRIES
+        else:
+            self.team.lose(call.node, error)
+        self._go_on(step)
+
+    def _leave_late(self, step: Step, name: str) -> None:
+        """Nobody waits for it in this step any longer."""
+        why = f"over {self._deadline_s:g} s"
+        self._journal.write("learner/late", step=step.number, learner=name, why=why)
+        self.team.wait_for(name)
+
+    # ------------------------------------------------------------ the update
+
+    def _reduce(self, step: Step) -> None:
+        self.reducers.reduce(
+            Offered(
+                step=step.number,
+                payloads={name: call.payloads[0] for name, call in step.offers.items()},
+                expected=self._expected(step),
+                unverified=sorted(step.unverified),
+                decided=partial(self._reduced, step),
+            )
+        )
+
+    def _expected(self, step: Step) -> Mapping[str, str] | Sequence[str]:
+        if self._voting:
+            return step.digests
+        return sorted(step.parts) if self._past is None else self._past.expected(step.number)
+
+    def _reduced(self, step: Step, receipt: Mapping[str, Any], update: Any) -> None:
+        if self._voting and step.digests and not self._voting.accepts(receipt):
+            return
+        self.team.apply(update)
+        receipt = {**receipt, "suspects": self._makers(step, receipt)}
+        self.suspects |= receipt["suspects"]
+        self._journal.write("reduce/update", **receipt)
+        if receipt["reason"]:
+            self._skip(step, receipt["reason"])
+        else:
+            self._skipped_in_row = 0
+            for name in receipt["used"]:
+                part = step.parts[name]
+                manifest = step.prepared.manifests[part]
+                rows = [Key(*row) for row in manifest["rows"]]
+                self._ledger.trained(rows[: manifest["from_now"]], rows[manifest["from_now"] :])
+                self.feed.tell(step.number, part, rows, step.losses[name])
+        self.steps += 1
+        self.first_step_at = self.first_step_at or time.time()
+        self._current, self._idle_since = None, time.monotonic()
+
+    def _makers(self, step: Step, receipt: Mapping[str, Any]) -> dict[str, str]:
+        """Suspects, with the maker of an offer that was set aside in place of its name."""
+        made = {} if self._voting else {name: c.node.name for name, c in step.offers.items()}
+        usable = receipt.get("norms", {})  # who is suspected none the less is so for its past
+        return {
+            name if name in usable else made.get(name, name): why
+            for name, why in receipt["suspects"].items()
+        }
+
+    def _skip(self, step: Step, why: str) -> None:
+        self.skipped += 1
+        self._skipped_in_row += 1
+        self._journal.write("reduce/skipped", step=step.number, why=why)
+        if self._skipped_in_row > self._max_skipped:
+            raise QuorumError(
+                f"reducer.max_skipped: {self._skipped_in_row} training steps in a row gave no "
+                f"update, wanted at most {self._max_skipped}; the last: {why}. Start more "
+                "learners, or lower reducer.quorum."
+            )

@@ -1,0 +1,501 @@
+"""Voting: the gradients of a training step where r learners compute each part of the batch.
+
+    weights agreed on -> deal -> ballots -> one gradient for each part -> training goes on
+                                       └──> later ballots, too, are evidence
+
+Digests come to the driver in receipts; gradients stay where they are, and only those that were
+chosen travel to the reducer. What the votes mean: workflow/votes.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections import Counter, deque
+from collections.abc import Callable, Mapping, Sequence, Set
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any
+
+from workflow.aggregation.sharded import REMEMBERED, patience
+from workflow.errors import BillowError, ConfigError, PayloadLost, QuorumError
+from workflow.runtime.dispatcher import Driver
+from workflow.runtime.executor import Call, Handle
+from workflow.training.batch_scheduler import Prepared
+from workflow.training.learner_group import Team
+from workflow.types import Array
+from workflow.votes.ballots import Ballot, Fault
+from workflow.votes.evidence import Evidence
+from workflow.votes.manifest import Part, deal_step, key_of
+from workflow.votes.placements import Placement, Redrawn
+from workflow.votes.poll import Standing, majority
+from workflow.votes.redundancy import Redundancy
+from workflow.votes.rounds import Round, Task
+from workflow.votes.tolerance import nearest_majority
+
+FEW = 10  # ballots that say too little of how long one takes
+LEAST_S = 2.0  # for a ballot, however fast the last ones were
+HEALED = 2  # times that a learner gets the right weights again before it is taken for a liar
+
+Compare = Callable[[Sequence[Any], Callable[[Array], None]], None]  # see Reducers.compare
+
+
+@dataclass(frozen=True, kw_only=True)
+class Chosen:
+    """What the votes of a step came to, by the name of each part ("part-0")."""
+
+    offers: Mapping[str, Call]
+    losses: Mapping[str, float]
+    digests: Mapping[str, str]  # "": learners disagree on its gradient, or nobody made one
+    unverified: frozenset[str]  # parts that too few made; nobody contradicts them
+
+    spoilt: frozenset[str] = frozenset()  # of which a majority says that it has no finite gradient
+
+    def whole(self) -> bool:
+        """Whether all parts are what a majority made, or found that nobody can make."""
+        there = {name for name, digest in self.digests.items() if digest}
+        return there | self.spoilt == self.digests.keys() and not self.unverified
+
+
+@dataclass
+class Vote:
+    """The votes of one step."""
+
+    prepared: Prepared
+    decided: Callable[[Chosen], None]
+    parts: list[int]  # of the batch, in order; rounds count from 0 without gaps
+    basis: dict[str, Mapping[str, str]] = field(default_factory=dict)  # by learner: what it votes
+    # with, nothing until it is told
+    round: Round | None = None
+    open: dict[Task, Call] = field(default_factory=dict)
+    answers: dict[Task, tuple[Call, Mapping[str, Any]]] = field(default_factory=dict)
+    began: float = field(default_factory=time.monotonic)  # [s], the first time
+    since: float = field(default_factory=time.monotonic)  # [s]
+    told: bool = False
+    short_with: set[str] | None = None  # the learners that were too few for a majority
+    near: dict[int, Task | None] = field(default_factory=dict)  # chosen among unlike machines
+    over: bool = False
+
+
+def equal_machines(vote: Vote, used: Sequence[str], *, least: int) -> tuple[str, list[str]]:
+    """The environment that most learners have, and who votes: those, if they are enough."""
+    environments = {n: vote.basis[n]["environment"] for n in used if vote.basis.get(n)}
+    counted = Counter(environments[name] for name in sorted(environments))
+    environment, count = counted.most_common(1)[0] if counted else ("", 0)
+    if len(counted) == 1 or count < least:
+        return environment, [*used]
+    return environment, [n for n in used if environments.get(n, environment) == environment]
+
+
+def name_of(part: int) -> str:
+    """As it goes by in offers and receipts."""
+    return f"part-{part}"
+
+
+def part_of(manifest: Mapping[str, Any]) -> Part:
+    """Of the batch, from what its shard says of it."""
+    return Part(data=manifest["digest"], rows=tuple(tuple(row) for row in manifest["rows"]))
+
+
+def chosen_of(vote: Vote) -> Chosen:
+    """What there is by now. A part without a gradient is missing in this step."""
+    tasks: dict[str, Task] = {}
+    unverified, spoilt = set(), set()
+    for verdict, poll in (
+        zip(vote.round.verdicts(), vote.round.polls, strict=True) if vote.round else ()
+    ):
+        name, near = name_of(vote.parts[verdict.part]), vote.near.get(verdict.part)
+        if near is None and verdict.standing is Standing.LOST:
+            not_finite = [*poll.faults.values()].count(Fault.NOT_FINITE)
+            spoilt |= {name} if not_finite >= majority(poll.copies) else set()
+            continue
+        tasks[name] = near or (verdict.source, verdict.part)
+        if near is None and verdict.standing is Standing.UNVERIFIED and poll.copies > 1:
+            unverified.add(name)
+    told = {name: vote.answers[task][1] for name, task in tasks.items()}
+    digests = {name: receipt["digest"] for name, receipt in told.items()}
+    return Chosen(
+        offers={name: vote.answers[task][0] for name, task in tasks.items()},
+        losses={name: receipt["loss"]["total"] for name, receipt in told.items()},
+        digests={**dict.fromkeys(map(name_of, vote.parts), ""), **digests},
+        unverified=frozenset(unverified),
+        spoilt=frozenset(spoilt),
+    )
+
+
+class Voting:
+    """Deals each part to r learners, counts, and keeps the evidence."""
+
+    def __init__(
+        self,
+        driver: Driver,
+        *,
+        team: Team,
+        redundancy: Redundancy,
+        placement: Placement,
+        tolerance: float | None,
+        compare: Compare,
+        liars: int,
+        seed: int,
+        deadline_s: float,
+        suspects: dict[str, str],
+    ) -> None:
+        self._inbox, self._journal, self._team = driver.inbox, driver.journal, team
+        self._patience_s, self._deadline_s = driver.patience_s, deadline_s
+        self._redundancy, self._seed, self._suspects = redundancy, seed, suspects
+        self._tolerance, self._compare = tolerance, compare
+        self._placement = placement
+        self.evidence = Evidence(liars=liars)
+        self._unlike: Counter[str] = Counter()  # how often a learner had other weights
+        self._took_s: deque[float] = deque(maxlen=REMEMBERED)  # the last ballots
+        self._busy: Counter[str] = Counter()  # gradients under way, also of earlier steps
+        self._vote: Vote | None = None
+        self._alone: Set[str] = set()  # learners to whom others were waited for in vain
+
+    def ready(self) -> bool:
+        """Whether there are learners enough for a majority; QuorumError if there never will be."""
+        wanted, excluded = self._redundancy.least(), self.evidence.excluded
+        if len(set(self._team.members) - set(excluded)) < wanted:
+            raise QuorumError(
+                f"reducer.redundancy: wanted {wanted} learners or more that can be trusted, got "
+                f"{len(self._team.members)} of which are excluded: "
+                + "; ".join(f"{name} ({e.why})" for name, e in sorted(excluded.items()))
+                + ". Start more learners."
+            )
+        return len(self._used()) >= wanted
+
+    def begin(self, prepared: Prepared, decided: Callable[[Chosen], None]) -> None:
+        """Have the gradients of a step computed and voted on; `decided` gets what was chosen."""
+        self._begin(Vote(prepared, decided, sorted(prepared.batches)))
+
+    def _begin(self, vote: Vote) -> None:
+        self._vote = vote
+        vote.basis = {name: {} for name in self._used()}
+        for name in vote.basis:
+            call = self._team.call(name, "basis")
+            self._inbox.expect(
+                call,
+                partial(self._holds, vote, name),
+                partial(self._gone, vote, name, call.node),
+                within_s=self._patience_s,
+            )
+
+    def accepts(self, receipt: Mapping[str, Any]) -> bool:
+        """Whether the reducer got what was voted for; if not, others are asked for it."""
+        vote = self._vote
+        assert vote is not None
+        if not receipt["forged"]:
+            vote.over = True
+            self._close(vote)
+            return True
+        assert vote.round is not None
+        for place, part in enumerate(vote.parts):
+            if name_of(part) in receipt["forged"]:
+                source, near = vote.round.polls[place].source, vote.near.pop(place, None)
+                if near is None or near[0] == source:
+                    vote.round.delivered(source, place, right=False)
+                else:
+                    vote.round.polls[place].drop(near[0], Fault.PAYLOAD)
+        vote.told, vote.since = False, time.monotonic()
+        self._go_on(vote)
+        return False
+
+    def state(self) -> dict[str, Any]:
+        """What is held against whom, fit for JSON."""
+        return self.evidence.state()
+
+    def load_state(self, state: Mapping[str, Any]) -> None:
+        """Go on from a state."""
+        self.evidence.load_state(state)
+
+    def watch(self) -> None:
+        """The deadline: learners that have not voted by now are not waited for.
+
+        And a step that had too few learners begins again once there are others.
+        """
+        vote = self._vote
+        if vote is None:
+            return
+        if vote.short_with is not None:
+            self._try_again(vote, vote.short_with)
+        elif vote.round and not vote.told and time.monotonic() - vote.since > self._allowed_s():
+            why = f"over {self._allowed_s():.3g} s"
+            vote.since = time.monotonic()
+            for name in vote.round.give_up():
+                self._journal.write("learner/late", step=vote.prepared.step, learner=name, why=why)
+                self._team.wait_for(name)
+            self._go_on(vote)
+
+    def _allowed_s(self) -> float:
+        """For a ballot: by how long the last ones took, since others make the same gradient."""
+        if len(self._took_s) < FEW:
+            return self._deadline_s
+        return min(self._deadline_s, max(LEAST_S, patience(self._took_s)))
+
+    def _try_again(self, vote: Vote, before: set[str]) -> None:
+        if time.monotonic() - vote.began > self._patience_s:
+            vote.short_with = None
+            if vote.round is None and not before <= self._alone:
+                self._alone = before  # nobody comes: those who are there have the word
+                self._agree(vote)
+            else:
+                vote.decided(chosen_of(vote))
+        elif self.ready() and set(self._used()) - before:
+            vote.over = True
+            self._close(vote)
+            self._begin(Vote(vote.prepared, vote.decided, vote.parts, began=vote.began))
+
+    # ------------------------------------------------------------ the deal
+
+    def _used(self) -> list[str]:
+        return [name for name in self._team.in_step() if name not in self.evidence.excluded]
+
+    def _holds(self, vote: Vote, name: str, basis: Mapping[str, str]) -> None:
+        """A learner says which weights it has: those of the majority are the step's."""
+        vote.basis[name] = basis
+        if self._tolerance is None:
+            self._refuse_unlike(vote)
+        self._agree(vote)
+
+    def _agree(self, vote: Vote) -> None:
+        if vote.round is not None:
+            return
+        told = {name: basis["weights"] for name, basis in vote.basis.items() if basis}
+        digest, count = Counter(told.values()).most_common(1)[0] if told else ("", 0)
+        everybody = len(self._team.members) - len(self.evidence.excluded)
+        alone = vote.basis.keys() <= self._alone
+        liars = 0 if alone else min(self.evidence.left(), (everybody - 1) // 2)
+        if count >= majority(len(vote.basis)) and count > liars:
+            self._deal(vote, digest)
+        elif len(told) == len(vote.basis) < everybody:
+            vote.short_with = set(vote.basis)  # those who are coming back may make a majority
+        elif len(told) == len(vote.basis):
+            raise QuorumError(
+                f"weights: wanted the same in most learners, got {told} before step "
+                f"{vote.prepared.step}. Start again from the newest checkpoint."
+            )
+
+    def _deal(self, vote: Vote, weights: str) -> None:
+        step, used, parts = vote.prepared.step, self._used(), vote.parts
+        there = self._team.in_step()
+        environment, alike = equal_machines(vote, used, least=self._redundancy.least())
+        free = [name for name in alike if not self._busy[name]]
+        key = key_of(self._seed, step, weights)
+        among = free if len(free) >= self._redundancy.least() else alike
+        deal = partial(
+            deal_step,
+            step,
+            seed=self._seed,
+            weights=weights,
+            environment=environment,
+            parts=[part_of(vote.prepared.manifests[part]) for part in parts],
+            copies=self._redundancy.copies(len(parts), self.evidence, step=step, key=key),
+            learners=among,
+            probation=[
+                n for n in self.evidence.probation(step) if n in there and not self._busy[n]
+            ],
+        )
+        placement = self._placement
+        try:
+            manifest = deal(placement=placement)
+        except ConfigError:  # of squares, where somebody is missing
+            manifest = deal(placement=(placement := Redrawn()))
+        self._journal.write(
+            "vote/deal",
+            step=step,
+            weights=weights,
+            key=key,
+            parts=parts,
+            copies=manifest.copies,
+            groups=manifest.groups,
+            shadows=dict(manifest.shadows),
+            manifest=manifest.digest,
+            among=among,
+            placement=str(placement),
+            unlike=sorted(set(used) - set(alike)),
+        )
+        vote.round = Round(manifest, alike, liars=self.evidence.left())
+        vote.since = time.monotonic()
+        self._go_on(vote)
+
+    def _refuse_unlike(self, vote: Vote) -> None:
+        """QuorumError if no two or three machines are equal, once all learners are there."""
+        environments = {n: basis["environment"] for n, basis in vote.basis.items() if basis}
+        wanted = self._redundancy.least()
+        most = max(Counter(environments.values()).values())
+        asked = self._team.members.keys() - self.evidence.excluded
+        if environments.keys() >= asked and most < wanted:
+            raise QuorumError(
+                f"reducer.redundancy: wanted {wanted} learners or more with the same software, "
+                f"processor and threads, got {environments}. Make them equal, or let them vote "
+                "within a tolerance (reducer.tolerance, say 1e-4)."
+            )
+
+    # ------------------------------------------------------------ ballots
+
+    def _go_on(self, vote: Vote) -> None:
+        """Ask for what the round wants; once all parts are decided, say so."""
+        assert vote.round is not None
+        while tasks := vote.round.tasks():
+            there = self._team.in_step()
+            for name, place in tasks:
+                if name in there:
+                    vote.since = time.monotonic()  # who is asked late has as long as the first
+                    self._ask(vote, name, place)
+                else:
+                    vote.round.lose(name)
+        for name, place in vote.round.fetches():  # they outlive their makers: nobody need send them
+            vote.round.delivered(name, place, right=True)
+        if vote.round.done() and not vote.told:
+            vote.told = True
+            if not self._look_nearer(vote):
+                self._conclude(vote)
+
+    def _conclude(self, vote: Vote) -> None:
+        chosen = chosen_of(vote)
+        if chosen.whole():
+            vote.decided(chosen)
+        else:
+            vote.short_with = set(self._used())
+
+    # ------------------------------------------------------------ unlike machines
+
+    def _look_nearer(self, vote: Vote) -> bool:
+        """Have gradients of unlike machines compared, of parts that too few equal ones made."""
+        assert vote.round is not None
+        asked = {}
+        for poll in vote.round.polls if self._tolerance is not None else ():
+            if poll.standing is Standing.VERIFIED or poll.copies == 1 or poll.part in vote.near:
+                continue
+            right = [
+                (name, poll.part)
+                for name in sorted(poll.dealt)  # and nobody on probation
+                if (name, poll.part) in vote.answers
+                and poll.faults.get(name) in (None, Fault.ENVIRONMENT)
+            ]
+            if len(right) >= majority(poll.copies):
+                asked[poll.part] = right
+        vote.near |= dict.fromkeys(asked)
+        waiting = set(asked)
+        for place, tasks in asked.items():
+            payloads = [vote.answers[task][0].payloads[0] for task in tasks]
+            self._compare(payloads, partial(self._compared, vote, waiting, place, tasks))
+        return bool(asked)
+
+    def _compared(
+        self, vote: Vote, waiting: set[int], place: int, tasks: list[Task], distances: Array
+    ) -> None:
+        assert vote.round is not None
+        assert self._tolerance is not None
+        near = nearest_majority(
+            distances, tolerance=self._tolerance, needed=majority(vote.round.polls[place].copies)
+        )
+        vote.near[place] = None if near is None else tasks[near.chosen]
+        agreed = [] if near is None else [tasks[i][0] for i in near.agreed]
+        norm = 0.0 if near is None else vote.answers[tasks[near.chosen]][1]["norm"]
+        self._journal.write(
+            "vote/near",
+            step=vote.prepared.step,
+            part=vote.parts[place],
+            agreed=agreed,
+            value=None if near is None else near.farthest,
+            slack=self._tolerance * norm,
+        )
+        waiting.discard(place)
+        if not waiting:
+            self._conclude(vote)
+
+    def _ask(self, vote: Vote, name: str, place: int) -> None:
+        assert vote.round is not None
+        batch = vote.prepared.batches[vote.parts[place]]
+        call = self._team.call(name, "vote", batch, payloads=1)
+        vote.open[name, place] = call
+        self._busy[name] += 1
+        self._inbox.expect(
+            call,
+            partial(self._voted, vote, (name, place)),
+            partial(self._no_vote, vote, (name, place)),
+            within_s=self._patience_s if name in vote.round.manifest.shadows else math.inf,
+        )
+
+    def _voted(self, vote: Vote, task: Task, receipt: Mapping[str, Any]) -> None:
+        assert vote.round is not None
+        name, place = task
+        self._busy[name] -= 1
+        self._took_s.append(time.monotonic() - vote.open[task].made_at)
+        vote.answers[task] = vote.open.pop(task), receipt
+        step = vote.prepared.step
+        self._journal.write(
+            "learner/loss",
+            step=step,
+            learner=name,
+            part=vote.parts[place],
+            value=receipt["loss"]["total"],
+            terms=dict(receipt["loss"]),
+            busy_s=receipt["busy_s"],
+        )
+        told = {key: receipt[key] for key in ("weights", "data", "environment", "digest", "finite")}
+        vote.round.hear(Ballot(learner=name, step=step, part=place, **told))
+        self._next(vote)
+
+    def _no_vote(self, vote: Vote, task: Task, error: BillowError) -> None:
+        self._busy[task[0]] -= 1
+        call = vote.open.pop(task)
+        if not isinstance(error, PayloadLost):
+            self._gone(vote, task[0], call.node, error)
+        elif vote.told or vote.over:
+            self._next(vote)
+        else:  # the batch of a part is gone with a machine: the step goes on without it
+            vote.over = True
+            self._close(vote)
+            left = [part for part in vote.parts if part != vote.parts[task[1]]]
+            self._begin(Vote(vote.prepared, vote.decided, left, began=vote.began))
+
+    def _gone(self, vote: Vote, name: str, node: Handle, error: BillowError) -> None:
+        """A learner is lost; the team replaces it."""
+        self._team.lose(node, error)
+        if vote.round is None:
+            vote.basis.pop(name, None)
+            if vote.basis:
+                self._agree(vote)
+            else:  # nobody is left who could say
+                vote.short_with = set()
+            return
+        vote.round.lose(name)
+        self._next(vote)
+
+    def _next(self, vote: Vote) -> None:
+        if vote.over:
+            self._close(vote)
+        elif not vote.told:
+            self._go_on(vote)
+
+    # ------------------------------------------------------------ evidence
+
+    def _close(self, vote: Vote) -> None:
+        """All ballots are there, also those that the update did not wait for."""
+        if vote.open or vote.round is None:
+            return
+        manifest, verdicts = vote.round.manifest, vote.round.verdicts()
+        excluded = self.evidence.take(manifest, verdicts, vote.round.heard.values())
+        for verdict in verdicts:
+            verified = verdict.standing is Standing.VERIFIED or manifest.copies[verdict.part] == 1
+            if verdict.faults or not verified:
+                self._journal.write(
+                    "vote/fault",
+                    step=manifest.step,
+                    part=vote.parts[verdict.part],
+                    standing=verdict.standing.value,
+                    votes=dict(verdict.votes),
+                    faults={name: fault.value for name, fault in verdict.faults.items()},
+                )
+        impure = {n: v.part for v in verdicts for n, f in v.faults.items() if f is Fault.WEIGHTS}
+        for name, place in impure.items():
+            self._unlike[name] += 1
+            if self._unlike[name] > HEALED:
+                excluded |= self.evidence.exclude(name, manifest.step, Fault.WEIGHTS.value)
+            other = QuorumError("other weights than the majority has")
+            self._team.lose(vote.answers[name, place][0].node, other)
+        for name, why in excluded.items():
+            self._journal.write("vote/excluded", step=manifest.step, learner=name, why=why)
+            self._suspects[name] = why
