@@ -23,7 +23,7 @@ import openpmd_api as io
 from workflow import streams
 from workflow.errors import BillowError
 from workflow.protocols import StreamReader
-from workflow.streams.series_files import engine_of
+from workflow.streams.series_files import detect_engine
 from workflow.types import Array, Box, Frame, StreamState
 
 SCALAR = io.Mesh_Record_Component.SCALAR
@@ -319,7 +319,7 @@ def compare(path: Path) -> tuple[int, list[str]]:
             numbers.append(number)
             yield number, one
 
-    reader = streams.open_reader(engine_of(path), path, name="b", deadline_s=0.0, follow=False)
+    reader = streams.open_reader(detect_engine(path), path, name="b", deadline_s=0.0, follow=False)
     try:
         found = list(differences(told(), reader))
         return len(numbers), found

@@ -26,8 +26,8 @@ from benchmarks.processes import ROOT
 from benchmarks.rows import row, show
 from learners.reducers import mean
 from learners.reducers.reducer import Reducer
-from workflow.runtime.executor import Handle, Many
-from workflow.runtime.ray_executor import RayHost
+from workflow.runtime.executor import ActorHandle, RefList
+from workflow.runtime.ray_executor import RayExecutor
 from workflow.types import Gradient, Update
 
 LEARNERS = 4
@@ -58,7 +58,7 @@ class Holder:
 
 def run(*, quick: bool) -> list[dict[str, Any]]:
     """Measure both at each size, and print the table."""
-    host = RayHost(address=None, object_store_mb=1024, cpus={}, gpus={})
+    host = RayExecutor(address=None, object_store_mb=1024, cpus={}, gpus={})
     times: dict[int, tuple[list[float], list[float]]] = {size: ([], []) for size in SIZES}
     try:
         for _ in range(1 if quick else 3):
@@ -81,7 +81,7 @@ def run(*, quick: bool) -> list[dict[str, Any]]:
     return rows
 
 
-def _ours(host: RayHost, values: int) -> float:
+def _ours(host: RayExecutor, values: int) -> float:
     """Seconds of a round."""
     holders = [
         host.start(name, "learner", Holder, {"part": part, "values": values})[0]
@@ -95,13 +95,13 @@ def _ours(host: RayHost, values: int) -> float:
     return statistics.median(taken[WARM_UP:])
 
 
-def _round(host: RayHost, holders: list[Handle], reducer: Handle, step: int) -> float:
+def _round(host: RayExecutor, holders: list[ActorHandle], reducer: ActorHandle, step: int) -> float:
     offers = [host.call(node, "offer", step, payloads=1) for node in holders]
     for call in offers:
         host.result(call)
     began = time.perf_counter()
     reduced = host.call(
-        reducer, "reduce", step, Many([call.payloads[0] for call in offers]), NAMES, payloads=1
+        reducer, "reduce", step, RefList([call.payloads[0] for call in offers]), NAMES, payloads=1
     )
     takes = [host.call(node, "take", reduced.payloads[0]) for node in holders]
     if len({host.result(call) for call in takes}) != 1:

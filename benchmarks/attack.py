@@ -25,8 +25,15 @@ from rich.table import Table
 from benchmarks.attack_tasks import Task, digits, plasma
 from benchmarks.rows import row
 from learners.attacks import GaussianNoise, NotANumber, SignFlip
-from learners.collusion import ALittleIsEnough, Away, InnerProduct, Mimic, Worst, attacked
-from learners.learner import Learner
+from learners.collusion import (
+    ALittleIsEnough,
+    AttackDirection,
+    InnerProduct,
+    Mimic,
+    Worst,
+    apply_attack,
+)
+from learners.learner import TorchLearner
 from learners.reducers import (
     CentredClipping,
     GeometricMedian,
@@ -50,7 +57,7 @@ ATTACKS: dict[str, Attack | Collusion] = {
     "a little is enough": ALittleIsEnough(),
     "inner product": InnerProduct(),
     "mimic": Mimic(),
-    "worst for the very rule": Worst(away=Away.SPREAD, tries=8),
+    "worst for the very rule": Worst(away=AttackDirection.SPREAD, tries=8),
 }
 RULES: dict[str, Callable[[int], Rule]] = {
     "mean": lambda liars: Mean(),
@@ -104,13 +111,13 @@ def trained_all(*, quick: bool) -> list[tuple[Task, Scores]]:
 
 def trained(task: Task, rule: Rule, attack: Attack | Collusion | None, liars: int) -> float:
     """The score after a training in which so many learners lie."""
-    learner = Learner(name="all", model=task.model, optimizer=task.optimizer, seed=1)
+    learner = TorchLearner(name="all", model=task.model, optimizer=task.optimizer, seed=1)
     reducer, rng = Reducer(rule=rule, quorum=LEARNERS // 2 + 1), np.random.default_rng(liars)
     for step in range(task.steps):
         batches = [task.batch(step, part) for part in range(LEARNERS - liars)]
         values = np.stack([learner.gradient(batch)[1].values for batch in batches])
         if attack is not None:
-            values = attacked(attack, values, liars=liars, rule=rule, step=step, rng=rng)
+            values = apply_attack(attack, values, liars=liars, rule=rule, step=step, rng=rng)
         offers = [
             Gradient(learner=name, step=step, part=part, values=offer, rows=(), digest="")
             for part, (name, offer) in enumerate(zip(NAMES, values, strict=True))

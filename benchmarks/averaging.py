@@ -31,15 +31,15 @@ import numpy as np
 from benchmarks.rows import row, show
 from learners.reducers import mean
 from learners.reducers.averager import Averager
-from learners.testing.averaging import Peers
-from learners.testing.voting import Faults
-from workflow.aggregation.base import Offered
-from workflow.aggregation.sharded import SeveralReducers
+from learners.testing.averaging import SimulatedPeers
+from learners.testing.voting import StepFaults
+from workflow.aggregation.base import StepGradients
+from workflow.aggregation.sharded import ShardedAggregator
 from workflow.averaging import Averaging, Direct, Grid, Mesh, Ring
-from workflow.averaging.plans import Links, traffic
-from workflow.runtime.dispatcher import Driver, Inbox, Restarts
-from workflow.runtime.executor import Host
-from workflow.runtime.ray_executor import RayHost
+from workflow.averaging.plans import LinkCosts, traffic
+from workflow.runtime.dispatcher import Dispatcher, DriverContext, RestartBudget
+from workflow.runtime.executor import Executor
+from workflow.runtime.ray_executor import RayExecutor
 from workflow.state.journal import Journal
 from workflow.state.ledger import Ledger
 from workflow.types import Array, Gradient
@@ -53,17 +53,19 @@ PLANS = (Direct(), Ring(), Grid(), Mesh(rows=2, columns=2))
 class Rounds:
     """Reducers without a run around them."""
 
-    def __init__(self, host: Host, averaging: Averaging, *, journal: Journal, values: int) -> None:
-        self.host, self.inbox = host, Inbox(host)
-        driver = Driver(
+    def __init__(
+        self, host: Executor, averaging: Averaging, *, journal: Journal, values: int
+    ) -> None:
+        self.host, self.inbox = host, Dispatcher(host)
+        driver = DriverContext(
             host=host,
             inbox=self.inbox,
             ledger=Ledger(),
             journal=journal,
-            restarts=Restarts(limit=9),
+            restarts=RestartBudget(limit=9),
             patience_s=PATIENCE_S,
         )
-        self.reducers = SeveralReducers(
+        self.reducers = ShardedAggregator(
             driver,
             start=lambda name: host.start(name, "reducer", Averager, {}),
             count=COUNT,
@@ -88,7 +90,7 @@ class Rounds:
         }
         came: list[Any] = []
         began = time.perf_counter()
-        offered = Offered(
+        offered = StepGradients(
             step=self.step, payloads=offers, expected=names, decided=lambda *told: came.extend(told)
         )
         self.reducers.reduce(offered)
@@ -120,7 +122,7 @@ def main() -> None:
     if asked.virtual:
         in_virtual_time()
         return
-    host = RayHost(address=None, object_store_mb=512, cpus={}, gpus={})
+    host = RayExecutor(address=None, object_store_mb=512, cpus={}, gpus={})
     print("| reducers add up | median | killed in it | slowest after | stopped | slowest after |")
     print("|---|---|---|---|---|---|")
     try:
@@ -147,7 +149,7 @@ def on_the_wire() -> list[dict[str, Any]]:
     for count in (4, 8, 16, 32):
         ring = 2 * (count - 1) / count * OFFER_MB  # sums in float32, as gloo has them
         for averaging in (Direct(), Ring(), Grid()):
-            plan = averaging.plan(range(count), size=0, links=Links())
+            plan = averaging.plan(range(count), size=0, links=LinkCosts())
             sent: Counter[int] = Counter()
             for (cell, _), pieces in traffic(plan).items():
                 sent[cell] += pieces
@@ -165,18 +167,20 @@ def in_virtual_time() -> None:
     print("|---|---|---|---|")
     names = [f"peer-{i}" for i in range(COUNT)]
     for averaging in PLANS:
-        deaths = [Faults(dies_after={n: sent}) for n in names for sent in range(4 * COUNT)]
-        kinds = ([Faults()], deaths, [Faults(frozen=[name]) for name in names])
+        deaths = [StepFaults(dies_after={n: sent}) for n in names for sent in range(4 * COUNT)]
+        kinds = ([StepFaults()], deaths, [StepFaults(frozen=[name]) for name in names])
         slowest = (max(_meet(names, averaging, faults) for faults in kind) for kind in kinds)
         print(f"| {averaging} | " + " | ".join(f"{1e3 * s:.0f}" for s in slowest) + " |")
 
 
-def _meet(names: list[str], averaging: Averaging, faults: Faults) -> float:
+def _meet(names: list[str], averaging: Averaging, faults: StepFaults) -> float:
     """Of 20 orders of arrival the slowest; AssertionError if a survivor has another mean."""
     vectors = {name: np.full(12, float(1 << i)) for i, name in enumerate(names)}
     slowest = 0.0
     for seed in range(20):
-        met = Peers(vectors, averaging, faults=faults, rng=np.random.default_rng(seed)).run()
+        met = SimulatedPeers(
+            vectors, averaging, faults=faults, rng=np.random.default_rng(seed)
+        ).run()
         right = sum(vectors[name] for name in met.counted) / len(met.counted)
         lost = {*faults.dies_after, *faults.frozen}
         assert met.means.keys() >= set(names) - lost

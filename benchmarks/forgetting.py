@@ -122,7 +122,7 @@ def record(archive: Path, seed: int, overrides: Sequence[str]) -> None:
     """Keep the config's simulation with this seed, as far as its transforms look at it."""
     planned = plan(read_config(CONFIG, [*overrides, f"seed={seed}"]))
     assert planned.producer is not None
-    needed = tuple(f"{record}/" for record in chains.needs(planned.chain))
+    needed = tuple(f"{record}/" for record in chains.required_records(planned.chain))
     with streams.open_writer("zarr", archive, planned.producer.series()) as writer:
         for frames in planned.producer.iterations(seed, hosting=Hosting.INLINE):
             writer.put([_only(frame, needed) for frame in frames])

@@ -30,7 +30,7 @@ from producers.simulation import fill
 from producers.solver import pic
 from workflow.types import Hosting
 from workflow.utils import tcp
-from workflow.utils.tcp import Kind, Wire
+from workflow.utils.tcp import Connection, MessageKind
 
 TOKEN = "of a benchmark on 127.0.0.1"
 ROUND_TRIPS = 2000
@@ -62,22 +62,22 @@ def _of_exchange(size: int) -> dict[str, Any]:
         other.start()
         listener.setblocking(True)
         sock, _ = listener.accept()
-        each_s = _exchanges(Wire(sock, "the other"), size)
+        each_s = _exchanges(Connection(sock, "the other"), size)
         other.join()
     return row(f"exchange of {size >> 10} KiB each way", "us", 1e6 * each_s)
 
 
 def _echo(address: tuple[str, int], size: int) -> None:
-    _exchanges(Wire(socket.create_connection(address), "the other"), size)
+    _exchanges(Connection(socket.create_connection(address), "the other"), size)
 
 
-def _exchanges(end: Wire, size: int) -> float:
+def _exchanges(end: Connection, size: int) -> float:
     """Best time of an exchange [s], of stretches of many."""
     payload, best = bytes(size), float("inf")
     for _ in range(20):
         began = time.perf_counter()
         for _ in range(ROUND_TRIPS // 20):
-            tcp.exchange([end], Kind.MOVERS, [payload], limits=[size])
+            tcp.exchange([end], MessageKind.MOVERS, [payload], limits=[size])
         best = min(best, (time.perf_counter() - began) / (ROUND_TRIPS // 20))
     end.close()
     return best
@@ -134,8 +134,8 @@ def _edge_bytes(setup: Setup) -> float:
     for slab in slabs:
         pic.advance(slab)
     with socket.create_server(("127.0.0.1", 0)) as listener:
-        end = Wire(socket.create_connection(listener.getsockname()[:2]), "nobody")
-        edge = halo.edges(slabs, range(1), below=end, above=end)[0][0]
-        size = sum(len(edge.pack(kind)) for kind in (Kind.MOVERS, Kind.FIELD))
+        end = Connection(socket.create_connection(listener.getsockname()[:2]), "nobody")
+        edge = halo.slab_boundaries(slabs, range(1), below=end, above=end)[0][0]
+        size = sum(len(edge.pack(kind)) for kind in (MessageKind.MOVERS, MessageKind.FIELD))
         end.close()
     return size

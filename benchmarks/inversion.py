@@ -22,8 +22,21 @@ from benchmarks.rows import row, show
 from learners.autoencoder import PointCloudVAE
 from learners.distances import Sliced
 from learners.evaluation.baselines import baselines
-from learners.evaluation.evaluator import by_region, by_time, judge, markdown, mean, write_csv
-from learners.evaluation.predictors import Again, Decoded, Guess, Guesser, Trained
+from learners.evaluation.evaluator import (
+    by_region,
+    by_time,
+    evaluate_predictors,
+    markdown,
+    mean,
+    write_csv,
+)
+from learners.evaluation.predictors import (
+    AutoencoderPredictor,
+    ModelPredictor,
+    Prediction,
+    Predictor,
+    ResamplingPredictor,
+)
 from learners.evaluation.regions import regions
 from learners.evaluation.results import Row
 from learners.flows import Conditional
@@ -116,9 +129,9 @@ class Theirs:
     def __init__(self, boxes: Sequence[cases.Published]) -> None:
         self._boxes = {box.sample.key: box for box in boxes}
 
-    def guess(self, sample: Sample, region: str) -> Guess:
+    def guess(self, sample: Sample, region: str) -> Prediction:
         box = self._boxes[sample.key]
-        return Guess(
+        return Prediction(
             clouds=box.clouds, spectra={} if box.spectrum is None else {"spectrum": box.spectrum}
         )
 
@@ -161,22 +174,26 @@ class Trial:
         train(recipe, new, folder, known=old, start=start, on_step=said)
         return folder
 
-    def guessers(self, checkpoint: Path, training: Sequence[Sample]) -> list[Guesser]:
+    def guessers(self, checkpoint: Path, training: Sequence[Sample]) -> list[Predictor]:
         """The model, its autoencoder, and the baselines that know the same samples."""
         state, scale = scale_of(self.recipe, checkpoint)
-        trained = Trained(self.recipe.model, state, scale, draws=DRAWS, seed=1)
+        trained = ModelPredictor(self.recipe.model, state, scale, draws=DRAWS, seed=1)
         named = regions(training, trained.cloud)
         others = baselines(
             training, named, scale, cloud=trained.cloud, spectra=trained.spectra, seed=1
         )
-        return [trained, Decoded(trained), *others]
+        return [trained, AutoencoderPredictor(trained), *others]
 
-    def judged(self, samples: Sequence[Sample], guessers: Sequence[Guesser]) -> list[Row]:
+    def judged(self, samples: Sequence[Sample], guessers: Sequence[Predictor]) -> list[Row]:
         """Rows of all boxes; half of their electrons are the truth, the others the box again."""
         truth, again = (cut(samples, slice(first, None, 2)) for first in (0, 1))
-        everyone = [*guessers, Again(again, "particles")]
+        everyone = [*guessers, ResamplingPredictor(again, "particles")]
         named = regions(samples, "particles")
-        return [r for _, _, rows in judge(truth, named, everyone, "particles") for r in rows]
+        return [
+            r
+            for _, _, rows in evaluate_predictors(truth, named, everyone, "particles")
+            for r in rows
+        ]
 
     def say(self, title: str, rows: Sequence[Row]) -> None:
         """A table on the screen and, with the others, in results.md."""
@@ -203,7 +220,7 @@ def curve(trial: Trial, folder: Path, samples: Sequence[Sample]) -> list[Row]:
     found = []
     for step, path in checkpoints(folder).items():
         state, scale = scale_of(trial.recipe, path)
-        model = Trained(trial.recipe.model, state, scale, draws=DRAWS, seed=1)
+        model = ModelPredictor(trial.recipe.model, state, scale, draws=DRAWS, seed=1)
         found.append({"steps": step, **of(trial.judged(samples, [model]), model.name)})
     return found
 

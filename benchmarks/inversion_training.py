@@ -13,8 +13,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from learners.evaluation.predictors import Scale
-from learners.learner import Learner
+from learners.evaluation.predictors import Scaler
+from learners.learner import TorchLearner
 from learners.optimizers import Adam
 from learners.replay import Shard
 from transforms.normalise import RunningNormaliser
@@ -104,10 +104,10 @@ def train(
 
 def _learner(
     recipe: Recipe, rate: float, state: Mapping[str, Array] | None, threads: int
-) -> Learner:
+) -> TorchLearner:
     """With this learning rate, and the state that there is."""
     optimizer = Adam(lr=rate, clip_norm=recipe.clip_norm, weight_decay=recipe.weight_decay)
-    learner = Learner(
+    learner = TorchLearner(
         name="learner", model=recipe.model, optimizer=optimizer, seed=recipe.seed, threads=threads
     )
     if state is not None:
@@ -125,10 +125,10 @@ def checkpoints(folder: Path) -> dict[int, Path]:
     return {int(path.name.removeprefix("step-")): path for path in sorted(folder.glob("step-*"))}
 
 
-def scale_of(recipe: Recipe, checkpoint: Path) -> tuple[Mapping[str, Array], Scale]:
+def scale_of(recipe: Recipe, checkpoint: Path) -> tuple[Mapping[str, Array], Scaler]:
     """Weights of a checkpoint, and the scale that they were trained with."""
     state, moments, _ = read_checkpoint(checkpoint)
-    return state, Scale(normaliser=recipe.normaliser, moments=moments)
+    return state, Scaler(normaliser=recipe.normaliser, moments=moments)
 
 
 class Lines:

@@ -31,7 +31,7 @@ import numpy as np
 
 from benchmarks.rows import row, show, timed
 from workflow import load_run
-from workflow.monitor.tensorboard import mirror_or_none
+from workflow.monitor.tensorboard import make_exporter
 from workflow.monitor.terminal import LiveView
 from workflow.state.journal import FOLDER, HOLD_S, THREAD, Event, Journal, encode
 from workflow.state.journal_reader import tail
@@ -113,7 +113,7 @@ def followed(folder: Path, seconds: float) -> Iterator[dict[str, Any]]:
     view.take(new)
     shown = time.thread_time()
     yield row("read again for the terminal", "% of time", 100 * (shown - began) / seconds)
-    if (mirror := mirror_or_none(folder)) is not None:
+    if (mirror := make_exporter(folder)) is not None:
         for event in new:
             mirror.feed(event)
         mirror.close()

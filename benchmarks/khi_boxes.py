@@ -77,7 +77,7 @@ def our_boxes(steps: list[int], seed: int) -> Iterator[tuple[int, list[Momenta]]
         found = []
         for frame in frames:
             u = diagnostics.momentum(frame, series, "e")
-            column = diagnostics.places(frame, "e")[0] // (GRID[0] // BOXES[0])
+            column = diagnostics.grid_positions(frame, "e")[0] // (GRID[0] // BOXES[0])
             middle = frame.box.offset[1] + 0.5 * frame.box.extent[1]
             found += [box(u[:, column == c], middle) for c in range(BOXES[0])]
         yield frames[0].iteration, found

@@ -39,8 +39,8 @@ from benchmarks.trials import CONFIG, LAST, SILENCE_S, Outcome, Trial, main
 from workflow import streams
 from workflow.driver.run import Run
 from workflow.state.journal import read_journal
-from workflow.streams.contact import note_of
-from workflow.streams.presence import Life, WriterNote
+from workflow.streams.contact import writer_note_path
+from workflow.streams.presence import WriterState, WriterStatusFile
 from workflow.types import Hosting, StreamState
 
 HOW = ("stop", "restart", "wait", "freeze", "file")
@@ -123,8 +123,11 @@ def _ours(folder: Path, rng: random.Random, how: str) -> Outcome:
 
 def _has_said_goodbye(made: Trial, blow: Blow) -> bool:
     """Its note says so; or it was killed in its goodbye, readers had heard it and miss nothing."""
-    file = WriterNote(file=made.folder / "stream" / "epoch-1.bp5" / "billow.writer")
-    if Life.CLOSED in (note_of(made.folder / "stream" / "epoch-1.sst").life(), file.life()):
+    file = WriterStatusFile(file=made.folder / "stream" / "epoch-1.bp5" / "billow.writer")
+    if WriterState.CLOSED in (
+        writer_note_path(made.folder / "stream" / "epoch-1.sst").life(),
+        file.life(),
+    ):
         return True
     return blow.after == LAST and _is_whole(made) and "after its goodbye" in made.summary["reason"]
 
@@ -158,7 +161,7 @@ def _elsewhere(folder: Path, rng: random.Random) -> Outcome:
     def strike() -> None:
         blow.fall(lambda: _number(put), lambda: writers[0].pid, signal.SIGKILL)
         writers[0].wait()
-        if note_of(path).life() is not Life.CLOSED:
+        if writer_note_path(path).life() is not WriterState.CLOSED:
             time.sleep(rng.uniform(0.0, AWAY_S))
             writers.append(_start(path, put))
 

@@ -14,7 +14,7 @@ import time
 
 import numpy as np
 
-from learners.learner import Learner
+from learners.learner import TorchLearner
 from workflow.config.examples import EXAMPLES_FOLDER
 from workflow.config.loader import read_config
 from workflow.driver.plan import plan
@@ -33,7 +33,7 @@ def main() -> None:
     parser.add_argument("--threads", type=int, default=2)
     given = parser.parse_args()
     planned = plan(read_config(CONFIG))
-    learner = Learner(
+    learner = TorchLearner(
         name="learner-0",
         model=planned.model,
         optimizer=planned.optimizer,

@@ -24,9 +24,9 @@ from numba import njit
 
 from benchmarks.peers import case
 from benchmarks.rows import timed
-from producers.parallel.slots import Slot
-from producers.solver.cells import bring
-from producers.solver.kernels import deposit_block, flush_all, load, push_block, take_fields
+from producers.parallel.slots import OutputSlot
+from producers.solver.cells import prefetch_cell
+from producers.solver.kernels import deposit_block, flush_all, load, load_fields, push_block
 from producers.solver.layout import N0, N1, N2, U_ALIVE, U_GUARD, U_LANES, WORK
 
 
@@ -66,11 +66,11 @@ def by_part(options: Any) -> dict[str, float]:
     each = options.grid**2 * options.per_cell
     (slab,) = slabs = pic.allocate(config.plasma, particles=each, zeros=pic.private_zeros)
     simulation.fill(config, 1, slab)
-    slot = Slot.of(slabs, pic.private_zeros)
+    slot = OutputSlot.of(slabs, pic.private_zeros)
     for _ in range(options.warm_up):
         pic.step(slabs)
     laps: dict[str, list[float]] = defaultdict(list)
-    with _timing(pic, "push_particles", laps), _timing(pic, "take_movers", laps):
+    with _timing(pic, "push_particles", laps), _timing(pic, "insert_movers", laps):
         for _ in range(5 * options.steps):
             laps["step"].append(timed(lambda: pic.step(slabs)))
     loops = _loops(slab)
@@ -79,7 +79,7 @@ def by_part(options: Any) -> dict[str, float]:
         for name, loop in loops.items():
             laps[name].append(timed(loop))
     found = {name: 1e9 * statistics.median(times) / (2 * each) for name, times in laps.items()}
-    loop, movers = found.pop("push_particles"), found.pop("take_movers")
+    loop, movers = found.pop("push_particles"), found.pop("insert_movers")
     found["fields"] = found["step"] - loop - movers
     found["deposition"] -= found["gather and push"]  # that loop does both
     found["leaving a cell"] = loop - found["gather and push"] - found["deposition"]
@@ -159,8 +159,8 @@ def _loop(
         if n == 0:
             continue
         j, i = c // columns % rows + U_GUARD, c % columns + U_GUARD
-        bring(block, first, count, min(c + N2, np.uintp(count.size - 1)), size)
-        take_fields(work, fields, N0, j, i, order, depth)
+        prefetch_cell(block, first, count, min(c + N2, np.uintp(count.size - 1)), size)
+        load_fields(work, fields, N0, j, i, order, depth)
         for b in range((n + U_LANES - N1) // U_LANES):
             alive = min(n - b * U_LANES, U_LANES)
             flags = U_ALIVE + U_LANES - alive

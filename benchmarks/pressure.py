@@ -26,7 +26,7 @@ import numpy as np
 
 from benchmarks.rows import row, show, timed
 from workflow import streams
-from workflow.streams.backpressure import Pressure
+from workflow.streams.backpressure import Backpressure
 from workflow.streams.spool import Spool
 from workflow.types import Box, Frame, Grid, Series, StreamState, Unit
 
@@ -35,8 +35,8 @@ SIZES = (1, 16)  # [MiB] of an iteration
 PAUSE_S = {1: 0.01, 16: 0.06}  # between two iterations, in `put`; longer than one takes
 NUMBERS = ("e/position/x", "e/position/y", "e/momentum/x", "e/momentum/y")
 CHOICES = {
-    "plain": Pressure(on_full="block"),
-    "pump": Pressure(on_full="block", max_stall_s=1e6),
+    "plain": Backpressure(on_full="block"),
+    "pump": Backpressure(on_full="block", max_stall_s=1e6),
 }
 
 

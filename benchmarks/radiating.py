@@ -114,12 +114,12 @@ def ours(
 
     found, grown, drawn = [], [], []
     rng = np.random.default_rng(0)
-    with simulation.Crew(slabs) as each:
+    with simulation.SlabThreadPool(slabs) as each:
         each(fill)
         for step in range(1, dumps[-1] + 1):
             observed = any(dump - every < step <= dump for dump in dumps)
             each(functools.partial(pic.advance, keep=observed))
-            each(functools.partial(pic.meet, slabs=slabs))
+            each(functools.partial(pic.exchange_boundaries, slabs=slabs))
             each(functools.partial(pic.finish, slabs=slabs))
             if observed:
                 each(functools.partial(radiate, step=step))

@@ -30,7 +30,7 @@ from workflow import streams
 from workflow.config.examples import EXAMPLES_FOLDER
 from workflow.config.loader import read_config
 from workflow.driver.plan import plan
-from workflow.ranges import Draw, Spread, cut
+from workflow.ranges import Draw, RangeSampling, select_ranges
 from workflow.types import Array, Box, Frame, Grid, Hosting, Series, StreamState, Unit
 
 WANTED = 30_000  # electrons of a box: what the Artificial Scientist keeps of 166,000
@@ -91,7 +91,9 @@ def _transfer(size: int, rounds: int) -> list[dict[str, Any]]:
 
 def _draw(ranges: int) -> Draw:
     rng = np.random.default_rng(ranges)
-    return lambda key, species, count: Spread(particles=WANTED, ranges=ranges).draw(count, rng)
+    return lambda key, species, count: RangeSampling(particles=WANTED, ranges=ranges).draw(
+        count, rng
+    )
 
 
 def _produce(path: str, size: str, steps: str) -> None:
@@ -128,8 +130,8 @@ def _errors(whose: str, boxes: list[Array], learnt: int, draws: int) -> list[dic
         return rng.choice(count, learnt, replace=False)
 
     def by_ranges(ranges: int) -> Callable[[int], Array]:
-        spread = Spread(particles=learnt, ranges=ranges)
-        return lambda count: cut(np.arange(count), spread.draw(count, rng))
+        spread = RangeSampling(particles=learnt, ranges=ranges)
+        return lambda count: select_ranges(np.arange(count), spread.draw(count, rng))
 
     peer = _error(boxes, uniform, draws)
     rows = []

@@ -31,8 +31,8 @@ from workflow.config.examples import EXAMPLES_FOLDER
 from workflow.driver.recorder import Recorder
 from workflow.streams.adios.writer import AdiosWriter
 from workflow.streams.archive.writer import ArchiveWriter
-from workflow.streams.copier import POLL_S, Copies
-from workflow.streams.openpmd.layout import lay_out
+from workflow.streams.copier import POLL_S, StreamCopier
+from workflow.streams.openpmd.layout import build_layout
 from workflow.streams.openpmd.schema import SNAPSHOT, Layout
 from workflow.types import Hosting
 
@@ -102,7 +102,7 @@ def _layout(grid: tuple[int, int]) -> Layout:
         grid=grid, ranks=2, first_step=4, last_step=4, period=1, start="random"
     )
     (frames,) = plasma.iterations(1, hosting=Hosting.INLINE)
-    layout = lay_out(plasma.series(), frames, "variable_based")
+    layout = build_layout(plasma.series(), frames, "variable_based")
     return replace(layout, said=None, passing={})  # as a copy: nothing is known of the one before
 
 
@@ -152,7 +152,7 @@ def _put(writer: AdiosWriter | ArchiveWriter, layout: Layout, count: int) -> flo
 def _read(engine: str, path: Path, count: int) -> float:
     """Seconds of an iteration, read whole."""
     reader = streams.open_reader(engine, path, name="bench")
-    copies, began, seen = Copies(reader), time.process_time(), 0
+    copies, began, seen = StreamCopier(reader), time.process_time(), 0
     while not copies.over:
         seen += copies.next() is not None
     took_s = time.process_time() - began
@@ -166,7 +166,7 @@ def _live(grid: tuple[int, int], count: int, archive: Path | None) -> float:
     """Seconds of an iteration from a process over SST, into an archive or nowhere."""
     with _simulation(grid, count) as path:
         reader = streams.open_reader("sst", path, name="bench")
-        copies = Copies(reader)
+        copies = StreamCopier(reader)
         recorder = None
         if archive is not None:
             shutil.rmtree(archive, ignore_errors=True)

@@ -30,7 +30,7 @@ from benchmarks.averaging import Rounds
 from benchmarks.processes import PEERS_FOLDER, call, installed, peer_python
 from benchmarks.rows import row, show
 from workflow.averaging import Grid
-from workflow.runtime.ray_executor import RayHost
+from workflow.runtime.ray_executor import RayExecutor
 from workflow.state.journal import Journal
 
 PEERS = {"hivemind": "hivemind_rounds", "torchft": "torchft_steps"}
@@ -64,7 +64,7 @@ def run(*, quick: bool) -> list[dict[str, Any]]:
 
 def ours(values: int, rounds: int) -> dict[str, float]:
     """AssertionError if a mean is wrong, so that none can be lost."""
-    host = RayHost(address=None, object_store_mb=512, cpus={}, gpus={})
+    host = RayExecutor(address=None, object_store_mb=512, cpus={}, gpus={})
     try:
         with tempfile.TemporaryDirectory() as folder:
             journal = Journal(Path(folder) / "run.jsonl", source="run")

@@ -28,7 +28,7 @@ from workflow.config.loader import validate
 from workflow.driver.folder import describe_run, make_run_folder
 from workflow.driver.plan import plan
 from workflow.driver.run import Run
-from workflow.runtime.ray_executor import RayHost
+from workflow.runtime.ray_executor import RayExecutor
 from workflow.state.journal import read_journal
 
 SIZES = (0.1, 1.0, 4.0, 16.0, 100.0)  # MB of an iteration
@@ -46,7 +46,7 @@ Way = Callable[[float, int], float]  # megabytes, steps -> seconds of a step
 def run(*, quick: bool) -> list[dict[str, Any]]:
     """Time all ways at every size in turn, and what readers and settings do; print the tables."""
     rounds, sizes = (1, QUICK_SIZES) if quick else (3, SIZES)
-    host = RayHost(address=None, object_store_mb=512, cpus={}, gpus={})  # once for all runs
+    host = RayExecutor(address=None, object_store_mb=512, cpus={}, gpus={})  # once for all runs
     try:
         rows = _sweep(sizes, rounds)
         more = _choices(1 if quick else 2)

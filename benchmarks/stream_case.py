@@ -36,8 +36,8 @@ class Repeated:
     count: int = 1  # boxes
 
     @cached_property
-    def system(self) -> units.System:
-        return units.System(cell_m=9.3e-8, dt_s=1.79e-16, weighting=326.5)
+    def system(self) -> units.UnitSystem:
+        return units.UnitSystem(cell_m=9.3e-8, dt_s=1.79e-16, weighting=326.5)
 
     @property
     def per_box(self) -> int:
@@ -45,7 +45,7 @@ class Repeated:
         return max(PARTICLES, round(self.megabytes * 1e6 / PAIR_BYTES / self.count))
 
     def offers(self) -> tuple[str, ...]:
-        return units.offered(tuple(SPECIES), momentum_prev=True)
+        return units.particle_records(tuple(SPECIES), momentum_prev=True)
 
     def boxes(self) -> int:
         return self.count

@@ -22,7 +22,7 @@ import numpy as np
 from benchmarks.processes import ROOT, call
 from benchmarks.stream_case import Repeated
 from workflow import streams
-from workflow.ingest.transform_actor import Transit
+from workflow.ingest.transform_actor import TransformActor
 from workflow.streams.contact import Contact
 from workflow.types import Frame, StreamState
 
@@ -75,7 +75,7 @@ def _peak() -> int:
 
 def _drain(path: str) -> int:
     """Take every iteration of a stream; how many came."""
-    transit = Transit(
+    transit = TransformActor(
         name="receiver",
         chain=[Everything()],
         normaliser=None,

@@ -41,23 +41,23 @@ def first_frame(megabytes: float) -> Frame:
 
 def put(path: str, megabytes: float, steps: int, settings: Sequence[str]) -> None:
     """An ADIOS2 writer."""
-    from workflow.streams.adios.engine import engine_room as adios
+    from workflow.streams.adios.engine import bindings
 
     sockets = _tuned(settings)
-    room = adios.ADIOS()
+    room = bindings.ADIOS()
     io = room.DeclareIO("put")
     io.SetEngine("BP5" if "bp5" in settings else "SST")
     io.SetParameters({} if "bp5" in settings else {"QueueLimit": "2"})
-    engine = io.Open(path, adios.Mode.Write)
+    engine = io.Open(path, bindings.Mode.Write)
     arrays = {name: np.array(a) for name, a in first_frame(megabytes).arrays.items()}
     variables = {n: io.DefineVariable(n, a, a.shape, (0,), a.shape) for n, a in arrays.items()}
     began = time.perf_counter()
     for _ in range(steps):
-        engine.BeginStep(adios.StepMode.Append, -1.0)
+        engine.BeginStep(bindings.StepMode.Append, -1.0)
         if sockets is not None:
             sockets.turn()
         for name, array in arrays.items():
-            engine.Put(variables[name], array, adios.Mode.Deferred)
+            engine.Put(variables[name], array, bindings.Mode.Deferred)
         engine.EndStep()
     engine.Close()
     print((time.perf_counter() - began) / steps)
@@ -65,24 +65,24 @@ def put(path: str, megabytes: float, steps: int, settings: Sequence[str]) -> Non
 
 def get(path: str, megabytes: float, steps: int, settings: Sequence[str]) -> None:
     """An ADIOS2 reader of what is learnt from."""
-    from workflow.streams.adios.engine import engine_room as adios
+    from workflow.streams.adios.engine import bindings
 
     sockets = _tuned(settings)
-    room = adios.ADIOS()
+    room = bindings.ADIOS()
     io = room.DeclareIO("get")
     io.SetEngine("BP5" if "bp5" in settings else "SST")
     io.SetParameters({"SpeculativePreloadMode": "OFF"} if "selected" in settings else {})
     if "bp5" not in settings:
         _wait_for(path)
-    engine, ends = io.Open(path, adios.Mode.Read), []
-    while engine.BeginStep(adios.StepMode.Read, -1.0) == adios.StepStatus.OK:
+    engine, ends = io.Open(path, bindings.Mode.Read), []
+    while engine.BeginStep(bindings.StepMode.Read, -1.0) == bindings.StepStatus.OK:
         if sockets is not None:
             sockets.turn()
         got = []
         for name in LEARNT:
             variable = io.InquireVariable(name)
             got.append(np.empty(variable.Shape(), np.float32))
-            engine.Get(variable, got[-1], adios.Mode.Deferred)
+            engine.Get(variable, got[-1], bindings.Mode.Deferred)
         engine.EndStep()  # which performs them
         ends.append(time.perf_counter())
     engine.Close()
@@ -99,11 +99,13 @@ def produce(path: str, megabytes: float, steps: int, settings: Sequence[str]) ->
 
 def read(path: str, megabytes: float, steps: int, settings: Sequence[str]) -> None:
     """Billow's reader."""
-    from workflow.streams.tuning import TUNABLES, for_readers
+    from workflow.streams.tuning import TUNABLES, reader_environment
 
     if "placed" in settings and TUNABLES not in os.environ:
         os.execve(
-            sys.executable, [sys.executable, "-m", MODULE, *sys.argv[1:]], for_readers(os.environ)
+            sys.executable,
+            [sys.executable, "-m", MODULE, *sys.argv[1:]],
+            reader_environment(os.environ),
         )
     reader, ends = streams.open_reader("sst", path, name="read"), []
     while reader.state() not in (StreamState.ENDED, StreamState.PRODUCER_LOST):
@@ -165,11 +167,11 @@ def _wait_for(path: str) -> None:
 
 def _tuned(settings: Sequence[str]) -> Any:
     """Billow's two settings of a process; see workflow/streams/tuning.py."""
-    from workflow.streams.tuning import PromptSockets, keep_freed_memory
+    from workflow.streams.tuning import NoDelaySockets, keep_freed_memory
 
     if "kept" in settings:
         keep_freed_memory()
-    return PromptSockets() if "prompt" in settings else None
+    return NoDelaySockets() if "prompt" in settings else None
 
 
 def main() -> None:

@@ -30,8 +30,13 @@ import numpy as np
 from learners.attacks import SignFlip
 from learners.reducers import median
 from learners.reducers.voted import VotedReducer
-from learners.testing.byzantine import Conduct, Honest, Liar, Strategist
-from learners.testing.voting import Faults, VirtualRun
+from learners.testing.byzantine import (
+    ByzantineWorker,
+    ColludingWorker,
+    HonestWorker,
+    WorkerBehaviour,
+)
+from learners.testing.voting import SimulatedRun, StepFaults
 from workflow.digests import digest_of
 from workflow.types import Gradient
 from workflow.votes.evidence import Evidence
@@ -40,10 +45,10 @@ from workflow.votes.poll import majority
 COPIES = 3
 MOST_STEPS = 400
 FOR_EVER = 10**6
-HOW: dict[str, Conduct] = {
-    "always": Liar(attack=SignFlip()),
-    "20 % of its parts": Liar(attack=SignFlip(), share=0.2),
-    "only when it wins": Strategist(attack=SignFlip()),
+HOW: dict[str, WorkerBehaviour] = {
+    "always": ByzantineWorker(attack=SignFlip()),
+    "20 % of its parts": ByzantineWorker(attack=SignFlip(), share=0.2),
+    "only when it wins": ColludingWorker(attack=SignFlip()),
 }
 
 
@@ -65,14 +70,14 @@ def trial(count: int, liars: int, how: str, *, settle: bool, seed: int, found: F
     names = [f"learner-{i:02}" for i in range(count)]
     lying = set(np.random.default_rng(seed).choice(names, liars, replace=False).tolist())
     parts = count // COPIES
-    voted = VirtualRun(
-        {name: HOW[how] if name in lying else Honest() for name in names},
+    voted = SimulatedRun(
+        {name: HOW[how] if name in lying else HonestWorker() for name in names},
         seed=seed,
         parts=parts,
         evidence=Evidence(liars=liars, away=FOR_EVER),
         settle=settle,
     )
-    enough = majority(COPIES) if isinstance(HOW[how], Strategist) else 1
+    enough = majority(COPIES) if isinstance(HOW[how], ColludingWorker) else 1
     left, told_lies = lying, set[str]()
     while len(left) >= enough and voted.step < MOST_STEPS:
         told = voted.take()
@@ -92,12 +97,14 @@ def trial(count: int, liars: int, how: str, *, settle: bool, seed: int, found: F
 def honest_steps(steps: int) -> tuple[int, int]:
     """Without a liar, a learner lost in every second step: (pairs that disagreed, excluded)."""
     names = [f"learner-{i}" for i in range(4)]
-    voted = VirtualRun(dict.fromkeys(names, Honest()), seed=1, parts=1, evidence=Evidence(liars=1))
+    voted = SimulatedRun(
+        dict.fromkeys(names, HonestWorker()), seed=1, parts=1, evidence=Evidence(liars=1)
+    )
     rng = np.random.default_rng(0)
     for _ in range(steps):
         one = str(rng.choice(names))
-        dies = Faults(dies_after={one: int(rng.integers(3))})
-        voted.take([Faults(), Faults(), dies, Faults(frozen=[one])][rng.integers(4)])
+        dies = StepFaults(dies_after={one: int(rng.integers(3))})
+        voted.take([StepFaults(), StepFaults(), dies, StepFaults(frozen=[one])][rng.integers(4)])
     return len(voted.evidence.pairs), len(voted.evidence.excluded)
 
 

@@ -68,7 +68,7 @@ class PointCloudVAE:
             decoder = Template(hidden=self.decoder, **sizes)
         on_points = [self.features, *self.encoder]
         network = CloudNetwork(on_points, self.heads, self.latent, decoder, pool=self.pool)
-        return network.to(placed(self.device))
+        return network.to(resolve_device(self.device))
 
     def losses(
         self, network: nn.Module, arrays: Mapping[str, Tensor], generator: torch.Generator | None
@@ -132,7 +132,7 @@ class CloudNetwork(nn.Module):
     ) -> tuple[Tensor, Tensor, Tensor]:
         """Decoded clouds, and mean and variance of the latent. No generator: decodes the mean."""
         mean, variance = self.encode(cloud)
-        latent = drawn(mean, variance, generator)
+        latent = sample_latent(mean, variance, generator)
         return self.decode(latent), mean, variance
 
 
@@ -145,7 +145,7 @@ def head(widths: Sequence[int]) -> nn.Sequential:
     return nn.Sequential(*layers, nn.Linear(widths[-2], widths[-1]))
 
 
-def drawn(mean: Tensor, variance: Tensor, generator: torch.Generator | None) -> Tensor:
+def sample_latent(mean: Tensor, variance: Tensor, generator: torch.Generator | None) -> Tensor:
     """A draw of N(mean, variance); the mean when there is no generator."""
     return mean if generator is None else mean + variance.sqrt() * normal_like(mean, generator)
 
@@ -155,7 +155,7 @@ def normal_like(tensor: Tensor, generator: torch.Generator) -> Tensor:
     return torch.randn(tensor.shape, generator=generator, device=generator.device).to(tensor)
 
 
-def placed(device: str) -> torch.device:
+def resolve_device(device: str) -> torch.device:
     """The torch device that a config names; "auto" is CUDA where there is one."""
     there = torch.cuda.is_available()
     if device == "cuda" and not there:

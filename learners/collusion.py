@@ -52,7 +52,7 @@ class Mimic:
         return np.array(honest[self.whom % len(honest)], dtype=np.float32)
 
 
-class Away(Enum):
+class AttackDirection(Enum):
     """The way from the honest mean that a lie takes."""
 
     SPREAD = "spread"  # as ALittleIsEnough
@@ -67,7 +67,7 @@ class Worst:
     varied in ever smaller steps; `tries` updates in all.
     """
 
-    away: Away
+    away: AttackDirection
     tries: int = 20
 
     def __post_init__(self) -> None:
@@ -76,19 +76,19 @@ class Worst:
 
     def lie(self, honest: Array, *, liars: int, rule: Rule) -> Array:
         mean = _mean(honest)
-        way = _spread(honest) if self.away is Away.SPREAD else mean
+        way = _spread(honest) if self.away is AttackDirection.SPREAD else mean
 
         def at(length: float) -> Array:
             return np.asarray(mean - length * way, dtype=np.float32)
 
         def harm(length: float) -> float:
-            update = rule(_with_lies(honest, at(length), liars))
+            update = rule(_with_byzantine(honest, at(length), liars))
             return float(np.linalg.norm(update - mean))
 
-        return at(highest(harm, tries=self.tries))
+        return at(most_harmful_scale(harm, tries=self.tries))
 
 
-def attacked(
+def apply_attack(
     attack: Attack | Collusion,
     honest: Array,
     *,
@@ -104,7 +104,7 @@ def attacked(
     if callable(attack):
         own = [honest[i % len(honest)] for i in range(liars)]
         return np.stack([*honest, *(attack(values, step=step, rng=rng) for values in own)])
-    return _with_lies(honest, attack.lie(honest, liars=liars, rule=rule), liars)
+    return _with_byzantine(honest, attack.lie(honest, liars=liars, rule=rule), liars)
 
 
 def largest_z(honest: int, liars: int) -> float:
@@ -118,7 +118,7 @@ def largest_z(honest: int, liars: int) -> float:
     return NormalDist().inv_cdf((honest - supporters) / honest) if supporters < honest else 0.0
 
 
-def highest(harm: Callable[[float], float], *, tries: int) -> float:
+def most_harmful_scale(harm: Callable[[float], float], *, tries: int) -> float:
     """The length > 0 of the greatest harm, among so many that are tried."""
     best, most, factor = 1.0, harm(1.0), 2.0
     for _ in range(tries - 1):
@@ -130,7 +130,7 @@ def highest(harm: Callable[[float], float], *, tries: int) -> float:
     return best
 
 
-def _with_lies(honest: Array, lie: Array, liars: int) -> Array:
+def _with_byzantine(honest: Array, lie: Array, liars: int) -> Array:
     return np.concatenate([honest, np.repeat(lie[None], liars, axis=0)])
 
 

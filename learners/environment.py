@@ -37,7 +37,7 @@ def fingerprint(device: str, threads: int) -> str:
 
 
 @contextmanager
-def repeatable(threads: int) -> Iterator[None]:
+def deterministic_torch(threads: int) -> Iterator[None]:
     """Torch with so many threads and deterministic algorithms; as it was afterwards.
 
     Nodes may share a process (inline runs), so none may change torch for the others.

@@ -23,7 +23,7 @@ from workflow.errors import ConfigError
 from workflow.plugins import MAX_REPEATS, MAX_SIZE, at_most
 
 
-class Outward(NamedTuple):
+class FlowOutput(NamedTuple):
     """What a flow makes of latents whose spectra are known."""
 
     spectrum: Tensor  # (rows, frequencies) that it would have predicted
@@ -41,7 +41,7 @@ class FlowNetwork(Protocol):
         """The spectra (rows, frequencies) that latents emit."""
         ...
 
-    def outward(self, latent: Tensor, spectrum: Tensor) -> Outward: ...
+    def outward(self, latent: Tensor, spectrum: Tensor) -> FlowOutput: ...
 
     def inward(self, noise: Tensor, spectrum: Tensor) -> Tensor:
         """Latents that could have emitted the spectra, one per draw of noise."""
@@ -98,12 +98,12 @@ class JointNetwork(nn.Module):
         spectrum: Tensor = self.network(latent)[0][:, : self.fixed]
         return spectrum
 
-    def outward(self, latent: Tensor, spectrum: Tensor) -> Outward:
+    def outward(self, latent: Tensor, spectrum: Tensor) -> FlowOutput:
         image, volume = self.network(latent)
         predicted, noise = image.tensor_split([self.fixed], dim=1)
         off = (predicted - spectrum) / self.blur
         volume = volume - self.fixed * math.log(self.blur)
-        return Outward(predicted, torch.cat([off, noise], dim=1), volume)
+        return FlowOutput(predicted, torch.cat([off, noise], dim=1), volume)
 
     def inward(self, noise: Tensor, spectrum: Tensor) -> Tensor:
         off, noise = noise.tensor_split([self.fixed], dim=1)
@@ -160,8 +160,8 @@ class ConditionalNetwork(nn.Module):
         spectrum: Tensor = self.emission(latent)
         return spectrum
 
-    def outward(self, latent: Tensor, spectrum: Tensor) -> Outward:
-        return Outward(self.predict(latent), *self.network(latent, self._condition(spectrum)))
+    def outward(self, latent: Tensor, spectrum: Tensor) -> FlowOutput:
+        return FlowOutput(self.predict(latent), *self.network(latent, self._condition(spectrum)))
 
     def inward(self, noise: Tensor, spectrum: Tensor) -> Tensor:
         return self.network.inverse(noise, self._condition(spectrum))

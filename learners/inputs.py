@@ -12,7 +12,7 @@ from workflow.errors import DataError
 from workflow.types import Array
 
 
-def tensors_of(
+def to_tensors(
     arrays: Mapping[str, Array],
     needs: Mapping[str, tuple[int | None, ...]],
     *,

@@ -18,8 +18,14 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
-from learners.autoencoder import CloudNetwork, PointCloudVAE, drawn, normal_like, placed
-from learners.flows import Conditional, Flow, FlowNetwork, Outward
+from learners.autoencoder import (
+    CloudNetwork,
+    PointCloudVAE,
+    normal_like,
+    resolve_device,
+    sample_latent,
+)
+from learners.flows import Conditional, Flow, FlowNetwork, FlowOutput
 from learners.losses import kl_to_standard_normal, mmd
 from workflow.errors import ConfigError
 
@@ -96,7 +102,9 @@ class SpectrumInversion:
             frequencies=sum(self.spectra.values()),
             hints=sum(self.hints.values()),
         )
-        return InversionNetwork(self.autoencoder.build(), flow.to(placed(self.autoencoder.device)))
+        return InversionNetwork(
+            self.autoencoder.build(), flow.to(resolve_device(self.autoencoder.device))
+        )
 
     def losses(
         self, network: nn.Module, arrays: Mapping[str, Tensor], generator: torch.Generator | None
@@ -104,7 +112,7 @@ class SpectrumInversion:
         assert isinstance(network, InversionNetwork)
         cloud, spectrum = arrays[self.autoencoder.array], _joined(arrays, self.spectra)
         mean, variance = network.cloud.encode(cloud)
-        latent = drawn(mean, variance, generator)
+        latent = sample_latent(mean, variance, generator)
         terms = {
             "distance": self.autoencoder.distance(network.cloud.decode(latent), cloud).mean(),
             "kl": kl_to_standard_normal(mean, variance).mean(),
@@ -197,7 +205,7 @@ class InversionNetwork(nn.Module):
         self.cloud, self.flow = cloud, cast(FlowNetwork, flow)
 
 
-def kl_to_posterior(out: Outward, variance: Tensor) -> Tensor:
+def kl_to_posterior(out: FlowOutput, variance: Tensor) -> Tensor:
     """KL divergence of N(mean, variance), of which the latent is a draw, from the density that the
     flow gives latents of this spectrum: (rows,), an estimate from one draw."""
     density = out.volume - 0.5 * out.noise.square().sum(dim=1)

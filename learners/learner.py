@@ -19,19 +19,19 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from learners.environment import fingerprint, repeatable
-from learners.inputs import tensors_of
-from learners.networks import built, drawing, here, judged, size_limit
+from learners.environment import deterministic_torch, fingerprint
+from learners.inputs import to_tensors
+from learners.networks import build_network, eval_mode, on_available_device, seeded_rng, size_limit
 from learners.protocols import Model, Optimizer
-from learners.reducers.optimizer_shard import joined
-from learners.reducers.replica import with_digest
+from learners.reducers.optimizer_shard import merge_shards
+from learners.reducers.replica import find_by_digest
 from learners.snapshots import (
     OPTIMIZER,
     WEIGHTS,
     OptimizerState,
+    copy_weights,
     flat_gradient,
     set_gradient,
-    weights_of,
     with_weights,
 )
 from workflow.digests import digest_of
@@ -45,7 +45,7 @@ EVALUATION_ROWS = 32  # rows evaluated at once: bounds the memory
 LAST_STEP = "optimizer/last_step"  # in the state: the training step of the last applied update
 
 
-class Learner:
+class TorchLearner:
     """Node of the run graph; see workflow.protocols.Learner."""
 
     def __init__(
@@ -65,8 +65,8 @@ class Learner:
         self._lie_seed = [seed, zlib.crc32(name.encode())]
         self._threads = threads
         os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")  # CUDA: the same bits each time
-        with repeatable(self._threads):
-            self._network = built(model, seed)
+        with deterministic_torch(self._threads):
+            self._network = build_network(model, seed)
             self._parameters = dict(self._network.named_parameters())
             self._optimizer = OptimizerState(optimizer, self._parameters)
         self._device = next(iter(self._parameters.values())).device
@@ -79,7 +79,9 @@ class Learner:
         """ConfigError for what no learner could be made of; said before a run starts."""
         try:
             with size_limit():
-                optimizer.build(dict(built(here(model), 0).named_parameters()))
+                optimizer.build(
+                    dict(build_network(on_available_device(model), 0).named_parameters())
+                )
         except ConfigError:
             raise
         except Exception as e:  # of a plug-in, or of torch
@@ -101,7 +103,7 @@ class Learner:
         begin = time.perf_counter()
         read, network = self._as_a_liar(batch)
         arrays = self._tensors(read, where=f"batch of step {batch.step}")
-        with repeatable(self._threads), drawing(batch.seed, self._device):
+        with deterministic_torch(self._threads), seeded_rng(batch.seed, self._device):
             generator = torch.Generator().manual_seed(batch.seed)
             network.zero_grad(set_to_none=True)
             terms = self._model.losses(network, arrays, generator)
@@ -144,7 +146,7 @@ class Learner:
         if misread is not None:
             arrays = misread(arrays)
         if weights is not None:
-            network = with_weights(network, weights(weights_of(network), step=batch.step))
+            network = with_weights(network, weights(copy_weights(network), step=batch.step))
         return arrays, network
 
     def basis(self) -> Mapping[str, str]:
@@ -175,11 +177,11 @@ class Learner:
         """
         begin = time.perf_counter()
         if not isinstance(update, Update):
-            update = with_digest(update, digest)
+            update = find_by_digest(update, digest)
         fresh = update.values is not None and update.step > self.last_step
         if update.values is not None and fresh:
             values = self._checked(update.values, update.step)
-            with repeatable(self._threads):
+            with deterministic_torch(self._threads):
                 set_gradient(self._parameters.values(), self._clip(values))
                 self._optimizer.step(update.step)
                 self._network.zero_grad(set_to_none=True)
@@ -194,7 +196,7 @@ class Learner:
         begin = time.perf_counter()
         fresh = step > self.last_step
         if fresh:
-            weights = joined(shares, self._shapes)
+            weights = merge_shards(shares, self._shapes)
             with torch.no_grad():
                 for name, parameter in self._parameters.items():
                     if not parameter.requires_grad:
@@ -226,7 +228,7 @@ class Learner:
         network = self._network if state is None else with_weights(self._network, state)
         rows = len(next(iter(tensors.values())))
         sums: dict[str, float] = {}
-        with repeatable(self._threads), torch.no_grad(), judged(network):
+        with deterministic_torch(self._threads), torch.no_grad(), eval_mode(network):
             for first in range(0, rows, EVALUATION_ROWS):
                 part = {n: t[first : first + EVALUATION_ROWS] for n, t in tensors.items()}
                 count = min(EVALUATION_ROWS, rows - first)
@@ -259,7 +261,7 @@ class Learner:
 
     def _imagined(self, tensors: Mapping[str, Tensor]) -> Mapping[str, Any]:
         model: Any = self._model
-        with repeatable(self._threads), torch.no_grad(), judged(self._network):
+        with deterministic_torch(self._threads), torch.no_grad(), eval_mode(self._network):
             if hasattr(model, "draw"):
                 generator = torch.Generator().manual_seed(0)
                 clouds = model.draw(self._network, tensors, clouds=1, generator=generator)[:, 0]
@@ -276,11 +278,11 @@ class Learner:
         `shares`: where reducers have the optimizer's state, theirs.
         """
         last = {LAST_STEP: np.array(self.last_step, dtype=np.int64)}
-        own = weights_of(self._network) | self._optimizer.arrays()
+        own = copy_weights(self._network) | self._optimizer.arrays()
         frozen = tuple(
             f"{OPTIMIZER}{n}/" for n, p in self._parameters.items() if not p.requires_grad
         )  # of which reducers keep moments, too
-        theirs = joined(shares, self._shapes)
+        theirs = merge_shards(shares, self._shapes)
         return own | {n: a for n, a in theirs.items() if not n.startswith(frozen)} | last
 
     def load_state(self, state: Mapping[str, Array]) -> str:
@@ -298,14 +300,14 @@ class Learner:
 
     def digest(self) -> str:
         """Over name, dtype, shape and bytes of the weights."""
-        return digest_of(weights_of(self._network))
+        return digest_of(copy_weights(self._network))
 
     # ------------------------------------------------------------ checks
 
     def _tensors(self, arrays: Mapping[str, Array], *, where: str) -> dict[str, Tensor]:
         """The arrays that the model needs; DataError if unfit."""
         needs, where = self._model.needs(), f"{self.name}, {where}"
-        return tensors_of(arrays, needs, where=where, device=self._device)
+        return to_tensors(arrays, needs, where=where, device=self._device)
 
     def _checked(self, values: Array, step: int) -> Tensor:
         """The values of an update as a tensor; DataError when they do not fit."""

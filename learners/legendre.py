@@ -17,7 +17,7 @@ from torch import Tensor, nn
 from workflow.errors import ConfigError
 
 
-def system(order: int, window: int) -> tuple[Tensor, Tensor]:
+def state_matrices(order: int, window: int) -> tuple[Tensor, Tensor]:
     """A (order, order) and B (order,) for steps of one, in float64."""
     i = torch.arange(order, dtype=torch.float64)
     scale = (2 * i + 1) / window
@@ -41,7 +41,7 @@ class LegendreMemory(nn.Module):
                 f"LegendreMemory: wanted an order from 1 to the window, got order {order} and "
                 f"window {window}. A memory of n steps has at most n numbers."
             )
-        transition, entry = system(order, window)
+        transition, entry = state_matrices(order, window)
         response = [entry]
         for _ in range(window - 1):
             response.append(transition @ response[-1])

@@ -17,7 +17,7 @@ from workflow.errors import ConfigError
 MAX_PARAMETERS = 2**31
 
 
-def built(model: Model, seed: int) -> nn.Module:
+def build_network(model: Model, seed: int) -> nn.Module:
     """The network whose first weights, and constants, depend on the seed alone.
 
     Constants need not be in a checkpoint: with the seed of the run they are drawn again.
@@ -57,12 +57,12 @@ def size_limit() -> Iterator[None]:
         yield
 
 
-def here(model: Any) -> Any:
+def on_available_device(model: Any) -> Any:
     """A model that was trained on a GPU, for a machine that may have none."""
     if torch.cuda.is_available() or not dataclasses.is_dataclass(model):
         return model
     inner = {f.name: getattr(model, f.name) for f in dataclasses.fields(model) if f.init}
-    changed = {name: here(value) for name, value in inner.items()}
+    changed = {name: on_available_device(value) for name, value in inner.items()}
     if str(changed.get("device", "")).startswith("cuda"):
         changed["device"] = "cpu"
     same = all(changed[name] is value for name, value in inner.items())
@@ -70,7 +70,7 @@ def here(model: Any) -> Any:
 
 
 @contextmanager
-def drawing(seed: int, device: torch.device) -> Iterator[None]:
+def seeded_rng(seed: int, device: torch.device) -> Iterator[None]:
     """What torch draws by itself, as for dropout, depends on the seed alone.
 
     Latents are drawn by a generator with the seed itself: these have another.
@@ -89,7 +89,7 @@ def drawing(seed: int, device: torch.device) -> Iterator[None]:
 
 
 @contextmanager
-def judged(network: nn.Module) -> Iterator[None]:
+def eval_mode(network: nn.Module) -> Iterator[None]:
     """The network as it is when nothing is learnt: without dropout. Afterwards as it was."""
     modes = [(module, module.training) for module in network.modules()]
     network.eval()

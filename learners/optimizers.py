@@ -40,11 +40,11 @@ class Adam:
         factor = math.sqrt(rows / (self.lr_rows or rows))
         return dataclasses.replace(self, lr=factor * self.lr, lr_rows=rows)
 
-    def build(self, parameters: Mapping[str, torch.nn.Parameter]) -> AdamSteps:
-        return AdamSteps(self, groups(parameters, self.lr, self.parts))
+    def build(self, parameters: Mapping[str, torch.nn.Parameter]) -> FunctionalAdam:
+        return FunctionalAdam(self, parameter_groups(parameters, self.lr, self.parts))
 
     def clip(self, values: Tensor) -> Tensor:
-        return clipped(values, self.clip_norm)
+        return clip_by_norm(values, self.clip_norm)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -67,14 +67,14 @@ class SGD:
         """Linear: k small steps are one of k times the length (Goyal et al. 2017)."""
         return dataclasses.replace(self, lr=self.lr * rows / (self.lr_rows or rows), lr_rows=rows)
 
-    def build(self, parameters: Mapping[str, torch.nn.Parameter]) -> SGDSteps:
-        return SGDSteps(self, groups(parameters, self.lr, self.parts))
+    def build(self, parameters: Mapping[str, torch.nn.Parameter]) -> FunctionalSGD:
+        return FunctionalSGD(self, parameter_groups(parameters, self.lr, self.parts))
 
     def clip(self, values: Tensor) -> Tensor:
-        return clipped(values, self.clip_norm)
+        return clip_by_norm(values, self.clip_norm)
 
 
-class Steps(ABC):
+class FunctionalOptimizer(ABC):
     """What torch's optimizer of that name does, by torch's own functions and with the same state.
 
     Its class would do; but the first use of one imports the compiler of torch, which takes 2 s of
@@ -96,7 +96,7 @@ class Steps(ABC):
     def _change(self, some: list[Tensor], gradients: list[Tensor], lr: float) -> None: ...
 
 
-class AdamSteps(Steps):
+class FunctionalAdam(FunctionalOptimizer):
     """torch.optim.AdamW."""
 
     def __init__(self, settings: Adam, param_groups: list[dict[str, Any]]) -> None:
@@ -132,7 +132,7 @@ class AdamSteps(Steps):
         )
 
 
-class SGDSteps(Steps):
+class FunctionalSGD(FunctionalOptimizer):
     """torch.optim.SGD."""
 
     def __init__(self, settings: SGD, param_groups: list[dict[str, Any]]) -> None:
@@ -158,7 +158,7 @@ class SGDSteps(Steps):
                 self.state[p]["momentum_buffer"] = buffer
 
 
-def groups(
+def parameter_groups(
     parameters: Mapping[str, torch.nn.Parameter], lr: float, parts: Mapping[str, float]
 ) -> list[dict[str, Any]]:
     """Parameters with their learning rates: `lr`, times the factor of the part they belong to.
@@ -180,7 +180,7 @@ def groups(
     return [{"params": m, "lr": lr * factors[part]} for part, m in members.items() if m]
 
 
-def clipped(values: Tensor, longest: float | None) -> Tensor:
+def clip_by_norm(values: Tensor, longest: float | None) -> Tensor:
     """The values, shortened to Euclidean norm `longest` where they are longer.
 
     NaN or Inf anywhere stays visible: a non-finite norm makes all values NaN.

@@ -56,7 +56,7 @@ class Model(Protocol):
         ...
 
 
-class Steps(Protocol):
+class OptimizerInstance(Protocol):
     """Changes parameters by their gradients; any `torch.optim.Optimizer` is one.
 
     Optional: `at(step)`, called before each `step()` with the number of the training step. A
@@ -78,7 +78,7 @@ class Optimizer(Protocol):
         """The same, its learning rate scaled to the rows that all learners' batches have."""
         ...
 
-    def build(self, parameters: Mapping[str, torch.nn.Parameter]) -> Steps:
+    def build(self, parameters: Mapping[str, torch.nn.Parameter]) -> OptimizerInstance:
         """For the parameters of a network, by their names in it."""
         ...
 
@@ -87,7 +87,7 @@ class Optimizer(Protocol):
         ...
 
 
-class Judged(Protocol):
+class EvaluableModel(Protocol):
     """What `billow evaluate` asks of a Model, as far as it has it; arrays as for `losses`."""
 
     @property
@@ -125,7 +125,7 @@ class Judged(Protocol):
 # learners/replay_policies.py
 
 
-class Held:
+class ReservoirView:
     """The samples of a reservoir by place: `held["time_s"]` (n,), and so on; see SAMPLE."""
 
     def __init__(self, table: Array, slots: Array) -> None:
@@ -139,10 +139,10 @@ class Held:
         return found
 
 
-class Keep(Protocol):
+class AdmissionPolicy(Protocol):
     """Who gets into the reservoir; a frozen dataclass, like the other choices of replay."""
 
-    def keeps(self, new: Any, held: Held, lot: int) -> bool:
+    def keeps(self, new: Any, held: ReservoirView, lot: int) -> bool:
         """Whether a sample that the now-buffer pushed out takes a place; asked when all are taken.
 
         `new` is its SAMPLE. `lot` was drawn evenly from range(n), n being how many were offered
@@ -151,21 +151,21 @@ class Keep(Protocol):
         ...
 
 
-class Evict(Protocol):
+class EvictionPolicy(Protocol):
     """Who leaves the reservoir."""
 
-    def evicts(self, new: Any, held: Held, lot: int, rng: np.random.Generator) -> int:
+    def evicts(self, new: Any, held: ReservoirView, lot: int, rng: np.random.Generator) -> int:
         """The place that a new sample takes over. `lot`: the one that `keeps` was asked with."""
         ...
 
 
-class Draw(Protocol):
+class SamplingPolicy(Protocol):
     """Who is replayed.
 
     Optional: `lag`, for a choice by loss. The losses of a training step then come back with the
     batch of the step that is so many later.
     """
 
-    def draws(self, held: Held, count: int, rng: np.random.Generator) -> Array:
+    def draws(self, held: ReservoirView, count: int, rng: np.random.Generator) -> Array:
         """So many different places, count <= len(held)."""
         ...

@@ -16,9 +16,15 @@ from typing import Any
 
 import numpy as np
 
-from learners.protocols import SAMPLE, Draw, Evict, Held, Keep
+from learners.protocols import (
+    SAMPLE,
+    AdmissionPolicy,
+    EvictionPolicy,
+    ReservoirView,
+    SamplingPolicy,
+)
 from learners.replay_policies import Uniform
-from learners.store import Store
+from learners.store import SampleStore
 from workflow.errors import CheckpointError, ConfigError, DataError
 from workflow.protocols import Normaliser
 from workflow.types import Array, Batch, Key, Sample
@@ -45,9 +51,9 @@ class Shard:
         normaliser: Normaliser | None,
         arrays: tuple[str, ...],
         replayed: float = 0.5,
-        keep: Keep = Uniform(),  # noqa: B008
-        draw: Draw = Uniform(),  # noqa: B008
-        evict: Evict = Uniform(),  # noqa: B008
+        keep: AdmissionPolicy = Uniform(),  # noqa: B008
+        draw: SamplingPolicy = Uniform(),  # noqa: B008
+        evict: EvictionPolicy = Uniform(),  # noqa: B008
         memory_bytes: int | None = None,
         folder: Path | None = None,
         digests: bool = False,
@@ -67,7 +73,7 @@ class Shard:
         self._replayed = int(rows * replayed + 1e-9)  # rows of a batch
         self._keep, self._draw, self._evict = keep, draw, evict
         self._memory_bytes, self._folder = memory_bytes, folder
-        self._store: Store | None = None  # made with the first sample
+        self._store: SampleStore | None = None  # made with the first sample
         self._clear()
 
     def _clear(self) -> None:
@@ -144,14 +150,15 @@ class Shard:
         for name in self._names:
             if name not in sample.arrays:
                 raise DataError(
-                    f"{_place(sample.key)}: wanted the array '{name}', got "
+                    f"{_describe_key(sample.key)}: wanted the array '{name}', got "
                     f"{sorted(sample.arrays)}. Check the chain of transforms."
                 )
             got = sample.arrays[name].shape
             wanted = shapes.setdefault(name, got)
             if got != wanted:
                 raise DataError(
-                    f"{_place(sample.key)}: '{name}': wanted shape {wanted} as in the samples "
+                    f"{_describe_key(sample.key)}: '{name}': wanted shape {wanted} as in the "
+                    "samples "
                     f"before, got {got}. Draw a fixed number of particles from each box."
                 )
 
@@ -174,10 +181,10 @@ class Shard:
         self._now.append(slot)
         self._seen += 1
 
-    def _room(self, shapes: Mapping[str, tuple[int, ...]]) -> Store:
+    def _room(self, shapes: Mapping[str, tuple[int, ...]]) -> SampleStore:
         """For every sample that can be held."""
         slots = self._now_size + self._reservoir_size
-        return Store(shapes, slots=slots, limit=self._memory_bytes, folder=self._folder)
+        return SampleStore(shapes, slots=slots, limit=self._memory_bytes, folder=self._folder)
 
     def _offer(self, slot: int) -> int | None:
         """Keep the slot, in a free place or in that of another; returns the slot that must go."""
@@ -197,8 +204,8 @@ class Shard:
         gone, self._reservoir[place] = int(self._reservoir[place]), slot
         return gone
 
-    def _held(self) -> Held:
-        return Held(self._about, self._reservoir[: self._taken])
+    def _held(self) -> ReservoirView:
+        return ReservoirView(self._about, self._reservoir[: self._taken])
 
     def _leave(self, slot: int) -> list[Key]:
         """Free a slot; returns its key if it was never drawn."""
@@ -352,5 +359,5 @@ class Shard:
         self._seen, self._offered = seen, offered
 
 
-def _place(key: Key) -> str:
+def _describe_key(key: Key) -> str:
     return f"stream '{key.stream}', iteration {key.iteration}, box {key.box}"

@@ -19,7 +19,7 @@ from typing import Any
 
 import numpy as np
 
-from learners.protocols import Held
+from learners.protocols import ReservoirView
 from workflow.errors import ConfigError
 from workflow.plugins import MAX_SIZE, at_most
 from workflow.types import Array
@@ -33,13 +33,13 @@ class Uniform:
     is held with probability min(1, size / n).
     """
 
-    def keeps(self, new: Any, held: Held, lot: int) -> bool:
+    def keeps(self, new: Any, held: ReservoirView, lot: int) -> bool:
         return lot < len(held)
 
-    def draws(self, held: Held, count: int, rng: np.random.Generator) -> Array:
+    def draws(self, held: ReservoirView, count: int, rng: np.random.Generator) -> Array:
         return rng.choice(len(held), count, replace=False)
 
-    def evicts(self, new: Any, held: Held, lot: int, rng: np.random.Generator) -> int:
+    def evicts(self, new: Any, held: ReservoirView, lot: int, rng: np.random.Generator) -> int:
         """The lot itself where it is a place: then it is an even draw from the places."""
         return lot if lot < len(held) else int(rng.integers(len(held)))
 
@@ -53,7 +53,7 @@ class Everyone:
     probability (1 - 1 / size)^k.
     """
 
-    def keeps(self, new: Any, held: Held, lot: int) -> bool:
+    def keeps(self, new: Any, held: ReservoirView, lot: int) -> bool:
         return True
 
 
@@ -61,7 +61,7 @@ class Everyone:
 class Oldest:
     """To evict: who came first."""
 
-    def evicts(self, new: Any, held: Held, lot: int, rng: np.random.Generator) -> int:
+    def evicts(self, new: Any, held: ReservoirView, lot: int, rng: np.random.Generator) -> int:
         return int(held["number"].argmin())
 
 
@@ -83,15 +83,15 @@ class TimeBalanced:
         if self.bins < 2:
             raise ConfigError(f"TimeBalanced.bins: wanted at least 2, got {self.bins}.")
 
-    def keeps(self, new: Any, held: Held, lot: int) -> bool:
+    def keeps(self, new: Any, held: ReservoirView, lot: int) -> bool:
         places, is_own = self._fullest(new, held)
         return not is_own or bool(new["tag"] < held["tag"][places].max())
 
-    def evicts(self, new: Any, held: Held, lot: int, rng: np.random.Generator) -> int:
+    def evicts(self, new: Any, held: ReservoirView, lot: int, rng: np.random.Generator) -> int:
         places, _ = self._fullest(new, held)
         return int(places[held["tag"][places].argmax()])
 
-    def _fullest(self, new: Any, held: Held) -> tuple[Array, bool]:
+    def _fullest(self, new: Any, held: ReservoirView) -> tuple[Array, bool]:
         """Places in the bin with the most samples, the new one counted; whether it is its own."""
         most = min(self.bins, len(held) // 2)  # two to a bin, or there is nothing to share
         bins = _bins(np.append(held["time_s"], new["time_s"]), most)
@@ -139,7 +139,7 @@ class ByLoss:
                 f"power {self.power}, lag {self.lag}."
             )
 
-    def draws(self, held: Held, count: int, rng: np.random.Generator) -> Array:
+    def draws(self, held: ReservoirView, count: int, rng: np.random.Generator) -> Array:
         """Without replacement, one after the other: by the largest of weights with Gumbel noise."""
         mixed = rng.permutation(len(held))  # equal losses have no order
         loss = np.nan_to_num(held["loss"][mixed], nan=np.inf, posinf=np.inf)
@@ -148,5 +148,5 @@ class ByLoss:
         found: Array = places[np.argsort(-keys, kind="stable")[:count]]
         return found
 
-    def evicts(self, new: Any, held: Held, lot: int, rng: np.random.Generator) -> int:
+    def evicts(self, new: Any, held: ReservoirView, lot: int, rng: np.random.Generator) -> int:
         return int(np.nan_to_num(held["loss"], nan=np.inf, posinf=np.inf).argmin())

@@ -11,7 +11,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from learners.protocols import Optimizer, Steps
+from learners.protocols import Optimizer, OptimizerInstance
 from workflow.errors import CheckpointError
 from workflow.types import Array
 
@@ -35,7 +35,7 @@ def set_gradient(parameters: Iterable[torch.nn.Parameter], values: Tensor) -> No
         first += parameter.numel()
 
 
-def weights_of(network: torch.nn.Module) -> dict[str, Array]:
+def copy_weights(network: torch.nn.Module) -> dict[str, Array]:
     """Copies of the weights by "weights/<name>"."""
     return {WEIGHTS + name: _array(tensor) for name, tensor in network.state_dict().items()}
 
@@ -44,7 +44,7 @@ def with_weights(network: torch.nn.Module, state: Mapping[str, Array]) -> torch.
     """A copy of the network that has the weights of a state; CheckpointError if they do not fit."""
     wanted = {WEIGHTS + name: tensor for name, tensor in network.state_dict().items()}
     given = {name: array for name, array in state.items() if name.startswith(WEIGHTS)}
-    tensors = _fitting(given, wanted)
+    tensors = _validated_tensors(given, wanted)
     twin = copy.deepcopy(network)
     twin.load_state_dict({name.removeprefix(WEIGHTS): t for name, t in tensors.items()})
     return twin
@@ -71,7 +71,7 @@ class OptimizerState:
     def checked(self, state: Mapping[str, Array]) -> dict[str, Tensor]:
         """The optimizer's entries of a state: all or, before the first step, none of them."""
         given = {name: array for name, array in state.items() if name.startswith(OPTIMIZER)}
-        return _fitting(given, self._wanted) if given else {}
+        return _validated_tensors(given, self._wanted) if given else {}
 
     @cached_property
     def _wanted(self) -> dict[str, Tensor]:
@@ -85,7 +85,9 @@ class OptimizerState:
             self._optimizer.state[self._parameters[parameter]][entry] = tensor
 
 
-def _entries(optimizer: Steps, parameters: Mapping[str, torch.nn.Parameter]) -> dict[str, Tensor]:
+def _entries(
+    optimizer: OptimizerInstance, parameters: Mapping[str, torch.nn.Parameter]
+) -> dict[str, Tensor]:
     return {
         f"{OPTIMIZER}{name}/{entry}": value
         for name, parameter in parameters.items()
@@ -111,7 +113,9 @@ def _entries_after_a_step(
     return _entries(optimizer, twins)
 
 
-def _fitting(given: Mapping[str, Array], wanted: Mapping[str, Tensor]) -> dict[str, Tensor]:
+def _validated_tensors(
+    given: Mapping[str, Array], wanted: Mapping[str, Tensor]
+) -> dict[str, Tensor]:
     """The given arrays as tensors, all of the wanted names, shapes and dtypes, and finite."""
     if given.keys() != wanted.keys():
         missing, unknown = (
@@ -119,7 +123,7 @@ def _fitting(given: Mapping[str, Array], wanted: Mapping[str, Tensor]) -> dict[s
             sorted(given.keys() - wanted.keys()),
         )
         raise CheckpointError(
-            f"state: missing {_few(missing)}; unknown {_few(unknown)}. "
+            f"state: missing {_summarise_names(missing)}; unknown {_summarise_names(unknown)}. "
             "It is of another model or optimizer: use the config that it was written with."
         )
     return {name: _tensor(name, given[name], like=wanted[name]) for name in wanted}
@@ -146,7 +150,7 @@ def _array(tensor: Tensor) -> Array:
     return tensor.detach().to("cpu", copy=True).numpy()
 
 
-def _few(names: list[str]) -> str:
+def _summarise_names(names: list[str]) -> str:
     if not names:
         return "none"
     return f"'{names[0]}'" + (f" and {len(names) - 1} more" if names[1:] else "")

@@ -12,7 +12,7 @@ import numpy as np
 from workflow.types import Array
 
 
-class Store:
+class SampleStore:
     """Float32 arrays by name and slot. The first slots are in memory, which fills as they do.
 
     shapes: of one sample, by name. limit: bytes of samples in memory, None: all of them;

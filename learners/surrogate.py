@@ -25,15 +25,15 @@ import torch
 from safetensors import SafetensorError, safe_open
 from torch import Tensor, nn
 
-from learners.inputs import tensors_of
-from learners.networks import built, here
+from learners.inputs import to_tensors
+from learners.networks import build_network, on_available_device
 from learners.snapshots import WEIGHTS, with_weights
 from workflow import plugins
 from workflow._compat import canonical_specs
 from workflow.errors import CheckpointError, ConfigError, DataError
-from workflow.state.checkpoint import newest_whole, read_checkpoint, read_rest
+from workflow.state.checkpoint import read_checkpoint, read_newest_valid, read_resume_state
 from workflow.types import Array
-from workflow.utils.files import new_place, save_arrays
+from workflow.utils.files import check_new_path, save_arrays
 
 FORMAT = "billow surrogate 1"
 OURS = ("learners", "transforms")  # packages whose plug-ins a file may name
@@ -95,7 +95,7 @@ class Surrogate:
             ready = {n: self.normaliser.normalise(n, a, self.moments) for n, a in ready.items()}
         device = next(self.network.parameters()).device
         given = {name: needs[name] for name in arrays}
-        return tensors_of(ready, given, where="surrogate", device=device)
+        return to_tensors(ready, given, where="surrogate", device=device)
 
     def array(self, name: str, tensor: Tensor) -> Array:
         """The way back: what the network gives for an array, in the units of the samples."""
@@ -123,10 +123,10 @@ def export(place: Path, out: Path) -> dict[str, Any]:
     Returns the header: model, normaliser, transforms (plug-ins as in a config), what each array
     holds, the sizes, and the step and digest of the weights.
     """
-    new_place(out)
-    path, (state, moments, facts) = newest_whole(place, lambda p: (p, read_checkpoint(p)))
+    check_new_path(out)
+    path, (state, moments, facts) = read_newest_valid(place, lambda p: (p, read_checkpoint(p)))
     weights = {name: array for name, array in state.items() if name.startswith(WEIGHTS)}
-    about = _about(facts, weights, moments)
+    about = _build_header(facts, weights, moments)
     arrays = {
         **weights,
         **{MOMENTS + name: array for name, array in moments.items()},
@@ -162,9 +162,9 @@ def load(path: str | Path, *, trust: tuple[str, ...] = ()) -> Surrogate:
     model = plugins.build(about["model"], f"{path}: model")
     if not callable(getattr(model, "build", None)):
         raise CheckpointError(f"{path}: wanted a model, got {about['model']}.")
-    model = here(model)
+    model = on_available_device(model)
     normaliser = about["normaliser"] and plugins.build(about["normaliser"], f"{path}: normaliser")
-    network = with_weights(built(model, int(about.get("seed", 0))), arrays).eval()
+    network = with_weights(build_network(model, int(about.get("seed", 0))), arrays).eval()
     return Surrogate(
         model=model,
         network=network,
@@ -175,7 +175,7 @@ def load(path: str | Path, *, trust: tuple[str, ...] = ()) -> Surrogate:
     )
 
 
-def _about(
+def _build_header(
     facts: Mapping[str, Any], weights: Mapping[str, Array], moments: Mapping[str, Array]
 ) -> dict[str, Any]:
     kept = canonical_specs(facts["kept"])
@@ -203,7 +203,7 @@ def _about(
 def _examples(path: Path, names: Mapping[str, Any]) -> dict[str, Array]:
     """A few samples of the held-out window, spread over the run; none if it is empty."""
     try:
-        held = _under(HELD_OUT, read_rest(path).arrays)
+        held = _under(HELD_OUT, read_resume_state(path).arrays)
     except CheckpointError:  # only weights: they are enough
         return {}
     rows = len(next(iter(held.values()), ()))

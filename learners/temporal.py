@@ -9,7 +9,7 @@ from typing import Literal
 import torch
 from torch import Tensor, nn
 
-from learners.autoencoder import placed
+from learners.autoencoder import resolve_device
 from learners.decoders import Template, perceptron
 from learners.distances import CloudDistance, Sliced
 from learners.legendre import LegendreMemory
@@ -53,7 +53,7 @@ class CloudFromHistory:
         return {self.history: (self.steps, self.values), self.array: (None, self.features)}
 
     def build(self) -> HistoryNetwork:
-        return HistoryNetwork(self).to(placed(self.device))
+        return HistoryNetwork(self).to(resolve_device(self.device))
 
     def losses(
         self, network: nn.Module, arrays: Mapping[str, Tensor], generator: torch.Generator | None

@@ -16,7 +16,7 @@ from typing import ClassVar, Literal
 import numpy as np
 
 from producers import shear
-from producers.setup import Setup, in_row
+from producers.setup import Setup, row_positions
 from producers.shear import Perturbation
 from workflow.errors import ConfigError
 from workflow.types import Array
@@ -45,7 +45,7 @@ class CounterBeams(Setup):
 
     def particles(self, seed: int, row: int) -> tuple[Array, Array, Array, Array]:
         """See Setup. Both beams start in the same places, so that charge and current cancel."""
-        cells, inside, rng = in_row(self, seed, row)
+        cells, inside, rng = row_positions(self, seed, row)
         inside[:, 1::2] = inside[:, ::2]
         sign = np.where(np.arange(inside.shape[1]) % 2, -1.0, 1.0)
         electrons = rng.normal(0.0, self.thermal, (3, sign.size))

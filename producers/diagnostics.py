@@ -21,7 +21,7 @@ import numpy as np
 
 from producers.units import ELECTRON_MASS, EPS0, C
 from workflow.errors import DataError
-from workflow.types import Array, Frame, Series, Unit, are_lengths
+from workflow.types import Array, Frame, Series, Unit, offsets_are_lengths
 
 FIELDS = ("E/x", "E/y", "E/z", "B/x", "B/y", "B/z")
 AXES = "xyz"
@@ -141,13 +141,13 @@ def momentum(frame: Frame, series: Series, species: str) -> Array:
     return u
 
 
-def places(frame: Frame, species: str) -> Array:
+def grid_positions(frame: Frame, species: str) -> Array:
     """Where the particles are in the grid [cells], (axes, n) float64.
 
     DataError where that is told as a length.
     """
     axes = [a for a in AXES if f"{species}/position/{a}" in frame.arrays][: len(frame.box.extent)]
-    unknown = any(are_lengths(frame.arrays[f"{species}/positionOffset/{a}"]) for a in axes)
+    unknown = any(offsets_are_lengths(frame.arrays[f"{species}/positionOffset/{a}"]) for a in axes)
     if len(axes) < len(frame.box.extent) or unknown:
         raise DataError(f"the stream does not say in which cells the particles of {species} are")
     return np.stack(
@@ -167,14 +167,14 @@ def density(frames: Sequence[Frame], series: Series, species: str) -> Array:
     nx, ny = int(extent[0]), int(extent[1])
     total = np.zeros(nx * ny)
     for frame in frames:
-        x, y = np.floor(places(frame, species)[:2]).astype(np.int64)
+        x, y = np.floor(grid_positions(frame, species)[:2]).astype(np.int64)
         cell = np.clip(y - first[1], 0, ny - 1) * nx + np.clip(x - first[0], 0, nx - 1)
         total += np.bincount(cell, weights=frame.arrays[f"{species}/weighting"], minlength=nx * ny)
     depth = math.prod(int(n) for n in extent[2:])
     return total.reshape(ny, nx) / (cell_volume(series) * depth)
 
 
-def lightest(frames: Sequence[Frame], series: Series) -> str | None:
+def lightest_species(frames: Sequence[Frame], series: Series) -> str | None:
     """The charged species of the smallest mass whose mass and charge are known."""
     known = {}
     for species in species_of(frames):
@@ -192,7 +192,7 @@ def plasma_frequency(
     frames: Sequence[Frame], series: Series, species: str | None = None
 ) -> float | None:
     """[rad/s] of a species, or the lightest charged one, at its mean density; None without one."""
-    species = species or lightest(frames, series)
+    species = species or lightest_species(frames, series)
     if species is None:
         return None
     cells = sum(math.prod(frame.box.extent) for frame in frames)
@@ -208,7 +208,7 @@ def electron_frequency(frames: Sequence[Frame], series: Series, species: str) ->
     return (plasma_frequency(frames, series, species) or 0.0) if light else 0.0
 
 
-def waves_that_grow(cells: int) -> int:
+def max_unstable_mode(cells: int) -> int:
     """So many wavelengths along x, at most, has a wave that is looked at.
 
     At PIConGPU's parameters the fastest one of a shear has some 40 cells, whatever the box; from 8

@@ -136,7 +136,7 @@ class VortexFlow:
 
     def offers(self) -> tuple[str, ...]:
         """Names of the records in every iteration."""
-        return units.offered(self.species, momentum_prev=self.momentum_prev)
+        return units.particle_records(self.species, momentum_prev=self.momentum_prev)
 
     def series(self) -> Series:
         """What holds for all iterations: the units and names of PIConGPU, but not its software."""
@@ -169,17 +169,17 @@ class VortexFlow:
         """The most that an iteration takes in memory."""
         return units.iteration_bytes(self.series(), particles=self.per_row * self.rows)
 
-    def iterations(self, seed: int, *, hosting: Hosting) -> Run:
+    def iterations(self, seed: int, *, hosting: Hosting) -> FlowSimulation:
         """The outputs of one run; nothing is computed and no process is there before the first."""
-        return Run(self, seed, hosting)
+        return FlowSimulation(self, seed, hosting)
 
     # ------------------------------------------------------------ derived
 
     @property
-    def system(self) -> units.System:
+    def system(self) -> units.UnitSystem:
         """PIConGPU's units for this run."""
         weighting = self.density_m3 * self.cell_m**3 / self.particles_per_cell
-        return units.System(cell_m=self.cell_m, dt_s=self.dt_s, weighting=weighting)
+        return units.UnitSystem(cell_m=self.cell_m, dt_s=self.dt_s, weighting=weighting)
 
     @property
     def step(self) -> float:
@@ -233,14 +233,14 @@ class VortexFlow:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Slot:
+class FlowSlot:
     """One rank's output of one iteration, and where the next one starts from; in shared memory."""
 
     cells: tuple[Array, ...]  # per species (2, n) int32
     state: tuple[Array, ...]  # per species (4 or 6, n) float32: x, y, p(, p before) in x and y
 
     @classmethod
-    def of(cls, config: VortexFlow, rank: int, zeros: Allocate) -> Slot:
+    def of(cls, config: VortexFlow, rank: int, zeros: Allocate) -> FlowSlot:
         """Room for the output of a rank."""
         n = len(config.rows_of(rank)) * config.per_row
         quantities = 6 if config.momentum_prev else 4
@@ -251,7 +251,7 @@ class Slot:
         )
 
 
-def scatter(config: VortexFlow, seed: int, rank: int, slot: Slot) -> None:
+def scatter(config: VortexFlow, seed: int, rank: int, slot: FlowSlot) -> None:
     """Put the particles of a rank at random places; each row has a generator of its own."""
     for index in range(len(config.species)):
         for part, row in _parts(config, rank):
@@ -270,7 +270,7 @@ def _parts(config: VortexFlow, rank: int) -> Iterator[tuple[slice, int]]:
 
 
 def advance(
-    config: VortexFlow, rank: int, old: Slot, new: Slot, *, times: range, step: float
+    config: VortexFlow, rank: int, old: FlowSlot, new: FlowSlot, *, times: range, step: float
 ) -> None:
     """Particles from `old` to `new`, one step from each of `times`; `step`: c dt [cells] or 0."""
     single = np.float32
@@ -296,7 +296,7 @@ def advance(
             )
 
 
-def begin(config: VortexFlow, seed: int, rank: int, slots: tuple[Slot, ...]) -> None:
+def initialise_slot(config: VortexFlow, seed: int, rank: int, slots: tuple[FlowSlot, ...]) -> None:
     """Bring a rank's first output into its first slot, by way of the other."""
     far = config.first_step > 0
     before, start = (slots[0], slots[1]) if far else (slots[1], slots[0])
@@ -309,8 +309,8 @@ def begin(config: VortexFlow, seed: int, rank: int, slots: tuple[Slot, ...]) -> 
         advance(config, rank, start, slots[0], times=range(config.first_step), step=config.step)
 
 
-def program(
-    config: VortexFlow, seed: int, slots: tuple[tuple[Slot, ...], ...], rank: int
+def rank_program(
+    config: VortexFlow, seed: int, slots: tuple[tuple[FlowSlot, ...], ...], rank: int
 ) -> Iterator[Signal]:
     """What one rank does. It never meets the others."""
     own = slots[rank]
@@ -318,7 +318,7 @@ def program(
         yield Signal.CLAIM
         old, new = own[(index - 1) % ranks.SLOTS], own[index % ranks.SLOTS]
         if index == 0:
-            begin(config, seed, rank, own)
+            initialise_slot(config, seed, rank, own)
         elif config.moves:
             times = range(iteration - config.period, iteration)
             advance(config, rank, old, new, times=times, step=config.step)
@@ -343,28 +343,28 @@ def warm_up() -> None:
 # ---------------------------------------------------------------- the run
 
 
-class Run(Outputs):
+class FlowSimulation(Outputs):
     """The outputs of one run."""
 
     def __init__(self, config: VortexFlow, seed: int, hosting: Hosting) -> None:
         super().__init__(count=config.ranks, outputs=config.outputs, pace_s=config.pace_s)
         self._config, self._seed, self._hosting = config, seed, hosting
         self._units = config.series().units
-        self._slots: tuple[tuple[Slot, ...], ...] = ()
+        self._slots: tuple[tuple[FlowSlot, ...], ...] = ()
 
     def _start(self) -> ranks.Ranks:
         config = self._config
         warm_up()  # before ranks fork: none of them compiles
         zeros = np.zeros if self._hosting is Hosting.INLINE else ranks.shared_zeros
         self._slots = tuple(
-            tuple(Slot.of(config, rank, zeros) for _ in range(ranks.SLOTS))
+            tuple(FlowSlot.of(config, rank, zeros) for _ in range(ranks.SLOTS))
             for rank in range(config.ranks)
         )
         room = max(slots[0].cells[0].shape[1] for slots in self._slots)
         self._weighting = np.full(room, config.system.weighting, np.float32)
         self._nothing = np.full(room, 0.0, np.float32)  # touched: real memory as all the rest
         return ranks.start(
-            functools.partial(program, config, self._seed, self._slots),
+            functools.partial(rank_program, config, self._seed, self._slots),
             config.ranks,
             hosting=self._hosting,
             name="VortexFlow",
@@ -389,7 +389,7 @@ class Run(Outputs):
             units=self._units,
         )
 
-    def _particle_arrays(self, name: str, slot: Slot, index: int) -> dict[str, Array]:
+    def _particle_arrays(self, name: str, slot: FlowSlot, index: int) -> dict[str, Array]:
         cells, state = slot.cells[index], slot.state[index]
         n = cells.shape[1]
         paths = ["position", "momentum"] + ["momentumPrev1"] * self._config.momentum_prev

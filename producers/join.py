@@ -21,7 +21,7 @@ from producers.setup import Setup
 from workflow import plugins
 from workflow.errors import BillowError, ConfigError, NodeLost, StreamError, StreamTimeout
 from workflow.utils import tcp
-from workflow.utils.tcp import Kind, Wire
+from workflow.utils.tcp import Connection, MessageKind
 
 log = logging.getLogger(__name__)
 
@@ -30,20 +30,20 @@ Say = Callable[[str], None]
 
 
 @dataclass(frozen=True, kw_only=True)
-class Part:
+class HostAssignment:
     """What the producer gave this host, and its connections."""
 
     host: int
     setup: Setup
     seed: int
-    line: Wire
-    outputs: Wire
-    below: Wire
-    above: Wire
+    line: Connection
+    outputs: Connection
+    below: Connection
+    above: Connection
 
     @property
     def ranks(self) -> range:
-        return rendezvous.share(self.host, self.setup.hosts, self.setup.ranks)
+        return rendezvous.host_ranks(self.host, self.setup.hosts, self.setup.ranks)
 
     @property
     def name(self) -> str:
@@ -58,15 +58,19 @@ def join(address: str, *, token: str, wait_s: float, say: Say) -> None:
     NodeLost when the run came to a bad end, here or elsewhere.
     """
     with contextlib.ExitStack() as closing:
-        line = _reach(address, token, wait_s)
+        line = _connect_to_producer(address, token, wait_s)
         closing.callback(line.close)
         listener = tcp.listen(f"[{line.here}]:0")
         closing.callback(listener.close)
-        line.send(Kind.JOIN, json.dumps(rendezvous.facts(listener.getsockname()[1])).encode())
+        line.send(
+            MessageKind.JOIN, json.dumps(rendezvous.host_info(listener.getsockname()[1])).encode()
+        )
         say(f"has joined {address}; waiting for the run to begin")
-        kind, payload = line.receive(Kind.SETUP, Kind.REFUSED, Kind.FAILED, limit=1 << 24)
-        if kind is not Kind.SETUP:
-            raise ConfigError(f"{address} refused: {tcp.words(payload)}")
+        kind, payload = line.receive(
+            MessageKind.SETUP, MessageKind.REFUSED, MessageKind.FAILED, limit=1 << 24
+        )
+        if kind is not MessageKind.SETUP:
+            raise ConfigError(f"{address} refused: {tcp.decode_text(payload)}")
         try:
             part = _connect(json.loads(payload), address, token, line, listener, closing)
             listener.close()
@@ -77,20 +81,20 @@ def join(address: str, *, token: str, wait_s: float, say: Say) -> None:
         except BaseException as e:
             with contextlib.suppress(StreamError):
                 line.send(
-                    Kind.FAILED,
+                    MessageKind.FAILED,
                     (str(e) or type(e).__name__)[: tcp.TEXT // 4].encode(),
-                    idle=tcp.until(hosts.GOODBYE_S, "no goodbye"),
+                    idle=tcp.timeout_after(hosts.GOODBYE_S, "no goodbye"),
                 )
             raise
 
 
-def _reach(address: str, token: str, wait_s: float) -> Wire:
+def _connect_to_producer(address: str, token: str, wait_s: float) -> Connection:
     """Call the producer until it answers."""
-    tcp.parse(address)
+    tcp.parse_address(address)
     end = time.monotonic() + wait_s
     while True:
         try:
-            return tcp.call(address, token)
+            return tcp.connect(address, token)
         except StreamError as e:
             if time.monotonic() > end:
                 raise type(e)(
@@ -104,39 +108,39 @@ def _connect(
     given: dict[str, Any],
     address: str,
     token: str,
-    line: Wire,
+    line: Connection,
     listener: socket.socket,
     closing: contextlib.ExitStack,
-) -> Part:
+) -> HostAssignment:
     """Build the set-up and connect to the producer and both neighbours."""
     setup = plugins.build(given["setup"], "the producer's set-up")
     if not isinstance(setup, Setup):
         raise ConfigError(f"wanted a set-up of producers.setup, got {type(setup).__name__}.")
     host = int(given["host"])
     last = host + 1 == setup.hosts
-    outputs = tcp.call(address, token)
+    outputs = tcp.connect(address, token)
     closing.callback(outputs.close)
-    outputs.send(Kind.OUTPUTS, json.dumps({"host": host}).encode())
-    above = tcp.call(address if last else given["above"], token)
+    outputs.send(MessageKind.OUTPUTS, json.dumps({"host": host}).encode())
+    above = tcp.connect(address if last else given["above"], token)
     closing.callback(above.close)
-    above.send(Kind.LINK, json.dumps({"host": host}).encode())
-    late = tcp.until(
+    above.send(MessageKind.LINK, json.dumps({"host": host}).encode())
+    late = tcp.timeout_after(
         rendezvous.LINK_S, f"host {host - 1} did not call within {rendezvous.LINK_S:g} s"
     )
 
     def idle() -> None:
         if line.readable():
-            raise NodeLost(f"the producer {rendezvous.last_words(line)}")
+            raise NodeLost(f"the producer {rendezvous.disconnect_reason(line)}")
         late()
 
-    while (called := rendezvous.next_caller(listener, token, idle)) is None:
+    while (called := rendezvous.accept_host(listener, token, idle)) is None:
         pass
     below = called[0]
     closing.callback(below.close)
     beside = (host + 1) % setup.hosts
     for end, number in ((line, 0), (outputs, 0), (below, host - 1), (above, beside)):
         end.peer = f"host {number} ({end.there})"
-    return Part(
+    return HostAssignment(
         host=host,
         setup=setup,
         seed=int(given["seed"]),
@@ -147,56 +151,58 @@ def _connect(
     )
 
 
-def _compute(part: Part) -> str:
+def _compute(part: HostAssignment) -> str:
     """Run this host's ranks and send their outputs; returns how the run came to its end."""
     setup, own, threads = part.setup, part.ranks, part.setup.threads
     simulation.warm_up(setup.plasma, setup.far_field())
-    slabs, slots = simulation.lay_out(setup, ranks.shared_zeros)
-    edges = halo.edges(
+    slabs, slots = simulation.allocate_state(setup, ranks.shared_zeros)
+    edges = halo.slab_boundaries(
         slabs, range(own.start * threads, own.stop * threads), below=part.below, above=part.above
     )
-    program = halo.linked(
-        functools.partial(simulation.program, setup, part.seed, slabs, slots),
+    program = halo.with_halo_exchange(
+        functools.partial(simulation.rank_program, setup, part.seed, slabs, slots),
         own,
         threads,
         edges,
         (part.line, part.outputs, part.below, part.above),
     )
     local = ranks.ProcessRanks(program, len(own), name=part.name)
-    watch = hosts.Watch((part.line,), (part.below, part.above))
+    watch = hosts.ConnectionMonitor((part.line,), (part.below, part.above))
     sent, error = 0, None
     try:
         while (slot := local.next_slot()) is not None:
             for rank in own:
-                halo.send_output(part.outputs, slots[rank][slot], lambda: _heed(watch, local))
+                halo.send_output(
+                    part.outputs, slots[rank][slot], lambda: _check_alarm(watch, local)
+                )
             sent += 1
     except (NodeLost, StreamError) as e:
         error = e
     finally:
         local.close()
         watch.stop()
-    early = _farewell(part.line, error)
+    early = _await_final_message(part.line, error)
     return f"{sent} of {len(setup.outputs)} outputs{', it was stopped' * early}"
 
 
-def _farewell(line: Wire, error: BillowError | None) -> bool:
+def _await_final_message(line: Connection, error: BillowError | None) -> bool:
     """What the producer says at the end; True: it stopped early. Raises NodeLost if it is lost."""
     if isinstance(error, NodeLost) and halo.CUT_OFF not in str(error):
         raise error
-    patience = tcp.wait_for_ever if error is None else tcp.until(hosts.GOODBYE_S, "silent")
+    patience = tcp.wait_forever if error is None else tcp.timeout_after(hosts.GOODBYE_S, "silent")
     try:
-        kind, said = line.receive(Kind.BYE, Kind.FAILED, idle=patience)
+        kind, said = line.receive(MessageKind.BYE, MessageKind.FAILED, idle=patience)
     except StreamTimeout:
         assert error is not None
         raise error from None
     except StreamError as e:
         raise NodeLost(f"the producer {rendezvous.GONE}") from e
-    if kind is Kind.FAILED:
-        raise NodeLost(tcp.words(said))
+    if kind is MessageKind.FAILED:
+        raise NodeLost(tcp.decode_text(said))
     return error is not None
 
 
-def _heed(watch: hosts.Watch, local: ranks.ProcessRanks) -> None:
+def _check_alarm(watch: hosts.ConnectionMonitor, local: ranks.ProcessRanks) -> None:
     if watch.alarm.is_set():
         raise NodeLost(f"{halo.CUT_OFF} the producer")
     local.rest(1e-3)

@@ -15,7 +15,7 @@ from typing import ClassVar
 import numpy as np
 
 from producers import shear, units
-from producers.setup import Setup, in_row
+from producers.setup import Setup, row_positions
 from producers.shear import Perturbation
 from producers.solver import pic
 from workflow.errors import ConfigError
@@ -56,7 +56,7 @@ class KelvinHelmholtz(Setup):
 
     def particles(self, seed: int, row: int) -> tuple[Array, Array, Array, Array]:
         """See Setup; ions drift with the electrons and start where they do: neutral everywhere."""
-        cells, inside, rng = in_row(self, seed, row)
+        cells, inside, rng = row_positions(self, seed, row)
         y = row + inside[1]
         ions = np.zeros((3, y.size))
         width = self.shear_width_m / self.cell_m

@@ -14,7 +14,7 @@ import numpy as np
 
 from producers import diagnostics
 from producers.diagnostics import Growth
-from producers.snapshots import Album, Picture
+from producers.snapshots import PlasmaSnapshot, SnapshotBuffer
 from producers.units import C
 from workflow.errors import DataError
 from workflow.types import Array, Frame, Series
@@ -32,7 +32,7 @@ class Observer:
 
     def __init__(self, series: Series, *, theory: Rate | None, pictures: int) -> None:
         self._series, self._theory = series, theory
-        self.album = Album(pictures)
+        self.album = SnapshotBuffer(pictures)
         self.rows: list[dict[str, float]] = []
         self.omega_pe: float | None = None
         self._missing: dict[str, str] = {}  # what could not be measured: why
@@ -65,7 +65,7 @@ class Observer:
             energies[f"{species}_kinetic_J"] = value
         if first:
             self._species = tuple(n for n in energies if n.endswith("_kinetic_J"))
-            self._plasma = diagnostics.lightest(frames, self._series)
+            self._plasma = diagnostics.lightest_species(frames, self._series)
             self.omega_pe = diagnostics.plasma_frequency(frames, self._series)
             if not self._species:
                 self._missing.setdefault("kinetic energy", "no momentum, weighting and mass")
@@ -94,11 +94,11 @@ class Observer:
             self._missing.setdefault("growth", "the boxes do not cover the grid along x")
             return {}
         waves = diagnostics.wave_amplitudes(bz)
-        most = diagnostics.waves_that_grow(bz.shape[-1])
+        most = diagnostics.max_unstable_mode(bz.shape[-1])
         return {f"Bz_wave_{m}_T": float(a) for m, a in enumerate(waves[: most + 1])}
 
-    def _picture(self, frames: Sequence[Frame], bz: Array | None) -> Picture:
-        species = diagnostics.lightest(frames, self._series)
+    def _picture(self, frames: Sequence[Frame], bz: Array | None) -> PlasmaSnapshot:
+        species = diagnostics.lightest_species(frames, self._series)
         density = None
         if species is not None and all(f"{species}/position/x" in f.arrays for f in frames):
             try:
@@ -106,7 +106,7 @@ class Observer:
             except DataError as e:
                 self._missing.setdefault("density", str(e))
         plane = None if bz is None else bz.reshape(-1, *bz.shape[-2:])[0].astype(np.float32)
-        return Picture(
+        return PlasmaSnapshot(
             iteration=frames[0].iteration, time_s=frames[0].time_s, density=density, bz=plane
         )
 
@@ -207,4 +207,4 @@ class Observer:
         """A GIF of the vortices. Needs matplotlib and its pillow."""
         from producers import plots
 
-        plots.film(self, path, title)
+        plots.animate(self, path, title)

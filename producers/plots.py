@@ -8,7 +8,7 @@ from typing import Any, Protocol
 import numpy as np
 
 from producers.diagnostics import Growth
-from producers.snapshots import Album, Picture
+from producers.snapshots import PlasmaSnapshot, SnapshotBuffer
 from workflow.types import Array
 
 INSTANTS = 4
@@ -19,7 +19,7 @@ FILM_HZ = 12
 class Observations(Protocol):
     """The measurements to plot; implemented by `producers.observer.Observer`."""
 
-    album: Album
+    album: SnapshotBuffer
     omega_pe: float | None
 
     def column(self, name: str) -> Array: ...
@@ -28,7 +28,7 @@ class Observations(Protocol):
     def growth(self) -> Growth | None: ...
 
 
-def instants(album: list[Picture], count: int = INSTANTS) -> list[Picture]:
+def select_snapshots(album: list[PlasmaSnapshot], count: int = INSTANTS) -> list[PlasmaSnapshot]:
     """So many of these pictures, evenly from where the field is to be seen to the end."""
     strength = [0.0 if p.bz is None else float(np.sqrt(np.mean(p.bz**2))) for p in album]
     seen = [s >= FAINT * max(strength) for s in strength]
@@ -40,7 +40,7 @@ def instants(album: list[Picture], count: int = INSTANTS) -> list[Picture]:
 def draw(observer: Observations, path: Path, title: str) -> None:
     """Electron density and B_z at some instants, energies and waves over time, as a PNG."""
     pyplot = _pyplot()
-    chosen = instants(observer.album.pictures)
+    chosen = select_snapshots(observer.album.pictures)
     rows = _planes(chosen[0])
     columns = len(chosen)
     tall = _aspect(chosen[0])
@@ -65,7 +65,7 @@ def draw(observer: Observations, path: Path, title: str) -> None:
     pyplot.close(figure)
 
 
-def film(observer: Observations, path: Path, title: str) -> None:
+def animate(observer: Observations, path: Path, title: str) -> None:
     """Electron density and B_z over the whole run, as a GIF."""
     pyplot = _pyplot()
     from matplotlib.animation import FuncAnimation, PillowWriter
@@ -101,18 +101,18 @@ def _pyplot() -> Any:
     return pyplot
 
 
-def _planes(picture: Picture) -> list[str]:
+def _planes(picture: PlasmaSnapshot) -> list[str]:
     """What a picture has."""
     return [name for name in ("density", "bz") if getattr(picture, name) is not None]
 
 
-def _aspect(picture: Picture) -> float:
+def _aspect(picture: PlasmaSnapshot) -> float:
     """Height over width of the plasma, within what fits a page."""
     plane = picture.density if picture.density is not None else picture.bz
     return 1.0 if plane is None else min(2.0, max(0.4, plane.shape[0] / plane.shape[1]))
 
 
-def _show(axes: Any, picture: Picture, name: str) -> Any:
+def _show(axes: Any, picture: PlasmaSnapshot, name: str) -> Any:
     values, low, high = _scaled(picture, name)
     colours = {"density": "magma", "bz": "RdBu_r"}[name]
     image = axes.imshow(
@@ -123,7 +123,7 @@ def _show(axes: Any, picture: Picture, name: str) -> Any:
     return image
 
 
-def _scaled(picture: Picture, name: str) -> tuple[Array, float, float]:
+def _scaled(picture: PlasmaSnapshot, name: str) -> tuple[Array, float, float]:
     """The values of a picture and the ends of its colours."""
     if name == "density":
         assert picture.density is not None
@@ -134,12 +134,12 @@ def _scaled(picture: Picture, name: str) -> tuple[Array, float, float]:
     return picture.bz, -most, most
 
 
-def _when(picture: Picture, observer: Observations) -> str:
+def _when(picture: PlasmaSnapshot, observer: Observations) -> str:
     t = "" if observer.omega_pe is None else f", $\\omega_{{pe}}t$ = {_time(observer, picture):.1f}"
     return f"iteration {picture.iteration}{t}"
 
 
-def _time(observer: Observations, picture: Picture) -> float:
+def _time(observer: Observations, picture: PlasmaSnapshot) -> float:
     return picture.time_s * (observer.omega_pe or 1.0)
 
 

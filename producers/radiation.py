@@ -25,7 +25,15 @@ from dataclasses import dataclass
 import numpy as np
 from numpy.polynomial import Chebyshev, Polynomial
 
-from producers.farfield.sums import Binned, Complex128, Direct, Float64, Particles, Sum, View
+from producers.farfield.sums import (
+    AmplitudeSum,
+    BinnedSum,
+    Complex128,
+    Detector,
+    DirectSum,
+    Float64,
+    ParticleBlocks,
+)
 from workflow.errors import ConfigError, DataError
 from workflow.plugins import MAX_REPEATS, MAX_SIZE, at_most
 from workflow.types import Array
@@ -64,7 +72,7 @@ class Method(enum.Enum):
     """How the sum is formed."""
 
     DIRECT = "direct"  # term by term
-    BINNED = "binned"  # on bins of retarded time: the same numbers within Binned.error
+    BINNED = "binned"  # on bins of retarded time: the same numbers within BinnedSum.error
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -184,7 +192,7 @@ def weight(kind: Window, away: Float64) -> Float64:
     }[kind]
 
 
-def powers_of(kind: Window) -> Float64:
+def window_polynomial(kind: Window) -> Float64:
     """The weight in powers of `away`, to 1e-7: as the sums want it."""
     degree = {Window.NONE: 0, Window.TRIANGLE: 1}.get(kind, 10)
     fit = Chebyshev.interpolate(lambda away: weight(kind, away), degree, domain=[0.0, 1.0])
@@ -216,7 +224,7 @@ class FarField:
         normals = radiation.normals
         self._coherence = coherence(radiation.form_factor, omega, normals, np.array(cell))
         windowed = radiation.window is not Window.NONE
-        view = View.of(
+        view = Detector.of(
             normals=normals,
             omega=omega,
             cell=np.array(cell),
@@ -224,11 +232,11 @@ class FarField:
             nyquist=radiation.nyquist,
             total=radiation.acceleration is Acceleration.TOTAL,
             slopes=np.append(2.0 / np.array(length), (0.0, 0.0))[:3] * windowed,
-            window=powers_of(radiation.window),
+            window=window_polynomial(radiation.window),
         )
-        self._sum: Sum = Direct(view)
+        self._sum: AmplitudeSum = DirectSum(view)
         if radiation.method is Method.BINNED:
-            self._sum = Binned(view, oversampling=radiation.oversampling)
+            self._sum = BinnedSum(view, oversampling=radiation.oversampling)
         self._weighting = 1.0  # of all particles in _sum
         self._factor = form_factor(self._coherence, self._weighting)
         self._amplitude: Complex128 = np.zeros((len(normals), len(omega), 3), np.complex128)
@@ -249,14 +257,14 @@ class FarField:
                 f"{position.shape}, {before.shape}, {now.shape}."
             )
         if np.ndim(weighting) == 0:
-            self.add_particles(Particles.of(position, before, now), float(weighting), step)
+            self.add_particles(ParticleBlocks.of(position, before, now), float(weighting), step)
             return
         for value in np.unique(weighting):
             of = np.asarray(weighting) == value
-            parts = Particles.of(position[:, of], before[:, of], now[:, of])
+            parts = ParticleBlocks.of(position[:, of], before[:, of], now[:, of])
             self.add_particles(parts, float(value), step)
 
-    def add_particles(self, particles: Particles, weighting: float, step: float) -> None:
+    def add_particles(self, particles: ParticleBlocks, weighting: float, step: float) -> None:
         """Take in the radiation of one step, of particles where they lie, all of one weighting."""
         if weighting != self._weighting:
             self._settle()

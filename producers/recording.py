@@ -18,11 +18,11 @@ from workflow import streams
 from workflow.errors import BillowError, ConfigError, DataError, StreamBroken
 from workflow.plugins import MAX_SIZE, at_most
 from workflow.protocols import Arrival, StreamReader
-from workflow.streams.series_files import engine_of, is_there
+from workflow.streams.series_files import detect_engine, series_exists
 from workflow.types import Frame, Hosting, Series, StreamState
 
 if TYPE_CHECKING:
-    from workflow.streams.probe import Description
+    from workflow.streams.probe import RecordingInfo
 
 POLL_S = 0.002  # between two looks for the next iteration: a file has no way to call us
 
@@ -96,7 +96,7 @@ class Recording:
             seen: list[int] = []
             for frames in self._once():
                 seen.append(frames[0].iteration)
-                yield tuple(shifted(frame, shift) for frame in frames)
+                yield tuple(shift_frame(frame, shift) for frame in frames)
             if not seen:
                 raise DataError(
                     f"{self.path}: no iteration from {self.first_step} to {self.last_step}. "
@@ -114,7 +114,7 @@ class Recording:
             for arrival in _arrivals(reader, self.path):
                 wanted = self._wants(arrival.iteration)
                 if wanted and taken % self.period == 0:
-                    frames = whole(arrival, self.path)
+                    frames = read_all_frames(arrival, self.path)
                     arrival.release()
                     yield frames
                 else:
@@ -133,14 +133,14 @@ class Recording:
     def _open(self) -> StreamReader:
         path = self._there()
         return streams.open_reader(
-            engine_of(path), path, name="recording", deadline_s=0.0, follow=False
+            detect_engine(path), path, name="recording", deadline_s=0.0, follow=False
         )
 
     @cached_property
-    def _described(self) -> Description:
+    def _described(self) -> RecordingInfo:
         try:
             path = self._there()
-            return streams.describe(path, engine_of(path))
+            return streams.describe(path, detect_engine(path))
         except ConfigError:
             raise
         except BillowError as e:
@@ -148,7 +148,7 @@ class Recording:
 
     def _there(self) -> Path:
         path = Path(self.path)
-        if not is_there(path, engine_of(path)):
+        if not series_exists(path, detect_engine(path)):
             raise ConfigError(
                 f"Recording.path: wanted a recorded series, got '{self.path}', which does not "
                 "exist. Give its path, absolute or from where billow is started."
@@ -156,7 +156,7 @@ class Recording:
         return path
 
 
-def shifted(frame: Frame, steps: int) -> Frame:
+def shift_frame(frame: Frame, steps: int) -> Frame:
     """The frame as if it had come so many simulation steps later."""
     if steps == 0:
         return frame
@@ -165,7 +165,7 @@ def shifted(frame: Frame, steps: int) -> Frame:
     )
 
 
-def whole(arrival: Arrival, path: str) -> tuple[Frame, ...]:
+def read_all_frames(arrival: Arrival, path: str) -> tuple[Frame, ...]:
     """All boxes and records of an iteration, in order of box index."""
     boxes = sorted(arrival.boxes, key=lambda box: box.index)
     frames: list[Frame] = []

@@ -75,7 +75,7 @@ class SimulationSettings(abc.ABC):
         if self.dtype not in ("float32", "float64"):
             raise ConfigError(f"dtype: wanted 'float32' or 'float64', got '{self.dtype}'.")
         try:
-            tcp.parse(self.listen)
+            tcp.parse_address(self.listen)
         except ConfigError as e:
             raise ConfigError(f"listen: {e}") from e
         omega_dt = self.plasma.omega_dt  # building the plasma checks grid, ranks and Courant
@@ -108,7 +108,7 @@ class SimulationSettings(abc.ABC):
 
     def offers(self) -> tuple[str, ...]:
         """Names of the records in every iteration."""
-        particles = units.offered(("e", "i"), momentum_prev=self.momentum_prev)
+        particles = units.particle_records(("e", "i"), momentum_prev=self.momentum_prev)
         return particles + tuple(sorted(self._meshes))
 
     def series(self) -> Series:
@@ -196,10 +196,10 @@ class SimulationSettings(abc.ABC):
         return step >= (self.first_step - self.period + 1 if start is None else start)
 
     @property
-    def system(self) -> units.System:
+    def system(self) -> units.UnitSystem:
         """PIConGPU's units for this run."""
         weighting = self.density_m3 * self.cell_m**3 / self.particles_per_cell
-        return units.System(
+        return units.UnitSystem(
             cell_m=self.cell_m, dt_s=self.dt_s, weighting=weighting, dimensions=len(self.grid)
         )
 

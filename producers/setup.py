@@ -8,7 +8,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from producers.settings import SimulationSettings, Start
-from producers.simulation import Run
+from producers.simulation import Simulation
 from workflow.types import Array, Hosting
 
 
@@ -21,15 +21,15 @@ class Setup(SimulationSettings):
     particles start.
     """
 
-    def iterations(self, seed: int, *, hosting: Hosting) -> Run:
+    def iterations(self, seed: int, *, hosting: Hosting) -> Simulation:
         """The outputs of one run; nothing is computed and no process is there before the first."""
-        return Run(self, seed, hosting)
+        return Simulation(self, seed, hosting)
 
 
 # ---------------------------------------------------------------- where particles start
 
 
-def in_row(setup: Setup, seed: int, row: int) -> tuple[Array, Array, np.random.Generator]:
+def row_positions(setup: Setup, seed: int, row: int) -> tuple[Array, Array, np.random.Generator]:
     """Cells (d, n) int32 and places in them (d, n) of one species in a grid row.
 
     And the row's own generator, to draw the rest from.

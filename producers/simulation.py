@@ -12,10 +12,10 @@ from concurrent.futures import ThreadPoolExecutor
 import numpy as np
 
 from producers import units
-from producers.farfield.sums import Particles
+from producers.farfield.sums import ParticleBlocks
 from producers.parallel import hosts, ranks, rendezvous
 from producers.parallel.ranks import Outputs, Signal
-from producers.parallel.slots import Slabs, Slot
+from producers.parallel.slots import OutputSlot, Slabs
 from producers.radiation import FarField
 from producers.settings import SimulationSettings
 from producers.solver import pic
@@ -37,10 +37,10 @@ def fill(setup: SimulationSettings, seed: int, slab: pic.Slab) -> None:
 # ---------------------------------------------------------------- outputs
 
 
-def electrons(slab: pic.Slab, chosen: Array | None = None) -> Particles:
+def electrons(slab: pic.Slab, chosen: Array | None = None) -> ParticleBlocks:
     """A slab's electrons where they lie, as the radiation takes them; chosen: of which cells."""
     mine = slab.particles[ELECTRON]
-    return Particles(
+    return ParticleBlocks(
         block=mine.block,
         first=mine.starts,
         count=mine.count,
@@ -65,14 +65,18 @@ def radiate(
 # ---------------------------------------------------------------- the run
 
 
-def program(
-    setup: SimulationSettings, seed: int, slabs: Slabs, slots: Sequence[Sequence[Slot]], rank: int
+def rank_program(
+    setup: SimulationSettings,
+    seed: int,
+    slabs: Slabs,
+    slots: Sequence[Sequence[OutputSlot]],
+    rank: int,
 ) -> Iterator[Signal]:
     """What one rank does; yields where it needs the other ranks."""
     outputs, weighting = setup.outputs, setup.system.weighting
     mine = slabs[rank * setup.threads : (rank + 1) * setup.threads]
     far_fields = {slab.index: far for slab in mine if (far := setup.far_field()) is not None}
-    with Crew(mine) as each:
+    with SlabThreadPool(mine) as each:
         each(functools.partial(fill, setup, seed))
         for step in range(outputs[-1] + 1):
             if step in outputs:
@@ -88,7 +92,7 @@ def program(
             radiates = setup.radiates(step + 1)
             each(functools.partial(pic.advance, keep=radiates or step + 1 in outputs))
             yield Signal.MEET
-            each(functools.partial(pic.meet, slabs=slabs))
+            each(functools.partial(pic.exchange_boundaries, slabs=slabs))
             yield Signal.MEET
             each(functools.partial(pic.finish, slabs=slabs))
             if radiates:
@@ -99,14 +103,14 @@ def program(
                 )
 
 
-class Crew:
+class SlabThreadPool:
     """Calls something for each slab of a rank, each in a thread of its own where there are more."""
 
     def __init__(self, slabs: Slabs) -> None:
         self._slabs = slabs
         self._threads = ThreadPoolExecutor(len(slabs)) if len(slabs) > 1 else None
 
-    def __enter__(self) -> Crew:
+    def __enter__(self) -> SlabThreadPool:
         return self
 
     def __call__(self, work: Callable[[pic.Slab], None]) -> None:
@@ -126,21 +130,21 @@ class Crew:
 def warm_up(plasma: pic.Plasma, far_field: FarField | None = None) -> None:
     """Compile the kernels that such a plasma needs, or load them from numba's cache."""
     began = time.monotonic()
-    tiny = pic.tiny(plasma)
+    tiny = pic.minimal_plasma(plasma)
     (slab,) = pic.allocate(tiny, particles=1, zeros=pic.private_zeros)
     one = np.zeros((len(tiny.grid), 1))
     pic.place(slab, ELECTRON, one.astype(np.int32), one, np.zeros((3, 1)))
     pic.step((slab,), keep=True)
-    Slot.of((slab,), pic.private_zeros).fill((slab,))
+    OutputSlot.of((slab,), pic.private_zeros).fill((slab,))
     if far_field is not None:
         radiate(slab, {slab.index: far_field}, 1.0, 1)
         far_field.amplitude()
     log.info("kernels for %s are ready (%.1f s)", plasma.dtype, time.monotonic() - began)
 
 
-def lay_out(
+def allocate_state(
     setup: SimulationSettings, zeros: pic.Allocate
-) -> tuple[Slabs, tuple[tuple[Slot, ...], ...]]:
+) -> tuple[Slabs, tuple[tuple[OutputSlot, ...], ...]]:
     """All slabs, empty, and the output slots of every rank."""
     particles = math.prod(setup.grid) * setup.particles_per_cell
     slabs = pic.allocate(setup.plasma, particles=particles, zeros=zeros)
@@ -148,7 +152,7 @@ def lay_out(
     detectors = (0, 0) if seen is None else (len(seen.directions), seen.frequencies)
     slots = tuple(
         tuple(
-            Slot.of(slabs[rank * setup.threads :][: setup.threads], zeros, detectors)
+            OutputSlot.of(slabs[rank * setup.threads :][: setup.threads], zeros, detectors)
             for _ in range(ranks.SLOTS)
         )
         for rank in range(setup.ranks)
@@ -156,7 +160,7 @@ def lay_out(
     return slabs, slots
 
 
-class Run(Outputs):
+class Simulation(Outputs):
     """The outputs of one run."""
 
     def __init__(self, setup: SimulationSettings, seed: int, hosting: Hosting) -> None:
@@ -164,22 +168,25 @@ class Run(Outputs):
         self._setup, self._seed, self._hosting = setup, seed, hosting
         self._series: Series = setup.series()
         self._species = tuple(species.name for species in setup.plasma.species)
-        self._slots: tuple[tuple[Slot, ...], ...] = ()
+        self._slots: tuple[tuple[OutputSlot, ...], ...] = ()
 
     def _start(self) -> ranks.Ranks:
         setup, plasma = self._setup, self._setup.plasma
         inline = self._hosting is Hosting.INLINE
         far = setup.hosts > 1 and not inline
-        team = rendezvous.gather(setup, self._seed) if far else None  # first: all compile at once
+        # first: all compile at once
+        team = rendezvous.gather_hosts(setup, self._seed) if far else None
         warm_up(plasma, setup.far_field())  # before ranks fork: none of them compiles
-        slabs, self._slots = lay_out(setup, pic.private_zeros if inline else ranks.shared_zeros)
+        slabs, self._slots = allocate_state(
+            setup, pic.private_zeros if inline else ranks.shared_zeros
+        )
         observed = setup.radiation
         self._detectors = {} if observed is None else observed.detectors(plasma.omega_dt)
         room = max(cells.shape[1] for (slot, *_) in self._slots for cells in slot.cells)
         self._weighting = np.full(room, setup.system.weighting, np.float32)
-        life = functools.partial(program, setup, self._seed, slabs, self._slots)
+        life = functools.partial(rank_program, setup, self._seed, slabs, self._slots)
         if team is not None:
-            return hosts.FarRanks(life, setup, team, slabs, self._slots)
+            return hosts.MultiHostRanks(life, setup, team, slabs, self._slots)
         return ranks.start(life, setup.ranks, hosting=self._hosting, name=type(setup).__name__)
 
     def _frame(self, rank: int, iteration: int, slot: int) -> Frame:
@@ -207,7 +214,7 @@ class Run(Outputs):
             units=self._series.units,
         )
 
-    def _particle_arrays(self, name: str, filled: Slot, index: int) -> dict[str, Array]:
+    def _particle_arrays(self, name: str, filled: OutputSlot, index: int) -> dict[str, Array]:
         n = int(filled.counts[index])
         floats, cells = filled.floats[index][:, :n], filled.cells[index][:, :n]
         axes = units.AXES[: len(self._setup.grid)]

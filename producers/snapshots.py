@@ -8,7 +8,7 @@ from workflow.types import Array
 
 
 @dataclass(frozen=True, kw_only=True)
-class Picture:
+class PlasmaSnapshot:
     """The plasma at one iteration, of all boxes together."""
 
     iteration: int
@@ -17,16 +17,16 @@ class Picture:
     bz: Array | None  # (y, x) float32 [T]
 
 
-class Album:
+class SnapshotBuffer:
     """At most `room` pictures, evenly over a run of unknown length, and the newest."""
 
     def __init__(self, room: int) -> None:
         self.room = room
-        self._kept: list[Picture] = []
-        self._newest: Picture | None = None
+        self._kept: list[PlasmaSnapshot] = []
+        self._newest: PlasmaSnapshot | None = None
         self._seen, self._stride = 0, 1
 
-    def add(self, picture: Picture) -> None:
+    def add(self, picture: PlasmaSnapshot) -> None:
         """Take a picture; when the album is full, every other one goes."""
         if self._seen % self._stride == 0:
             self._kept.append(picture)
@@ -37,7 +37,7 @@ class Album:
         self._seen += 1
 
     @property
-    def pictures(self) -> list[Picture]:
+    def pictures(self) -> list[PlasmaSnapshot]:
         """In order of time."""
         if self._newest is None or self._newest is self._kept[-1]:
             return list(self._kept)

@@ -18,7 +18,7 @@ import numpy as np
 
 from producers import diagnostics
 from workflow.errors import DataError
-from workflow.monitor.thumbnails import EVENT, MISSING, SIDE, Axis, pictured
+from workflow.monitor.thumbnails import EVENT, MISSING, SIDE, Axis, encode_thumbnail
 from workflow.protocols import Arrival
 from workflow.types import Array, Frame, Series
 
@@ -34,7 +34,7 @@ POSITION = ("position", "positionOffset", "weighting")
 Told = tuple[str, dict[str, Any]]  # an event of the journal, and its fields
 
 
-class Survey:
+class PlasmaSurvey:
     """Looks at iterations of one stream; `species` are the ones to picture, the first that is
     there."""
 
@@ -145,7 +145,9 @@ class Survey:
             if self._pictured:
                 plane = bz[len(bz) // 2] if bz.ndim > 2 else bz
                 x, y = _cells(plane.shape[1], "x"), _cells(plane.shape[0], "y")
-                events.append((EVENT, pictured("field", "", "T", _reduced(plane), x=x, y=y)))
+                events.append(
+                    (EVENT, encode_thumbnail("field", "", "T", _reduced(plane), x=x, y=y))
+                )
         if self._kind and self._series is not None:
             self._omega_pe = self._frequency(frames, self._series)
         if self._kind:
@@ -154,12 +156,12 @@ class Survey:
 
     def _dense(self, frames: Sequence[Frame]) -> list[Told]:
         try:
-            density, (ny, nx) = density_of(frames, self._kind)
+            density, (ny, nx) = relative_density(frames, self._kind)
         except DataError as e:
             self._missing["density"] = str(e)
             return []
         x, y = _cells(nx, "x"), _cells(ny, "y")
-        picture = pictured("density", f"of {self._kind}", "of its mean", density, x=x, y=y)
+        picture = encode_thumbnail("density", f"of {self._kind}", "of its mean", density, x=x, y=y)
         return [(EVENT, picture)]
 
     def _frequency(self, frames: Sequence[Frame], series: Series) -> float:
@@ -172,7 +174,7 @@ class Survey:
 
     def _grown(self, frame: Frame, bz: Array) -> dict[str, Any]:
         """Amplitudes of the waves of B_z along x, and how fast the leading one has grown."""
-        found = diagnostics.wave_amplitudes(bz)[: diagnostics.waves_that_grow(bz.shape[-1]) + 1]
+        found = diagnostics.wave_amplitudes(bz)[: diagnostics.max_unstable_mode(bz.shape[-1]) + 1]
         if self._seen and (
             frame.time_s <= self._seen[-1][1] or len(found) != len(self._seen[-1][2])
         ):
@@ -202,7 +204,7 @@ class Survey:
         return told
 
 
-def density_of(frames: Sequence[Frame], species: str) -> tuple[Array, tuple[int, int]]:
+def relative_density(frames: Sequence[Frame], species: str) -> tuple[Array, tuple[int, int]]:
     """Macro-particles' weight by place over its mean, (y, x), averaged over z; and cells y, x."""
     first = np.min([frame.box.offset for frame in frames], axis=0)
     last = np.max([np.add(frame.box.offset, frame.box.extent) for frame in frames], axis=0)
@@ -210,7 +212,7 @@ def density_of(frames: Sequence[Frame], species: str) -> tuple[Array, tuple[int,
     across, up = _bins(nx), _bins(ny)
     total = np.zeros((up[-1] + 1) * (across[-1] + 1))
     for frame in frames:
-        x, y = np.floor(diagnostics.places(frame, species)[:2]).astype(np.int64)
+        x, y = np.floor(diagnostics.grid_positions(frame, species)[:2]).astype(np.int64)
         x, y = np.clip(x - first[0], 0, nx - 1), np.clip(y - first[1], 0, ny - 1)
         weighting = frame.arrays[f"{species}/weighting"]
         place = up[y] * (across[-1] + 1) + across[x]

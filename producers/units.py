@@ -55,7 +55,7 @@ def plasma_frequency(density_m3: float) -> float:
 
 
 @dataclass(frozen=True, kw_only=True)
-class System:
+class UnitSystem:
     """The units of a run: c dt, dt, mass and charge of a typical macro-particle of electrons."""
 
     cell_m: float
@@ -156,7 +156,7 @@ class System:
         }
 
 
-def offered(species: Sequence[str], *, momentum_prev: bool) -> tuple[str, ...]:
+def particle_records(species: Sequence[str], *, momentum_prev: bool) -> tuple[str, ...]:
     """Names of the records of particles in every iteration."""
     records = ["position", "positionOffset", "momentum", "weighting", "mass", "charge"]
     if momentum_prev:

@@ -9,7 +9,7 @@ import numpy as np
 from hypothesis import strategies as st
 from made_series import Made
 
-from workflow.streams.adios.engine import engine_room
+from workflow.streams.adios.engine import bindings
 
 DEFAULTS = {"unitSI": 1.0, "timeOffset": 0.0, "macroWeighted": 0, "weightingPower": 0.0}
 GROUPS = "__openPMD_groups"
@@ -60,10 +60,10 @@ def write_by_adios2(made: Made, path: Path, ways: Habits, *, engine: str = "BP5"
 
 
 def _write(made: Made, path: Path, ways: Habits, numbers: list[int], engine: str) -> None:
-    adios = engine_room.ADIOS()
+    adios = bindings.ADIOS()
     io = adios.DeclareIO("writer")
     io.SetEngine(engine)
-    opened = io.Open(str(path), engine_room.Mode.Write)
+    opened = io.Open(str(path), bindings.Mode.Write)
     for step, number in enumerate(numbers):
         if ways.steps or step == 0:
             opened.BeginStep()
@@ -82,10 +82,10 @@ def _write(made: Made, path: Path, ways: Habits, numbers: list[int], engine: str
             for start, block in blocks:
                 alive.append(np.ascontiguousarray(block))
                 variable.SetSelection((list(start), list(block.shape)))
-                opened.Put(variable, alive[-1].ctypes.data, engine_room.Mode.Deferred)
+                opened.Put(variable, alive[-1].ctypes.data, bindings.Mode.Deferred)
         if ways.others:
             own = io.InquireVariable("/own/time") or io.DefineVariable("/own/time", np.zeros(1))
-            opened.Put(own, np.array([float(number)]), engine_room.Mode.Sync)
+            opened.Put(own, np.array([float(number)]), bindings.Mode.Sync)
         if ways.steps or number == numbers[-1]:
             opened.EndStep()
     opened.Close()

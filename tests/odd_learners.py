@@ -8,7 +8,7 @@ from typing import Any, ClassVar
 
 import numpy as np
 
-from learners.learner import Learner
+from learners.learner import TorchLearner
 from workflow.digests import digest_of, digest_of_weights
 from workflow.errors import NodeLost
 from workflow.types import Batch, Gradient
@@ -18,7 +18,7 @@ class Odd:
     """What they have in common: all but the votes is a learner's."""
 
     def __init__(self, **arguments: Any) -> None:
-        self._learner = Learner(**arguments)
+        self._learner = TorchLearner(**arguments)
         self._number = int(self._learner.name.rpartition("-")[2])
 
     def __getattr__(self, name: str) -> Any:

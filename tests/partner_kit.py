@@ -15,14 +15,14 @@ from producers.khi import KelvinHelmholtz
 from producers.radiation import Radiation
 from producers.settings import Start
 from workflow import streams
-from workflow.streams.split import SplitWriter, is_no_radiation, is_radiation
+from workflow.streams.split import SplitWriter, is_not_radiation, is_radiation
 from workflow.types import Hosting
 
 PLASMA = KelvinHelmholtz(
     grid=(16, 32), particles_per_cell=4, start=Start.RANDOM, ranks=2, first_step=2, last_step=60,
     period=2, momentum_prev=True, radiation=Radiation(frequencies=16),
 )  # fmt: skip
-TAKES = {"particles": is_no_radiation, "radiation": is_radiation}
+TAKES = {"particles": is_not_radiation, "radiation": is_radiation}
 
 
 def start(folder, *options):

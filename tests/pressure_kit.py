@@ -14,7 +14,7 @@ import stream_kit as kit
 
 from workflow import streams
 from workflow.errors import BillowError
-from workflow.streams.backpressure import Pressure
+from workflow.streams.backpressure import Backpressure
 
 ROOT = Path(__file__).parents[1]
 
@@ -68,7 +68,7 @@ def main(path, readers, choice, parameters):
         path,
         kit.series(),
         parameters={"RendezvousReaderCount": readers, **json.loads(parameters)},
-        pressure=Pressure(**choice),
+        pressure=Backpressure(**choice),
     )
     tell(writer)
     for line in sys.stdin:

@@ -8,12 +8,12 @@ import numpy as np
 from learners.reducers.averager import Averager
 from tests.fake_clock import FakeClock
 from workflow.aggregation import sharded
-from workflow.aggregation.base import Offered
-from workflow.aggregation.sharded import Attempt, SeveralReducers
+from workflow.aggregation.base import StepGradients
+from workflow.aggregation.sharded import AggregationAttempt, ShardedAggregator
 from workflow.averaging import Direct
 from workflow.errors import NodeLost
-from workflow.runtime.dispatcher import Driver, Inbox, Restarts
-from workflow.runtime.executor import InlineHost
+from workflow.runtime.dispatcher import Dispatcher, DriverContext, RestartBudget
+from workflow.runtime.executor import InlineExecutor
 from workflow.state.ledger import Ledger
 from workflow.types import Gradient
 
@@ -22,13 +22,17 @@ NAMES = ["learner-0", "learner-1", "learner-2"]
 
 def use_fake_clock(monkeypatch):
     """Put the reducers' timeouts on a clock that the test advances, and return that clock."""
-    clock = FakeClock().install(monkeypatch, SeveralReducers, Inbox, HeldHost)
-    monkeypatch.setattr(sharded, "Attempt", lambda **kw: Attempt(began=clock.monotonic(), **kw))
+    clock = FakeClock().install(monkeypatch, ShardedAggregator, Dispatcher, HeldHost)
+    monkeypatch.setattr(
+        sharded,
+        "AggregationAttempt",
+        lambda **kw: AggregationAttempt(began=clock.monotonic(), **kw),
+    )
     monkeypatch.setattr(sharded, "LEAST_S", 0.02)
     return clock
 
 
-class HeldHost(InlineHost):
+class HeldHost(InlineExecutor):
     """Nodes in one thread, whose answers can be held back."""
 
     def __init__(self):
@@ -60,13 +64,13 @@ class Reducing:
 
     def __init__(self, journal, count):
         self.host, self.decided = HeldHost(), []
-        self.inbox = Inbox(self.host)
-        driver = Driver(
+        self.inbox = Dispatcher(self.host)
+        driver = DriverContext(
             host=self.host,
             inbox=self.inbox,
             ledger=Ledger(),
             journal=journal,
-            restarts=Restarts(limit=99),
+            restarts=RestartBudget(limit=99),
             patience_s=self.patience_s,
         )
         self.all = self.reducers(driver, count)
@@ -77,13 +81,13 @@ class Reducing:
 
     def reducers(self, driver, count):
         start = lambda name: self.host.start(name, "reducer", Averager, {})  # noqa: E731
-        return SeveralReducers(driver, start=start, count=count, averaging=Direct(), quorum=1)
+        return ShardedAggregator(driver, start=start, count=count, averaging=Direct(), quorum=1)
 
     def reduce(self, step):
         ones = {"step": step, "values": np.ones(9, np.float32), "rows": (), "digest": ""}
         offers = {name: Gradient(learner=name, part=i, **ones) for i, name in enumerate(NAMES)}
         decided = lambda receipt, update: self.decided.append(receipt["step"])  # noqa: E731
-        self.all.reduce(Offered(step=step, expected=NAMES, decided=decided, payloads=offers))
+        self.all.reduce(StepGradients(step=step, expected=NAMES, decided=decided, payloads=offers))
 
     def turn(self, times=6):
         for _ in range(times):

@@ -18,7 +18,7 @@ import numpy as np
 
 from workflow import streams
 from workflow.errors import StreamBroken
-from workflow.streams.openpmd.layout import lay_out, rank_table
+from workflow.streams.openpmd.layout import build_layout, rank_table
 from workflow.streams.openpmd.schema import Layout
 from workflow.types import (
     CHARGE,
@@ -120,7 +120,7 @@ def frames(iteration: int, stream: str = "s") -> tuple[Frame, ...]:
 
 def damaged(iteration: int) -> Layout:
     """As it is put; what is wrong with some of them is in no check of a writer."""
-    layout = lay_out(series(), frames(iteration), "variable_based")
+    layout = build_layout(series(), frames(iteration), "variable_based")
     name = "/data/particles/e/momentum/y"
     variables, p = dict(layout.variables), layout.variables[name]
     if iteration == 20:  # a particle is missing
@@ -255,7 +255,7 @@ def _open(engine, path, encoding, readers, pressure=None, **more):
 def main(how, engine, path, encoding="variable_based", readers="1", *more):
     spill = None
     if how == "all_spilled":
-        spill = streams.Pressure(on_full="spill", queue=1, spool=Path(path + ".spool"))
+        spill = streams.Backpressure(on_full="spill", queue=1, spool=Path(path + ".spool"))
     writer = _open(engine, path, encoding, readers, spill, **dict(m.split("=") for m in more))
     if how in ("all", "all_spilled"):
         for iteration in ITERATIONS:

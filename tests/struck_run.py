@@ -16,14 +16,14 @@ from workflow.driver import resume
 from workflow.driver.folder import describe_run, make_run_folder
 from workflow.driver.plan import plan
 from workflow.driver.run import make_run
-from workflow.state.checkpoint import checkpoints
+from workflow.state.checkpoint import list_checkpoints
 
 
 def strike(config, folder, number, *, step, inline):
     """Run it up to this training step; returns the run, unless the signal kills the caller."""
     built = plan(read_config(config, ["learners.checkpoint_every=10"]))
-    saved = resume.find(folder) if checkpoints(folder) else None
-    make_run_folder(folder, "struck") if saved is None else resume.take_up(saved, None)
+    saved = resume.find(folder) if list_checkpoints(folder) else None
+    make_run_folder(folder, "struck") if saved is None else resume.prepare_folder(saved, None)
     describe_run(folder, built, inline=inline, command=["test"])
 
     def turn():

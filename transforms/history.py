@@ -55,7 +55,7 @@ class History:
     def apply(self, frame: Frame, rng: np.random.Generator) -> Frame:
         now = frame.arrays[self.of]
         past = self._past.setdefault((frame.stream, frame.box.index), deque(maxlen=self.steps))
-        if not _goes_on(past, frame.iteration):
+        if not _is_continuation(past, frame.iteration):
             past.clear()
         past.append((frame.iteration, np.array(now)))
         known = [values for _, values in past]
@@ -63,7 +63,7 @@ class History:
         return dataclasses.replace(frame, arrays={**frame.arrays, self.name: history})
 
 
-def _goes_on(past: Past, iteration: int) -> bool:
+def _is_continuation(past: Past, iteration: int) -> bool:
     """Whether an iteration follows the past at the same distance as the others did."""
     if len(past) < 2:
         return not past or iteration > past[-1][0]

@@ -11,7 +11,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from workflow.errors import ConfigError, DataError
-from workflow.types import Array, Frame, Unit, are_lengths
+from workflow.types import Array, Frame, Unit, offsets_are_lengths
 
 SPEED_OF_LIGHT = 299_792_458.0  # [m/s] exact: SI Brochure, 9th edition (2019), section 2.2
 
@@ -76,7 +76,7 @@ class PhaseSpace:
         parts = [u]
         if self.change == "always":
             parts.append(u - normalised_momentum(frame, self.species, "momentumPrev1"))
-        parts += [place_in_box(frame, self.species, axis)[:, None] for axis in self.position]
+        parts += [position_in_box(frame, self.species, axis)[:, None] for axis in self.position]
         particles = np.concatenate(parts, axis=1).astype(np.float32)  # (n, 3 to 9)
         return dataclasses.replace(frame, arrays={**frame.arrays, self.name: particles})
 
@@ -98,7 +98,7 @@ def real_particle_si(frame: Frame, path: str, weighting: Float64) -> Float64:
     return values / weighting**unit.weighting_power if unit.macro_weighted else values
 
 
-def place_in_box(frame: Frame, species: str, axis: str) -> Float64:
+def position_in_box(frame: Frame, species: str, axis: str) -> Float64:
     """Where in its box a particle is, as a fraction 0..1 of the box's extent, (n,)."""
     inside, whole = f"{species}/position/{axis}", f"{species}/positionOffset/{axis}"
     if _unit(frame, inside).si != _unit(frame, whole).si:
@@ -113,7 +113,7 @@ def place_in_box(frame: Frame, species: str, axis: str) -> Float64:
             "'position'."
         )
     first = _array(frame, whole)
-    if are_lengths(first):
+    if offsets_are_lengths(first):
         raise DataError(
             f"{whole}: wanted whole cells: the simulation tells positions as lengths. Leave {axis} "
             "out of 'position'."

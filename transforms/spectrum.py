@@ -66,14 +66,16 @@ class LogSpectrum:
 
     def apply(self, frame: Frame, rng: np.random.Generator) -> Frame:
         total: Float64 = np.zeros(self.frequencies)  # (frequencies,)
-        for path in parts(frame.arrays, self.record):
+        for path in amplitude_paths(frame.arrays, self.record):
             line = self._line(path, frame.arrays[path], frame.box)
-            total += squared(line, amplitude=path.endswith(PAIR))
+            total += squared_magnitude(line, amplitude=path.endswith(PAIR))
         spectrum = np.log(self.scale * total + self.floor).astype(np.float32)
         return dataclasses.replace(frame, arrays={**frame.arrays, self.name: spectrum})
 
     def _line(self, path: str, array: Array, box: Box) -> Array:
-        line = of_direction(path, of_box(path, array, box, self.frequencies), self.direction)
+        line = select_direction(
+            path, select_box(path, array, box, self.frequencies), self.direction
+        )
         if line.shape != (self.frequencies,):
             raise DataError(
                 f"{path}: wanted {self.frequencies} frequencies, got shape {array.shape}. "
@@ -82,7 +84,7 @@ class LogSpectrum:
         return line
 
 
-def parts(arrays: Mapping[str, Array], record: str) -> list[str]:
+def amplitude_paths(arrays: Mapping[str, Array], record: str) -> list[str]:
     """Paths of the arrays whose squares sum to |A|^2."""
     paths = sorted(p for p in arrays if p == record or p.startswith(record + "/"))
     if not paths:
@@ -93,7 +95,7 @@ def parts(arrays: Mapping[str, Array], record: str) -> list[str]:
     return paths
 
 
-def of_box(path: str, array: Array, box: Box, frequencies: int) -> Array:
+def select_box(path: str, array: Array, box: Box, frequencies: int) -> Array:
     """One box's part: an array without rank axis is that box's already."""
     if array.ndim != 3:
         return array
@@ -110,7 +112,7 @@ def of_box(path: str, array: Array, box: Box, frequencies: int) -> Array:
     return part
 
 
-def of_direction(path: str, array: Array, direction: int) -> Array:
+def select_direction(path: str, array: Array, direction: int) -> Array:
     """The spectrum in one direction, (frequencies,)."""
     if array.ndim != 2:
         return array
@@ -123,7 +125,7 @@ def of_direction(path: str, array: Array, direction: int) -> Array:
     return line
 
 
-def squared(values: Array, *, amplitude: bool) -> Float64:
+def squared_magnitude(values: Array, *, amplitude: bool) -> Float64:
     """|A|^2 in float64 of complex values or of real `amplitude` parts; others are squares."""
     if np.iscomplexobj(values):
         wide = values.astype(np.complex128)

@@ -12,7 +12,7 @@ from numpy.typing import NDArray
 
 from workflow.errors import ConfigError, DataError
 from workflow.plugins import MAX_PARTICLES, MAX_SIZE, at_most
-from workflow.ranges import Spread
+from workflow.ranges import RangeSampling
 from workflow.types import Array, Dropped, Frame
 
 
@@ -59,11 +59,11 @@ class Subsample:
         """Species that leave this stage with a fixed number of particles."""
         return {self.species: self.particles}
 
-    def reads(self) -> Mapping[str, Spread]:
+    def reads(self) -> Mapping[str, RangeSampling]:
         """What has to cross the stream, where that is not the whole species."""
         if self.ranges is None:
             return {}
-        return {self.species: Spread(particles=self.particles, ranges=self.ranges)}
+        return {self.species: RangeSampling(particles=self.particles, ranges=self.ranges)}
 
     def apply(self, frame: Frame, rng: np.random.Generator) -> Frame | Dropped:
         prefix = self.species + "/"

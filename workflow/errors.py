@@ -20,7 +20,7 @@ into these in the one room where that engine lives.
 from pathlib import Path
 
 
-def harmless(text: object) -> str:
+def sanitise_text(text: object) -> str:
     """A text that may quote a stream, for a terminal: lines of printable characters."""
     return "".join(c if c.isprintable() or c in "\n\t" else "?" for c in str(text))
 

@@ -175,7 +175,7 @@ def at_most(plugin: object, limit: int, *names: str) -> None:
 # ---------------------------------------------------------------- loading and building
 
 
-def nearest(name: str, known: typing.Iterable[str]) -> str:
+def suggest_name(name: str, known: typing.Iterable[str]) -> str:
     """Return a hint for a mistyped name: the closest known name, or a list of all of them."""
     known = sorted(known)
     close = difflib.get_close_matches(shorten(str(name)), known, n=1, cutoff=0.6)
@@ -192,11 +192,11 @@ def load(path: str, where: str) -> Any:
     """
     module_name, _, attribute = path.partition(":")
     if not module_name or not attribute or len(path) > 255:
-        hint = _shipped(shorten(path))
+        hint = _suggest_builtin(shorten(path))
         raise ConfigError(f"{where}: {show(path)} must have the form 'package.module:Name'.{hint}")
     if (here := os.getcwd()) not in sys.path:
         sys.path.append(here)
-    _check_place(module_name, where)
+    _check_location(module_name, where)
     try:
         module = importlib.import_module(module_name)
     except ModuleNotFoundError as e:
@@ -215,7 +215,8 @@ def load(path: str, where: str) -> Any:
         _check_hidden(module_name, where)
         public = [n for n in dir(module) if not n.startswith("_")]
         raise ConfigError(
-            f"{where}: module '{module_name}' has no '{attribute}'.{nearest(attribute, public)}"
+            f"{where}: module '{module_name}' has no "
+            f"'{attribute}'.{suggest_name(attribute, public)}"
         )
     return getattr(module, attribute)
 
@@ -236,7 +237,7 @@ def _check_hidden(module_name: str, where: str) -> None:
             )
 
 
-def _check_place(module_name: str, where: str) -> None:
+def _check_location(module_name: str, where: str) -> None:
     """Raise ConfigError if a module is inside a run folder, without importing it."""
     top, *below = module_name.split(".")
     try:
@@ -255,7 +256,7 @@ def _check_place(module_name: str, where: str) -> None:
                 )
 
 
-def _shipped(name: str) -> str:
+def _suggest_builtin(name: str) -> str:
     """Suggest the full path of a built-in plug-in that was named without its module."""
     for package in SHIPPED:
         found = importlib.util.find_spec(package)
@@ -322,7 +323,7 @@ def construct(factory: type[Any], values: Mapping[str, Any], where: str) -> Any:
     for key in values:
         if key not in known:
             raise ConfigError(
-                f"{where}.{key}: {factory.__name__} has no such field.{nearest(key, known)}"
+                f"{where}.{key}: {factory.__name__} has no such field.{suggest_name(key, known)}"
             )
     missing = [
         name
@@ -371,7 +372,7 @@ def _dataclass_in(hint: Any) -> type[Any] | None:
     return found[0] if len(found) == 1 else None
 
 
-def fits(plugin: object, protocol: type[Any], where: str) -> None:
+def check_protocol(plugin: object, protocol: type[Any], where: str) -> None:
     """Raise ConfigError if a plug-in lacks a method of the protocol."""
     required = [n for n in vars(protocol) if not n.startswith("_") and callable(vars(protocol)[n])]
     lacking = [name for name in required if not callable(getattr(plugin, name, None))]

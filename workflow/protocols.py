@@ -345,7 +345,7 @@ class Attack(Protocol):
 class Collusion(Protocol):
     """What liars send who see all honest offers of a step and know the rule; for experiments.
 
-    No learner of a run sees them: these work on offers at hand (`learners.collusion:attacked`).
+    No learner of a run sees them: these work on offers at hand (`learners.collusion:apply_attack`).
     """
 
     def lie(self, honest: Array, *, liars: int, rule: Rule) -> Array:

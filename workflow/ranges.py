@@ -21,7 +21,7 @@ Draw = Callable[[Key, str, int], Ranges | None]
 
 
 @dataclass(frozen=True, kw_only=True)
-class Spread:
+class RangeSampling:
     """So many `particles` of a species in a box, in so many `ranges`."""
 
     particles: int
@@ -54,7 +54,7 @@ class Spread:
         return sorted(part for part in parts if part[1])
 
 
-def cut(array: Array, ranges: Ranges | None) -> Array:
+def select_ranges(array: Array, ranges: Ranges | None) -> Array:
     """The particles of these ranges; a constant component stays one."""
     if ranges is None:
         return array

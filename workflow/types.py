@@ -57,7 +57,7 @@ class Key(NamedTuple):
     box: int
 
 
-def are_lengths(offsets: Array) -> bool:
+def offsets_are_lengths(offsets: Array) -> bool:
     """Whether particles' `positionOffset` is none in cells: codes that tell places as lengths have
     zeros there."""
     if offsets.dtype.kind in "iu" or not offsets.size:

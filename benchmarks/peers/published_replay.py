@@ -14,7 +14,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from learners.protocols import Held
+from learners.protocols import ReservoirView
 from workflow.types import Array, Sample
 
 
@@ -22,7 +22,7 @@ from workflow.types import Array, Sample
 class FirstSlots:
     """To draw: the first places of the reservoir, shuffled."""
 
-    def draws(self, held: Held, count: int, rng: np.random.Generator) -> Array:
+    def draws(self, held: ReservoirView, count: int, rng: np.random.Generator) -> Array:
         return rng.permutation(count)
 
 

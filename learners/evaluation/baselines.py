@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 
 import numpy as np
 
-from learners.evaluation.predictors import Guess, Guesser, Scale
+from learners.evaluation.predictors import Prediction, Predictor, Scaler
 from workflow.types import Array, Key, Sample
 
 LEVELS = 32  # quantiles of each column of a cloud
@@ -22,25 +22,25 @@ MOST = 4096  # electrons of a region's mean
 def baselines(
     training: Sequence[Sample],
     regions: Mapping[Key, str],
-    scale: Scale,
+    scale: Scaler,
     *,
     cloud: str,
     spectra: tuple[str, ...],
     seed: int,
-) -> list[Guesser]:
+) -> list[Predictor]:
     """All of them; without spectra only the mean of the region is defined."""
-    mean = RegionMean(training, regions, cloud=cloud, spectra=spectra, seed=seed)
+    mean = RegionMeanBaseline(training, regions, cloud=cloud, spectra=spectra, seed=seed)
     if not spectra:
         return [mean]
-    known = Known(training, scale, cloud=cloud, spectra=spectra)
-    return [Nearest(known), mean, Linear(known, seed=seed)]
+    known = TrainingSet(training, scale, cloud=cloud, spectra=spectra)
+    return [NearestSampleBaseline(known), mean, RidgeBaseline(known, seed=seed)]
 
 
-class Known:
+class TrainingSet:
     """The training samples as rows of numbers."""
 
     def __init__(
-        self, training: Sequence[Sample], scale: Scale, *, cloud: str, spectra: tuple[str, ...]
+        self, training: Sequence[Sample], scale: Scaler, *, cloud: str, spectra: tuple[str, ...]
     ) -> None:
         self.samples, self.cloud, self.spectra, self._scale = training, cloud, spectra, scale
         self.light = np.stack([self.light_of(sample) for sample in training])
@@ -71,25 +71,25 @@ class Known:
         return self._scale.back(self.cloud, points[None])
 
 
-class Nearest:
+class NearestSampleBaseline:
     """The training sample whose spectra, or whose electrons, are nearest."""
 
     name = "nearest training sample"
 
-    def __init__(self, known: Known) -> None:
+    def __init__(self, known: TrainingSet) -> None:
         self._known = known
 
-    def guess(self, sample: Sample, region: str) -> Guess:
+    def guess(self, sample: Sample, region: str) -> Prediction:
         known = self._known
         by_light = np.square(known.light - known.light_of(sample)).sum(axis=1).argmin()
         by_shape = np.square(known.shape - known.shape_of(sample)).sum(axis=1).argmin()
-        return Guess(
+        return Prediction(
             clouds=known.samples[by_light].arrays[known.cloud][None],
             spectra={name: known.samples[by_shape].arrays[name] for name in known.spectra},
         )
 
 
-class RegionMean:
+class RegionMeanBaseline:
     """Electrons of all training samples of the region, and their mean spectrum. It is told which
     region a box is in, which the others are not."""
 
@@ -112,30 +112,30 @@ class RegionMean:
         for region, samples in members.items():
             each = -(-MOST // len(samples))
             parts = [rng.choice(s.arrays[cloud], min(each, len(s.arrays[cloud]))) for s in samples]
-            self._guesses[region] = Guess(
+            self._guesses[region] = Prediction(
                 clouds=np.concatenate(parts)[None],
                 spectra={n: np.mean([s.arrays[n] for s in samples], axis=0) for n in spectra},
             )
 
-    def guess(self, sample: Sample, region: str) -> Guess:
-        return self._guesses.get(region, Guess())
+    def guess(self, sample: Sample, region: str) -> Prediction:
+        return self._guesses.get(region, Prediction())
 
 
-class Linear:
+class RidgeBaseline:
     """Ridge regression from spectra to the quantiles of the cloud, and back."""
 
     name = "linear model"
 
-    def __init__(self, known: Known, *, seed: int) -> None:
+    def __init__(self, known: TrainingSet, *, seed: int) -> None:
         self._known, self._rng = known, np.random.default_rng(seed)
         self._inverse = ridge(known.light, known.shape)
         self._forward = ridge(known.shape, known.light)
 
-    def guess(self, sample: Sample, region: str) -> Guess:
+    def guess(self, sample: Sample, region: str) -> Prediction:
         known = self._known
-        shape = applied(self._inverse, known.light_of(sample))
-        light = applied(self._forward, known.shape_of(sample))
-        return Guess(clouds=known.cloud_of(shape, self._rng), spectra=known.spectra_of(light))
+        shape = apply_ridge(self._inverse, known.light_of(sample))
+        light = apply_ridge(self._forward, known.shape_of(sample))
+        return Prediction(clouds=known.cloud_of(shape, self._rng), spectra=known.spectra_of(light))
 
 
 Line = tuple[Array, Array, Array]  # mean of what is told, slopes, mean of what is guessed
@@ -151,6 +151,6 @@ def ridge(told: Array, wanted: Array) -> Line:
     return centre, slopes, mean
 
 
-def applied(line: Line, told: Array) -> Array:
+def apply_ridge(line: Line, told: Array) -> Array:
     centre, slopes, mean = line
     return np.asarray((told - centre) @ slopes + mean)

@@ -11,9 +11,16 @@ import numpy as np
 
 from learners.evaluation import metrics
 from learners.evaluation.baselines import baselines
-from learners.evaluation.predictors import Again, Decoded, Guess, Guesser, Scale, Trained
-from learners.evaluation.regions import order, regions
-from learners.evaluation.results import COLUMNS, Row, Seen
+from learners.evaluation.predictors import (
+    AutoencoderPredictor,
+    ModelPredictor,
+    Prediction,
+    Predictor,
+    ResamplingPredictor,
+    Scaler,
+)
+from learners.evaluation.regions import region_sort_key, regions
+from learners.evaluation.results import COLUMNS, BoxResult, Row
 from workflow.protocols import Normaliser
 from workflow.types import Array, Key, Sample
 
@@ -29,27 +36,30 @@ draws, where {nominal:.0%} would be right. width: of that middle for the mean of
 """
 
 
-def measured(guess: Guess, sample: Sample, cloud: str) -> Row:
+def compute_errors(guess: Prediction, sample: Sample, cloud: str) -> Row:
     """All errors of one guess; NaN where it says nothing."""
     found: Row = dict.fromkeys(COLUMNS, float("nan"))
     if guess.clouds is not None:
         drawn, truth = guess.clouds[..., :3], sample.arrays[cloud][:, :3]
-        found["direction"] = metrics.direction_right(drawn, truth)
+        found["direction"] = metrics.direction_accuracy(drawn, truth)
         found["chamfer"] = float(metrics.chamfer(drawn, truth).mean())
         for power in (1, 2):
             for i, axis in enumerate(metrics.AXES):
                 off = metrics.wasserstein(drawn[..., i], truth[:, i], power)
                 found[f"w{power}_{axis}"] = float(off.mean())
-        found["covered"], found["width"] = metrics.covered(drawn, truth), metrics.width(drawn)
+        found["covered"], found["width"] = (
+            metrics.coverage(drawn, truth),
+            metrics.interval_width(drawn),
+        )
     if guess.spectra:
         off = np.concatenate([guess.spectra[n] - sample.arrays[n] for n in guess.spectra])
         found["spectrum_square"] = float(np.square(off, dtype=np.float64).mean())
     return found
 
 
-def judge(
-    samples: Sequence[Sample], named: Mapping[Key, str], guessers: Sequence[Guesser], cloud: str
-) -> Iterator[tuple[Sample, Guess, list[Row]]]:
+def evaluate_predictors(
+    samples: Sequence[Sample], named: Mapping[Key, str], guessers: Sequence[Predictor], cloud: str
+) -> Iterator[tuple[Sample, Prediction, list[Row]]]:
     """Box by box: the first guesser's guess, and a row for each that says something."""
     for sample in samples:
         about = {
@@ -64,7 +74,7 @@ def judge(
             sample,
             guesses[0],
             [
-                {**about, "of": guesser.name, **measured(guess, sample, cloud)}
+                {**about, "of": guesser.name, **compute_errors(guess, sample, cloud)}
                 for guesser, guess in zip(guessers, guesses, strict=True)
                 if guess.clouds is not None or guess.spectra
             ],
@@ -86,11 +96,11 @@ def mean(rows: Sequence[Row]) -> Row:
 
 def by_region(rows: Sequence[Row]) -> list[Row]:
     """A row per region and guesser."""
-    names = sorted({row["region"] for row in rows}, key=order)
+    names = sorted({row["region"] for row in rows}, key=region_sort_key)
     return [
         {"region": region, "boxes": len(part), "of": who, **mean(part)}
         for region in [*names, ALL]
-        for who, part in _by_guesser([r for r in rows if region in (ALL, r["region"])])
+        for who, part in _by_predictor([r for r in rows if region in (ALL, r["region"])])
     ]
 
 
@@ -100,11 +110,11 @@ def by_time(rows: Sequence[Row], windows: int = WINDOWS) -> list[Row]:
     return [
         {"iterations": f"{w[0]} to {w[-1]}", "boxes": len(part), "of": who, **mean(part)}
         for w in np.array_split(times, min(windows, len(times)))
-        for who, part in _by_guesser([r for r in rows if w[0] <= r["iteration"] <= w[-1]])
+        for who, part in _by_predictor([r for r in rows if w[0] <= r["iteration"] <= w[-1]])
     ]
 
 
-def _by_guesser(rows: Sequence[Row]) -> Iterator[tuple[str, list[Row]]]:
+def _by_predictor(rows: Sequence[Row]) -> Iterator[tuple[str, list[Row]]]:
     for who in dict.fromkeys(row["of"] for row in rows):
         yield who, [row for row in rows if row["of"] == who]
 
@@ -135,7 +145,7 @@ def write_csv(path: Path, rows: Sequence[Row]) -> None:
 # ---------------------------------------------------------------- of a checkpoint
 
 
-class Judgement:
+class Evaluation:
     """A checkpoint on samples that it has not learnt from; `billow evaluate` finds it by name.
 
     again: the same boxes with other electrons. training: what the model has learnt from, for the
@@ -155,37 +165,37 @@ class Judgement:
         again: Sequence[Sample] = (),
         training: Sequence[Sample] = (),
     ) -> None:
-        scale = Scale(normaliser=normaliser, moments=moments)
-        self._trained = Trained(model, state, scale, draws=draws, seed=seed)
+        scale = Scaler(normaliser=normaliser, moments=moments)
+        self._trained = ModelPredictor(model, state, scale, draws=draws, seed=seed)
         self._samples, self._draws = samples, draws
         self._cloud, spectra = self._trained.cloud, self._trained.spectra
         self.regions = regions(samples, self._cloud)
-        self._guessers: list[Guesser] = [self._trained]
+        self._guessers: list[Predictor] = [self._trained]
         if hasattr(model, "reconstruct"):
-            self._guessers.append(Decoded(self._trained))
+            self._guessers.append(AutoencoderPredictor(self._trained))
         if training:
             known = regions(training, self._cloud)
             self._guessers += baselines(
                 training, known, scale, cloud=self._cloud, spectra=spectra, seed=seed
             )
         if again:
-            self._guessers.append(Again(again, self._cloud))
+            self._guessers.append(ResamplingPredictor(again, self._cloud))
         self.rows: list[Row] = []
-        self.seen: list[Seen] = []
+        self.seen: list[BoxResult] = []
 
     def go(self, on_box: Callable[[int], None]) -> None:
         """Judge all; on_box: is told after each how many are done."""
         rng = np.random.default_rng(0)
-        judged = judge(self._samples, self.regions, self._guessers, self._cloud)
+        judged = evaluate_predictors(self._samples, self.regions, self._guessers, self._cloud)
         for i, (sample, guess, rows) in enumerate(judged):
             self.rows += rows
             self.seen.append(self._kept(sample, guess, rng))
             on_box(i + 1)
 
-    def _kept(self, sample: Sample, guess: Guess, rng: np.random.Generator) -> Seen:
+    def _kept(self, sample: Sample, guess: Prediction, rng: np.random.Generator) -> BoxResult:
         truth = sample.arrays[self._cloud][:, :3]
         drawn = np.empty((0, 3)) if guess.clouds is None else guess.clouds[..., :3].reshape(-1, 3)
-        return Seen(
+        return BoxResult(
             sample=sample,
             region=self.regions[sample.key],
             truth=rng.choice(truth, min(SHOWN, len(truth)), replace=False),
@@ -196,7 +206,7 @@ class Judgement:
 
     def text(self) -> str:
         """Both tables and what their columns are, in Markdown."""
-        said = EXPLAINED.format(draws=self._draws, nominal=metrics.nominal(self._draws))
+        said = EXPLAINED.format(draws=self._draws, nominal=metrics.nominal_coverage(self._draws))
         tables = (markdown(by_region(self.rows)), markdown(by_time(self.rows)))
         return "\n\n".join(["By region:", tables[0], "By simulation time:", tables[1], said])
 

@@ -41,7 +41,7 @@ def chamfer(clouds: Array, truth: Array) -> Array:
     return torch.cat(each).numpy()
 
 
-def direction_right(clouds: Array, truth: Array) -> float:
+def direction_accuracy(clouds: Array, truth: Array) -> float:
     """Share of draws whose mean u_x has the sign of the truth's; NaN where that has no flow."""
     along = truth[:, 0].astype(np.float64)
     if abs(along.mean()) < STILL * np.sqrt(np.square(along).mean()):
@@ -52,15 +52,15 @@ def direction_right(clouds: Array, truth: Array) -> float:
 # ---------------------------------------------------------------- is the posterior one?
 
 
-def outer(draws: int) -> int:
+def tail_count(draws: int) -> int:
     """How many draws lie beyond each end of the central interval."""
     return max(1, round(0.5 * (1.0 - CENTRAL) * (draws + 1)))
 
 
-def nominal(draws: int) -> float:
+def nominal_coverage(draws: int) -> float:
     """How often a truth that is one more draw lies in the central interval: exact for any number
     of draws, as all ranks are equally likely. NaN when there are too few."""
-    inside = 1.0 - 2.0 * outer(draws) / (draws + 1)
+    inside = 1.0 - 2.0 * tail_count(draws) / (draws + 1)
     return inside if inside > 0 else float("nan")
 
 
@@ -72,22 +72,22 @@ def summary(clouds: Array) -> Array:
 
 def interval(draws: Array) -> tuple[Array, Array]:
     """Both ends of the central interval of draws (draws, ...)."""
-    ordered, beyond = np.sort(draws, axis=0), outer(len(draws))
+    ordered, beyond = np.sort(draws, axis=0), tail_count(len(draws))
     return ordered[beyond - 1], ordered[len(draws) - beyond]
 
 
-def covered(clouds: Array, truth: Array) -> float:
+def coverage(clouds: Array, truth: Array) -> float:
     """Share of the numbers of `summary` that lie within the draws' central interval."""
-    if not nominal(len(clouds)) > 0:
+    if not nominal_coverage(len(clouds)) > 0:
         return float("nan")
     low, high = interval(summary(clouds))
     of_truth = summary(truth)
     return float(np.mean((low <= of_truth) & (of_truth <= high)))
 
 
-def width(clouds: Array) -> float:
+def interval_width(clouds: Array) -> float:
     """Of the central interval of the draws' mean u_x [m_e c]: the sharpness of the posterior."""
-    if not nominal(len(clouds)) > 0:
+    if not nominal_coverage(len(clouds)) > 0:
         return float("nan")
     low, high = interval(clouds[..., 0].astype(np.float64).mean(axis=1))
     return float(high - low)

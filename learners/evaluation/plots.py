@@ -9,8 +9,8 @@ from typing import Any
 
 import numpy as np
 
-from learners.evaluation.regions import order
-from learners.evaluation.results import COLUMNS, Row, Seen
+from learners.evaluation.regions import region_sort_key
+from learners.evaluation.results import COLUMNS, BoxResult, Row
 from workflow.types import Array
 
 LATE = 2 / 3  # clouds are shown from this share of the time on: before it little has happened
@@ -18,12 +18,12 @@ BINS = 80
 ERRORS = ("w1_x", "direction", "spectrum_square")
 
 
-def draw_clouds(seen: Sequence[Seen], path: Path, title: str) -> None:
+def draw_clouds(seen: Sequence[BoxResult], path: Path, title: str) -> None:
     """By region, of all late boxes and draws together: u_x, phase space, spectra."""
     pyplot = _pyplot()
     times = np.array([s.sample.iteration for s in seen])
     late = [s for s in seen if s.sample.iteration >= np.quantile(times, LATE)]
-    names = sorted({s.region for s in late}, key=order)
+    names = sorted({s.region for s in late}, key=region_sort_key)
     edges = _edges([s.truth for s in late])
     figure, grid = pyplot.subplots(
         4, len(names), figsize=(3.4 * len(names) + 0.6, 11), layout="constrained", squeeze=False
@@ -60,7 +60,7 @@ def draw_errors(rows: Sequence[Row], path: Path, title: str) -> None:
     pyplot.close(figure)
 
 
-def draw_latents(seen: Sequence[Seen], path: Path, title: str) -> None:
+def draw_latents(seen: Sequence[BoxResult], path: Path, title: str) -> None:
     """The two directions in which latents differ most, by region and by time."""
     pyplot = _pyplot()
     latents = np.array([s.latent for s in seen if s.latent is not None], np.float64)
@@ -69,7 +69,7 @@ def draw_latents(seen: Sequence[Seen], path: Path, title: str) -> None:
     flat = centred @ directions[:2].T  # (boxes, 2)
     figure, (left, right) = pyplot.subplots(1, 2, figsize=(11, 4.6), layout="constrained")
     names = np.array([s.region for s in seen])
-    for name in sorted(set(names), key=order):
+    for name in sorted(set(names), key=region_sort_key):
         left.plot(*flat[names == name].T, ".", ms=4, label=name)
     left.legend(fontsize=8)
     colours = right.scatter(*flat.T, s=8, c=[s.sample.iteration for s in seen], cmap="viridis")
@@ -106,7 +106,7 @@ def _phase_space(axes: Any, cloud: Array, edges: list[Array], said: str) -> None
     axes.set(xlabel="$u_x$", ylabel=f"$u_y$, {said}")
 
 
-def _spectra(axes: Any, seen: Sequence[Seen]) -> None:
+def _spectra(axes: Any, seen: Sequence[BoxResult]) -> None:
     """Mean over boxes, truth and predicted."""
     for i, name in enumerate(seen[0].spectra):
         truth = np.mean([s.sample.arrays[name] for s in seen], axis=0)

@@ -12,7 +12,7 @@ from typing import Any, Protocol
 import numpy as np
 import torch
 
-from learners.networks import built, here
+from learners.networks import build_network, on_available_device
 from learners.snapshots import with_weights
 from workflow.errors import ConfigError, DataError
 from workflow.protocols import Normaliser
@@ -22,23 +22,23 @@ DECODED = "its autoencoder"  # the model is shown the cloud itself
 
 
 @dataclass(frozen=True, kw_only=True)
-class Guess:
+class Prediction:
     """About one box."""
 
     clouds: Array | None = None  # (draws, points, features)
     spectra: Mapping[str, Array] = field(default_factory=dict)  # name -> (frequencies,)
 
 
-class Guesser(Protocol):
+class Predictor(Protocol):
     """Answers about boxes."""
 
     name: str
 
-    def guess(self, sample: Sample, region: str) -> Guess: ...
+    def guess(self, sample: Sample, region: str) -> Prediction: ...
 
 
 @dataclass(frozen=True, kw_only=True)
-class Scale:
+class Scaler:
     """To the normalised numbers that a model knows, and back."""
 
     normaliser: Normaliser | None
@@ -55,34 +55,34 @@ class Scale:
         return self.normaliser.denormalise(name, stacked, self.moments)
 
 
-class Trained:
+class ModelPredictor:
     """A model with its weights: what it can do of `encode`, `reconstruct`, `predict`, `draw`."""
 
     def __init__(
         self,
         model: Any,
         state: Mapping[str, Array],
-        scale: Scale,
+        scale: Scaler,
         *,
         draws: int,
         seed: int,
         name: str = "model",
     ) -> None:
-        self.name, self.model, self.scale = name, (model := here(model)), scale
+        self.name, self.model, self.scale = name, (model := on_available_device(model)), scale
         self.cloud: str = getattr(model, "cloud", "particles")
         needs = model.needs()
         if self.cloud not in needs or not {"draw", "predict", "reconstruct"} & set(dir(model)):
             raise ConfigError(
                 f"model: wanted one that learns from clouds and has draw, predict or reconstruct, "
-                f"got {type(model).__name__}. See Judged in learners/protocols.py."
+                f"got {type(model).__name__}. See EvaluableModel in learners/protocols.py."
             )
         self._told = tuple(name for name in needs if name != self.cloud)
         self.spectra = tuple(getattr(model, "spectra", self._told))  # that it predicts
-        self._network = with_weights(built(model, seed), state).eval()
+        self._network = with_weights(build_network(model, seed), state).eval()
         self._device = next(self._network.parameters()).device
         self._draws, self._generator = draws, torch.Generator().manual_seed(seed)
 
-    def guess(self, sample: Sample, region: str) -> Guess:
+    def guess(self, sample: Sample, region: str) -> Prediction:
         """Draws of the cloud from the spectra alone; the spectra from the cloud alone."""
         arrays = self._tensors(sample)
         clouds, spectra = None, {}
@@ -95,7 +95,7 @@ class Trained:
             if hasattr(self.model, "predict"):
                 predicted = self.model.predict(self._network, arrays)
                 spectra = {n: self.scale.back(n, s.cpu().numpy())[0] for n, s in predicted.items()}
-        return Guess(clouds=clouds, spectra=spectra)
+        return Prediction(clouds=clouds, spectra=spectra)
 
     def decoded(self, sample: Sample) -> Array:
         """The cloud after it went through the latent, (1, points, features)."""
@@ -120,19 +120,19 @@ class Trained:
         return {name: torch.tensor(array, device=self._device) for name, array in scaled.items()}
 
 
-class Decoded:
+class AutoencoderPredictor:
     """A trained model's autoencoder: what of the error the latent and the decoder make alone."""
 
     name = DECODED
 
-    def __init__(self, trained: Trained) -> None:
+    def __init__(self, trained: ModelPredictor) -> None:
         self._trained = trained
 
-    def guess(self, sample: Sample, region: str) -> Guess:
-        return Guess(clouds=self._trained.decoded(sample))
+    def guess(self, sample: Sample, region: str) -> Prediction:
+        return Prediction(clouds=self._trained.decoded(sample))
 
 
-class Again:
+class ResamplingPredictor:
     """Other electrons of the same box: the error that is left when nothing is wrong."""
 
     name = "the box itself, drawn again"
@@ -140,6 +140,6 @@ class Again:
     def __init__(self, samples: Sequence[Sample], cloud: str) -> None:
         self._clouds = {sample.key: sample.arrays[cloud] for sample in samples}
 
-    def guess(self, sample: Sample, region: str) -> Guess:
+    def guess(self, sample: Sample, region: str) -> Prediction:
         cloud = self._clouds.get(sample.key)
-        return Guess(clouds=None if cloud is None else np.asarray(cloud)[None])
+        return Prediction(clouds=None if cloud is None else np.asarray(cloud)[None])

@@ -62,6 +62,6 @@ def _names(flow: Mapping[float, float], rms: float) -> dict[float, str]:
     }
 
 
-def order(name: str) -> tuple[bool, str]:
+def region_sort_key(name: str) -> tuple[bool, str]:
     """Sorts bulk before layers."""
     return name.startswith("vortex"), name

@@ -22,7 +22,7 @@ COLUMNS = {  # measure -> (heading, format); of squares the root of the mean is 
 
 
 @dataclass(frozen=True, kw_only=True)
-class Seen:
+class BoxResult:
     """Of one box, what pictures show of the model's guess."""
 
     sample: Sample

@@ -15,23 +15,23 @@ SMALL, LARGE = 1e-30, 1e30  # squared lengths between which float32 is enough
 NOTHING = 1e-12  # a sum of directions that is shorter, squared, has no direction
 
 
-def products(vectors: Array | Sequence[Array]) -> Array:
+def gram_matrix(vectors: Array | Sequence[Array]) -> Array:
     """Scalar products (k, k) of k vectors (d,); in float64 where float32 might not do."""
     if not len(vectors):
         return np.zeros((0, 0))
     with np.errstate(over="ignore", invalid="ignore"):
-        half = _few(vectors) if len(vectors) <= FEW else _many(vectors)
-    return whole(half, vectors)
+        half = _gram_of_few(vectors) if len(vectors) <= FEW else _gram_of_many(vectors)
+    return symmetrise(half, vectors)
 
 
-def whole(half: Array, vectors: Array | Sequence[Array]) -> Array:
+def symmetrise(half: Array, vectors: Array | Sequence[Array]) -> Array:
     """All products of vectors from those up to the diagonal, which were made in float32."""
     if np.all((np.diag(half) > SMALL) & (np.diag(half) < LARGE)):
         return np.asarray(np.tril(half) + np.tril(half, -1).T)
     return _in_blocks(vectors)
 
 
-def _few(vectors: Array | Sequence[Array]) -> Array:
+def _gram_of_few(vectors: Array | Sequence[Array]) -> Array:
     gram = np.zeros((len(vectors), len(vectors)))
     for begin in range(0, len(vectors[0]), WIDE):
         block = [vector[begin : begin + WIDE] for vector in vectors]
@@ -41,7 +41,7 @@ def _few(vectors: Array | Sequence[Array]) -> Array:
     return gram
 
 
-def _many(vectors: Array | Sequence[Array]) -> Array:
+def _gram_of_many(vectors: Array | Sequence[Array]) -> Array:
     gram = np.zeros((len(vectors), len(vectors)))
     rows = np.asarray(vectors, np.float32)
     for begin in range(0, rows.shape[1], BLOCK):

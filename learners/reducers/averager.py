@@ -16,12 +16,12 @@ import numpy as np
 
 from learners.reducers import compression, median
 from learners.reducers.bounds import guarantee
-from learners.reducers.compression import Sparse, cut, dense
-from learners.reducers.mixing import without_liars
-from learners.reducers.pairwise import from_products, products_from, squared_distances
-from learners.reducers.reducer import out_of, sent_by, set_aside
+from learners.reducers.compression import SparseChunk, split_chunks, to_dense
+from learners.reducers.mixing import reduce_tolerance
+from learners.reducers.pairwise import centred_gram, distances_from_gram, squared_distances
+from learners.reducers.reducer import count_unusable, filter_gradients, label_by_sender
 from learners.reducers.rules import weighted_sum
-from learners.reducers.voted import distances, forged
+from learners.reducers.voted import distances, find_forged
 from workflow.protocols import Compression, Rule, Weighing
 from workflow.types import Array, Gradient, Update
 
@@ -59,10 +59,10 @@ class Averager:
         `sizes` of all offers, and busy_s.
         """
         begin = time.perf_counter()
-        wrong = forged(offers, expected) if isinstance(expected, Mapping) else []
-        offers = sent_by(offers, by)
+        wrong = find_forged(offers, expected) if isinstance(expected, Mapping) else []
+        offers = label_by_sender(offers, by)
         came = sorted(offers, key=lambda o: (o.part, o.learner))
-        usable, suspects = set_aside(came, step=step, expected=[*expected], size=size)
+        usable, suspects = filter_gradients(came, step=step, expected=[*expected], size=size)
         norms = {o.learner: float(np.linalg.norm(o.values.astype(np.float64))) for o in usable}
         values = usable[0].values.size if usable else 0
         receipt = {
@@ -71,7 +71,7 @@ class Averager:
             "suspects": suspects,
             "norms": norms,
             "forged": wrong,
-            "out": out_of(came, usable, step=step, expected=[*expected]),
+            "out": count_unusable(came, usable, step=step, expected=[*expected]),
             "sizes": [o.values.size for o in came],
             "busy_s": time.perf_counter() - begin,
         }
@@ -89,14 +89,14 @@ class Averager:
             places, memory = self._compression.compress(total, memory, step=step)
             receipt["density"] = len(places) / len(total)
             sent = total[places].astype(np.float64)
-            return receipt, *cut(places, sent, size=len(total), pieces=pieces), memory
+            return receipt, *split_chunks(places, sent, size=len(total), pieces=pieces), memory
         return receipt, *[None] * pieces, memory
 
     def add(self, values: Sequence[Any]) -> tuple[Mapping[str, Any], Any]:
         """The sum of equal pieces, in the given order."""
         begin = time.perf_counter()
-        if isinstance(values[0], Sparse):
-            return {"busy_s": time.perf_counter() - begin}, compression.total(values)
+        if isinstance(values[0], SparseChunk):
+            return {"busy_s": time.perf_counter() - begin}, compression.sum_chunks(values)
         total = np.array(values[0])
         for value in values[1:]:
             total += value
@@ -125,7 +125,7 @@ class Averager:
         made: Array | str
         piece = np.concatenate(offers)
         try:
-            made = without_liars(self._rule, out)(piece)
+            made = reduce_tolerance(self._rule, out)(piece)
         except ValueError as e:  # too few offers for it, as a plug-in may say it, too
             made = f"rule: {e}"
         apart = squared_distances(piece)
@@ -138,8 +138,8 @@ class Averager:
         """
         begin = time.perf_counter()
         piece = np.concatenate(offers)
-        gram = products_from(piece, median(piece))
-        return {"busy_s": time.perf_counter() - begin}, gram, from_products(gram)
+        gram = centred_gram(piece, median(piece))
+        return {"busy_s": time.perf_counter() - begin}, gram, distances_from_gram(gram)
 
     def weigh(
         self, offers: Sequence[Array], products: Sequence[Array], out: int
@@ -151,7 +151,7 @@ class Averager:
         begin = time.perf_counter()
         made: Array | str
         try:
-            rule = cast(Weighing, without_liars(cast(Rule, self._rule), out))
+            rule = cast(Weighing, reduce_tolerance(cast(Rule, self._rule), out))
             weights = rule.weights(np.sum(products, axis=0))
             made = weighted_sum(np.concatenate(offers), weights)
         except ValueError as e:
@@ -173,7 +173,7 @@ class Averager:
         """
         begin = time.perf_counter()
         reason = next((piece for piece in pieces if isinstance(piece, str)), "")
-        whole = [dense(piece) if isinstance(piece, Sparse) else piece for piece in pieces]
+        whole = [to_dense(piece) if isinstance(piece, SparseChunk) else piece for piece in pieces]
         values = np.concatenate(whole) if not reason else np.empty(0)
         if self._rule is None:
             with np.errstate(over="ignore"):
@@ -191,6 +191,6 @@ class Averager:
         norm = 0.0 if reason else float(np.linalg.norm(values.astype(np.float64)))
         receipt = {"norm": norm, "reason": reason, "used": [] if reason else about["used"]}
         if self._rule is not None and not reason:
-            rule = without_liars(self._rule, about["out"])
+            rule = reduce_tolerance(self._rule, about["out"])
             receipt["guarantee"] = guarantee(rule, np.sum(apart, axis=0))
         return {**receipt, "busy_s": time.perf_counter() - begin}, update

@@ -17,7 +17,7 @@ from typing import Any
 import numpy as np
 
 from learners.reducers.mixing import kappa_of
-from learners.reducers.nearest import by_score
+from learners.reducers.nearest import rank_by_score
 from workflow.protocols import Rule
 from workflow.types import Array
 
@@ -33,7 +33,7 @@ def guarantee(rule: Rule, squared: Array) -> dict[str, Any]:
     liars = getattr(rule, "liars", getattr(rule, "trim", (k - 1) // 2))
     kappa = kappa_of(rule, k, liars) if k > 2 * liars else math.inf
     keep = max(1, k - liars)
-    closest = np.argsort(squared[by_score(squared, liars)[0]], kind="stable")[:keep]
+    closest = np.argsort(squared[rank_by_score(squared, liars)[0]], kind="stable")[:keep]
     spread = float(squared[np.ix_(closest, closest)].sum() / (2 * keep**2))
     known = math.isfinite(kappa)
     return {
@@ -43,11 +43,11 @@ def guarantee(rule: Rule, squared: Array) -> dict[str, Any]:
         "kappa": kappa if known else None,
         "spread": spread,
         "likely": math.sqrt(kappa * spread) if known else None,
-        "bound": math.sqrt(kappa * widest(squared, keep)) if known else None,
+        "bound": math.sqrt(kappa * max_spread(squared, keep)) if known else None,
     }
 
 
-def widest(squared: Array, keep: int) -> float:
+def max_spread(squared: Array, keep: int) -> float:
     """No `keep` of the offers have a larger spread, as if each were farthest from all others."""
     apart = np.sort(np.sort(squared, axis=1)[:, len(squared) - keep + 1 :].sum(axis=1))
     return float(apart[-keep:].sum() / (2 * keep**2))

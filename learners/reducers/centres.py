@@ -6,8 +6,8 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from learners.reducers.pairwise import products_from_middle, squared_distances
-from learners.reducers.rules import check_offers, odds, weighted_sum
+from learners.reducers.pairwise import medoid_centred_gram, squared_distances
+from learners.reducers.rules import byzantine_ratio, check_gradient_count, weighted_sum
 from workflow.errors import ConfigError
 from workflow.plugins import MAX_REPEATS, at_most
 from workflow.types import Array
@@ -26,15 +26,15 @@ class GeometricMedian:
     """
 
     def __call__(self, offers: Array) -> Array:
-        check_offers(offers, more_than=0, rule=self)
-        gram = products_from_middle(offers, squared_distances(offers))
+        check_gradient_count(offers, more_than=0, rule=self)
+        gram = medoid_centred_gram(offers, squared_distances(offers))
         return weighted_sum(offers, self.weights(gram))
 
     def weights(self, gram: Array) -> Array:
         return median_weights(gram)
 
     def kappa(self, offers: int, liars: int) -> float:
-        return 4 * (1 + odds(offers, liars)) ** 2
+        return 4 * (1 + byzantine_ratio(offers, liars)) ** 2
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -55,9 +55,9 @@ class CentredClipping:
             raise ConfigError(f"CentredClipping: wanted radius > 0, rounds >= 1, got {self}.")
 
     def __call__(self, offers: Array) -> Array:
-        check_offers(offers, more_than=0, rule=self)
+        check_gradient_count(offers, more_than=0, rule=self)
         return weighted_sum(
-            offers, self.weights(products_from_middle(offers, squared_distances(offers)))
+            offers, self.weights(medoid_centred_gram(offers, squared_distances(offers)))
         )
 
     def weights(self, gram: Array) -> Array:

@@ -48,7 +48,7 @@ class HardThreshold:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Sparse:
+class SparseChunk:
     """A piece of a sum, of which most values are zero."""
 
     size: int
@@ -56,27 +56,29 @@ class Sparse:
     values: Array  # float64
 
 
-def cut(places: Array, values: Array, *, size: int, pieces: int) -> list[Sparse]:
+def split_chunks(places: Array, values: Array, *, size: int, pieces: int) -> list[SparseChunk]:
     """As np.array_split cuts a whole one."""
     ends = np.cumsum([len(part) for part in np.array_split(np.empty(size, dtype=bool), pieces)])
     begin, cuts = 0, []
     for end in ends.tolist():
         inside = slice(*np.searchsorted(places, [begin, end]))
-        cuts.append(Sparse(size=end - begin, places=places[inside] - begin, values=values[inside]))
+        cuts.append(
+            SparseChunk(size=end - begin, places=places[inside] - begin, values=values[inside])
+        )
         begin = end
     return cuts
 
 
-def total(values: Sequence[Sparse]) -> Sparse:
+def sum_chunks(values: Sequence[SparseChunk]) -> SparseChunk:
     """The sum, added in the given order."""
     places, which = np.unique(np.concatenate([v.places for v in values]), return_inverse=True)
     summed = np.bincount(
         which, weights=np.concatenate([v.values for v in values]), minlength=len(places)
     )
-    return Sparse(size=values[0].size, places=places, values=summed)
+    return SparseChunk(size=values[0].size, places=places, values=summed)
 
 
-def dense(value: Sparse) -> Array:
+def to_dense(value: SparseChunk) -> Array:
     """With its zeros."""
     whole = np.zeros(value.size)
     whole[value.places] = value.values

@@ -21,7 +21,7 @@ REORDER = {"reassoc", "contract", "nsz"}  # what vector instructions need
 
 
 @njit(fastmath=REORDER)
-def _apart(a, b):
+def _squared_distance(a, b):
     total = np.float32(0)
     for i in range(len(a)):
         way = a[i] - b[i]
@@ -30,7 +30,7 @@ def _apart(a, b):
 
 
 @njit(fastmath=REORDER)
-def _four_apart(a, b, c, d, e):
+def _four_squared_distances(a, b, c, d, e):
     to_b = to_c = to_d = to_e = np.float32(0)
     for i in range(len(a)):
         b_way, c_way, d_way, e_way = a[i] - b[i], a[i] - c[i], a[i] - d[i], a[i] - e[i]
@@ -50,7 +50,7 @@ def add_squared_distances(offers, squared):
         for i in range(k):
             mine = offers[i, begin:end]
             for j in range(0, i - i % 4, 4):
-                a, b, c, d = _four_apart(
+                a, b, c, d = _four_squared_distances(
                     mine,
                     offers[j, begin:end],
                     offers[j + 1, begin:end],
@@ -62,7 +62,7 @@ def add_squared_distances(offers, squared):
                 squared[i, j + 2] += c
                 squared[i, j + 3] += d
             for j in range(i - i % 4, i):
-                squared[i, j] += _apart(mine, offers[j, begin:end])
+                squared[i, j] += _squared_distance(mine, offers[j, begin:end])
 
 
 @njit(fastmath=REORDER)

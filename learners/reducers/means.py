@@ -6,8 +6,8 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from learners.reducers.angles import products, whole
-from learners.reducers.rules import MANY, addresses_of, mean_of_rows
+from learners.reducers.angles import gram_matrix, symmetrise
+from learners.reducers.rules import MANY, mean_of_rows, row_addresses
 from workflow.types import Array
 
 
@@ -19,10 +19,10 @@ def mean_with_products(offers: Sequence[Array]) -> tuple[Array, Array]:
     size = len(offers[0])
     if len(offers) * size < MANY:
         update = mean_of_rows(offers)
-        return update, products([*offers, update])
+        return update, gram_matrix([*offers, update])
     from learners.reducers import kernels  # numba
 
     offers = [np.ascontiguousarray(offer, np.float32) for offer in offers]
     update, half = np.empty(size, np.float32), np.zeros((len(offers) + 1, len(offers) + 1))
-    kernels.put_mean_with_products(addresses_of([*offers, update]), update, half)
-    return update, whole(half, [*offers, update])
+    kernels.put_mean_with_products(row_addresses([*offers, update]), update, half)
+    return update, symmetrise(half, [*offers, update])

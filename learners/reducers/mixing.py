@@ -13,12 +13,12 @@ from typing import Any
 
 import numpy as np
 
-from learners.reducers.angles import lengths, products
-from learners.reducers.pairwise import refuse_non_finite, squared_distances
+from learners.reducers.angles import gram_matrix, lengths
+from learners.reducers.pairwise import check_finite, squared_distances
 from learners.reducers.rules import (
     BLOCK,
-    check_liars,
-    check_offers,
+    check_byzantine_count,
+    check_gradient_count,
     mean_of_rows,
     weighted_sum,
 )
@@ -42,10 +42,10 @@ class NearestNeighbourMixing:
     liars: int
 
     def __post_init__(self) -> None:
-        check_liars(self.liars, self)
+        check_byzantine_count(self.liars, self)
 
     def __call__(self, offers: Array) -> Array:
-        check_offers(offers, more_than=2 * self.liars, rule=self)
+        check_gradient_count(offers, more_than=2 * self.liars, rule=self)
         from learners.reducers import kernels  # numba; see pairwise.py
 
         given = np.ascontiguousarray(offers, dtype=np.float32)
@@ -58,7 +58,7 @@ class NearestNeighbourMixing:
         def put(begin: int, end: int, block: Array) -> None:
             kernels.put_means(given, begin, end, nearest, block)
 
-        return changed((len(offers), offers.shape[1]), put, self.rule)
+        return aggregate_transformed((len(offers), offers.shape[1]), put, self.rule)
 
     def kappa(self, offers: int, liars: int) -> float:
         if liars > self.liars:
@@ -85,7 +85,7 @@ class Bucketing:
             raise ConfigError(f"Bucketing: wanted a size of 1 or more, got {self.size}.")
 
     def __call__(self, offers: Array) -> Array:
-        check_offers(offers, more_than=0, rule=self)
+        check_gradient_count(offers, more_than=0, rule=self)
         some = offers[:, :: max(1, offers.shape[1] // MARKS)]
         order = np.argsort([zlib.crc32(row.tobytes()) for row in some], kind="stable")
         buckets = [order[i : i + self.size] for i in range(0, len(order), self.size)]
@@ -94,7 +94,7 @@ class Bucketing:
             for row, bucket in zip(block, buckets, strict=True):
                 row[:] = mean_of_rows(offers[bucket, begin:end])
 
-        return changed((len(buckets), offers.shape[1]), put, self.rule)
+        return aggregate_transformed((len(buckets), offers.shape[1]), put, self.rule)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -107,14 +107,14 @@ class AdaptiveClipping:
     liars: int
 
     def __post_init__(self) -> None:
-        check_liars(self.liars, self)
+        check_byzantine_count(self.liars, self)
 
     def __call__(self, offers: Array) -> Array:
-        check_offers(offers, more_than=2 * self.liars, rule=self)
+        check_gradient_count(offers, more_than=2 * self.liars, rule=self)
         k = len(offers)
-        length = np.array([length_of(offer) for offer in offers])
+        length = np.array([euclidean_norm(offer) for offer in offers])
         if not np.isfinite(length).all():
-            refuse_non_finite(offers)
+            check_finite(offers)
         longest = np.sort(length)[k - 1 - 2 * self.liars * (k - self.liars) // k]
         long = np.flatnonzero(length > longest)
         scale = (longest / length[long]).astype(np.float32)[:, None]
@@ -123,10 +123,12 @@ class AdaptiveClipping:
             block[:] = offers[:, begin:end]
             block[long] *= scale
 
-        return changed((k, offers.shape[1]), put, self.rule)
+        return aggregate_transformed((k, offers.shape[1]), put, self.rule)
 
 
-def changed(shape: tuple[int, int], put: Callable[[int, int, Array], None], rule: Rule) -> Array:
+def aggregate_transformed(
+    shape: tuple[int, int], put: Callable[[int, int, Array], None], rule: Rule
+) -> Array:
     """What the rule makes of changed offers (k, d); `put(begin, end, block)` writes some columns.
 
     A rule that looks at each coordinate by itself gets a block at a time, so that the changed
@@ -144,15 +146,15 @@ def changed(shape: tuple[int, int], put: Callable[[int, int, Array], None], rule
     return np.concatenate(updates)
 
 
-def length_of(offer: Array) -> float:
+def euclidean_norm(offer: Array) -> float:
     """Euclidean length; squares are added in float32 by blocks, in float64 where that overflows."""
     parts = (offer[i : i + BLOCK] for i in range(0, len(offer), BLOCK))
     with np.errstate(over="ignore", invalid="ignore"):
         squared = sum(float(part @ part) for part in parts)
-    return math.sqrt(squared) if math.isfinite(squared) else float(lengths(products([offer]))[0])
+    return math.sqrt(squared) if math.isfinite(squared) else float(lengths(gram_matrix([offer]))[0])
 
 
-def without_liars(rule: Any, found: int) -> Any:
+def reduce_tolerance(rule: Any, found: int) -> Any:
     """The rule for offers from which so many of the liars that it reckons with were taken out."""
     if not found or not is_dataclass(rule):
         return rule
@@ -160,7 +162,7 @@ def without_liars(rule: Any, found: int) -> Any:
     told = {name: getattr(rule, name) for name in ("liars", "trim") if hasattr(rule, name)}
     fewer: dict[str, Any] = {name: max(0, liars - found) for name, liars in told.items()}
     if hasattr(rule, "rule"):
-        fewer["rule"] = without_liars(rule.rule, found)
+        fewer["rule"] = reduce_tolerance(rule.rule, found)
     return replace(rule, **fewer)
 
 

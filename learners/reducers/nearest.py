@@ -8,12 +8,12 @@ from itertools import combinations
 
 import numpy as np
 
-from learners.reducers.pairwise import from_products, squared_distances
+from learners.reducers.pairwise import distances_from_gram, squared_distances
 from learners.reducers.rules import (
-    check_liars,
-    check_offers,
+    byzantine_ratio,
+    check_byzantine_count,
+    check_gradient_count,
     mean_around_median,
-    odds,
     weighted_sum,
 )
 from workflow.errors import DataError
@@ -33,18 +33,18 @@ class Krum:
     liars: int
 
     def __post_init__(self) -> None:
-        check_liars(self.liars, self)
+        check_byzantine_count(self.liars, self)
 
     def __call__(self, offers: Array) -> Array:
-        check_offers(offers, more_than=2 * self.liars, rule=self)
-        return np.array(offers[by_score(squared_distances(offers), self.liars)[0]], np.float32)
+        check_gradient_count(offers, more_than=2 * self.liars, rule=self)
+        return np.array(offers[rank_by_score(squared_distances(offers), self.liars)[0]], np.float32)
 
     def weights(self, gram: Array) -> Array:
-        check_offers(gram, more_than=2 * self.liars, rule=self)
-        return _equal(by_score(from_products(gram), self.liars)[:1], len(gram))
+        check_gradient_count(gram, more_than=2 * self.liars, rule=self)
+        return _equal(rank_by_score(distances_from_gram(gram), self.liars)[:1], len(gram))
 
     def kappa(self, offers: int, liars: int) -> float:
-        return math.inf if liars > self.liars else 6 * (1 + odds(offers, self.liars))
+        return math.inf if liars > self.liars else 6 * (1 + byzantine_ratio(offers, self.liars))
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -54,18 +54,18 @@ class MultiKrum:
     liars: int
 
     def __post_init__(self) -> None:
-        check_liars(self.liars, self)
+        check_byzantine_count(self.liars, self)
 
     def __call__(self, offers: Array) -> Array:
-        check_offers(offers, more_than=2 * self.liars, rule=self)
+        check_gradient_count(offers, more_than=2 * self.liars, rule=self)
         return weighted_sum(offers, self._chosen(squared_distances(offers)))
 
     def weights(self, gram: Array) -> Array:
-        check_offers(gram, more_than=2 * self.liars, rule=self)
-        return self._chosen(from_products(gram))
+        check_gradient_count(gram, more_than=2 * self.liars, rule=self)
+        return self._chosen(distances_from_gram(gram))
 
     def _chosen(self, squared: Array) -> Array:
-        best = by_score(squared, self.liars)[: len(squared) - self.liars]
+        best = rank_by_score(squared, self.liars)[: len(squared) - self.liars]
         return _equal(best, len(squared))
 
     def kappa(self, offers: int, liars: int) -> float:
@@ -84,15 +84,15 @@ class Bulyan:
     liars: int
 
     def __post_init__(self) -> None:
-        check_liars(self.liars, self)
+        check_byzantine_count(self.liars, self)
 
     def __call__(self, offers: Array) -> Array:
-        check_offers(offers, more_than=4 * self.liars + 2, rule=self)
+        check_gradient_count(offers, more_than=4 * self.liars + 2, rule=self)
         squared = squared_distances(offers)
         left = np.arange(len(offers))
         chosen: list[int] = []
         while len(chosen) < len(offers) - 2 * self.liars:
-            best = by_score(squared[np.ix_(left, left)], self.liars)[0]
+            best = rank_by_score(squared[np.ix_(left, left)], self.liars)[0]
             chosen.append(int(left[best]))
             left = np.delete(left, best)
         return mean_around_median(offers[np.sort(chosen)], without=2 * self.liars)
@@ -109,15 +109,15 @@ class MinimumDiameter:
     liars: int
 
     def __post_init__(self) -> None:
-        check_liars(self.liars, self)
+        check_byzantine_count(self.liars, self)
 
     def __call__(self, offers: Array) -> Array:
-        check_offers(offers, more_than=2 * self.liars, rule=self)
+        check_gradient_count(offers, more_than=2 * self.liars, rule=self)
         return weighted_sum(offers, self._chosen(squared_distances(offers)))
 
     def weights(self, gram: Array) -> Array:
-        check_offers(gram, more_than=2 * self.liars, rule=self)
-        return self._chosen(from_products(gram))
+        check_gradient_count(gram, more_than=2 * self.liars, rule=self)
+        return self._chosen(distances_from_gram(gram))
 
     def _chosen(self, squared: Array) -> Array:
         keep = len(squared) - self.liars
@@ -141,7 +141,7 @@ class MinimumDiameter:
         return 8 * self.liars**2 / (offers - self.liars) if usable else math.inf
 
 
-def by_score(squared: Array, liars: int) -> Array:
+def rank_by_score(squared: Array, liars: int) -> Array:
     """Offers (k,) from the best to the worst: by the distances to their k - liars nearest, squared.
 
     Two that are each other's only neighbour are equally good: then farther ones decide, so that the

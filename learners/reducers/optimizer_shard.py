@@ -18,7 +18,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from learners.environment import repeatable
+from learners.environment import deterministic_torch
 from learners.protocols import Optimizer
 from learners.snapshots import OPTIMIZER, WEIGHTS, OptimizerState, set_gradient
 from workflow.errors import DataError
@@ -27,7 +27,7 @@ from workflow.types import Array, Update
 FIRST = "first"  # in the state of a share: where in the update its values begin
 
 
-class SteppingReducer:
+class OptimizerShardReducer:
     """Node of the run graph: a reducer (`use`, with its arguments), and the step for a share."""
 
     def __init__(
@@ -52,12 +52,14 @@ class SteppingReducer:
         """
         begin = time.perf_counter()
         state = {name: array for some in states for name, array in some.items()}
-        with repeatable(self._threads):
-            weights, moments = step(self._optimizer, cut(state, *share) if share else state, update)
+        with deterministic_torch(self._threads):
+            weights, moments = step_shard(
+                self._optimizer, shard_state(state, *share) if share else state, update
+            )
         return {"busy_s": time.perf_counter() - begin}, weights, moments
 
 
-def step(
+def step_shard(
     optimizer: Optimizer, state: Mapping[str, Array], update: Update
 ) -> tuple[dict[str, Array], dict[str, Array]]:
     """Weights and moments of a share after an update, which is clipped as a whole."""
@@ -83,7 +85,7 @@ def step(
     return {FIRST: np.array(first), **after}, steps.arrays()
 
 
-def cut(state: Mapping[str, Array], number: int, of: int) -> dict[str, Array]:
+def shard_state(state: Mapping[str, Array], number: int, of: int) -> dict[str, Array]:
     """Share `number` of so many of a learner's state: flat copies of what belongs to it.
 
     Parameters that lie outside have an empty piece, so that an optimizer still knows all names.
@@ -104,7 +106,7 @@ def cut(state: Mapping[str, Array], number: int, of: int) -> dict[str, Array]:
     return found
 
 
-def joined(
+def merge_shards(
     shares: Sequence[Mapping[str, Array]], shapes: Mapping[str, tuple[int, ...]]
 ) -> dict[str, Array]:
     """What all shares have, in one piece; `shapes` of the weights by name."""

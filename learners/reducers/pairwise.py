@@ -26,13 +26,13 @@ def squared_distances(offers: Array) -> Array:
     kernels.add_squared_distances(np.ascontiguousarray(offers, dtype=np.float32), squared)
     too_far = np.argwhere(~np.isfinite(squared))
     if len(too_far):
-        refuse_non_finite(offers)
+        check_finite(offers)
     for i, j in too_far:  # squares beyond float32
-        squared[i, j] = products_from(offers[i : i + 1], offers[j])[0, 0]
+        squared[i, j] = centred_gram(offers[i : i + 1], offers[j])[0, 0]
     return squared + squared.T
 
 
-def from_products(gram: Array) -> Array:
+def distances_from_gram(gram: Array) -> Array:
     """Squared distances (k, k) of the vectors whose scalar products are `gram`."""
     size = np.diag(gram)
     squared = np.maximum(np.add.outer(size, size) - gram - gram.T, 0)
@@ -40,7 +40,7 @@ def from_products(gram: Array) -> Array:
     return np.asarray(squared)
 
 
-def products_from(offers: Array, centre: Array) -> Array:
+def centred_gram(offers: Array, centre: Array) -> Array:
     """Scalar products (k, k) of the offers as seen from `centre`, differences in float64."""
     gram = np.zeros((len(offers), len(offers)))
     for begin in range(0, offers.shape[1], BLOCK):
@@ -50,16 +50,16 @@ def products_from(offers: Array, centre: Array) -> Array:
     return gram
 
 
-def products_from_middle(offers: Array, squared: Array) -> Array:
+def medoid_centred_gram(offers: Array, squared: Array) -> Array:
     """Scalar products (k, k) as seen from the offer that lies most centrally."""
     middle = int(np.median(squared, axis=1).argmin())
     away = squared[middle]
     if away.max() > FAR * np.median(away):
-        return products_from(offers, offers[middle])
+        return centred_gram(offers, offers[middle])
     return np.asarray((np.add.outer(away, away) - squared) / 2)
 
 
-def refuse_non_finite(offers: Array) -> None:
+def check_finite(offers: Array) -> None:
     """DataError for the first offer with a value that is not finite, and where that is."""
     for number, offer in enumerate(offers):
         wrong = np.flatnonzero(~np.isfinite(offer))

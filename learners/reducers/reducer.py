@@ -10,13 +10,13 @@ from typing import Any
 
 import numpy as np
 
-from learners.reducers.angles import agreement, cosines, lengths, products
+from learners.reducers.angles import agreement, cosines, gram_matrix, lengths
 from learners.reducers.bounds import guarantee
 from learners.reducers.means import mean_with_products
-from learners.reducers.mixing import without_liars
-from learners.reducers.pairwise import from_products
+from learners.reducers.mixing import reduce_tolerance
+from learners.reducers.pairwise import distances_from_gram
 from learners.reducers.rules import Mean, Median, TrimmedMean
-from learners.reducers.suspicion import Suspicion, opponents
+from learners.reducers.suspicion import Suspicion, find_suspects
 from workflow.errors import CheckpointError, ConfigError
 from workflow.protocols import Rule
 from workflow.types import Array, Gradient, Update
@@ -62,16 +62,22 @@ class Reducer:
         """
         begin = time.perf_counter()
         rule = rule or self._rule
-        there = sent_by(offers, by) if by else [offer for offer in offers if offer is not None]
+        there = (
+            label_by_sender(offers, by) if by else [offer for offer in offers if offer is not None]
+        )
         came = sorted(there, key=lambda o: (o.part, o.learner))
         told: dict[str, Any] = {"step": step, "expected": expected, "size": self._size}
         for look in (False, True) if isinstance(rule, UNLOOKED) else (True,):
-            usable, suspects = set_aside(came, **told, look=look)
-            fitting = without_liars(rule, out_of(came, usable, step=step, expected=expected))
+            usable, suspects = filter_gradients(came, **told, look=look)
+            fitting = reduce_tolerance(
+                rule, count_unusable(came, usable, step=step, expected=expected)
+            )
             values, gram, reason = self._update(fitting, [o.values for o in usable])
             if np.isfinite(np.diag(gram)).all():
                 break
-        measured = measure([o.learner for o in usable], gram, fitting, made=values is not None)
+        measured = gradient_stats(
+            [o.learner for o in usable], gram, fitting, made=values is not None
+        )
         if values is not None:
             self._size = len(values)
             self._remember(step, measured["agreement"])
@@ -102,15 +108,15 @@ class Reducer:
         """The update, and the scalar products of all offers and it; or None, those, and why."""
         if len(offers) < self._quorum:
             why = f"quorum: {len(offers)} usable of {self._quorum} wanted"
-            return None, products(offers), why
+            return None, gram_matrix(offers), why
         if isinstance(rule, Mean):
             return *mean_with_products(offers), ""
         rows = self._rows(offers)
         values, reason = self._apply(rule, rows[:-1])
         if values is None:
-            return None, products(rows[:-1]), reason
+            return None, gram_matrix(rows[:-1]), reason
         rows[-1] = values
-        return values, products(rows), ""
+        return values, gram_matrix(rows), ""
 
     def _rows(self, offers: list[Array]) -> Array:
         """The offers, and a row more for the update: (k + 1, d), in the same memory every step."""
@@ -138,7 +144,7 @@ class Reducer:
     def opponents(self) -> dict[str, str]:
         """Learners that opposed the others in most of the last steps; see `suspicion`."""
         history = {name: [c[s] for s in sorted(c)] for name, c in self._agreement.items()}
-        return opponents(history, self._suspicion)
+        return find_suspects(history, self._suspicion)
 
     def _remember(self, step: int, agreed: Mapping[str, float]) -> None:
         for learner, cosine in agreed.items():
@@ -167,7 +173,7 @@ class Reducer:
         self._agreement = loaded
 
 
-def set_aside(
+def filter_gradients(
     offers: Sequence[Gradient],
     *,
     step: int,
@@ -202,13 +208,13 @@ def set_aside(
     return [o for name, o in usable.items() if name not in barred], suspects
 
 
-def sent_by(offers: Sequence[Gradient | None], by: Sequence[str]) -> list[Gradient]:
+def label_by_sender(offers: Sequence[Gradient | None], by: Sequence[str]) -> list[Gradient]:
     """The offers by the names of who sent them: one that lies could use somebody else's."""
     named = zip(offers, by, strict=True)
     return [replace(offer, learner=name) for offer, name in named if offer is not None]
 
 
-def out_of(
+def count_unusable(
     came: Sequence[Gradient], usable: Sequence[Gradient], *, step: int, expected: Sequence[str]
 ) -> int:
     """How many learners made something for this step that cannot be used: liars, or broken."""
@@ -252,7 +258,7 @@ def _most_common(sizes: Sequence[int]) -> int | None:
     return counts[0][0]
 
 
-def measure(names: Sequence[str], gram: Array, rule: Rule, *, made: bool) -> dict[str, Any]:
+def gradient_stats(names: Sequence[str], gram: Array, rule: Rule, *, made: bool) -> dict[str, Any]:
     """By learner: norms of the offers, cosines to the update, agreement with the others' offers.
 
     And the norm of the update, and what the rule guarantees of it. `gram`: scalar products of the
@@ -267,5 +273,5 @@ def measure(names: Sequence[str], gram: Array, rule: Rule, *, made: bool) -> dic
         "cosines": dict(zip(names, cosines(gram)[-1, :-1].tolist(), strict=True)),
         "agreement": dict(zip(names, agreement(gram[:-1, :-1]).tolist(), strict=True)),
         "norm": float(lengths(gram)[-1]),
-        "guarantee": guarantee(rule, from_products(gram[:-1, :-1])),
+        "guarantee": guarantee(rule, distances_from_gram(gram[:-1, :-1])),
     }

@@ -14,7 +14,7 @@ from workflow.protocols import Attack
 from workflow.types import Array, Update
 
 
-class CheckedReducer:
+class ReplicaReducer:
     """Node of the run graph: a reducer (`use`, with its arguments) that tells what it made.
 
     With an attack it lies, for experiments.
@@ -58,7 +58,7 @@ def digest_of_update(update: Update) -> str:
     return digest_of(values, label=update.reason)
 
 
-def with_digest(updates: Sequence[Update], digest: str) -> Update:
+def find_by_digest(updates: Sequence[Update], digest: str) -> Update:
     """The first that has it; DataError if none does."""
     for update in updates:
         if digest_of_update(update) == digest:

@@ -32,7 +32,7 @@ class Mean:
     of_sums: ClassVar[bool] = True  # several reducers can share the work
 
     def __call__(self, offers: Array) -> Array:
-        check_offers(offers, more_than=0, rule=self)
+        check_gradient_count(offers, more_than=0, rule=self)
         if offers.size < MANY:
             return mean_of_rows(offers)
         return weighted_sum(offers, np.ones(len(offers)), over=len(offers))
@@ -48,12 +48,12 @@ class Median:
     by_column: ClassVar[bool] = True
 
     def __call__(self, offers: Array) -> Array:
-        check_offers(offers, more_than=0, rule=self)
+        check_gradient_count(offers, more_than=0, rule=self)
         k = len(offers)
         return _mean_of_sorted(offers, first=(k - 1) // 2, last=k // 2)
 
     def kappa(self, offers: int, liars: int) -> float:
-        return 4 * (1 + odds(offers, liars)) ** 2
+        return 4 * (1 + byzantine_ratio(offers, liars)) ** 2
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -71,13 +71,13 @@ class TrimmedMean:
             raise ConfigError(f"TrimmedMean: wanted trim of 0 or more, got {self.trim}.")
 
     def __call__(self, offers: Array) -> Array:
-        check_offers(offers, more_than=2 * self.trim, rule=self)
+        check_gradient_count(offers, more_than=2 * self.trim, rule=self)
         return _mean_of_sorted(offers, first=self.trim, last=len(offers) - 1 - self.trim)
 
     def kappa(self, offers: int, liars: int) -> float:
         if liars > self.trim:
             return math.inf
-        b = odds(offers, self.trim)
+        b = byzantine_ratio(offers, self.trim)
         return 6 * b * (1 + b)
 
 
@@ -92,20 +92,20 @@ class MeanAroundMedian:
     liars: int
 
     def __post_init__(self) -> None:
-        check_liars(self.liars, self)
+        check_byzantine_count(self.liars, self)
 
     def __call__(self, offers: Array) -> Array:
-        check_offers(offers, more_than=2 * self.liars, rule=self)
+        check_gradient_count(offers, more_than=2 * self.liars, rule=self)
         return mean_around_median(offers, without=self.liars)
 
     def kappa(self, offers: int, liars: int) -> float:
         if liars > self.liars:
             return math.inf
-        median = 4 * (1 + odds(offers, self.liars)) ** 2
+        median = 4 * (1 + byzantine_ratio(offers, self.liars)) ** 2
         return 4 * self.liars / (offers - self.liars) * (1 + median)
 
 
-def odds(offers: int, liars: int) -> float:
+def byzantine_ratio(offers: int, liars: int) -> float:
     """Liars over what honest offers they are short of; infinite when they are half or more."""
     return liars / (offers - 2 * liars) if offers > 2 * liars else math.inf
 
@@ -149,7 +149,7 @@ def _mean_of_sorted(offers: Array, *, first: int, last: int) -> Array:
     """Mean of the sorted rows first..last of each column, added in float64."""
     from learners.reducers import sorting  # numba, which processes with the mean do without
 
-    given, update = _ready(offers)
+    given, update = _prepare_buffers(offers)
     sorting.put_mean_of_sorted(given, selection(len(given), first, last), first, last, update)
     return update
 
@@ -158,18 +158,18 @@ def mean_around_median(offers: Array, *, without: int) -> Array:
     """Mean of each column but for the so many values that are farthest from its median."""
     from learners.reducers import sorting
 
-    given, update = _ready(offers)
+    given, update = _prepare_buffers(offers)
     steps = np.array(comparators(len(given)), np.int64).reshape(-1, 2)
     sorting.put_mean_around_median(given, steps, without, update)
     return update
 
 
-def _ready(offers: Array) -> tuple[Array, Array]:
+def _prepare_buffers(offers: Array) -> tuple[Array, Array]:
     """The offers as compiled code wants them, and room for the update."""
     return np.ascontiguousarray(offers, np.float32), np.empty(offers.shape[1], np.float32)
 
 
-def addresses_of(rows: Array | Sequence[Array]) -> Array:
+def row_addresses(rows: Array | Sequence[Array]) -> Array:
     """Where the values of each row begin, for compiled loops, which read them as they are.
 
     ValueError unless all are contiguous float32 of one length.
@@ -201,19 +201,19 @@ def weighted_sum(offers: Array, weights: Array, *, over: float = 1.0) -> Array:
     """Sum (d,) of offers (k, d) times weights (k,), over a number; added in float64."""
     from learners.reducers import kernels  # numba, which takes its time when it is first used
 
-    given, update = _ready(offers)
+    given, update = _prepare_buffers(offers)
     weights = np.broadcast_to(np.asarray(weights, np.float64), len(given)).copy()
-    kernels.put_sum(addresses_of(given), weights, over, update)
+    kernels.put_sum(row_addresses(given), weights, over, update)
     return update
 
 
-def check_liars(liars: int, rule: object) -> None:
+def check_byzantine_count(liars: int, rule: object) -> None:
     """ConfigError for a negative number of liars."""
     if liars < 0:
         raise ConfigError(f"{type(rule).__name__}: wanted liars of 0 or more, got {liars}.")
 
 
-def check_offers(offers: Array, *, more_than: int, rule: object) -> None:
+def check_gradient_count(offers: Array, *, more_than: int, rule: object) -> None:
     """DataError unless these are more offers than so many."""
     if offers.ndim != 2 or len(offers) <= more_than:
         raise DataError(

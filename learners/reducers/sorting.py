@@ -42,7 +42,7 @@ def _sort(offers, begin, steps, rows, place, marks):
 
 
 @njit(error_model="numpy")
-def _room(k):
+def _scratch_buffers(k):
     """Empty rows, places and marks, as `_sort` wants them, and a sum for each column."""
     place = np.arange(k + 2).astype(np.uintp) * U_WIDTH
     return (
@@ -65,7 +65,7 @@ def put_mean_of_sorted(offers, steps, first, last, update):
 
     Added in float64. steps: see `_sort`.
     """
-    rows, place, marks, total = _room(len(offers))
+    rows, place, marks, total = _scratch_buffers(len(offers))
     for begin in range(0, offers.shape[1], WIDTH):
         wide = _sort(offers, begin, steps, rows, place, marks)
         total[:] = 0.0
@@ -85,7 +85,7 @@ def put_mean_around_median(offers, steps, without, update):
     """
     k = len(offers)
     keep = k - without
-    rows, place, marks, total = _room(k)
+    rows, place, marks, total = _scratch_buffers(k)
     middle, start = np.zeros(WIDTH), np.zeros(WIDTH)  # start: the lowest that stays
     for begin in range(0, offers.shape[1], WIDTH):
         wide = _sort(offers, begin, steps, rows, place, marks)

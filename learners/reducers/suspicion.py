@@ -31,7 +31,7 @@ class Suspicion:
             )
 
 
-def opponents(cosines: Mapping[str, Sequence[float]], suspicion: Suspicion) -> dict[str, str]:
+def find_suspects(cosines: Mapping[str, Sequence[float]], suspicion: Suspicion) -> dict[str, str]:
     """Learners that opposed the others in most of their last steps, and in how many of them.
 
     `cosines` are those of each learner's offers to the others' (angles.agreement), oldest first.

@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 
 from learners.reducers.mixing import kappa_of
-from learners.reducers.reducer import Reducer, sent_by
+from learners.reducers.reducer import Reducer, label_by_sender
 from learners.reducers.rules import TrimmedMean
 from workflow.digests import digest_of
 from workflow.protocols import Rule
@@ -35,15 +35,15 @@ class VotedReducer:
 
         `voted` has the digest of each part, "" for one without; offers are in the order of names.
         Where an offer is not what its voters want, nothing is reduced: the receipt names the part
-        in `forged`. Those that no majority made may be lies: a rule is taken that bears so many,
-        or, where there is none, they are left out.
+        in `find_forged`. Those that no majority made may be lies: a rule is taken that bears so
+        many, or, where there is none, they are left out.
         """
-        if wrong := forged(offers, voted):
+        if wrong := find_forged(offers, voted):
             why = f"not what was voted for: {', '.join(wrong)}"
             nothing = Update(step=step, values=None, heard=(), missing=(), suspects={}, reason=why)
             return {"step": step, "forged": wrong, "reason": why, "suspects": {}}, nothing
-        parts = as_parts(offers, voted)
-        rule = bearing(self._rule, offers=len(parts), liars=len(unverified))
+        parts = by_micro_batch(offers, voted)
+        rule = rule_tolerating(self._rule, offers=len(parts), liars=len(unverified))
         if rule is None:
             parts = [part for part in parts if part.learner not in unverified]
         receipt, update = self._reducer.reduce(step, parts, sorted(voted), rule=rule)
@@ -62,22 +62,22 @@ class VotedReducer:
         self._reducer.load_state(state)
 
 
-def forged(offers: Sequence[Gradient], voted: Mapping[str, str]) -> list[str]:
+def find_forged(offers: Sequence[Gradient], voted: Mapping[str, str]) -> list[str]:
     """Parts whose offer is not what their voters want."""
     return [
         part.learner
-        for part in as_parts(offers, voted)
+        for part in by_micro_batch(offers, voted)
         if digest_of({"values": part.values}) != voted[part.learner]
     ]
 
 
-def as_parts(offers: Sequence[Gradient], voted: Mapping[str, str]) -> list[Gradient]:
+def by_micro_batch(offers: Sequence[Gradient], voted: Mapping[str, str]) -> list[Gradient]:
     """The offers, one for each part that was decided, by the names of parts."""
     decided = sorted(name for name, digest in voted.items() if digest)
-    return sent_by(offers, decided)
+    return label_by_sender(offers, decided)
 
 
-def bearing(rule: Rule, *, offers: int, liars: int) -> Rule | None:
+def rule_tolerating(rule: Rule, *, offers: int, liars: int) -> Rule | None:
     """The rule itself if it stands so many lies, else one that does; None if none can."""
     if not liars or math.isfinite(kappa_of(rule, offers, liars)):
         return rule

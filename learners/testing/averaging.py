@@ -14,8 +14,8 @@ from functools import partial
 
 import numpy as np
 
-from learners.testing.voting import Clock, Faults
-from workflow.averaging.plans import Hop, Links, Plan, after_round
+from learners.testing.voting import StepFaults, VirtualClock
+from workflow.averaging.plans import AllReducePlan, Hop, LinkCosts, after_round
 from workflow.averaging.strategies import Averaging
 from workflow.types import Array
 
@@ -25,7 +25,7 @@ SILENT_S = 0.5  # until somebody who says nothing is left out
 
 
 @dataclass(frozen=True, kw_only=True)
-class Meeting:
+class AveragingResult:
     """What came of it."""
 
     means: Mapping[str, Array]  # of everybody who got one
@@ -33,7 +33,7 @@ class Meeting:
     took_s: float
 
 
-class Peers:
+class SimulatedPeers:
     """One mean. Peers are numbered in the order of their names."""
 
     def __init__(
@@ -41,18 +41,18 @@ class Peers:
         vectors: Mapping[str, Array],
         averaging: Averaging,
         *,
-        faults: Faults,
+        faults: StepFaults,
         rng: np.random.Generator,
     ) -> None:
         self._names = sorted(vectors)
         self._vectors = [vectors[name] for name in self._names]
-        self._averaging, self._rng, self._clock = averaging, rng, Clock()
+        self._averaging, self._rng, self._clock = averaging, rng, VirtualClock()
         self._lives = {self._names.index(n): left for n, left in faults.dies_after.items()}
         self._frozen = {self._names.index(name) for name in faults.frozen}
         self._living = list(range(len(self._names)))
         self._attempt: _Attempt | None = None
 
-    def run(self) -> Meeting:
+    def run(self) -> AveragingResult:
         """All that happens until every survivor has the mean."""
         for cell in self._frozen:
             self._clock.after(SILENT_S, partial(self._lose, cell))
@@ -67,7 +67,7 @@ class Peers:
             for cell in counted
             if cell in self._living and cell not in self._frozen
         }
-        return Meeting(
+        return AveragingResult(
             means=means,
             counted=tuple(self._names[cell] for cell in counted),
             took_s=self._clock.now_s,
@@ -75,7 +75,7 @@ class Peers:
 
     def _begin(self) -> _Attempt:
         size = self._vectors[0].nbytes
-        plan = self._averaging.plan(self._living, size=size, links=Links())
+        plan = self._averaging.plan(self._living, size=size, links=LinkCosts())
         pieces = {cell: np.array_split(self._vectors[cell], plan.pieces) for cell in plan.members}
         attempt = self._attempt = _Attempt(plan, pieces, send=self._send)
         for cell in plan.members:
@@ -106,7 +106,7 @@ class _Attempt:
 
     def __init__(
         self,
-        plan: Plan,
+        plan: AllReducePlan,
         pieces: Mapping[int, Sequence[Array]],
         *,
         send: Callable[[int, int, Callable[[], None]], None],

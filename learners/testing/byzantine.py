@@ -19,7 +19,7 @@ from workflow.votes.poll import majority
 
 
 @dataclass(frozen=True, kw_only=True)
-class Task:
+class WorkerTask:
     """A part that a learner computes, and all that it may know: deals are public."""
 
     learner: str
@@ -34,68 +34,68 @@ class Task:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Answer:
+class WorkerResponse:
     """What a learner votes for, and what it sends when it is asked for that."""
 
     votes: Sequence[Array]  # two: unlike ballots for one part
     payload: Array | None  # None: it dies while it sends
 
 
-class Conduct(Protocol):
+class WorkerBehaviour(Protocol):
     """What a learner does with the right gradient of a part."""
 
-    def __call__(self, values: Array, task: Task) -> Answer: ...
+    def __call__(self, values: Array, task: WorkerTask) -> WorkerResponse: ...
 
 
 @dataclass(frozen=True)
-class Honest:
+class HonestWorker:
     """Votes for what it computed, and sends that."""
 
-    def __call__(self, values: Array, task: Task) -> Answer:
-        return Answer(votes=[values], payload=values)
+    def __call__(self, values: Array, task: WorkerTask) -> WorkerResponse:
+        return WorkerResponse(votes=[values], payload=values)
 
 
 @dataclass(frozen=True, kw_only=True)
-class Liar:
+class ByzantineWorker:
     """Lies about a `share` of its parts, each on its own account."""
 
     attack: Attack
     share: float = 1.0
 
-    def __call__(self, values: Array, task: Task) -> Answer:
+    def __call__(self, values: Array, task: WorkerTask) -> WorkerResponse:
         if self.share < 1 and task.rng(task.learner).random() >= self.share:
-            return Honest()(values, task)
+            return HonestWorker()(values, task)
         lie = self.attack(values, step=task.manifest.step, rng=task.rng())
-        return Answer(votes=[lie], payload=lie)
+        return WorkerResponse(votes=[lie], payload=lie)
 
 
 @dataclass(frozen=True, kw_only=True)
-class Strategist:
+class ColludingWorker:
     """Lies only where liars are the majority of a group, so that only the honest lose votes."""
 
     attack: Attack
 
-    def __call__(self, values: Array, task: Task) -> Answer:
+    def __call__(self, values: Array, task: WorkerTask) -> WorkerResponse:
         allies = len(task.allies & set(task.manifest.groups[task.part]))
         wins = allies >= majority(task.manifest.copies[task.part])
-        return (Liar(attack=self.attack) if wins else Honest())(values, task)
+        return (ByzantineWorker(attack=self.attack) if wins else HonestWorker())(values, task)
 
 
 @dataclass(frozen=True, kw_only=True)
-class Forger:
+class ForgingWorker:
     """Votes for the right gradient and sends another; if `openly`, it votes for that, too."""
 
     attack: Attack
     openly: bool = False
 
-    def __call__(self, values: Array, task: Task) -> Answer:
+    def __call__(self, values: Array, task: WorkerTask) -> WorkerResponse:
         lie = self.attack(values, step=task.manifest.step, rng=task.rng())
-        return Answer(votes=[lie, values] if self.openly else [values], payload=lie)
+        return WorkerResponse(votes=[lie, values] if self.openly else [values], payload=lie)
 
 
 @dataclass(frozen=True)
-class Quitter:
+class CrashingWorker:
     """Votes for the right gradient and dies while it sends it."""
 
-    def __call__(self, values: Array, task: Task) -> Answer:
-        return Answer(votes=[values], payload=None)
+    def __call__(self, values: Array, task: WorkerTask) -> WorkerResponse:
+        return WorkerResponse(votes=[values], payload=None)

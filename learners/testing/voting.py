@@ -16,24 +16,24 @@ from typing import Any
 import numpy as np
 
 from learners.reducers import mean
-from learners.testing.byzantine import Answer, Conduct, Honest, Task
+from learners.testing.byzantine import HonestWorker, WorkerBehaviour, WorkerResponse, WorkerTask
 from workflow.digests import digest_of
 from workflow.protocols import Rule
 from workflow.types import Array
 from workflow.votes.ballots import Ballot
 from workflow.votes.evidence import Evidence
-from workflow.votes.manifest import Manifest, Part, deal_step, key_of
+from workflow.votes.manifest import Manifest, MicroBatchSpec, assign_step, step_key
 from workflow.votes.placements import Placement, Redrawn
 from workflow.votes.poll import Verdict
 from workflow.votes.redundancy import Always, Redundancy
-from workflow.votes.rounds import Round
+from workflow.votes.rounds import VotingRound
 
 COMPUTES_S = 1.0  # virtual seconds, on average, for a gradient
 SENDS_S = 0.1  # and for a message
 NOTICED_S = 0.5  # until a death is known
 
 
-class Clock:
+class VirtualClock:
     """What happens next, in virtual time; what happens at the same time keeps its order."""
 
     def __init__(self) -> None:
@@ -52,34 +52,34 @@ class Clock:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Faults:
+class StepFaults:
     """Of one step: who dies after so many messages of its own, and who stands still."""
 
     dies_after: Mapping[str, int] = field(default_factory=dict)
     frozen: Collection[str] = ()
 
 
-class Exchange:
+class SimulatedExchange:
     """One step: carries out a round between learners in memory."""
 
     def __init__(
         self,
-        polls: Round,
+        polls: VotingRound,
         *,
         gradient: Callable[[int], Array],
-        conduct: Mapping[str, Conduct],
-        faults: Faults,
+        conduct: Mapping[str, WorkerBehaviour],
+        faults: StepFaults,
         deadline_s: float,
         rng: np.random.Generator,
     ) -> None:
-        self.round, self.clock = polls, Clock()
+        self.round, self.clock = polls, VirtualClock()
         self.payloads: dict[int, Array] = {}
         self.sent = 0  # payloads
         self._gradient, self._conduct, self._rng = gradient, conduct, rng
         self._frozen, self._deadline_s = faults.frozen, deadline_s
         self._lives = dict(faults.dies_after)  # messages left
-        self._allies = frozenset(n for n, c in conduct.items() if not isinstance(c, Honest))
-        self._answers: dict[tuple[str, int], Answer] = {}
+        self._allies = frozenset(n for n, c in conduct.items() if not isinstance(c, HonestWorker))
+        self._answers: dict[tuple[str, int], WorkerResponse] = {}
         self._right: dict[int, tuple[Array, str]] = {}  # by part: the gradient and its digest
 
     def run(self) -> list[Verdict]:
@@ -128,7 +128,7 @@ class Exchange:
             self._right[part] = values, digest_of({"values": values})
         values, digest = self._right[part]
         manifest = self.round.manifest
-        task = Task(learner=name, part=part, manifest=manifest, allies=self._allies)
+        task = WorkerTask(learner=name, part=part, manifest=manifest, allies=self._allies)
         answer = self._answers[name, part] = self._conduct[name](values, task)
         for vote in answer.votes:
             ballot = Ballot(
@@ -156,12 +156,12 @@ class Exchange:
         self.round.delivered(name, part, right=right)
 
 
-class VirtualRun:
+class SimulatedRun:
     """Training with votes: deals, rounds, evidence, and weights that change."""
 
     def __init__(
         self,
-        conduct: Mapping[str, Conduct],
+        conduct: Mapping[str, WorkerBehaviour],
         *,
         seed: int,
         parts: int,
@@ -181,15 +181,15 @@ class VirtualRun:
         self._redundancy = redundancy or Always()
         self._deadline_s, self._settle = deadline_s, settle
 
-    def take(self, faults: Faults | None = None, *, order: int = 0) -> dict[str, Any]:
+    def take(self, faults: StepFaults | None = None, *, order: int = 0) -> dict[str, Any]:
         """One step; `order` is another order of arrival. Says what happened."""
         manifest = self._deal()
         used = [name for name in self.conduct if name not in self.evidence.excluded]
-        exchange = Exchange(
-            Round(manifest, used, liars=self.evidence.left() if self._settle else 0),
+        exchange = SimulatedExchange(
+            VotingRound(manifest, used, liars=self.evidence.left() if self._settle else 0),
             gradient=self._gradient,
             conduct=self.conduct,
-            faults=faults or Faults(),
+            faults=faults or StepFaults(),
             deadline_s=self._deadline_s,
             rng=np.random.default_rng([self._seed, self.step, order]),
         )
@@ -214,14 +214,14 @@ class VirtualRun:
 
     def _deal(self) -> Manifest:
         weights = self.digest()
-        key = key_of(self._seed, self.step, weights)
+        key = step_key(self._seed, self.step, weights)
         probation = self.evidence.probation(self.step)
-        return deal_step(
+        return assign_step(
             self.step,
             seed=self._seed,
             weights=weights,
             environment="virtual",
-            parts=[Part(data=f"{self.step}/{part}") for part in range(self._parts)],
+            parts=[MicroBatchSpec(data=f"{self.step}/{part}") for part in range(self._parts)],
             copies=self._redundancy.copies(self._parts, self.evidence, step=self.step, key=key),
             learners=[n for n in self.conduct if n not in self.evidence.excluded or n in probation],
             placement=self._placement,

@@ -25,8 +25,8 @@ from math import floor, sqrt
 import numpy as np
 from numba import njit
 
-from producers.farfield.kernels import PARTS, passing
-from producers.solver.cells import bring
+from producers.farfield.kernels import PARTS, count_below_cutoff
+from producers.solver.cells import prefetch_cell
 from producers.solver.layout import (
     LANES,
     N0,
@@ -43,7 +43,7 @@ from producers.solver.layout import (
 from producers.solver.layout import PARTS as AT_ONCE
 from producers.solver.layout import U_PARTS as U_AT_ONCE
 from producers.solver.splines import dot
-from producers.solver.unrolled import below, unrolled
+from producers.solver.unrolled import round_down, unrolled
 from producers.solver.vectors import add_to_bins, prefetch
 
 ZERO, ONE = np.float32(0), np.float32(1)
@@ -138,7 +138,7 @@ def emit(work, lane, slow, lows, parts, at, wide, to, aims, aim, place):
     along = dot(n, d) / (1.0 - dot(n, r))
     size = -1.0 / s
     when = place - dot(p, x) + dot(t, m)
-    low = below(when)
+    low = round_down(when)
     high = when - low
     g = 1.0 - high
     first, last = g * g * g, high * high * high
@@ -187,7 +187,7 @@ def assign(
             return np.int64(LOST)
         slot = quick[part]
         if slot < 0:
-            passes = passing(slow[lane], limits, table)
+            passes = count_below_cutoff(slow[lane], limits, table)
             slot = slots[passes]
             if slot < 0:
                 return np.int64(passes) + 1
@@ -264,7 +264,7 @@ def add_binned(
     size, of_slot = np.uintp(width) * U_LANES, N2 * np.uintp(directions) * length
     for index in range(state[0], len(cells)):
         c = cells[index]
-        bring(block, first, count, cells[min(index + 2, len(cells) - 1)], size)
+        prefetch_cell(block, first, count, cells[min(index + 2, len(cells) - 1)], size)
         approach(c, grid, corner, slopes, paths, starts, reach, height, lowest, place)
         n = np.uintp(count[c])
         for b in range(np.uintp(state[1]), (n + U_LANES - N1) // U_LANES):

@@ -80,7 +80,7 @@ def weight_of(away, window):
 
 
 @njit(cache=True, nogil=True, error_model="numpy")
-def passing(s, limits, table):
+def count_below_cutoff(s, limits, table):
     """How many frequencies lie below the cut of a particle, which falls as 1 / s.
 
     limits (frequencies,), falling: frequency f passes where s < limits[f]. table (PARTS + 1,): how
@@ -154,7 +154,7 @@ def add_direct(
                 for i in range(3):
                     tau -= paths[d, i] * x[i]
                     tau += age * drifts[d, i] * ((1.0 - mix) * b[i] + mix * a[i])
-                for f in range(passing(s, limits, table)):
+                for f in range(count_below_cutoff(s, limits, table)):
                     wave = complex(cos(omega[f] * tau), sin(omega[f] * tau))
                     amplitude[d, f, 0] += vx * wave
                     amplitude[d, f, 1] += vy * wave
@@ -192,7 +192,7 @@ def transform(bins, order, counts, first_bin, used, per_step, omega, levels, amp
                 )
             above = low
             if i < len(order):
-                _pour(bins, order[i], d, total)
+                _drain_bins(bins, order[i], d, total)
 
 
 @njit(cache=True, nogil=True, error_model="numpy")
@@ -249,7 +249,7 @@ def _empty(bins, slot, direction, used):
 
 
 @njit(cache=True, nogil=True, error_model="numpy")
-def _pour(bins, slot, direction, total):
+def _drain_bins(bins, slot, direction, total):
     """Move what is in the bins of a slot over to total (used, 2)."""
     into, of = total.reshape(total.size), bins[slot, direction].reshape(2 * bins.shape[2])
     for n in range(np.uintp(len(into))):
@@ -274,10 +274,10 @@ def _turn(bins, first_bin, per_step, omega, amplitude, work):
         size = min(LANES, len(omega) - f)
         work[:] = 0.0
         for j in range(np.uintp(size)):
-            _set_out(work, j, omega[f + j] / per_step, first_bin + 3.5)
+            _init_phases(work, j, omega[f + j] / per_step, first_bin + 3.5)
         for m in range(0, len(bins), EIGHT):
             _fold(bins, m, even, odd)
-            _go_on(work, even, odd, np.uintp(-8 & (size + 7)))  # whole registers
+            _accumulate_bins(work, even, odd, np.uintp(-8 & (size + 7)))  # whole registers
         for j in range(size):
             for c in range(2):
                 k = j + (12 + 2 * c) * LANES
@@ -317,7 +317,7 @@ def _turn_one(bins, first_bin, turn, amplitude, work):
 
 
 @njit(cache=True, nogil=True, error_model="numpy")
-def _set_out(work, j, turn, middle):
+def _init_phases(work, j, turn, middle):
     """Cosines and sines of lane j: phase `turn` per bin, `middle` of the first eight bins."""
     work[j], work[j + _lanes] = cos(turn * middle), sin(turn * middle)
     c, s = cos(0.5 * turn), sin(0.5 * turn)
@@ -341,7 +341,7 @@ def _fold(bins, m, even, odd):
 
 
 @njit(cache=True, nogil=True, error_model="numpy", fastmath={"contract"})
-def _go_on(work, even, odd, lanes):
+def _accumulate_bins(work, even, odd, lanes):
     """Add eight bins to the sums of all lanes, and turn the phases on to the next eight."""
     a0, a1, a2, a3 = even[0, 0], even[1, 0], even[2, 0], even[3, 0]
     b0, b1, b2, b3 = even[0, 1], even[1, 1], even[2, 1], even[3, 1]

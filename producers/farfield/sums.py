@@ -26,7 +26,7 @@ ROOM = 64.0  # [dt] for which the bins last beyond the first step that they take
 
 
 @dataclass(frozen=True, kw_only=True)
-class Particles:
+class ParticleBlocks:
     """Particles where they lie: by cell, in blocks. See `producers.solver.kernels`."""
 
     block: Array  # (size,): rows x, y, ux, uy, uz(, z), u one step before
@@ -70,7 +70,7 @@ class Particles:
 
 
 @dataclass(frozen=True, kw_only=True)
-class View:
+class Detector:
     """What a sum is of: directions, frequencies, which of them pass, and the time of a kick."""
 
     normals: Float64  # (directions, 3) unit vectors
@@ -121,10 +121,10 @@ class View:
         )
 
 
-class Sum(Protocol):
+class AmplitudeSum(Protocol):
     """Sums up."""
 
-    def add(self, particles: Particles, step: float) -> None:
+    def add(self, particles: ParticleBlocks, step: float) -> None:
         """Add one step."""
         ...
 
@@ -133,15 +133,15 @@ class Sum(Protocol):
         ...
 
 
-class Direct:
+class DirectSum:
     """The reference: term by term."""
 
-    def __init__(self, view: View) -> None:
+    def __init__(self, view: Detector) -> None:
         self._view = view
         self._amplitude = np.zeros((len(view.normals), len(view.omega), 3), np.complex128)
 
-    def add(self, particles: Particles, step: float) -> None:
-        """See Sum."""
+    def add(self, particles: ParticleBlocks, step: float) -> None:
+        """See AmplitudeSum."""
         v, p = self._view, particles
         kernels.add_direct(
             p.which,
@@ -167,13 +167,13 @@ class Direct:
         )
 
     def take(self) -> Complex128:
-        """See Sum."""
+        """See AmplitudeSum."""
         taken = self._amplitude
         self._amplitude = np.zeros_like(taken)
         return taken
 
 
-class Binned:
+class BinnedSum:
     """The fast way: V is spread over bins of retarded time, and transformed only when taken.
 
     A step costs the same for any number of frequencies. A cubic B-spline over bins of width dtau
@@ -187,7 +187,7 @@ class Binned:
     Particles in float32 are treated in float32; see `producers.farfield.bins` for why they may be.
     """
 
-    def __init__(self, view: View, *, oversampling: int) -> None:
+    def __init__(self, view: Detector, *, oversampling: int) -> None:
         self._view = view
         directions, frequencies = len(view.normals), len(view.omega)
         self._per_step = float(oversampling * view.omega[-1] / math.pi) or 1.0  # bins per dt
@@ -221,8 +221,8 @@ class Binned:
         """w dtau / 2 (frequencies,)."""
         return np.asarray(0.5 * self._view.omega / self._per_step * 2.0**self._levels)
 
-    def add(self, particles: Particles, step: float) -> None:
-        """See Sum. Raises DataError on positions or momenta that are no numbers."""
+    def add(self, particles: ParticleBlocks, step: float) -> None:
+        """See AmplitudeSum. Raises DataError on positions or momenta that are no numbers."""
         v, p = self._view, particles
         self._reserve(*p.bounds, step)
         paths, age = v.paths * self._per_step, v.age * self._per_step
@@ -307,7 +307,7 @@ class Binned:
         self._used[:] = 0
 
     def take(self) -> Complex128:
-        """See Sum."""
+        """See AmplitudeSum."""
         self._empty()
         if not self._amplitude.any():
             return np.zeros((*self._amplitude.shape[:2], 3), np.complex128)

@@ -1,10 +1,10 @@
 """What crosses between hosts that share the ranks of one run: edges of slabs, and outputs.
 
-A rank reads of its neighbours only what `producers.solver.pic` says: before `meet` their J guards
-and boxes of movers, before `finish` their outermost rows of E. Where a neighbour lives on another
-host, its slab stands here, too, as memory of which nothing is ever touched but these parts; an
-`Edge` fills them at each MEET, with one message each way. So the solver does not know of other
-hosts, and its sums have the same order: the same numbers, bit for bit.
+A rank reads of its neighbours only what `producers.solver.pic` says: before `exchange_boundaries`
+their J guards and boxes of movers, before `finish` their outermost rows of E. Where a neighbour
+lives on another host, its slab stands here, too, as memory of which nothing is ever touched but
+these parts; an `SlabBoundary` fills them at each MEET, with one message each way. So the solver
+does not know of other hosts, and its sums have the same order: the same numbers, bit for bit.
 """
 
 from __future__ import annotations
@@ -23,36 +23,36 @@ from producers.solver import pic
 from producers.solver.layout import DOWN, GUARD, UP
 from workflow.errors import DataError, NodeLost, StreamError
 from workflow.types import Array
-from workflow.utils.tcp import Idle, Kind, Wire, exchange
+from workflow.utils.tcp import Connection, Idle, MessageKind, exchange
 
 if TYPE_CHECKING:
-    from producers.parallel.slots import Slot
+    from producers.parallel.slots import OutputSlot
 
 CUT_OFF = "is cut off from"  # marks an error that another host's end has caused
 
 
 @dataclass(frozen=True, kw_only=True)
-class Edge:
+class SlabBoundary:
     """The border between a slab here and its neighbour on another host."""
 
-    wire: Wire
+    wire: Connection
     own: pic.Slab
     other: pic.Slab  # filled here
     way: int  # DOWN or UP: where the other lies
 
-    def pack(self, kind: Kind) -> bytes:
-        """What the neighbour will read of the own slab: MOVERS before `meet`, else FIELD."""
+    def pack(self, kind: MessageKind) -> bytes:
+        """What the neighbour will read of the own slab: MOVERS before the exchange, else FIELD."""
         parts = [np.array([p.gone[self.way] for p in self.own.particles], np.int64)]
-        parts = [*parts, *_movers(self.own, self.way)] if kind is Kind.MOVERS else []
+        parts = [*parts, *_movers(self.own, self.way)] if kind is MessageKind.MOVERS else []
         return b"".join(array.tobytes() for array in (*parts, _rows(self.own, self.way, kind)))
 
-    def unpack(self, kind: Kind, payload: bytearray) -> None:
+    def unpack(self, kind: MessageKind, payload: bytearray) -> None:
         """Put into the other slab what it has packed."""
         back = UP if self.way == DOWN else DOWN
         at = 0
-        if kind is Kind.MOVERS:
+        if kind is MessageKind.MOVERS:
             counts = np.zeros(len(self.other.particles), np.int64)
-            at = _take(counts, payload, at)
+            at = _unpack_into(counts, payload, at)
             for mine, n in zip(self.other.particles, counts, strict=True):
                 if not 0 <= n <= mine.targets.shape[1]:
                     raise DataError(
@@ -60,9 +60,9 @@ class Edge:
                     )
                 mine.gone[back] = n
             for array in _movers(self.other, back):
-                at = _take(array, payload, at)
+                at = _unpack_into(array, payload, at)
             self._check_targets(back)
-        at = _take(_rows(self.other, back, kind), payload, at)
+        at = _unpack_into(_rows(self.other, back, kind), payload, at)
         if at != len(payload):
             raise DataError(f"{self.wire.peer}: wanted {at} bytes, got {len(payload)}.")
 
@@ -93,15 +93,15 @@ def _movers(slab: pic.Slab, way: int) -> Iterator[Array]:
         yield mine.numbers[way, :n]
 
 
-def _rows(slab: pic.Slab, way: int, kind: Kind) -> Array:
+def _rows(slab: pic.Slab, way: int, kind: MessageKind) -> Array:
     """J in the guard towards the neighbour, or E in the own rows beside it; not contiguous."""
-    if kind is Kind.MOVERS:
+    if kind is MessageKind.MOVERS:
         return slab.current[..., -GUARD:, :] if way == UP else slab.current[..., :GUARD, :]
     rows = slice(-2 * GUARD, -GUARD) if way == UP else slice(GUARD, 2 * GUARD)
     return slab.fields[:3, ..., rows, :]
 
 
-def _take(array: Array, payload: bytearray, at: int) -> int:
+def _unpack_into(array: Array, payload: bytearray, at: int) -> int:
     """Fill an array from a place in the payload; returns the place behind."""
     end = at + array.nbytes
     if end > len(payload):
@@ -110,23 +110,23 @@ def _take(array: Array, payload: bytearray, at: int) -> int:
     return end
 
 
-def edges(
-    slabs: Sequence[pic.Slab], own: range, *, below: Wire, above: Wire
-) -> Mapping[int, tuple[Edge, ...]]:
+def slab_boundaries(
+    slabs: Sequence[pic.Slab], own: range, *, below: Connection, above: Connection
+) -> Mapping[int, tuple[SlabBoundary, ...]]:
     """The two edges of the slabs `own` of a host, by slab."""
     lowest, highest = slabs[own.start], slabs[own.stop - 1]
     under, over = slabs[own.start - 1], slabs[own.stop % len(slabs)]
-    down = Edge(wire=below, own=lowest, other=under, way=DOWN)
-    up = Edge(wire=above, own=highest, other=over, way=UP)
+    down = SlabBoundary(wire=below, own=lowest, other=under, way=DOWN)
+    up = SlabBoundary(wire=above, own=highest, other=over, way=UP)
     return {own.start: (down, up)} if len(own) == 1 else {own.start: (down,), own.stop - 1: (up,)}
 
 
-def linked(
+def with_halo_exchange(
     program: Program,
     own: range,
     threads: int,
-    at: Mapping[int, tuple[Edge, ...]],
-    sockets: Sequence[Wire | socket.socket],
+    at: Mapping[int, tuple[SlabBoundary, ...]],
+    sockets: Sequence[Connection | socket.socket],
 ) -> Program:
     """A host's program for its ranks `own`, numbered from 0, of a program for all ranks.
 
@@ -145,16 +145,16 @@ def linked(
         mine = [edge for slab, borders in at.items() if slab in slabs for edge in borders]
         for foreign in set(sockets) - {edge.wire for edge in mine}:
             foreign.close()
-        kinds = itertools.cycle((Kind.MOVERS, Kind.FIELD))  # the two MEETs of a step
+        kinds = itertools.cycle((MessageKind.MOVERS, MessageKind.FIELD))  # the two MEETs of a step
         for asked in program(rank):
             if asked is Signal.MEET and mine:
-                _meet(rank, mine, next(kinds), with_parent)
+                _exchange_halos(rank, mine, next(kinds), with_parent)
             yield asked
 
     return life
 
 
-def _meet(rank: int, mine: Sequence[Edge], kind: Kind, idle: Idle) -> None:
+def _exchange_halos(rank: int, mine: Sequence[SlabBoundary], kind: MessageKind, idle: Idle) -> None:
     """Exchange a rank's edges with the hosts beside."""
     try:
         payloads = exchange(
@@ -173,14 +173,14 @@ def _meet(rank: int, mine: Sequence[Edge], kind: Kind, idle: Idle) -> None:
 # ---------------------------------------------------------------- outputs
 
 
-def send_output(wire: Wire, slot: Slot, idle: Idle) -> None:
+def send_output(wire: Connection, slot: OutputSlot, idle: Idle) -> None:
     """Send one rank's output."""
-    wire.send(Kind.OUTPUT, slot.counts, *_filled(slot), idle=idle)
+    wire.send(MessageKind.OUTPUT, slot.counts, *_filled(slot), idle=idle)
 
 
-def receive_output(wire: Wire, slot: Slot, idle: Idle) -> None:
+def receive_output(wire: Connection, slot: OutputSlot, idle: Idle) -> None:
     """Receive one rank's output into its slot here."""
-    _, length = wire.head(Kind.OUTPUT, idle=idle)
+    _, length = wire.head(MessageKind.OUTPUT, idle=idle)
     if length < slot.counts.nbytes:
         raise DataError(f"{wire.peer}: wanted an output, got {length} bytes.")
     wire.fill(slot.counts, idle)
@@ -195,7 +195,7 @@ def receive_output(wire: Wire, slot: Slot, idle: Idle) -> None:
         wire.fill(part, idle)
 
 
-def _filled(slot: Slot) -> Iterator[Array]:
+def _filled(slot: OutputSlot) -> Iterator[Array]:
     """Contiguous parts of a slot, as far as they are full."""
     for tables in (slot.cells, slot.floats):
         for n, table in zip(slot.counts, tables, strict=True):

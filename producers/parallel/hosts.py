@@ -26,27 +26,35 @@ from typing import TYPE_CHECKING, NoReturn
 
 from producers.parallel import halo
 from producers.parallel.ranks import ProcessRanks, Program
-from producers.parallel.rendezvous import Team, full, last_words, share
+from producers.parallel.rendezvous import (
+    HostGroup,
+    disconnect_reason,
+    group_full_message,
+    host_ranks,
+)
 from producers.settings import SimulationSettings
 from workflow.errors import BillowError, DataError, NodeLost, StreamError
 from workflow.utils import tcp
-from workflow.utils.tcp import Kind, Wire
+from workflow.utils.tcp import Connection, MessageKind
 
 if TYPE_CHECKING:
-    from producers.parallel.slots import Slabs, Slot
+    from producers.parallel.slots import OutputSlot, Slabs
 
 REASON_S = 0.5  # how long to listen for who was lost first
 GOODBYE_S = 1.0
 
 
-class Watch:
+class ConnectionMonitor:
     """A thread that looks at lines; when one is not silent, it cuts the links.
 
     A host whose ranks are cut off ends; so everyone learns of a loss, whatever they wait for.
     """
 
     def __init__(
-        self, lines: Sequence[Wire], links: Sequence[Wire], listener: socket.socket | None = None
+        self,
+        lines: Sequence[Connection],
+        links: Sequence[Connection],
+        listener: socket.socket | None = None,
     ) -> None:
         self.alarm = threading.Event()
         self._lines, self._links, self._listener = lines, links, listener
@@ -74,7 +82,7 @@ class Watch:
     def _refuse(self, listener: socket.socket) -> None:
         with contextlib.suppress(OSError, BillowError):
             sock, place = listener.accept()
-            tcp.refuse(Wire(sock, str(place[0])), full(len(self._lines) + 1))
+            tcp.refuse(Connection(sock, str(place[0])), group_full_message(len(self._lines) + 1))
 
     def stop(self) -> None:
         """Look no more."""
@@ -84,33 +92,37 @@ class Watch:
         os.close(self._woken)
 
 
-class FarRanks:
+class MultiHostRanks:
     """The ranks of a run on several hosts, as the consumer on the first of them sees them."""
 
     def __init__(
         self,
         program: Program,
         setup: SimulationSettings,
-        team: Team,
+        team: HostGroup,
         slabs: Slabs,
-        slots: Sequence[Sequence[Slot]],
+        slots: Sequence[Sequence[OutputSlot]],
     ) -> None:
         self._name, self._team, self._slots = type(setup).__name__, team, slots
         self._shares = [
-            share(host, setup.hosts, setup.ranks) for host in range(1, setup.hosts)
+            host_ranks(host, setup.hosts, setup.ranks) for host in range(1, setup.hosts)
         ]  # of the joined
         self._lost = ""
-        own, threads = share(0, setup.hosts, setup.ranks), setup.threads
-        edges = halo.edges(slabs, range(own.stop * threads), below=team.below, above=team.above)
-        program = halo.linked(program, own, threads, edges, (*team.wires, team.listener))
+        own, threads = host_ranks(0, setup.hosts, setup.ranks), setup.threads
+        edges = halo.slab_boundaries(
+            slabs, range(own.stop * threads), below=team.below, above=team.above
+        )
+        program = halo.with_halo_exchange(
+            program, own, threads, edges, (*team.wires, team.listener)
+        )
         try:
             self._local = ProcessRanks(program, len(own), name=self._name)
         except BaseException:
             _end(os.getpid(), None, None, team, [])
             raise
         lines = [host.line for host in team.joined]
-        self._watch = Watch(lines, (team.below, team.above), team.listener)
-        self._farewell = [(Kind.BYE, "")]  # the last is said
+        self._watch = ConnectionMonitor(lines, (team.below, team.above), team.listener)
+        self._farewell = [(MessageKind.BYE, "")]  # the last is said
         self._end = weakref.finalize(
             self, _end, os.getpid(), self._local, self._watch, team, self._farewell
         )
@@ -168,7 +180,7 @@ class FarRanks:
                 f"{self._name}: {why}. The other hosts were ended with it; "
                 "start the producer again, and let them join again."
             )
-        self._farewell.append((Kind.FAILED, self._lost))
+        self._farewell.append((MessageKind.FAILED, self._lost))
         self.close()
         raise NodeLost(self._lost)
 
@@ -180,7 +192,7 @@ class FarRanks:
         while listening and time.monotonic() < end:
             for line in [heard for heard in listening if heard.readable(0.01)]:
                 name = listening.pop(line)
-                found = f"{name} {last_words(line)}"
+                found = f"{name} {disconnect_reason(line)}"
                 if halo.CUT_OFF not in found:
                     return found
         return found
@@ -189,9 +201,9 @@ class FarRanks:
 def _end(
     owner: int,
     local: ProcessRanks | None,
-    watch: Watch | None,
-    team: Team,
-    farewell: list[tuple[Kind, str]],
+    watch: ConnectionMonitor | None,
+    team: HostGroup,
+    farewell: list[tuple[MessageKind, str]],
 ) -> None:
     """Say goodbye, end the own ranks, close everything; not in a fork that inherited them."""
     if os.getpid() != owner:
@@ -201,7 +213,7 @@ def _end(
     for host in team.joined:
         with contextlib.suppress(StreamError):
             for kind, why in farewell[-1:]:
-                host.line.send(kind, why.encode(), idle=tcp.until(GOODBYE_S, "no goodbye"))
+                host.line.send(kind, why.encode(), idle=tcp.timeout_after(GOODBYE_S, "no goodbye"))
     if local is not None:
         local.close()
     team.listener.close()

@@ -330,7 +330,7 @@ class _Port:
                 time.sleep(PARENT_CHECK_S)  # be done
         except _Orphaned:
             os._exit(1)
-        except _Bereft:
+        except _PeerLost:
             os._exit(BEREFT)
         except Exception as e:  # it must reach the parent, whatever it is
             kind = "" if isinstance(e, BillowError) else f"{type(e).__name__}: "
@@ -343,7 +343,7 @@ class _Port:
                 try:
                     os.write(pipe, b"t")
                 except BrokenPipeError:
-                    raise _Bereft from None
+                    raise _PeerLost from None
             for pipe in self._heard:
                 self._read(pipe)
         elif asked is Signal.CLAIM:
@@ -367,14 +367,14 @@ class _Port:
                 os.read(pipe, 1)
                 return
             if events:
-                raise _Bereft
+                raise _PeerLost
 
 
 class _Orphaned(Exception):
     """The parent is gone."""
 
 
-class _Bereft(Exception):
+class _PeerLost(Exception):
     """A rank beside this one is gone."""
 
 

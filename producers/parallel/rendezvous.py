@@ -28,7 +28,7 @@ from producers.settings import SimulationSettings
 from workflow import plugins
 from workflow.errors import ConfigError, DataError, NodeLost, StreamError
 from workflow.utils import tcp
-from workflow.utils.tcp import Idle, Kind, Wire
+from workflow.utils.tcp import Connection, Idle, MessageKind
 
 log = logging.getLogger(__name__)
 
@@ -39,7 +39,7 @@ REASON_S = 0.5  # how long a word may take
 GONE = "is gone: it was killed, or its machine or network is down"
 
 
-def facts(port: int) -> dict[str, Any]:
+def host_info(port: int) -> dict[str, Any]:
     """What a host says of itself when it joins."""
     return {
         "version": _version(),
@@ -54,7 +54,7 @@ def _version() -> str:
     return f"{units.software_version()}, protocol {PROTOCOL}"
 
 
-def share(host: int, hosts: int, ranks: int) -> range:
+def host_ranks(host: int, hosts: int, ranks: int) -> range:
     """The ranks of a host."""
     return range(host * ranks // hosts, (host + 1) * ranks // hosts)
 
@@ -68,30 +68,30 @@ def token() -> str:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Joined:
+class JoinedHost:
     """A host that has joined, as the producer sees it."""
 
     name: str
     port: int  # where it listens for its neighbour
-    line: Wire
+    line: Connection
 
 
 @dataclass(frozen=True, kw_only=True)
-class Team:
+class HostGroup:
     """All hosts of a run, connected, before their ranks start."""
 
     listener: socket.socket
-    joined: tuple[Joined, ...]  # hosts 1, 2, ...
-    outputs: tuple[Wire, ...]  # of hosts 1, 2, ...
-    below: Wire
-    above: Wire
+    joined: tuple[JoinedHost, ...]  # hosts 1, 2, ...
+    outputs: tuple[Connection, ...]  # of hosts 1, 2, ...
+    below: Connection
+    above: Connection
 
     @property
-    def wires(self) -> tuple[Wire, ...]:
+    def wires(self) -> tuple[Connection, ...]:
         return (*(host.line for host in self.joined), *self.outputs, self.below, self.above)
 
 
-def gather(setup: SimulationSettings, seed: int) -> Team:
+def gather_hosts(setup: SimulationSettings, seed: int) -> HostGroup:
     """Wait for the other hosts, give each its part, and connect them; raises StreamTimeout."""
     secret = token()
     listener = tcp.listen(setup.listen)
@@ -100,9 +100,9 @@ def gather(setup: SimulationSettings, seed: int) -> Team:
         joined = _wait_for_hosts(setup, listener, secret, undo)
         for number, host in enumerate(joined, start=1):
             above = joined[number] if number < len(joined) else None
-            _say(
+            _send_json(
                 host.line,
-                Kind.SETUP,
+                MessageKind.SETUP,
                 {
                     "host": number,
                     "setup": plugins.spec(setup),
@@ -120,10 +120,10 @@ def gather(setup: SimulationSettings, seed: int) -> Team:
 
 def _wait_for_hosts(
     setup: SimulationSettings, listener: socket.socket, secret: str, undo: contextlib.ExitStack
-) -> list[Joined]:
-    joined: list[Joined] = []
+) -> list[JoinedHost]:
+    joined: list[JoinedHost] = []
     missing = setup.hosts - 1
-    command = invitation(listener, secret)
+    command = join_command(listener, secret)
     log.warning(
         "%s: waiting for %d more host%s of %d. On each, run: %s",
         type(setup).__name__,
@@ -132,7 +132,7 @@ def _wait_for_hosts(
         setup.hosts,
         command,
     )
-    patience = tcp.until(
+    patience = tcp.timeout_after(
         setup.join_s,
         f"{type(setup).__name__}: wanted {setup.hosts} hosts, {missing} to join within "
         f"{setup.join_s:g} s, too few came. On each of the others, run `{command}` while the "
@@ -147,17 +147,17 @@ def _wait_for_hosts(
         patience()
 
     while len(joined) < missing:
-        called = next_caller(listener, secret, idle)
+        called = accept_host(listener, secret, idle)
         if called is None:
             continue
         caller, kind, facts = called
         undo.callback(caller.close)
-        if kind is not Kind.JOIN or facts.get("version") != _version():
+        if kind is not MessageKind.JOIN or facts.get("version") != _version():
             tcp.refuse(caller, f"wanted Billow {_version()}, got {facts.get('version')}.")
             continue
         idle()  # numbers are those of who is still there
         name = f"({facts['name']}, process {facts['pid']})"
-        joined.append(Joined(name=name, port=int(facts["port"]), line=caller))
+        joined.append(JoinedHost(name=name, port=int(facts["port"]), line=caller))
         log.warning("a host %s has joined, %d to come", name, missing - len(joined))
         if facts["cpu"] != get_host_cpu_name():
             log.warning(
@@ -174,40 +174,40 @@ def _wait_for_hosts(
 
 
 def _connect(
-    joined: Sequence[Joined], listener: socket.socket, secret: str, undo: contextlib.ExitStack
-) -> Team:
+    joined: Sequence[JoinedHost], listener: socket.socket, secret: str, undo: contextlib.ExitStack
+) -> HostGroup:
     """Take the calls of all hosts, then call the one above."""
-    outputs: dict[int, Wire] = {}
-    below: Wire | None = None
-    patience = tcp.until(LINK_S, f"wanted all hosts to be connected within {LINK_S:g} s")
+    outputs: dict[int, Connection] = {}
+    below: Connection | None = None
+    patience = tcp.timeout_after(LINK_S, f"wanted all hosts to be connected within {LINK_S:g} s")
 
     def idle() -> None:
         for host in joined:
             if host.line.readable():
-                raise NodeLost(f"{host.name} {last_words(host.line)}")
+                raise NodeLost(f"{host.name} {disconnect_reason(host.line)}")
         patience()
 
     while below is None or len(outputs) < len(joined):
-        called = next_caller(listener, secret, idle)
+        called = accept_host(listener, secret, idle)
         if called is None:
             continue
         caller, kind, facts = called
         undo.callback(caller.close)
         number = int(facts.get("host", 0))
-        if kind is Kind.JOIN:
-            tcp.refuse(caller, full(len(joined) + 1))
-        elif kind is Kind.OUTPUTS:
+        if kind is MessageKind.JOIN:
+            tcp.refuse(caller, group_full_message(len(joined) + 1))
+        elif kind is MessageKind.OUTPUTS:
             outputs[number] = caller
         else:
             below = caller
             below.peer = joined[-1].name
-    above = tcp.call(f"{_bracket(joined[0].line.there)}:{joined[0].port}", secret)
+    above = tcp.connect(f"{_bracket(joined[0].line.there)}:{joined[0].port}", secret)
     undo.callback(above.close)
-    _say(above, Kind.LINK, {"host": 0})
+    _send_json(above, MessageKind.LINK, {"host": 0})
     above.peer = joined[0].name
     for number, host in enumerate(joined, start=1):
         host.line.peer = outputs[number].peer = host.name
-    return Team(
+    return HostGroup(
         listener=listener,
         joined=tuple(joined),
         outputs=tuple(outputs[number] for number in range(1, len(joined) + 1)),
@@ -216,7 +216,7 @@ def _connect(
     )
 
 
-def invitation(listener: socket.socket, secret: str) -> str:
+def join_command(listener: socket.socket, secret: str) -> str:
     """The command with which a host joins."""
     host, port = listener.getsockname()[:2]
     host = socket.gethostname() if host in ("0.0.0.0", "::") else _bracket(host)
@@ -224,15 +224,17 @@ def invitation(listener: socket.socket, secret: str) -> str:
     return f"billow join {host}:{port}{known}"
 
 
-def next_caller(
+def accept_host(
     listener: socket.socket, secret: str, idle: Idle
-) -> tuple[Wire, Kind, dict[str, Any]] | None:
+) -> tuple[Connection, MessageKind, dict[str, Any]] | None:
     """The next one who knows the token, and what it wants; None for one who does not."""
     try:
         caller = tcp.accept(listener, secret, idle=idle)
-        late = tcp.until(tcp.HANDSHAKE_S, f"{caller.peer} called and said nothing")
+        late = tcp.timeout_after(tcp.HANDSHAKE_S, f"{caller.peer} called and said nothing")
         with tcp.closed_on_error(caller):
-            kind, payload = caller.receive(Kind.JOIN, Kind.OUTPUTS, Kind.LINK, idle=late)
+            kind, payload = caller.receive(
+                MessageKind.JOIN, MessageKind.OUTPUTS, MessageKind.LINK, idle=late
+            )
     except (ConfigError, DataError, StreamError) as e:
         idle()  # raises again if it was the one who raised
         log.warning("%s", e)
@@ -240,7 +242,7 @@ def next_caller(
     return caller, kind, dict(json.loads(payload))
 
 
-def _say(to: Wire, kind: Kind, facts: dict[str, Any]) -> None:
+def _send_json(to: Connection, kind: MessageKind, facts: dict[str, Any]) -> None:
     to.send(kind, json.dumps(facts).encode())
 
 
@@ -248,14 +250,14 @@ def _bracket(host: str) -> str:
     return f"[{host}]" if ":" in host else host
 
 
-def full(hosts: int) -> str:
+def group_full_message(hosts: int) -> str:
     return f"the run has its {hosts} hosts. Give a larger `hosts:` in its config."
 
 
-def last_words(line: Wire) -> str:
+def disconnect_reason(line: Connection) -> str:
     """Why a host's line is not silent, as the end of a sentence."""
     try:
-        _, said = line.receive(Kind.FAILED, idle=tcp.until(REASON_S, "silent"))
+        _, said = line.receive(MessageKind.FAILED, idle=tcp.timeout_after(REASON_S, "silent"))
     except StreamError:
         return GONE
-    return f"failed: {tcp.words(said)}"
+    return f"failed: {tcp.decode_text(said)}"

@@ -16,7 +16,7 @@ Slabs = Sequence[pic.Slab]
 
 
 @dataclass(frozen=True, kw_only=True)
-class Slot:
+class OutputSlot:
     """One rank's output of one iteration, in shared memory."""
 
     cells: tuple[Array, ...]  # per species (d, capacity) int32
@@ -26,7 +26,9 @@ class Slot:
     amplitude: Array  # (3, directions, frequencies) complex128; (3, 0, 0) without radiation
 
     @classmethod
-    def of(cls, slabs: Slabs, zeros: pic.Allocate, detectors: tuple[int, int] = (0, 0)) -> Slot:
+    def of(
+        cls, slabs: Slabs, zeros: pic.Allocate, detectors: tuple[int, int] = (0, 0)
+    ) -> OutputSlot:
         """Room for the output of a rank's slabs, and of so many directions and frequencies."""
         plasma = slabs[0].plasma
         dimensions, single = len(plasma.grid), np.dtype(np.float32)
@@ -58,7 +60,7 @@ class Slot:
         """Copy one species of a slab to place `first` and on; returns how many particles."""
         mine, species = slab.particles[index], slab.plasma.species[index]
         if len(mine) > mine.capacity:
-            raise DataError(pic.crowded(slab, index, "output", mine.capacity))
+            raise DataError(pic.overflow_message(slab, index, "output", mine.capacity))
         n: int = cells.pack(
             mine.block,
             mine.starts,

@@ -1,7 +1,7 @@
 """Where the particles of a slab are kept: by cell, each cell with room to spare. Compiled.
 
 The layout is the one of `producers.solver.kernels`: block, first, count. A cell that would overflow
-makes the whole slab move over to its second store with more room (`lay_out`, `move_over`).
+makes the whole slab move over to its second store with more room (`allocate_cells`, `relocate`).
 """
 
 # mypy: disable-error-code="no-untyped-def, no-untyped-call, untyped-decorator"
@@ -26,7 +26,7 @@ def lane_of(start, m, size):
 
 
 @njit(error_model="numpy", forceinline=True)
-def bring(block, first, count, c, size):
+def prefetch_cell(block, first, count, c, size):
     """Ask for the particles of a cell that is needed soon: no hardware guesses where they lie."""
     start, blocks = np.uintp(first[c]) * size, (np.uintp(count[c]) + U_LANES - N1) // U_LANES
     for at in range(start, start + blocks * size, np.uintp(CACHE_LINE // block.itemsize)):
@@ -34,41 +34,41 @@ def bring(block, first, count, c, size):
 
 
 @njit(error_model="numpy", forceinline=True)
-def room_of(first, cell):
+def cell_capacity(first, cell):
     """Particles for which a cell has a place."""
     return np.uintp(first[cell + N1] - first[cell]) * U_LANES
 
 
 @njit(cache=True, error_model="numpy", nogil=True)
-def roomy(n):
+def blocks_with_headroom(n):
     """Blocks for a cell of n particles: four standard deviations of chance and a few more."""
     return (n + ceil(4.0 * sqrt(n)) + 8 + LANES - 1) // LANES
 
 
 @njit(cache=True, error_model="numpy", nogil=True)
-def expect(first, count, incoming, targets, n):
+def count_incoming(first, count, incoming, targets, n):
     """Count n movers to each cell as incoming; returns whether there is room for all of them."""
     fits = True
     for m in range(n):
         c = np.uintp(targets[m])
         incoming[c] += np.int32(1)
-        fits &= np.uintp(count[c] + incoming[c]) <= room_of(first, c)
+        fits &= np.uintp(count[c] + incoming[c]) <= cell_capacity(first, c)
     return fits
 
 
 @njit(cache=True, error_model="numpy", nogil=True)
-def lay_out(first, count, incoming):
+def allocate_cells(first, count, incoming):
     """Give every cell a roomy place; returns the blocks that it takes."""
     used = 0
     for c in range(count.size):
         first[c] = used
-        used += roomy(count[c] + incoming[c])
+        used += blocks_with_headroom(count[c] + incoming[c])
     first[count.size] = used
     return used
 
 
 @njit(cache=True, error_model="numpy", nogil=True)
-def move_over(block, first, count, width, new_block, new_first):
+def relocate(block, first, count, width, new_block, new_first):
     """Copy all particles to another layout."""
     size = np.uintp(width) * U_LANES
     for c in range(count.size):
@@ -79,7 +79,7 @@ def move_over(block, first, count, width, new_block, new_first):
 
 
 @njit(error_model="numpy", forceinline=True)
-def place(first, count, cell, width):
+def next_slot(first, count, cell, width):
     """Where the next particle of a cell goes."""
     c = np.uintp(cell)
     size = np.uintp(width) * U_LANES
@@ -90,11 +90,11 @@ def place(first, count, cell, width):
 def insert(block, first, count, incoming, width, targets, numbers, n):
     """Put n movers into their cells, which have room."""
     for m in range(n):
-        soon = place(first, count, targets[min(m + AHEAD, n - 1)], width)
+        soon = next_slot(first, count, targets[min(m + AHEAD, n - 1)], width)
         for q in range(numbers.shape[1]):
             prefetch(block, soon + np.uintp(q) * U_LANES)
         c = np.uintp(targets[m])
-        at = place(first, count, c, width)
+        at = next_slot(first, count, c, width)
         for q in range(numbers.shape[1]):
             block[at + np.uintp(q) * U_LANES] = numbers[m, q]
         count[c] += np.int32(1)

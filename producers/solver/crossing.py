@@ -89,7 +89,7 @@ def deposit_wide(work, current, k, j, i, my, mz, amount, twelfth, way, order, de
 
 
 @njit(error_model="numpy", forceinline=True)
-def place(x):
+def split_coordinate(x):
     """(cells moved, place in the cell) of a coordinate; never 1, to which a tiny step may round."""
     cell = np.floor(x)
     inside = x - cell
@@ -99,13 +99,13 @@ def place(x):
 
 
 @njit(error_model="numpy", forceinline=True)
-def around(n, size):
+def wrap_periodic(n, size):
     """n in a periodic direction."""
     return n + size if n < 0 else (n - size if n >= size else n)
 
 
 @njit(error_model="numpy", forceinline=True)
-def slow_enough(work, lane, depth):
+def within_one_cell(work, lane, depth):
     """Whether a particle has come to a neighbouring cell at most; not so if it is not a number."""
     x, y, z = work[U_NEW + lane], work[U_NEW + lane + U_LANES], work[U_NEW + lane + N2 * U_LANES]
     near = (x >= -ONE) & (x < TWO) & (y >= -ONE) & (y < TWO)
@@ -116,11 +116,11 @@ def slow_enough(work, lane, depth):
 def move(work, lane, depth):
     """How many cells a particle goes along x, y, z, and its place in the new one."""
     new = U_NEW + lane
-    mx, x = place(work[new])
-    my, y = place(work[new + U_LANES])
+    mx, x = split_coordinate(work[new])
+    my, y = split_coordinate(work[new + U_LANES])
     mz, z = 0, work[new + N2 * U_LANES]
     if len(depth):
-        mz, z = place(z)
+        mz, z = split_coordinate(z)
     return (mx, my, mz), (x, y, z)
 
 
@@ -149,4 +149,6 @@ def target(x, y, z, way, grid):
         side, height, y = DOWN, rows_below, rows_below - 1
     elif y >= rows:
         side, height, y = UP, rows_above, 0
-    return side, np.uintp((around(z, planes) * height + y) * columns + around(x, columns))
+    return side, np.uintp(
+        (wrap_periodic(z, planes) * height + y) * columns + wrap_periodic(x, columns)
+    )

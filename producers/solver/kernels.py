@@ -31,8 +31,8 @@ from __future__ import annotations
 import numpy as np
 from numba import njit
 
-from producers.solver.cells import bring, lane_of, room_of
-from producers.solver.crossing import deposit_crossing, move, slow_enough, target
+from producers.solver.cells import cell_capacity, lane_of, prefetch_cell
+from producers.solver.crossing import deposit_crossing, move, target, within_one_cell
 from producers.solver.layout import (
     LANES,
     N0,
@@ -65,7 +65,7 @@ from producers.solver.vectors import add_four_sums, copy_alive, copy_row, lowest
 
 
 @njit(error_model="numpy", forceinline=True)
-def take(work, at, fields, component, k, j, i, planes, rows, columns):
+def load_component(work, at, fields, component, k, j, i, planes, rows, columns):
     """Copy a component's nodes from (k, j, i), PARTS times each."""
     for c in range(np.uintp(planes)):
         for b in range(np.uintp(rows)):
@@ -75,18 +75,18 @@ def take(work, at, fields, component, k, j, i, planes, rows, columns):
 
 
 @njit(error_model="numpy", nogil=True)
-def take_fields(work, fields, k, j, i, order, depth):
+def load_fields(work, fields, k, j, i, order, depth):
     """The nodes of all six components around cell (k, j, i), each at its place in the Yee cell."""
     w, wo, h, ho = reach(order)
     wz, wzo, hz, hzo = reach(depth)
     wj, wi, hj, hi = j + np.uintp(wo), i + np.uintp(wo), j + np.uintp(ho), i + np.uintp(ho)
     wk, hk = k + np.uintp(wzo), k + np.uintp(hzo)
-    take(work, U_NODES, fields, N0, wk, wj, hi, wz, w, h)
-    take(work, U_NODES + N1 * U_TILE, fields, N1, wk, hj, wi, wz, h, w)
-    take(work, U_NODES + N2 * U_TILE, fields, N2, hk, wj, wi, hz, w, w)
-    take(work, U_NODES + N3 * U_TILE, fields, N3, hk, hj, wi, hz, h, w)
-    take(work, U_NODES + N4 * U_TILE, fields, N4, hk, wj, hi, hz, w, h)
-    take(work, U_NODES + N5 * U_TILE, fields, N5, wk, hj, hi, wz, h, h)
+    load_component(work, U_NODES, fields, N0, wk, wj, hi, wz, w, h)
+    load_component(work, U_NODES + N1 * U_TILE, fields, N1, wk, hj, wi, wz, h, w)
+    load_component(work, U_NODES + N2 * U_TILE, fields, N2, hk, wj, wi, hz, w, w)
+    load_component(work, U_NODES + N3 * U_TILE, fields, N3, hk, hj, wi, hz, h, w)
+    load_component(work, U_NODES + N4 * U_TILE, fields, N4, hk, wj, hi, hz, w, h)
+    load_component(work, U_NODES + N5 * U_TILE, fields, N5, wk, hj, hi, wz, h, h)
 
 
 @njit(error_model="numpy", forceinline=True)
@@ -185,7 +185,7 @@ def close_gaps(block, start, high, gaps, left, width):
 
 
 @njit(error_model="numpy", forceinline=True)
-def hand_over(to, at, apart, inside, work, lane, block, base, width, depth):
+def export_particle(to, at, apart, inside, work, lane, block, base, width, depth):
     """Write a particle that left its cell to to[at], to[at + apart] .. ; inside: its new place."""
     to[at], to[at + apart] = inside[0], inside[1]
     for q in range(N2, N5):
@@ -241,8 +241,8 @@ def advance(
         z, rest = c // (rows * columns), c % (rows * columns)
         y, x = rest // columns, rest % columns
         k, j, i = z + under, y + U_GUARD, x + U_GUARD
-        bring(block, first, count, min(c + N2, planes * rows * columns - N1), size)
-        take_fields(work, fields, k, j, i, order, depth)
+        prefetch_cell(block, first, count, min(c + N2, planes * rows * columns - N1), size)
+        load_fields(work, fields, k, j, i, order, depth)
         start = np.uintp(first[c]) * size
         left = N0
         for b in range((n + U_LANES - N1) // U_LANES):
@@ -256,16 +256,18 @@ def advance(
             while leaving:
                 lane = lowest(leaving)
                 leaving &= leaving - N1
-                if not slow_enough(work, lane, depth):
+                if not within_one_cell(work, lane, depth):
                     return TOO_FAST
                 way, inside = move(work, lane, depth)
                 side, cell = target(x, y, z, way, grid)
                 held = np.uintp(count[cell] + incoming[cell]) if side == WITHIN else N0
-                fits = side == WITHIN and held < room_of(first, cell)
+                fits = side == WITHIN and held < cell_capacity(first, cell)
                 at = lane_of(np.uintp(first[cell]) * size, held, size) if fits else N0
                 deposit_crossing(work, lane, current, k, j, i, way, along, twelfth, order, depth)
                 if fits:
-                    hand_over(block, at, U_LANES, inside, work, lane, block, base, width, depth)
+                    export_particle(
+                        block, at, U_LANES, inside, work, lane, block, base, width, depth
+                    )
                     incoming[cell] += np.int32(1)
                 else:
                     m = np.uintp(gone[side])
@@ -273,7 +275,7 @@ def advance(
                         return TOO_MANY
                     gone[side], targets[side, m] = m + N1, cell
                     at = (np.uintp(side) * room + m) * np.uintp(width)
-                    hand_over(boxes, at, N1, inside, work, lane, block, base, width, depth)
+                    export_particle(boxes, at, N1, inside, work, lane, block, base, width, depth)
                 gaps[left] = b * U_LANES + lane
                 left += N1
             store(work, flags, block, base, depth)

@@ -10,9 +10,10 @@ One step, in PIConGPU's order, each line with the time at which it leaves its qu
     half step of B           B(n + 1)
 
 The grid is cut into slabs along y, one per thread of every rank. Work on a slab touches no other,
-except that it reads its two neighbours' J guards and boxes of movers (`meet`) and their outermost E
-rows (`finish`); before each of these two the neighbours must have come as far. So slabs may be run
-by one thread, by threads or by processes over shared memory, and give the same bits.
+except that it reads its two neighbours' J guards and boxes of movers (`exchange_boundaries`) and
+their outermost E rows (`finish`); before each of these two the neighbours must have come as far. So
+slabs may be run by one thread, by threads or by processes over shared memory, and give the same
+bits.
 
 Units as in `producers.solver.kernels`: c dt, dt, m_e c / (e dt); u = gamma beta.
 """
@@ -112,7 +113,7 @@ def allocate(plasma: Plasma, *, particles: int, zeros: Allocate) -> tuple[Slab, 
                 fields=zeros((6, *padded), plasma.dtype),
                 current=zeros((3, *padded), plasma.dtype),
                 particles=tuple(
-                    _room(plasma, plasma.planes * rows * nx, particles, share, zeros)
+                    _allocate_species(plasma, plasma.planes * rows * nx, particles, share, zeros)
                     for _ in plasma.species
                 ),
             )
@@ -120,7 +121,9 @@ def allocate(plasma: Plasma, *, particles: int, zeros: Allocate) -> tuple[Slab, 
     return tuple(slabs)
 
 
-def _room(plasma: Plasma, grid: int, particles: int, share: int, zeros: Allocate) -> Particles:
+def _allocate_species(
+    plasma: Plasma, grid: int, particles: int, share: int, zeros: Allocate
+) -> Particles:
     """Room for one species in a slab of `grid` cells."""
     small, number = np.dtype(np.int32), np.dtype(np.int64)
     capacity = min(particles, 4 * share + 1024)
@@ -138,7 +141,7 @@ def _room(plasma: Plasma, grid: int, particles: int, share: int, zeros: Allocate
         numbers=zeros((3, room, plasma.width), plasma.dtype),
         gone=zeros((3,), number),
     )
-    cells.lay_out(
+    cells.allocate_cells(
         mine.starts, np.full(grid, min(plasma.per_cell, capacity // grid), np.int32), mine.count
     )
     return mine
@@ -163,7 +166,8 @@ def _put(slab: Slab, index: int, movers: Sequence[tuple[Array, Array, int]]) -> 
     """Put movers (cells, numbers, how many) into their cells; makes room where there is none."""
     mine, width = slab.particles[index], slab.plasma.width
     fit = [
-        cells.expect(mine.starts, mine.count, mine.incoming, targets, n) for targets, _, n in movers
+        cells.count_incoming(mine.starts, mine.count, mine.incoming, targets, n)
+        for targets, _, n in movers
     ]
     if not all(fit):
         _move_over(slab, index)
@@ -175,17 +179,17 @@ def _move_over(slab: Slab, index: int) -> None:
     """Move a species to its other store, laid out for what there is and what comes in."""
     mine, width = slab.particles[index], slab.plasma.width
     other = 1 - int(mine.used[0])
-    wanted = cells.lay_out(mine.first[other], mine.count, mine.incoming)
+    wanted = cells.allocate_cells(mine.first[other], mine.count, mine.incoming)
     room = mine.blocks.shape[1] // (width * LANES)
     if wanted > room:
-        raise DataError(crowded(slab, index, "room", mine.capacity))
-    cells.move_over(
+        raise DataError(overflow_message(slab, index, "room", mine.capacity))
+    cells.relocate(
         mine.block, mine.starts, mine.count, width, mine.blocks[other], mine.first[other]
     )
     mine.used[0] = other
 
 
-def crowded(slab: Slab, index: int, what: str, room: int) -> str:
+def overflow_message(slab: Slab, index: int, what: str, room: int) -> str:
     """The message for too many particles in one place."""
     return (
         f"{slab.plasma.species[index].name}: the {what} of slab {slab.index} is full: wanted at "
@@ -235,7 +239,7 @@ def push_particles(slab: Slab, *, keep: bool = False) -> None:
                 "shorter dt_s, a smaller cell_m or more particles_per_cell."
             )
         if error:
-            raise DataError(crowded(slab, index, "box of movers", mine.targets.shape[1]))
+            raise DataError(overflow_message(slab, index, "box of movers", mine.targets.shape[1]))
 
 
 def _fold(slab: Slab) -> None:
@@ -246,17 +250,17 @@ def _fold(slab: Slab) -> None:
         j[GUARD : 2 * GUARD] += j[-GUARD:]
 
 
-def meet(slab: Slab, slabs: Sequence[Slab]) -> None:
+def exchange_boundaries(slab: Slab, slabs: Sequence[Slab]) -> None:
     """Second part: take over the neighbours' current and movers, then step E."""
     below, above = (slabs[r] for r in slab.plasma.neighbours(slab.index))
     slab.current[..., GUARD : 2 * GUARD, :] += below.current[..., -GUARD:, :]
     slab.current[..., -2 * GUARD : -GUARD, :] += above.current[..., :GUARD, :]
-    take_movers(slab, slabs)
+    insert_movers(slab, slabs)
     plasma = slab.plasma
     fields.step_e(slab.fields, slab.current, plasma.dtype.type(plasma.step), plasma.up)
 
 
-def take_movers(slab: Slab, slabs: Sequence[Slab]) -> None:
+def insert_movers(slab: Slab, slabs: Sequence[Slab]) -> None:
     """Put the slab's own movers and those of its neighbours into their cells."""
     below, above = (slabs[r] for r in slab.plasma.neighbours(slab.index))
     for index, mine in enumerate(slab.particles):
@@ -266,7 +270,7 @@ def take_movers(slab: Slab, slabs: Sequence[Slab]) -> None:
 
 def finish(slab: Slab, slabs: Sequence[Slab]) -> None:
     """Third part: mirror E into the guards, then the second half step of B."""
-    mirror(slab, slabs, 0, 3)
+    fill_guards(slab, slabs, 0, 3)
     _half_step_b(slab)
 
 
@@ -275,7 +279,7 @@ def _half_step_b(slab: Slab) -> None:
     fields.half_step_b(slab.fields, plasma.dtype.type(0.5 * plasma.step), plasma.up)
 
 
-def mirror(slab: Slab, slabs: Sequence[Slab], first: int, last: int) -> None:
+def fill_guards(slab: Slab, slabs: Sequence[Slab], first: int, last: int) -> None:
     """Fill the guards of field components first..last from the neighbours and around x and z."""
     below, above = (slabs[r] for r in slab.plasma.neighbours(slab.index))
     mine = slab.fields[first:last]
@@ -292,7 +296,7 @@ def step(slabs: Sequence[Slab], *, keep: bool = False) -> None:
     for slab in slabs:
         advance(slab, keep=keep)
     for slab in slabs:
-        meet(slab, slabs)
+        exchange_boundaries(slab, slabs)
     for slab in slabs:
         finish(slab, slabs)
 
@@ -320,7 +324,7 @@ def output_rows(plasma: Plasma) -> Array:
     return np.array([(0, row) for row in places] + [(1, row) for row in (2, 3, 4, *before)])
 
 
-def tiny(plasma: Plasma) -> Plasma:
+def minimal_plasma(plasma: Plasma) -> Plasma:
     """The smallest plasma that runs through the same kernels."""
     return dataclasses.replace(
         plasma,

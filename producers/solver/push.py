@@ -29,22 +29,26 @@ from producers.solver.splines import (
     cube,
     dot,
     flow,
-    half,
+    integer_weights,
     mean,
     nodes_of,
     outer,
     padded,
-    whole,
+    staggered_weights,
 )
-from producers.solver.unrolled import FINITE, FLAGS, root, unrolled
+from producers.solver.unrolled import FINITE, FLAGS, sqrt, unrolled
 
 
 @unrolled(PARTS, *FLAGS)
 def gather(work, lane, half_kick, order, depth):
     """E and B of t = n at the particles, times half_kick = q/m / 2 [e/m_e]."""
     x, y, z = _places(work, lane + OLD, 5, depth)
-    wx, wy, wz = whole(x, order), whole(y, order), whole(z, depth)
-    hx, hy, hz = half(x, order), half(y, order), half(z, depth)
+    wx, wy, wz = integer_weights(x, order), integer_weights(y, order), integer_weights(z, depth)
+    hx, hy, hz = (
+        staggered_weights(x, order),
+        staggered_weights(y, order),
+        staggered_weights(z, depth),
+    )
     weights = ((hx, wy, wz), (wx, hy, wz), (wx, wy, hz), (wx, hy, hz), (hx, wy, hz), (hx, hy, wz))
     for component, (i, j, k) in enumerate(weights):
         force = half_kick * cube(work, NODES + component * TILE * PARTS, i, j, k)
@@ -59,7 +63,7 @@ def push(work, lane, step, depth, pusher):
     """
     force = [work[lane + (FORCE + component * LANES)] for component in range(6)]
     u = kick([work[lane + (OLD + q * LANES)] for q in (2, 3, 4)], force[:3], force[3:], pusher)
-    way = step / root(1.0 + dot(u, u))
+    way = step / sqrt(1.0 + dot(u, u))
     for q, component in enumerate(u):
         work[lane + (OLD + (2 + q) * LANES)] = component
     old = _places(work, lane + OLD, 5, depth)
@@ -82,10 +86,10 @@ def _rotation_gamma(u, b, pusher):
     """gamma with which a pusher turns u, after half the kick; pusher: 0 Boris, 1 Higuera-Cary."""
     square = 1.0 + dot(u, u)
     if pusher == 0:
-        return root(square)
+        return sqrt(square)
     along, turn = dot(u, b), dot(b, b)
     left = square - turn
-    return root(0.5 * (left + root(left * left + 4.0 * (turn + along * along))))
+    return sqrt(0.5 * (left + sqrt(left * left + 4.0 * (turn + along * along))))
 
 
 def _cross(a, b):
@@ -111,7 +115,7 @@ def weigh(work, lane, alive, amount, order, depth):
         charge = place.pen.where(place, ">=", 0.0, charge, 0.0)
         charge = place.pen.where(place, "<", 1.0, charge, 0.0)
     for q, n in enumerate((order, order, depth)[: 2 + (depth > 0)]):
-        a, b = whole(old[q], n), whole(new[q], n)
+        a, b = integer_weights(old[q], n), integer_weights(new[q], n)
         _note(work, lane, MEAN, q, mean(a, b))
         _note(work, lane, CHANGE, q, change(a, b))
         _note(work, lane, FLOWS, q, flow(change(a, b), charge))

@@ -27,7 +27,7 @@ import numpy as np
 from numba.extending import overload, register_jitable
 
 from producers.solver.layout import PARTS
-from producers.solver.unrolled import larger, size
+from producers.solver.unrolled import absolute, maximum
 
 INLINE: Any = {"forceinline": True, "error_model": "numpy", "fastmath": {"contract", "arcp"}}
 
@@ -65,14 +65,14 @@ def _reach(order):
     return lambda order: (w, wo, h, ho)
 
 
-def whole(x, order):
+def integer_weights(x, order):
     """Weights of the whole nodes."""
     if order == 0:
         return (1.0,)
     if order == 1:
         return 1.0 - x, x
     if order == 2:
-        low, high = larger(0.5 - x, 0.0), larger(x - 0.5, 0.0)
+        low, high = maximum(0.5 - x, 0.0), maximum(x - 0.5, 0.0)
         a, b = 1.5 - x, 0.5 + x
         return (
             0.5 * low * low,
@@ -89,18 +89,18 @@ def whole(x, order):
     )
 
 
-def half(x, order):
+def staggered_weights(x, order):
     """Weights of the half nodes."""
     if order == 0:
         return (1.0,)
     d = x - 0.5
     if order == 1:
-        return larger(-d, 0.0), 1.0 - size(d), larger(d, 0.0)
+        return maximum(-d, 0.0), 1.0 - absolute(d), maximum(d, 0.0)
     if order == 2:
         low, high = 0.5 - d, 0.5 + d
         return 0.5 * low * low, 0.75 - d * d, 0.5 * high * high
-    low, high = larger(-d, 0.0), larger(d, 0.0)
-    a, b, r = 1.0 - d, 1.0 + d, size(d)
+    low, high = maximum(-d, 0.0), maximum(d, 0.0)
+    a, b, r = 1.0 - d, 1.0 + d, absolute(d)
     return (
         low * low * low / 6.0,
         (a * a * a - 4.0 * low * low * low) / 6.0,
@@ -111,10 +111,10 @@ def half(x, order):
 
 
 def centred(distance, order):
-    """The weight of a whole node so far from a particle; a `Number` that may be a vector."""
+    """The weight of a whole node so far from a particle; a `VectorValue` that may be a vector."""
     if order == 1:
-        return larger(1.0 - distance, 0.0)
-    far, near = larger((order + 1) / 2 - distance, 0.0), larger((order - 1) / 2 - distance, 0.0)
+        return maximum(1.0 - distance, 0.0)
+    far, near = maximum((order + 1) / 2 - distance, 0.0), maximum((order - 1) / 2 - distance, 0.0)
     if order == 2:
         return 0.5 * far * far - 1.5 * near * near
     return (far * far * far - 4.0 * near * near * near) / 6.0

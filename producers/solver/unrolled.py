@@ -5,10 +5,10 @@ instructions for its loops. Here a *rule* is run instead, once, on stand-ins for
 does with them is written down as vector instructions, in place of the call. So a rule may use
 loops, comprehensions and conditions on lengths, but none on numbers.
 
-    floats                    `Number`, the same in every lane; Python's numbers mix with them
+    floats                    `VectorValue`, the same in every lane; Python's numbers mix with them
     orders (tuples of zeros)  their length
-    arrays                    `Memory`, indexed flat: from each index on as many as there are lanes
-    indices                   `Place`, to which a whole number may be added
+    arrays                    `FlatArray`: from each index on as many as there are lanes
+    indices                   `OffsetIndex`, to which a whole number may be added
 
 All numbers have one precision, that of the data; constants take it.
 """
@@ -52,7 +52,7 @@ def unrolled(lanes: int, *flags: str) -> Callable[[Callable[..., None]], Any]:
                 at_once = min(lanes, REGISTER // context.get_abi_sizeof(number_type(context)))
                 vector = ir.VectorType(number_type(context), at_once)
                 for first in range(0, lanes, at_once):
-                    pen = Pen(context, builder, vector, flags, first)
+                    pen = VectorBuilder(context, builder, vector, flags, first)
                     rule(*(_given(pen, number, *pair) for pair in zip(kinds, args, strict=True)))
                 return context.get_dummy_value()
 
@@ -70,18 +70,18 @@ def unrolled(lanes: int, *flags: str) -> Callable[[Callable[..., None]], Any]:
     return made
 
 
-def _given(pen: Pen, number: Any, kind: Any, value: Any) -> Any:
+def _given(pen: VectorBuilder, number: Any, kind: Any, value: Any) -> Any:
     """What a rule gets for an argument."""
     if isinstance(kind, types.Array):
-        return Memory(pen, kind, value)
+        return FlatArray(pen, kind, value)
     if isinstance(kind, types.Integer):
-        return Place(pen, value, 0)
+        return OffsetIndex(pen, value, 0)
     if isinstance(kind, types.BaseTuple):
         return kind.count
     return pen.same(pen.context.cast(pen.builder, value, kind, number))
 
 
-class Pen:
+class VectorBuilder:
     """Writes instructions for vectors of numbers."""
 
     def __init__(
@@ -90,123 +90,125 @@ class Pen:
         self.context, self.builder, self.kind, self.flags = context, builder, kind, flags
         self.first = first  # lane
 
-    def same(self, value: Any) -> Number:
+    def same(self, value: Any) -> VectorValue:
         """One number for every lane."""
         index, lanes = ir.IntType(32), self.kind.count
         one = self.builder.insert_element(ir.Constant(self.kind, ir.Undefined), value, index(0))
         none = ir.Constant(ir.VectorType(index, lanes), [0] * lanes)
-        return Number(self, self.builder.shuffle_vector(one, one, none))
+        return VectorValue(self, self.builder.shuffle_vector(one, one, none))
 
-    def value(self, number: Number | float) -> Any:
-        if isinstance(number, Number):
+    def value(self, number: VectorValue | float) -> Any:
+        if isinstance(number, VectorValue):
             return number.value
         return ir.Constant(self.kind, [float(number)] * self.kind.count)
 
-    def write(self, operation: str, *numbers: Number | float) -> Number:
+    def write(self, operation: str, *numbers: VectorValue | float) -> VectorValue:
         values = [self.value(n) for n in numbers]
-        return Number(self, getattr(self.builder, operation)(*values, flags=self.flags))
+        return VectorValue(self, getattr(self.builder, operation)(*values, flags=self.flags))
 
-    def call(self, function: str, a: Number) -> Number:
+    def call(self, function: str, a: VectorValue) -> VectorValue:
         """One of LLVM's own functions of a number."""
         name = f"llvm.{function}.v{self.kind.count}{self.kind.element.intrinsic_name}"
         kind = ir.FunctionType(self.kind, [self.kind])
         code = cgutils.get_or_insert_function(self.builder.module, kind, name)
-        return Number(self, self.builder.call(code, [a.value]))
+        return VectorValue(self, self.builder.call(code, [a.value]))
 
-    def where(self, a: Number, sign: str, b: Number | float, yes: Any, no: Any) -> Number:
+    def where(
+        self, a: VectorValue, sign: str, b: VectorValue | float, yes: Any, no: Any
+    ) -> VectorValue:
         """`yes` in the lanes for which `a sign b` holds, `no` in the others."""
         holds = self.builder.fcmp_ordered(sign, a.value, self.value(b), flags=self.flags)
-        return Number(self, self.builder.select(holds, self.value(yes), self.value(no)))
+        return VectorValue(self, self.builder.select(holds, self.value(yes), self.value(no)))
 
 
-class Number:
+class VectorValue:
     """A number of every lane, which will be there when the code runs."""
 
-    def __init__(self, pen: Pen, value: Any) -> None:
+    def __init__(self, pen: VectorBuilder, value: Any) -> None:
         self.pen, self.value = pen, value
 
-    def __add__(self, other: Number | float) -> Number:
+    def __add__(self, other: VectorValue | float) -> VectorValue:
         return self.pen.write("fadd", self, other)
 
-    def __radd__(self, other: float) -> Number:
+    def __radd__(self, other: float) -> VectorValue:
         return self.pen.write("fadd", other, self)
 
-    def __sub__(self, other: Number | float) -> Number:
+    def __sub__(self, other: VectorValue | float) -> VectorValue:
         return self.pen.write("fsub", self, other)
 
-    def __rsub__(self, other: float) -> Number:
+    def __rsub__(self, other: float) -> VectorValue:
         return self.pen.write("fsub", other, self)
 
-    def __mul__(self, other: Number | float) -> Number:
+    def __mul__(self, other: VectorValue | float) -> VectorValue:
         return self.pen.write("fmul", self, other)
 
-    def __rmul__(self, other: float) -> Number:
+    def __rmul__(self, other: float) -> VectorValue:
         return self.pen.write("fmul", other, self)
 
-    def __truediv__(self, other: Number | float) -> Number:
+    def __truediv__(self, other: VectorValue | float) -> VectorValue:
         return self.pen.write("fdiv", self, other)
 
-    def __rtruediv__(self, other: float) -> Number:
+    def __rtruediv__(self, other: float) -> VectorValue:
         return self.pen.write("fdiv", other, self)
 
-    def __neg__(self) -> Number:
+    def __neg__(self) -> VectorValue:
         return self.pen.write("fneg", self)
 
 
-def larger(a: Number, b: Number | float) -> Number:
+def maximum(a: VectorValue, b: VectorValue | float) -> VectorValue:
     """The larger one."""
     return a.pen.where(a, ">", b, a, b)
 
 
-def size(a: Number) -> Number:
+def absolute(a: VectorValue) -> VectorValue:
     """|a|."""
-    return larger(a, -a)
+    return maximum(a, -a)
 
 
-def root(a: Number) -> Number:
+def sqrt(a: VectorValue) -> VectorValue:
     """The square root."""
     return a.pen.call("sqrt", a)
 
 
-def below(a: Number) -> Number:
+def round_down(a: VectorValue) -> VectorValue:
     """The next whole number below."""
     return a.pen.call("floor", a)
 
 
-class Place:
+class OffsetIndex:
     """An index, and a distance from it that is known."""
 
-    def __init__(self, pen: Pen, index: Any, away: int) -> None:
+    def __init__(self, pen: VectorBuilder, index: Any, away: int) -> None:
         self.pen, self.index, self.away = pen, index, away
 
-    def __add__(self, distance: int) -> Place:
-        return Place(self.pen, self.index, self.away + distance)
+    def __add__(self, distance: int) -> OffsetIndex:
+        return OffsetIndex(self.pen, self.index, self.away + distance)
 
 
-class Memory:
+class FlatArray:
     """An array, contiguous and seen flat; what is put there takes its type."""
 
-    def __init__(self, pen: Pen, kind: Any, value: Any) -> None:
+    def __init__(self, pen: VectorBuilder, kind: Any, value: Any) -> None:
         self.pen = pen
         self._data = pen.context.make_array(kind)(pen.context, pen.builder, value).data
         self._element = pen.context.get_data_type(kind.dtype)
         self._align = pen.context.get_abi_sizeof(self._element)
 
-    def _at(self, place: Place | int, first: int) -> Any:
+    def _at(self, place: OffsetIndex | int, first: int) -> Any:
         builder = self.pen.builder
         if isinstance(place, int):
             return builder.gep(self._data, [ir.Constant(ir.IntType(64), place + first)])
         away = ir.Constant(place.index.type, place.away + first)
         return builder.gep(self._data, [builder.add(place.index, away)])
 
-    def _lanes(self, place: Place | int) -> Any:
+    def _lanes(self, place: OffsetIndex | int) -> Any:
         kind = ir.VectorType(self._element, self.pen.kind.count)
         return self.pen.builder.bitcast(self._at(place, self.pen.first), kind.as_pointer())
 
-    def __getitem__(self, place: Place | int) -> Number:
-        return Number(self.pen, self.pen.builder.load(self._lanes(place), align=self._align))
+    def __getitem__(self, place: OffsetIndex | int) -> VectorValue:
+        return VectorValue(self.pen, self.pen.builder.load(self._lanes(place), align=self._align))
 
-    def __setitem__(self, place: Place | int, number: Number) -> None:
+    def __setitem__(self, place: OffsetIndex | int, number: VectorValue) -> None:
         target, value = self._lanes(place), number.value
         if isinstance(self._element, ir.IntType):
             value = self.pen.builder.fptosi(value, target.type.pointee)
@@ -214,6 +216,6 @@ class Memory:
             value = self.pen.builder.fpext(value, target.type.pointee)
         self.pen.builder.store(value, target, align=self._align)
 
-    def same(self, place: Place | int) -> Number:
+    def same(self, place: OffsetIndex | int) -> VectorValue:
         """The one number there, for every lane."""
         return self.pen.same(self.pen.builder.load(self._at(place, 0)))

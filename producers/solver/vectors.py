@@ -18,7 +18,7 @@ from numba.core import cgutils
 
 from producers.solver.layout import LANES, NODES_WIDE, PARTS, U_CHANGES, U_FLOW, U_WEIGHTS
 from producers.solver.splines import centred, first_of, wide_nodes
-from producers.solver.unrolled import FLAGS, Number, Pen, size
+from producers.solver.unrolled import FLAGS, VectorBuilder, VectorValue, absolute
 
 _NUMBER = ir.IntType(32)
 intrinsic: Any = extending.intrinsic  # its type wants the first argument, which no one passes
@@ -210,10 +210,10 @@ def put_shape(typingctx, mean_to, at, change_at, old, new, order):
         target, align = _at(context, builder, kind, array, args[1], lanes)
         other, _ = _at(context, builder, kind, array, args[2], lanes)
         vector = target.type.pointee
-        pen, first = Pen(context, builder, vector, FLAGS), first_of(order.count) - 1
-        nodes = Number(pen, ir.Constant(vector, [float(first + n) for n in range(lanes)]))
+        pen, first = VectorBuilder(context, builder, vector, FLAGS), first_of(order.count) - 1
+        nodes = VectorValue(pen, ir.Constant(vector, [float(first + n) for n in range(lanes)]))
         a, b = (
-            centred(size(nodes - Number(pen, _splat(builder, x, lanes))), order.count)
+            centred(absolute(nodes - VectorValue(pen, _splat(builder, x, lanes))), order.count)
             for x in args[3:5]
         )
         builder.store((0.5 * (a + b)).value, target, align=align)

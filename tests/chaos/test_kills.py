@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 from conftest import with_numpy_learner
 
-from learners.learner import Learner
+from learners.learner import TorchLearner
 from workflow.state.journal import read_journal
-from workflow.state.liveness import run_state
+from workflow.state.liveness import run_status
 
 pytestmark = pytest.mark.usefixtures("ray_session")
 
@@ -119,12 +119,12 @@ def test_when_all_learners_die_the_run_goes_back_to_the_newest_checkpoint(run_sm
     assert len(list((finished.folder / "checkpoints").iterdir())) == 3
 
     # The result equals that of a run without faults that discards the same updates.
-    discarded, apply = range(40, rewound[0]["was"]), Learner.apply
+    discarded, apply = range(40, rewound[0]["was"]), TorchLearner.apply
 
     def apply_unless_discarded(learner, update):
         return apply(learner, replace(update, values=None) if update.step in discarded else update)
 
-    monkeypatch.setattr(Learner, "apply", apply_unless_discarded)
+    monkeypatch.setattr(TorchLearner, "apply", apply_unless_discarded)
     expected = run_small(*WORKLOAD, inline=True, name="expected")
     assert summary["weights_digest"] == expected.summary["weights_digest"]
 
@@ -252,7 +252,7 @@ def test_a_killed_driver_leaves_no_process_behind_and_is_shown_as_lost(tmp_path,
     while left := {pid for pid in pids if alive(pid)}:
         assert time.monotonic() < until, f"still there: {left}"
         time.sleep(0.2)
-    state = run_state(folder, time.time())
+    state = run_status(folder, time.time())
     assert state.state == "lost", state
 
 

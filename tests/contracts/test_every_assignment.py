@@ -10,11 +10,18 @@ from hypothesis import strategies as st
 
 from workflow import plugins
 from workflow.errors import ConfigError, DataError
-from workflow.ingest.assignments import Balanced, Everyone, RoundRobin, SameHostFirst, Slabs, check
+from workflow.ingest.assignments import (
+    Balanced,
+    Broadcast,
+    RoundRobin,
+    SameHostFirst,
+    Slabs,
+    check_assignment,
+)
 from workflow.protocols import Assignment
 from workflow.types import Box
 
-EVERY = [SameHostFirst(), RoundRobin(), Balanced(), Slabs(axis="x"), Slabs(axis="y"), Everyone()]
+EVERY = [SameHostFirst(), RoundRobin(), Balanced(), Slabs(axis="x"), Slabs(axis="y"), Broadcast()]
 HOSTS = st.sampled_from([None, "n1", "n2", "far-away"])
 
 every = pytest.mark.parametrize("assignment", EVERY, ids=repr)
@@ -53,13 +60,13 @@ def test_each_box_goes_to_one_reader_or_all_to_all(assignment, boxes, readers, i
     dealt = hands(assignment.deal(boxes, readers, iteration=iteration))
     indices = [box.index for box in boxes]
     assert dealt.keys() <= readers.keys()
-    if assignment == Everyone():
+    if assignment == Broadcast():
         assert all(hand == indices for hand in dealt.values())
         assert dealt.keys() == readers.keys()
     else:
         assert sorted(itertools.chain(*dealt.values())) == indices
     assert all(hand == sorted(hand) for hand in dealt.values())
-    check(assignment.deal(boxes, readers, iteration=iteration), boxes, assignment)
+    check_assignment(assignment.deal(boxes, readers, iteration=iteration), boxes, assignment)
 
 
 @every
@@ -187,4 +194,4 @@ def test_a_deal_that_forgets_or_repeats_a_box_is_refused(dealt):
     boxes = even(3)
     wrong = {f"r{i}": [boxes[j] for j in hand] for i, hand in enumerate(dealt)}
     with pytest.raises(ConfigError, match=r"each of the boxes \[0, 1\] once.*dealt \["):
-        check(wrong, boxes[:2], SameHostFirst())
+        check_assignment(wrong, boxes[:2], SameHostFirst())

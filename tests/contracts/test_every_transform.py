@@ -61,7 +61,7 @@ def name(stage):
 
 @pytest.mark.parametrize("stage", TRANSFORMS, ids=name)
 def test_it_fits_the_protocol_and_travels(stage):
-    plugins.fits(stage, Transform, "transforms.chain.0")
+    plugins.check_protocol(stage, Transform, "transforms.chain.0")
     assert isinstance(stage, Transform)
     assert pickle.loads(pickle.dumps(stage)) == stage
     with pytest.raises(dataclasses.FrozenInstanceError):
@@ -145,7 +145,7 @@ def test_wrong_values_are_refused_before_anything_starts(use, fields, wanted):
 
 def test_the_normaliser_fits_its_protocol_and_travels():
     stage = RunningNormaliser(groups={"particles": [[0, 1, 2], [3, 4, 5]]})
-    plugins.fits(stage, Normaliser, "transforms.normaliser")
+    plugins.check_protocol(stage, Normaliser, "transforms.normaliser")
     assert isinstance(stage, Normaliser)
     assert pickle.loads(pickle.dumps(stage)) == stage
     spec = {"use": "transforms.normalise:RunningNormaliser"}

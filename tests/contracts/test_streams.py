@@ -15,7 +15,7 @@ from workflow import streams
 from workflow.errors import StreamError
 from workflow.ingest import chain as chains
 from workflow.protocols import StreamReader, StreamWriter
-from workflow.ranges import cut
+from workflow.ranges import select_ranges
 from workflow.types import Dropped, StreamState
 
 
@@ -183,7 +183,7 @@ def test_a_species_that_is_absent_is_a_reason_and_an_empty_box_is_an_empty_array
 
 
 def test_only_the_named_records_and_particles_of_the_named_boxes_come(carrier):
-    draw = chains.draws([Subsample(particles=3, ranges=2)], seed=1)
+    draw = chains.draw_ranges([Subsample(particles=3, ranges=2)], seed=1)
     reader = carrier.reader()
     records = ["e/momentum/x", "e/momentum/y", "e/mass", "density"]
     seen = kit.collect(reader, pump=carrier.pump, records=records, boxes=[1], draw=draw)
@@ -195,7 +195,7 @@ def test_only_the_named_records_and_particles_of_the_named_boxes_come(carrier):
         assert frame.particles == {"e": kit.count("e", iteration, 1)}
         ranges = draw(frame.key, "e", frame.particles["e"])
         for axis in "xy":
-            drawn = cut(wanted[f"e/momentum/{axis}"], ranges)
+            drawn = select_ranges(wanted[f"e/momentum/{axis}"], ranges)
             np.testing.assert_array_equal(frame.arrays[f"e/momentum/{axis}"], drawn)
         np.testing.assert_array_equal(frame.arrays["e/mass"], np.full(3, 0.003))
 
@@ -228,7 +228,7 @@ def test_a_reader_holds_one_iteration_at_a_time_and_arrays_outlive_it(carrier):
 
 def test_the_writer_counts_and_refuses_a_put_after_its_goodbye(tmp_path):
     for writer in (
-        streams.MemoryStream(name="s", pressure=streams.Pressure(queue=9)),
+        streams.MemoryStream(name="s", pressure=streams.Backpressure(queue=9)),
         streams.open_writer("bp5", tmp_path / "x.bp5", kit.series()),
         streams.open_writer("zarr", tmp_path / "x.zarr", kit.series()),
     ):

@@ -2,7 +2,7 @@
 
 import pytest
 
-from learners.reducers.replica import digest_of_update, with_digest
+from learners.reducers.replica import digest_of_update, find_by_digest
 from workflow.errors import ConfigError, DataError, QuorumError
 from workflow.types import Update
 
@@ -104,9 +104,9 @@ def test_an_update_unlike_its_digest_is_not_taken():
         return Update(step=1, values=value, heard=(), missing=(), suspects={}, reason=reason)
 
     nothing = update(None, "quorum")
-    assert with_digest([update(None), nothing], digest_of_update(nothing)) is nothing
+    assert find_by_digest([update(None), nothing], digest_of_update(nothing)) is nothing
     with pytest.raises(DataError, match="none of 1 updates"):
-        with_digest([update(None)], digest_of_update(nothing))
+        find_by_digest([update(None)], digest_of_update(nothing))
 
 
 @pytest.mark.parametrize(

@@ -3,7 +3,7 @@
 import pytest
 
 from workflow.errors import NodeLost
-from workflow.state.checkpoint import newest_whole, read_checkpoint
+from workflow.state.checkpoint import read_checkpoint, read_newest_valid
 
 IMPOSTOR = "learners.use=tests.odd_learners:Impostor"
 VOTES = ("replay.parts=1", "reducer.quorum=1", "reducer.redundancy=3")
@@ -48,6 +48,6 @@ def test_a_checkpoint_and_a_first_step_with_shares_have_the_weights_of_most(run_
     clean = run_small(*wanted, inline=True, name="clean")
     kept = run_small(*wanted, IMPOSTOR, inline=True, name="kept")
     assert kept.summary["weights_digest"] == clean.summary["weights_digest"]
-    facts = newest_whole(kept.folder, read_checkpoint)[2]
+    facts = read_newest_valid(kept.folder, read_checkpoint)[2]
     assert facts["weights_digest"] == clean.summary["weights_digest"]
     assert [e["learner"] for e in kept.events("learner/doubted")] == ["learner-0"]

@@ -10,7 +10,7 @@ from learners.evaluation.regions import regions
 from workflow import plugins, streams
 from workflow.cli.app import main
 from workflow.config.loader import read_config
-from workflow.driver.evaluate import Trained, samples_of
+from workflow.driver.evaluate import TrainedRun, make_samples
 from workflow.types import Hosting
 from workflow.utils.progress import Progress
 
@@ -79,8 +79,8 @@ def test_a_run_is_judged_on_a_simulation_that_it_has_not_seen(run_small, light, 
 def test_regions_are_found_in_what_picongpu_wrote():
     """Two boxes; every one has a shear plane in it."""
     config = read_config(ROOT / "configs" / "picongpu-recording.yaml")
-    trained = Trained(checkpoint=ROOT, config=config)
-    samples = samples_of([GROWTH], trained, Progress(plain=True), seeds=[1])[0]
+    trained = TrainedRun(checkpoint=ROOT, config=config)
+    samples = make_samples([GROWTH], trained, Progress(plain=True), seeds=[1])[0]
     found = regions(samples, "particles")
     assert {s.box.offset[1]: found[s.key] for s in samples} == {
         0: "vortex layer 1",

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 import billow
-from learners.learner import Learner
+from learners.learner import TorchLearner
 from producers.recording import Recording
 from tests.foreign_series import config_for, write_series
 from workflow.cli.app import main
@@ -90,7 +90,7 @@ def test_a_full_disk_fails_the_run(command, monkeypatch, tmp_path, full, cause):
     assert not list(tmp_path.glob("run/checkpoints/.step-*"))
 
 
-class Diverging(Learner):
+class Diverging(TorchLearner):
     """The weights of learner-0 are corrupted at step 3."""
 
     def apply(self, update, digest=""):

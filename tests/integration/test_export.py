@@ -12,7 +12,7 @@ import yaml
 from conftest import SMALL, run_in
 from safetensors.numpy import load_file, save_file
 
-from learners.snapshots import weights_of
+from learners.snapshots import copy_weights
 from learners.surrogate import load
 from workflow.cli.app import main
 from workflow.digests import digest_of
@@ -58,7 +58,7 @@ def test_the_example_of_the_docs_runs_without_ray_adios2_and_run_folder(trained)
 def test_it_has_the_weights_the_normalisation_and_the_loss_of_the_run(trained):
     finished, file = trained
     surrogate = load(file)
-    assert digest_of(weights_of(surrogate.network)) == finished.summary["weights_digest"]
+    assert digest_of(copy_weights(surrogate.network)) == finished.summary["weights_digest"]
     held = finished.run.exam.state()
     arrays = {n: held[f"data/{n}"] for n in surrogate.examples}
     assert surrogate.losses(arrays)["total"] == pytest.approx(finished.summary["loss_last"])

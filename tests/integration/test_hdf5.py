@@ -155,7 +155,7 @@ def test_a_file_that_was_cut_off_is_refused_wherever_the_cut_is(series, tmp_path
 
 @pytest.mark.slow
 def test_flipped_bits_never_take_the_reader_down(series, tmp_path, monkeypatch):
-    monkeypatch.setitem(hdf5_reader.Room.ask.__kwdefaults__, "within_s", 5.0)
+    monkeypatch.setitem(hdf5_reader.ApiClient.ask.__kwdefaults__, "within_s", 5.0)
     whole = (series / "all.h5").read_bytes()
     rng = random.Random(4)
     outcomes = set()

@@ -229,7 +229,7 @@ def test_a_wrong_token_is_refused_and_the_producer_waits_on(endless, joins, monk
 
 def test_a_host_too_many_is_refused(running, port):
     with pytest.raises(ConfigError, match=r"refused: the run has its 2 hosts"):
-        tcp.call(f"127.0.0.1:{port}", TOKEN)
+        tcp.connect(f"127.0.0.1:{port}", TOKEN)
 
 
 def test_without_a_producer_joining_gives_up_and_says_so(joins):

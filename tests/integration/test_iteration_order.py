@@ -11,7 +11,7 @@ import billow
 from producers.recording import Recording
 from tests import foreign_series
 from tests.foreign_series import BOXES, config_for, write_series
-from workflow.ingest.coordinator import Intake
+from workflow.ingest.coordinator import IngestCoordinator
 
 SHUFFLED = [10, 20, 40, 30, 50, 90, 60, 70, 80]
 ORDERS = pytest.mark.parametrize(
@@ -100,12 +100,12 @@ def test_repeated_iterations_are_counted_as_dropped(tmp_path, shuffled, readers,
 def test_an_iteration_that_vanishes_in_the_driver_fails_the_run(
     tmp_path, shuffled, monkeypatch, make_config
 ):
-    looked = Intake._looked
+    looked = IngestCoordinator._looked
 
     def forgetful(self, reader, answer, *packs):
         looked(self, reader, None if answer and answer.get("iteration") == 60 else answer, *packs)
 
-    monkeypatch.setattr(Intake, "_looked", forgetful)
+    monkeypatch.setattr(IngestCoordinator, "_looked", forgetful)
     with pytest.raises(billow.RunFailed, match="counted 18 boxes, but the ledger has 16") as error:
         billow.run(make_config(shuffled), "transforms.count=1", out=tmp_path / "run", inline=True)
     assert billow.load_run(error.value.folder).summary["ledger_closed"] is False

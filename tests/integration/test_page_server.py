@@ -266,7 +266,10 @@ def test_a_long_run_without_a_page_has_one_read_along_for_whoever_opens_it_later
     with Journal(tmp_path / "journal" / "run.jsonl", "run") as journal:
         for step in range(70):
             journal.write("learner/heldout_loss", step=step, value=1.0, note="x" * 2**19)
-    live = "import sys; from workflow.page import server_main as beside; beside.keep_up(beside.Path(sys.argv[1]))"
+    live = (
+        "import sys, pathlib; from workflow.page import server_main; "
+        "server_main.start_cache_updater(pathlib.Path(sys.argv[1]))"
+    )
     subprocess.run([sys.executable, "-c", live, str(tmp_path)], check=True)
     while not (tmp_path / cache.NAME).exists():  # the run is gone: its reader keeps all, and ends
         time.sleep(0.1)

@@ -102,8 +102,8 @@ def test_a_recorded_run_keeps_its_partner_too_and_is_learnt_from_again(learn, tm
     particles, radiation = live.summary["recording"]
     assert (particles["iterations"], particles["end"]) == (30, "ended"), live.explain()
     assert (radiation["iterations"], radiation["end"]) == (22, "ended"), live.explain()
-    trained, screen = evaluate.find(live.folder), Progress(plain=True)
-    (samples,) = evaluate.samples_of([live.folder], trained, screen, seeds=[1])
+    trained, screen = evaluate.find_trained_run(live.folder), Progress(plain=True)
+    (samples,) = evaluate.make_samples([live.folder], trained, screen, seeds=[1])
     assert len(samples) == 2 * 22
     partners = {"radiation": str(live.folder / radiation["archive"])}
     archive, stream = live.folder / particles["archive"], {"engine": "zarr"}

@@ -16,14 +16,14 @@ import stream_kit
 from workflow import plugins, streams
 from workflow.config.loader import validate
 from workflow.driver import sources
-from workflow.driver.factory import Nodes
+from workflow.driver.factory import ActorFactory
 from workflow.driver.plan import plan
 from workflow.ingest import chain as chains
-from workflow.ingest.coordinator import Intake
-from workflow.runtime.dispatcher import Driver, Inbox, Restarts
-from workflow.runtime.ray_executor import RayHost
+from workflow.ingest.coordinator import IngestCoordinator
+from workflow.runtime.dispatcher import Dispatcher, DriverContext, RestartBudget
+from workflow.runtime.ray_executor import RayExecutor
 from workflow.state.journal import Journal, read_journal
-from workflow.state.ledger import Fate, Ledger
+from workflow.state.ledger import BoxOutcome, Ledger
 from workflow.types import Hosting, StreamState
 
 pytestmark = pytest.mark.usefixtures("ray_session")
@@ -36,7 +36,8 @@ CHAIN = [
 
 
 class Rig:
-    """The reading half of a run: what `Run` and `Epochs` do with the intake, without training."""
+    """The reading half of a run: what `Run` and `SourceSupervisor` do with the intake, without
+    training."""
 
     def __init__(self, folder, silent_s):
         (folder / "journal").mkdir(parents=True)
@@ -58,23 +59,23 @@ class Rig:
         self.plan = plan(validate(values, source="test", lines={}))
         self.ledger = Ledger()
         self.journal = Journal(folder / "journal" / "run.jsonl", source="run")
-        self.host = RayHost(address=None, object_store_mb=80, cpus={}, gpus={})
-        self.inbox = Inbox(self.host)
+        self.host = RayExecutor(address=None, object_store_mb=80, cpus={}, gpus={})
+        self.inbox = Dispatcher(self.host)
         self.samples = {}  # (iteration, box) -> arrays
 
     def run(self, on_turn):
         source = sources.make_source(self.plan, self.folder, inline=False)
-        nodes = Nodes(self.host, self.plan, source.make_reader())
-        driver = Driver(
+        nodes = ActorFactory(self.host, self.plan, source.make_reader())
+        driver = DriverContext(
             host=self.host,
             inbox=self.inbox,
             ledger=self.ledger,
             journal=self.journal,
-            restarts=Restarts(limit=9),
+            restarts=RestartBudget(limit=9),
             patience_s=60,
         )
         config = self.plan.config
-        self.intake = intake = Intake(
+        self.intake = intake = IngestCoordinator(
             driver,
             start=nodes.transform,
             transforms=config.transforms,
@@ -115,7 +116,7 @@ class Rig:
                     for sample in self.host.fetch(payload):
                         self.samples[sample.iteration, sample.box.index] = sample.arrays
             for key in iteration.made:
-                self.ledger.end(key, Fate.UNTRAINED, by="test", why="nothing is trained here")
+                self.ledger.end(key, BoxOutcome.UNTRAINED, by="test", why="nothing is trained here")
 
     def story(self):
         events = [e for e in read_journal(self.folder) if "heartbeat" not in e["event"]]
@@ -132,7 +133,7 @@ def wanted():
     for frames in kit.PLASMA.iterations(1, hosting=Hosting.INLINE):
         stream.put(frames)
         arrival = reader.poll()
-        for frame in arrival.read(arrival.boxes, chains.needs(chain)):
+        for frame in arrival.read(arrival.boxes, chains.required_records(chain)):
             sample = chains.run(chain, frame, seed=5)
             made[frame.iteration, frame.box.index] = sample.arrays
         arrival.release()

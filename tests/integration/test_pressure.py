@@ -14,7 +14,7 @@ import stream_kit as kit
 
 from workflow import streams
 from workflow.errors import ConfigError
-from workflow.streams.backpressure import Pressure
+from workflow.streams.backpressure import Backpressure
 from workflow.types import StreamState
 
 pytestmark = pytest.mark.slow
@@ -327,7 +327,7 @@ def test_b08_a_queue_without_bound_is_refused_beside_a_choice_too(tmp_path):
             tmp_path / "s",
             kit.series(),
             parameters={"QueueLimit": "0"},
-            pressure=Pressure(on_full="block"),
+            pressure=Backpressure(on_full="block"),
         )
     with pytest.raises(ConfigError, match="QueueLimit"):
         streams.open_writer(
@@ -335,7 +335,7 @@ def test_b08_a_queue_without_bound_is_refused_beside_a_choice_too(tmp_path):
             tmp_path / "s",
             kit.series(),
             parameters={"QueueLimit": "0"},
-            pressure=Pressure(on_full="latest"),
+            pressure=Backpressure(on_full="latest"),
         )
 
 

@@ -13,7 +13,7 @@ from test_sst import ROOT, arrival_of
 
 from workflow import streams
 from workflow.errors import NodeLost, StreamTimeout
-from workflow.streams.contact import look
+from workflow.streams.contact import read_contact
 from workflow.types import StreamState
 
 start = test_sst.start  # a fixture
@@ -64,7 +64,7 @@ def test_a_reader_that_is_not_let_in_in_time_says_so_and_leaves_the_writer_in_pe
     writer = start("endless", "sst", path)
     first = streams.open_reader("sst", path, name="first")
     go_on(writer, first, [0])
-    contact, _ = look(path)
+    contact, _ = read_contact(path)
     with pytest.raises(StreamTimeout, match="lets readers in at a step"):
         streams.open_reader("sst", path, contact=contact, name="late", deadline_s=-4.0, apart=True)
     go_on(writer, first, [10, 20, 30])

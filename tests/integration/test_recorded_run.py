@@ -10,7 +10,7 @@ from conftest import SMALL, small_config
 from workflow import streams
 from workflow.driver.folder import describe_run
 from workflow.driver.plan import plan
-from workflow.driver.recording import InProcesses, make_recorders
+from workflow.driver.recording import SubprocessRecorders, make_recorders
 from workflow.state.journal import Journal, read_journal
 from workflow.streams.contact import Contact
 from workflow.types import StreamState
@@ -79,7 +79,7 @@ def test_a_recorder_that_stands_still_is_taken_down_and_before_the_stream_begins
     built = plan(small_config(tmp_path, "source.record=true"))
     describe_run(tmp_path, built, inline=False, command=["test"])
     with Journal(tmp_path / "journal" / "run.jsonl", source="run") as journal:
-        recorders = InProcesses(tmp_path, journal, "", silent_s=0.2)
+        recorders = SubprocessRecorders(tmp_path, journal, "", silent_s=0.2)
         source, contact = type("Epoch", (), {"epoch": 1}), Contact(path=str(tmp_path / "s.sst"))
         recorders.watch(source, contact, begun=False)
         first = recorders.pid

@@ -87,7 +87,7 @@ def test_a_step_with_a_part_that_too_few_made_comes_out_the_same(run_small):
     assert [e["unverified"] for e in run.events("reduce/update")] == [["part-0"]] * 2
     config = run.folder / "config.yaml"
     config.write_text(
-        config.read_text().replace("tests.odd_learners:Absent", "learners.learner:Learner")
+        config.read_text().replace("tests.odd_learners:Absent", "learners.learner:TorchLearner")
     )
     assert main(["replay-step", str(run.folder), "1"]) == 0
 

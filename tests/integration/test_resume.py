@@ -14,8 +14,8 @@ from conftest import SMALL, run_in
 
 from tests.struck_run import strike
 from workflow.cli.app import main
-from workflow.driver.resume import WENT_BY, find, take_up
-from workflow.state.checkpoint import checkpoints
+from workflow.driver.resume import WENT_BY, find, prepare_folder
+from workflow.state.checkpoint import list_checkpoints
 from workflow.state.journal import Journal, read_journal
 
 ROOT = Path(__file__).parents[2]
@@ -47,7 +47,7 @@ def test_an_epoch_that_is_undone_is_not_counted(whole, tmp_path):
     """The checkpoint is of the first; the simulation was started again, and its run then killed."""
     journal = shutil.copytree(whole.folder, tmp_path / "run") / "journal"
     shutil.copy(journal / "producer-1.jsonl", journal / "producer-2.jsonl")
-    folder = take_up(find(tmp_path / "run"), None)
+    folder = prepare_folder(find(tmp_path / "run"), None)
     assert sorted(file.name for file in (folder / "journal").glob("producer-*")) == [
         "producer-1.jsonl",
         "producer-2.undone",
@@ -89,9 +89,9 @@ def test_a_run_that_was_stopped_and_killed_ends_as_one_that_never_was(
         [sys.executable, *map(str, struck)], cwd=ROOT, start_new_session=True, check=False
     )
     assert killed.returncode == -signal.SIGKILL
-    names = [path.name for path in checkpoints(folder)]
+    names = [path.name for path in list_checkpoints(folder)]
     assert names == ["step-000030", "step-000020", "step-000013"]
-    weights = checkpoints(folder)[0] / "weights.safetensors"
+    weights = list_checkpoints(folder)[0] / "weights.safetensors"
     weights.write_bytes(weights.read_bytes()[:-8])
     summary = go_on(folder, *inline)
     assert "step-000030: wanted a whole checkpoint, got weights.safetensors" in caplog.text
@@ -104,9 +104,9 @@ def test_a_producer_of_the_run_computes_again_and_what_was_learnt_from_is_passed
     config, folder, other = tmp_path / "small.yaml", tmp_path / "run", tmp_path / "other"
     config.write_text(small_yaml)
     strike(config, folder, signal.SIGTERM, step=25, inline=True)
-    before = (folder / "summary.json").read_text(), checkpoints(folder)
+    before = (folder / "summary.json").read_text(), list_checkpoints(folder)
     go_on(folder, "--inline", "--out", str(other))
-    assert before == ((folder / "summary.json").read_text(), checkpoints(folder))
+    assert before == ((folder / "summary.json").read_text(), list_checkpoints(folder))
     assert_same(whole, json.loads((other / "summary.json").read_text()), other)
 
 

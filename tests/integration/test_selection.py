@@ -14,7 +14,7 @@ from transforms.select import Boxes
 from transforms.subsample import Subsample
 from workflow import streams
 from workflow.errors import StreamBroken
-from workflow.ingest.transform_actor import Transit
+from workflow.ingest.transform_actor import TransformActor
 from workflow.streams.tuning import _sockets
 from workflow.types import StreamState
 
@@ -69,7 +69,7 @@ def test_only_what_is_selected_crosses_the_wire(tmp_path, start, received):
 def test_an_actor_has_only_what_it_learns_from_sent(tmp_path, start, received):
     """Of four boxes two are selected, of these a tenth of the electrons, in a few ranges."""
     writer = start("plenty", "sst", tmp_path / "s")
-    node = Transit(
+    node = TransformActor(
         name="transform-0",
         make_reader=lambda name, _: streams.open_reader("sst", tmp_path / "s", name=name),
         chain=[

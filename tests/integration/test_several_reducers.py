@@ -5,11 +5,11 @@ import signal
 import pytest
 
 from benchmarks.averaging import COUNT, Rounds
-from workflow.aggregation.link_probe import LinkTimes
+from workflow.aggregation.link_probe import LinkProbe
 from workflow.averaging import Cheapest, Grid
 from workflow.errors import ConfigError
-from workflow.runtime.executor import InlineHost
-from workflow.runtime.ray_executor import RayHost
+from workflow.runtime.executor import InlineExecutor
+from workflow.runtime.ray_executor import RayExecutor
 from workflow.state.journal import Journal, read_journal
 
 SHORT = "source.producer.last_step=30"
@@ -80,7 +80,7 @@ def test_they_check_what_was_voted_for(run_small, reference_run):
 @pytest.mark.usefixtures("ray_session")
 def test_a_killed_and_a_frozen_one_cost_no_step_and_no_bit(tmp_path):
     """On 2 x 2; `Rounds` checks that each update is the exact mean."""
-    host = RayHost(address=None, object_store_mb=256, cpus={}, gpus={})
+    host = RayExecutor(address=None, object_store_mb=256, cpus={}, gpus={})
     with Journal(tmp_path / "journal" / "run.jsonl", source="run") as journal:
         rounds = Rounds(host, Grid(), journal=journal, values=1000)
         strikes = [None, (3, signal.SIGKILL), None, (1, signal.SIGSTOP), None]
@@ -119,12 +119,12 @@ def test_what_several_reducers_cannot_do_is_refused(run_small, overrides, says):
 
 def test_links_between_hosts_are_measured(tmp_path):
     """Real calls; the reducers only say that they were on two hosts."""
-    host, measured = InlineHost(), []
+    host, measured = InlineExecutor(), []
     with Journal(tmp_path / "journal" / "run.jsonl", source="run") as journal:
         rounds = Rounds(host, Cheapest(), journal=journal, values=10)
         for place, node in enumerate(rounds.reducers.nodes):
             node.host = f"host-{place // 2}"
-        LinkTimes(
+        LinkProbe(
             rounds.reducers.driver,
             rounds.reducers.nodes,
             measured=measured.append,

@@ -12,11 +12,11 @@ import pytest
 import ray
 
 import billow
-from learners.learner import Learner
+from learners.learner import TorchLearner
 from tests.command_line import started, wait_for_event, wait_until
 from tests.foreign_series import config_for, write_series
 from workflow.cli.app import main
-from workflow.utils.processes import lives
+from workflow.utils.processes import is_alive
 from workflow.utils.signals import STOPS
 
 ENDLESS = ("limits.steps_after_end=100000", "learners.count=1", "transforms.count=1")
@@ -40,7 +40,7 @@ def assert_checkpointed(folder, number):
 
 @pytest.mark.parametrize("number", STOPS, ids=lambda number: number.name)
 def test_inline_and_the_handlers_are_restored(config, tmp_path, monkeypatch, number):
-    gradient = Learner.gradient
+    gradient = TorchLearner.gradient
 
     def signalling(self, batch, name=""):
         if batch.step == 3:
@@ -48,7 +48,7 @@ def test_inline_and_the_handlers_are_restored(config, tmp_path, monkeypatch, num
             signal.raise_signal(signal.SIGTERM)  # schedulers signal more than once
         return gradient(self, batch, name)
 
-    monkeypatch.setattr(Learner, "gradient", signalling)
+    monkeypatch.setattr(TorchLearner, "gradient", signalling)
     before = [signal.getsignal(n) for n in STOPS]
     assert main(["run", str(config), *ENDLESS, "--inline", "--out", str(tmp_path)]) == 130
     assert [signal.getsignal(n) for n in STOPS] == before
@@ -73,7 +73,7 @@ def test_on_ray_with_every_process_of_the_job_signalled(config, tmp_path, number
         assert run.wait() == 130, run.output()
         assert "***" not in run.output()  # the head of a C++ stack
         deadline = time.monotonic() + 30
-        while alive := [child for child in children if lives(child.pid)]:
+        while alive := [child for child in children if is_alive(child.pid)]:
             assert time.monotonic() < deadline, alive
             time.sleep(0.1)
     assert_checkpointed(tmp_path / "run", number)

@@ -13,7 +13,7 @@ import pytest
 
 from workflow import streams
 from workflow.cli.app import main
-from workflow.streams.presence import Life, WriterNote
+from workflow.streams.presence import WriterState, WriterStatusFile
 from workflow.types import Frame, StreamState
 
 pytestmark = pytest.mark.slow
@@ -125,8 +125,8 @@ def test_a_killed_rank_ends_the_others_and_the_command_names_it(long_simulation,
     assert "Traceback" not in error
     assert f"their energies: {long_simulation.energies}" in said
     assert not [pid for pid in ranks if Path(f"/proc/{pid}").exists()]
-    note = WriterNote(file=tmp_path / "long.bp5" / "billow.writer")
-    assert note.life() is Life.LOST  # readers of the file see a lost producer, never an end
+    note = WriterStatusFile(file=tmp_path / "long.bp5" / "billow.writer")
+    assert note.life() is WriterState.LOST  # readers of the file see a lost producer, never an end
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])

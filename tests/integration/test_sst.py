@@ -14,8 +14,8 @@ import stream_kit as kit
 from workflow import streams
 from workflow.errors import ConfigError, DataError, StreamTimeout
 from workflow.streams.adios.engine import sst_parameters
-from workflow.streams.contact import note_of
-from workflow.streams.presence import Life
+from workflow.streams.contact import writer_note_path
+from workflow.streams.presence import WriterState
 from workflow.types import StreamState
 
 ROOT = Path(__file__).parents[2]
@@ -163,7 +163,7 @@ def test_a_suspended_writer_does_not_hang_the_open(tmp_path, start):
     writer = start("endless", "sst", path, "variable_based", "0")
     writer.opened()
     os.kill(writer.process.pid, signal.SIGSTOP)
-    kit.wait_for(lambda: note_of(path).life() is Life.STOPPED, "suspended writer")
+    kit.wait_for(lambda: writer_note_path(path).life() is WriterState.STOPPED, "suspended writer")
     with pytest.raises(StreamTimeout, match="stopped"):
         streams.open_reader("sst", path, name="a", deadline_s=0.3)
 
@@ -175,8 +175,8 @@ def test_an_open_that_hangs_ends_its_process_with_a_reason(tmp_path, start):
     os.kill(writer.process.pid, signal.SIGSTOP)
     Path(f"{path}.writer").unlink()  # a foreign writer leaves no note
     code = (
-        "import sys; from workflow.streams.adios import reader as adios_read as adios_open; "
-        "adios_open.GRACE_S "
+        "import sys; from workflow.streams.adios import reader as adios_reader; "
+        "adios_reader.GRACE_S "
         "= 0.5\n"
         "from workflow import streams\n"
         "streams.open_reader('sst', sys.argv[1], name='a', deadline_s=0.5)"

@@ -13,7 +13,7 @@ from workflow.streams.adios.identity import claim
 READ = """
 import sys, time
 from workflow import streams
-from workflow.streams.adios import reader as adios_read  # so that an open takes no time
+from workflow.streams.adios import reader as adios_reader  # so that an open takes no time
 from workflow.types import StreamState
 
 path, name = sys.argv[1:]
@@ -66,7 +66,10 @@ def test_readers_that_sst_would_mix_up_get_their_own_data(tmp_path):
 
 def test_a_number_belongs_to_one_living_reader(tmp_path):
     stream = str(tmp_path / "s")
-    other = "import sys; from workflow.streams.adios.identity import claim; print(claim(sys.argv[1], 7))"
+    other = (
+        "import sys; from workflow.streams.adios.identity import claim; "
+        "print(claim(sys.argv[1], 7))"
+    )
     assert claim(stream, 7)
     assert claim(stream, 7)
     ask = [sys.executable, "-c", other, stream]

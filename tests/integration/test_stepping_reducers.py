@@ -9,7 +9,7 @@ import pytest
 from tests.struck_run import strike
 from workflow.cli.app import main
 from workflow.errors import ConfigError
-from workflow.state.checkpoint import newest_whole, read_checkpoint
+from workflow.state.checkpoint import read_checkpoint, read_newest_valid
 
 SHORT = "source.producer.last_step=30"
 WEIGHTS = "reducer.sends=weights"
@@ -23,7 +23,7 @@ def test_however_many_take_the_step_the_weights_are_the_same(run_small, referenc
     assert shared.summary["status"] == "ended", shared.explain()
     assert shared.summary["training_steps"] == own.summary["training_steps"] > 5
     assert shared.summary["weights_digest"] == own.summary["weights_digest"]
-    one, other = (newest_whole(run.folder, read_checkpoint)[0] for run in (own, shared))
+    one, other = (read_newest_valid(run.folder, read_checkpoint)[0] for run in (own, shared))
     assert one.keys() == other.keys()
     assert all(np.array_equal(one[name], other[name]) for name in one)  # moments, too
 

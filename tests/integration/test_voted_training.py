@@ -4,7 +4,7 @@ import pytest
 
 from tests.odd_learners import Conspiring
 from workflow.errors import ConfigError, NodeLost
-from workflow.training.learner_group import Member
+from workflow.training.learner_group import LearnerMember
 
 VOTES = ("learners.count=3", "replay.parts=1", "reducer.redundancy=3", "reducer.quorum=1")
 SHORT = "source.producer.last_step=40"
@@ -136,7 +136,7 @@ def test_for_learners_that_find_no_place_nobody_waits_twice(run_small, reference
             for name in ("learner-0", "learner-2", "learner-3"):
                 node = team.members[name].node
                 team.lose(node, NodeLost("its machine is gone"))
-                team.members[name] = Member(name=name, node=node)
+                team.members[name] = LearnerMember(name=name, node=node)
 
     waiting = []
     five = ("learners.count=5", "replay.parts=1", "reducer.redundancy=3", "limits.max_steps=9")

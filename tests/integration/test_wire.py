@@ -9,14 +9,14 @@ import pytest
 
 from workflow.errors import ConfigError, DataError, StreamBroken, StreamTimeout
 from workflow.utils import tcp
-from workflow.utils.tcp import HEADER, Kind, Wire
+from workflow.utils.tcp import HEADER, Connection, MessageKind
 
 TOKEN = "a token of this test"
 PATIENCE_S = 20.0
 
 
 def patience():
-    return tcp.until(PATIENCE_S, "the test hangs")
+    return tcp.timeout_after(PATIENCE_S, "the test hangs")
 
 
 @pytest.fixture
@@ -25,7 +25,7 @@ def pair():
     with tcp.listen("127.0.0.1:0") as listener:
         near = socket.create_connection(listener.getsockname()[:2])
         far, _ = listener.accept()
-    ends = Wire(near, "the far end"), Wire(far, "the near end")
+    ends = Connection(near, "the far end"), Connection(far, "the near end")
     yield ends
     for end in ends:
         end.close()
@@ -67,9 +67,9 @@ def in_a_thread(work):
 def test_a_message_arrives_as_it_was_sent(pair):
     near, far = pair
     array = np.arange(12.0).reshape(3, 4)
-    near.send(Kind.OUTPUT, b"head", array, np.zeros((2, 0)))
-    kind, payload = far.receive(Kind.OUTPUT, idle=patience())
-    assert kind is Kind.OUTPUT
+    near.send(MessageKind.OUTPUT, b"head", array, np.zeros((2, 0)))
+    kind, payload = far.receive(MessageKind.OUTPUT, idle=patience())
+    assert kind is MessageKind.OUTPUT
     assert bytes(payload[:4]) == b"head"
     np.testing.assert_array_equal(np.frombuffer(payload, np.float64, 12, 4).reshape(3, 4), array)
 
@@ -77,8 +77,8 @@ def test_a_message_arrives_as_it_was_sent(pair):
 def test_a_message_fills_arrays_where_they_are(pair):
     near, far = pair
     sent, taken = np.arange(9, dtype=np.int32), np.zeros((3, 3), np.int32)
-    near.send(Kind.OUTPUT, sent)
-    assert far.head(Kind.OUTPUT, idle=patience()) == (Kind.OUTPUT, sent.nbytes)
+    near.send(MessageKind.OUTPUT, sent)
+    assert far.head(MessageKind.OUTPUT, idle=patience()) == (MessageKind.OUTPUT, sent.nbytes)
     for row in taken:
         far.fill(row, patience())
     np.testing.assert_array_equal(taken.ravel(), sent)
@@ -90,7 +90,7 @@ def test_messages_larger_than_any_buffer_cross_each_other(pair):
     both = [
         in_a_thread(
             lambda end=end, mine=mine: tcp.exchange(
-                [end], Kind.MOVERS, [mine], limits=[size], idle=patience()
+                [end], MessageKind.MOVERS, [mine], limits=[size], idle=patience()
             )
         )
         for end, mine in ends
@@ -103,26 +103,29 @@ def test_messages_larger_than_any_buffer_cross_each_other(pair):
 def test_one_exchange_over_two_wires_keeps_them_apart(pair):
     near, far = pair  # a ring of one: what goes up comes back from below
     up, down = tcp.exchange(
-        [near, far], Kind.FIELD, [b"from near", b""], limits=[16, 16], idle=patience()
+        [near, far], MessageKind.FIELD, [b"from near", b""], limits=[16, 16], idle=patience()
     )
     assert (up, down) == (b"", b"from near")
 
 
 def receive(end):
-    end.receive(Kind.MOVERS, limit=100, idle=patience())
+    end.receive(MessageKind.MOVERS, limit=100, idle=patience())
 
 
 def exchange(end):
-    tcp.exchange([end], Kind.MOVERS, [b""], limits=[100], idle=patience())
+    tcp.exchange([end], MessageKind.MOVERS, [b""], limits=[100], idle=patience())
 
 
 @pytest.mark.parametrize(
     ("sent", "says"),
     [
-        (HEADER.pack(Kind.FIELD, 0), "wanted a message MOVERS, got FIELD"),
+        (HEADER.pack(MessageKind.FIELD, 0), "wanted a message MOVERS, got FIELD"),
         (HEADER.pack(99, 0), "got the unknown kind 99"),
         (b"GET / HTTP/1.1\r\n\r\n", "got the unknown kind 71"),
-        (HEADER.pack(Kind.MOVERS, 1 << 50), "at most 100 bytes, got one of 1125899906842624"),
+        (
+            HEADER.pack(MessageKind.MOVERS, 1 << 50),
+            "at most 100 bytes, got one of 1125899906842624",
+        ),
     ],
 )
 @pytest.mark.parametrize("take", [receive, exchange])
@@ -133,18 +136,20 @@ def test_what_is_no_message_is_refused_before_room_is_made_for_it(pair, sent, sa
         take(far)
 
 
-@pytest.mark.parametrize("before", [b"", b"\x09\0\0", HEADER.pack(Kind.MOVERS, 100) + b"half"])
+@pytest.mark.parametrize(
+    "before", [b"", b"\x09\0\0", HEADER.pack(MessageKind.MOVERS, 100) + b"half"]
+)
 def test_a_connection_that_closes_anywhere_in_a_message_is_broken(pair, before):
     near, far = pair
     near.send_some(memoryview(before))
     near.close()
     with pytest.raises(StreamBroken, match="the near end was closed"):
-        far.receive(Kind.MOVERS, idle=patience())
+        far.receive(MessageKind.MOVERS, idle=patience())
 
 
 def test_a_cut_ends_a_wait_on_the_other_end(pair):
     near, far = pair
-    waiting = in_a_thread(lambda: far.receive(Kind.BYE, idle=patience()))
+    waiting = in_a_thread(lambda: far.receive(MessageKind.BYE, idle=patience()))
     near.cut()
     with pytest.raises(StreamBroken):
         waiting()
@@ -153,9 +158,9 @@ def test_a_cut_ends_a_wait_on_the_other_end(pair):
 def test_whoever_waits_can_give_up(pair):
     near, _ = pair
     with pytest.raises(StreamTimeout, match="gave up"):
-        near.receive(Kind.BYE, idle=tcp.until(0.05, "gave up"))
+        near.receive(MessageKind.BYE, idle=tcp.timeout_after(0.05, "gave up"))
     with pytest.raises(StreamTimeout, match="gave up"):
-        near.send(Kind.OUTPUT, bytes(64 << 20), idle=tcp.until(0.05, "gave up"))
+        near.send(MessageKind.OUTPUT, bytes(64 << 20), idle=tcp.timeout_after(0.05, "gave up"))
 
 
 # ---------------------------------------------------------------- who is who
@@ -163,10 +168,10 @@ def test_whoever_waits_can_give_up(pair):
 
 def test_who_knows_the_token_comes_in(listener):
     accepted = in_a_thread(lambda: tcp.accept(listener, TOKEN, idle=patience()))
-    caller = tcp.call(address(listener), TOKEN)
+    caller = tcp.connect(address(listener), TOKEN)
     taken = accepted()
-    caller.send(Kind.JOIN, b"hello")
-    assert taken.receive(Kind.JOIN, idle=patience())[1] == b"hello"
+    caller.send(MessageKind.JOIN, b"hello")
+    assert taken.receive(MessageKind.JOIN, idle=patience())[1] == b"hello"
     caller.close()
     taken.close()
 
@@ -174,7 +179,7 @@ def test_who_knows_the_token_comes_in(listener):
 def test_a_wrong_token_is_refused_and_both_sides_say_so(listener):
     accepted = in_a_thread(lambda: tcp.accept(listener, TOKEN, idle=patience()))
     with pytest.raises(ConfigError, match="refused: the token is wrong"):
-        tcp.call(address(listener), "another token")
+        tcp.connect(address(listener), "another token")
     with pytest.raises(ConfigError, match="was refused: its token is wrong"):
         accepted()
 
@@ -185,13 +190,13 @@ def test_the_token_does_not_travel(listener):
     def eavesdrop():
         sock, _ = listener.accept()
         with sock:
-            sock.sendall(HEADER.pack(Kind.HELLO, 32) + bytes(32))
+            sock.sendall(HEADER.pack(MessageKind.HELLO, 32) + bytes(32))
             heard.append(sock.recv(HEADER.size + 64, socket.MSG_WAITALL))
 
     listener.setblocking(True)
     stolen = in_a_thread(eavesdrop)
     with pytest.raises(StreamBroken):
-        tcp.call(address(listener), TOKEN)
+        tcp.connect(address(listener), TOKEN)
     stolen()
     assert len(heard[0]) == HEADER.size + 64  # a challenge and a proof
     assert TOKEN.encode() not in heard[0]
@@ -201,15 +206,15 @@ def test_a_listener_that_does_not_know_the_token_is_found_out(listener):
     def pretend():
         sock, _ = listener.accept()
         with sock:
-            sock.sendall(HEADER.pack(Kind.HELLO, 32) + bytes(32))
+            sock.sendall(HEADER.pack(MessageKind.HELLO, 32) + bytes(32))
             sock.recv(4096)
-            sock.sendall(HEADER.pack(Kind.WELCOME, 32) + bytes(32))
+            sock.sendall(HEADER.pack(MessageKind.WELCOME, 32) + bytes(32))
             sock.recv(1)
 
     listener.setblocking(True)
     pretender = in_a_thread(pretend)
     with pytest.raises(ConfigError, match="does not know the token"):
-        tcp.call(address(listener), TOKEN)
+        tcp.connect(address(listener), TOKEN)
     pretender()
 
 
@@ -225,7 +230,7 @@ def test_nobody_listens_is_said(listener):
     nobody = address(listener)
     listener.close()
     with pytest.raises(StreamTimeout, match=f"nobody answers at {nobody}"):
-        tcp.call(nobody, TOKEN)
+        tcp.connect(nobody, TOKEN)
 
 
 def test_a_taken_address_is_said(listener):

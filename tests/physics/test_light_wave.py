@@ -56,7 +56,7 @@ def test_a_standing_wave_has_the_frequency_of_the_grid(kind, grid, modes, direct
     for slab in parts:
         slab.inside(slab.fields)[...] = wave[..., slab.rows.start : slab.rows.stop, :]
     for slab in parts:
-        pic.mirror(slab, parts, 0, 6)
+        pic.fill_guards(slab, parts, 0, 6)
     mine = slice(0, 3) if kind == "E" else slice(3, 6)
     for n in range(121):
         now = np.array([field(parts, component) for component in range(6)])[mine]

@@ -67,7 +67,7 @@ def started(config, frames, series):
     for i, path in enumerate(diagnostics.FIELDS):
         unit = config.system.efield if path.startswith("E") else config.system.bfield
         slabs[0].inside(slabs[0].fields[i])[...] = diagnostics.assemble(frames, path) / unit
-    pic.mirror(slabs[0], slabs, 0, 6)
+    pic.fill_guards(slabs[0], slabs, 0, 6)
     return slabs
 
 

@@ -17,7 +17,7 @@ import numpy as np
 import pytest
 from charges import TOTAL, crowd, expected, field_of, intensity
 
-from producers.farfield.sums import Binned, View
+from producers.farfield.sums import BinnedSum, Detector
 from producers.radiation import (
     Acceleration,
     FarField,
@@ -189,10 +189,10 @@ def test_bins_agree_with_the_direct_sum_within_the_stated_error(nyquist, oversam
     error = np.sum((x[:, None] / (x[:, None] + math.pi * j)) ** 4, axis=1)  # (frequencies,)
     stated = {2: 1.5e-2, 4: 6.2e-4, 8: 3.5e-5}[oversampling]
     assert error[-1] <= stated
-    view = View.of(
+    view = Detector.of(
         normals=np.eye(3), omega=omega, cell=np.ones(2), lag=0.0, nyquist=nyquist, total=False
     )
-    told = Binned(view, oversampling=oversampling).error
+    told = BinnedSum(view, oversampling=oversampling).error
     np.testing.assert_allclose(told, error, rtol=1e-4, atol=1e-11)
     sizes = sum_of_sizes(parts, np.array(DIRECTIONS))
     got, wanted = summed(binned, parts), summed(direct, parts)

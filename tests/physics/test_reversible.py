@@ -59,7 +59,7 @@ def set_fields(slabs, values):
     for slab in slabs:
         slab.inside(slab.fields)[...] = values[..., slab.rows.start : slab.rows.stop, :]
     for slab in slabs:
-        pic.mirror(slab, slabs, 0, 6)
+        pic.fill_guards(slab, slabs, 0, 6)
 
 
 def states(slabs):

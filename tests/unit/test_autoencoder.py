@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 import torch
 
-from learners.autoencoder import PointCloudVAE, placed
+from learners.autoencoder import PointCloudVAE, resolve_device
 from learners.decoders import Deconvolution
 from learners.distances import Chamfer
 from learners.losses import kl_to_standard_normal
@@ -120,10 +120,10 @@ def test_a_model_without_layers_or_with_a_negative_weight_is_refused():
 
 
 def test_the_device_is_the_one_asked_for():
-    assert placed("cpu").type == "cpu"
+    assert resolve_device("cpu").type == "cpu"
     if torch.cuda.is_available():
-        assert placed("auto").type == placed("cuda").type == "cuda"
+        assert resolve_device("auto").type == resolve_device("cuda").type == "cuda"
     else:
-        assert placed("auto").type == "cpu"
+        assert resolve_device("auto").type == "cpu"
         with pytest.raises(ConfigError, match="cuda"):
-            placed("cuda")
+            resolve_device("cuda")

@@ -14,20 +14,20 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from learners.testing.averaging import Peers
-from learners.testing.voting import Faults
+from learners.testing.averaging import SimulatedPeers
+from learners.testing.voting import StepFaults
 from workflow.averaging import Cheapest, Direct, Grid, Mesh, Ring
 from workflow.averaging.cycles import longest_cycle
 from workflow.averaging.grid import (
     contraction,
-    first_lines,
-    mixing,
+    initial_group_keys,
+    mixing_matrix,
     random_groups,
     regroup,
     rounds_until,
 )
 from workflow.averaging.mesh import LINKS, SIZE, mesh
-from workflow.averaging.plans import Links, carry_out, ring, seconds, traffic
+from workflow.averaging.plans import LinkCosts, estimate_seconds, execute_plan, ring, traffic
 from workflow.errors import ConfigError
 
 CHOICES = [Direct(), Ring(), Grid(), Grid(dimensions=3), Cheapest()]
@@ -36,7 +36,7 @@ CHOICES = [Direct(), Ring(), Grid(), Grid(dimensions=3), Cheapest()]
 def sums(plan):
     """By member: the distinct sums that its pieces have."""
     held = {cell: [1 << cell] * plan.pieces for cell in plan.members}
-    return {cell: set(s) for cell, s in carry_out(plan, held, lambda _, v: sum(v)).items()}
+    return {cell: set(s) for cell, s in execute_plan(plan, held, lambda _, v: sum(v)).items()}
 
 
 def counts_once(plan):
@@ -49,28 +49,30 @@ def counts_once(plan):
 
 @given(st.sets(st.integers(0, 40), min_size=1, max_size=20), st.sampled_from(CHOICES))
 def test_every_vector_counts_once_whoever_the_members_are(members, choice):
-    plan = choice.plan(sorted(members), size=10**6, links=Links())
+    plan = choice.plan(sorted(members), size=10**6, links=LinkCosts())
     assert plan.members == tuple(sorted(members))
     assert counts_once(plan)
 
 
 @pytest.mark.parametrize("n", [2, 3, 8])
 def test_a_ring_takes_the_least_bytes_and_the_time_of_the_formula(n):
-    plan, links = ring(range(n)), Links(latency_s=1e-3, bytes_per_s=1e6)
+    plan, links = ring(range(n)), LinkCosts(latency_s=1e-3, bytes_per_s=1e6)
     assert set(traffic(plan).values()) == {2 * (n - 1)}  # pieces, n of which are a vector
-    assert seconds(plan, 8000, links) == pytest.approx(2 * (n - 1) * (1e-3 + 8000 / n / 1e6))
+    assert estimate_seconds(plan, 8000, links) == pytest.approx(
+        2 * (n - 1) * (1e-3 + 8000 / n / 1e6)
+    )
 
 
 def test_a_slow_link_is_gone_round():
-    slow_link = Links(slower={(0, 1): 50.0, (1, 0): 50.0})
+    slow_link = LinkCosts(slower={(0, 1): 50.0, (1, 0): 50.0})
     plan = Cheapest().plan(range(4), size=10**7, links=slow_link)
     assert plan.kind == "ring"
     assert not {(0, 1), (1, 0)} & set(traffic(plan))
 
 
 def test_many_members_with_short_vectors_meet_in_small_groups():
-    assert Cheapest().plan(range(64), size=400, links=Links()).kind == "grid"
-    assert Cheapest().plan(range(4), size=10**8, links=Links()).kind == "direct"
+    assert Cheapest().plan(range(64), size=400, links=LinkCosts()).kind == "grid"
+    assert Cheapest().plan(range(4), size=10**8, links=LinkCosts()).kind == "direct"
 
 
 # ---------------------------------------------------------------- groups that change
@@ -81,10 +83,10 @@ def test_on_a_full_grid_the_mean_is_exact_and_no_two_meet_twice(sides):
     count = int(np.prod(sides))
     names = range(count)
     values = np.random.default_rng(0).standard_normal(count)
-    exact, lines, met = values.mean(), dict(zip(names, first_lines(sides), strict=True)), []
+    exact, lines, met = values.mean(), dict(zip(names, initial_group_keys(sides), strict=True)), []
     for _ in sides:
         groups, lines = regroup(lines)
-        values = mixing(names, groups) @ values
+        values = mixing_matrix(names, groups) @ values
         met += [pair for group in groups for pair in itertools.combinations(sorted(group), 2)]
     assert values == pytest.approx(np.full(count, exact), abs=1e-15)
     assert len(set(met)) == len(met)
@@ -97,7 +99,7 @@ def test_random_groups_leave_the_share_of_the_variance_that_they_should(count, g
     values = np.random.default_rng(1).standard_normal(count)
     left = []
     for step in range(2000):
-        matrix = mixing(names, random_groups(names, groups, key=f"{step}"))
+        matrix = mixing_matrix(names, random_groups(names, groups, key=f"{step}"))
         assert matrix.sum(axis=0) == pytest.approx(1)
         assert matrix.sum(axis=1) == pytest.approx(1)
         left.append((matrix @ values).var() / values.var())
@@ -170,7 +172,7 @@ def test_on_8_x_8_any_small_hole_has_a_quick_plan(hole):
         dead = frozenset((i + a) * 8 + j + b for a, b in product(range(hole[0]), range(hole[1])))
         plan = checked(8, 8, dead)
         assert len(plan.members) == 64 - len(dead)
-        assert seconds(plan, SIZE, LINKS) < tree
+        assert estimate_seconds(plan, SIZE, LINKS) < tree
 
 
 def test_row_pairs_ring_line_and_tree_each_have_their_mesh():
@@ -186,7 +188,7 @@ def test_who_is_cut_off_is_told():
 
 def test_a_mesh_that_is_too_small_is_refused():
     with pytest.raises(ConfigError, match="wanted at most 2 x 2 members, got number 4"):
-        Mesh(rows=2, columns=2).plan(range(5), size=1, links=Links())
+        Mesh(rows=2, columns=2).plan(range(5), size=1, links=LinkCosts())
 
 
 # ---------------------------------------------------------------- peers that die
@@ -194,7 +196,7 @@ def test_a_mesh_that_is_too_small_is_refused():
 
 def meet(choice, count, faults, seed=0):
     vectors = {f"peer-{i}": np.full(13, float(1 << i)) for i in range(count)}
-    met = Peers(vectors, choice, faults=faults, rng=np.random.default_rng(seed)).run()
+    met = SimulatedPeers(vectors, choice, faults=faults, rng=np.random.default_rng(seed)).run()
     exact = sum(vectors[name] for name in met.counted) / len(met.counted)
     assert all(np.array_equal(mean, exact) for mean in met.means.values())
     return met
@@ -212,7 +214,7 @@ def test_kill_anybody_after_any_message_and_the_others_have_the_mean(
 ):
     count = 8 if isinstance(choice, Mesh) else count  # where nobody is cut off by one
     dies = f"peer-{who % count}"
-    met = meet(choice, count, Faults(dies_after={dies: messages}), seed)
+    met = meet(choice, count, StepFaults(dies_after={dies: messages}), seed)
     assert set(met.means) >= {f"peer-{i}" for i in range(count)} - {dies}
     assert met.took_s < 1
 
@@ -220,13 +222,13 @@ def test_kill_anybody_after_any_message_and_the_others_have_the_mean(
 @pytest.mark.parametrize("choice", [Grid(), Mesh(rows=2, columns=2)])
 def test_on_2_x_2_with_one_killed_no_survivor_waits_in_any_round(choice):
     """Where hivemind has one of the three wait out its time-out in every later round."""
-    killed = meet(choice, 4, Faults(dies_after={"peer-3": 0}))
+    killed = meet(choice, 4, StepFaults(dies_after={"peer-3": 0}))
     assert killed.counted == ("peer-0", "peer-1", "peer-2")
     assert killed.took_s < 1
-    assert meet(choice, 3, Faults()).took_s < 0.2
+    assert meet(choice, 3, StepFaults()).took_s < 0.2
 
 
 def test_who_stands_still_is_left_out():
-    met = meet(Direct(), 4, Faults(frozen=["peer-1"]))
+    met = meet(Direct(), 4, StepFaults(frozen=["peer-1"]))
     assert met.counted == ("peer-0", "peer-2", "peer-3")
     assert met.took_s < 1

@@ -7,7 +7,7 @@ from hypothesis import assume, given
 from hypothesis import strategies as st
 
 from workflow.errors import ConfigError
-from workflow.streams.backpressure import Backlog, Place, Pressure, check_pressure
+from workflow.streams.backpressure import Backlog, Backpressure, Destination, check_backpressure
 
 CHOICES = ("block", "drop_oldest", "drop_newest", "latest", "spill")
 SPOOL = Path("spool")
@@ -28,7 +28,7 @@ def test_what_is_put_is_taken_in_order_or_dropped_by_the_choice_and_bounds_hold(
     on_full, on_no_reader, queue, room, orders
 ):
     assume(on_no_reader == "wait" or on_full in ("block", "spill"))
-    pressure = Pressure(
+    pressure = Backpressure(
         on_full=on_full, on_no_reader=on_no_reader, queue=queue, spill_bytes=room, spool=SPOOL
     )
     limit = 1 if on_full == "latest" else queue
@@ -45,16 +45,16 @@ def test_what_is_put_is_taken_in_order_or_dropped_by_the_choice_and_bounds_hold(
             assert on_full in ("drop_oldest", "latest")
             assert gone.item == waiting.pop(0)
             dropped.append(gone.item)
-        if place is Place.NOWHERE:
+        if place is Destination.NOWHERE:
             assert on_full == "drop_newest"
             assert len(waiting) == limit
             dropped.append(number)
-        elif place is Place.FULL:
+        elif place is Destination.FULL:
             assert on_full in ("block", "spill")
             assert backlog.in_memory == limit
             refused.append(number)
         else:
-            if place is Place.DISK:
+            if place is Destination.DISK:
                 assert "spill" in (on_full, on_no_reader)
                 assert backlog.in_memory == limit, "memory comes first"
             backlog.add(number, size, place)
@@ -72,7 +72,7 @@ def test_what_is_put_is_taken_in_order_or_dropped_by_the_choice_and_bounds_hold(
 
 @given(on_full=st.sampled_from(["drop_oldest", "latest"]), queue=st.integers(1, 4), orders=orders)
 def test_dropping_the_oldest_keeps_the_newest_whatever_happens(on_full, queue, orders):
-    backlog = Backlog(Pressure(on_full=on_full, queue=queue))
+    backlog = Backlog(Backpressure(on_full=on_full, queue=queue))
     last = None
     for number, size in enumerate(orders):
         if size is None:
@@ -86,11 +86,11 @@ def test_dropping_the_oldest_keeps_the_newest_whatever_happens(on_full, queue, o
 
 
 def test_the_disk_is_used_only_while_it_may_be():
-    pressure = Pressure(on_full="block", on_no_reader="spill", queue=1, spool=SPOOL)
+    pressure = Backpressure(on_full="block", on_no_reader="spill", queue=1, spool=SPOOL)
     backlog = Backlog(pressure)
     backlog.add(0, 1, backlog.admit(1)[0])
-    assert backlog.admit(1, may_spill=False) == (Place.FULL, None)
-    assert backlog.admit(1, may_spill=True) == (Place.DISK, None)
+    assert backlog.admit(1, may_spill=False) == (Destination.FULL, None)
+    assert backlog.admit(1, may_spill=True) == (Destination.DISK, None)
 
 
 @pytest.mark.parametrize(
@@ -108,12 +108,12 @@ def test_the_disk_is_used_only_while_it_may_be():
 )
 def test_a_choice_that_cannot_be_kept_is_refused(wrong, says):
     with pytest.raises(ConfigError, match=says):
-        Pressure(**wrong)
+        Backpressure(**wrong)
 
 
 def test_two_queues_with_two_sizes_are_refused():
-    check_pressure(Pressure(on_full="block"), {"QueueLimit": "5"})
+    check_backpressure(Backpressure(on_full="block"), {"QueueLimit": "5"})
     with pytest.raises(ConfigError, match=r"QueueLimit and QueueFullPolicy.*`queue`"):
-        check_pressure(
-            Pressure(on_full="latest"), {"QueueLimit": "5", "QueueFullPolicy": "Discard"}
+        check_backpressure(
+            Backpressure(on_full="latest"), {"QueueLimit": "5", "QueueFullPolicy": "Discard"}
         )

@@ -10,14 +10,14 @@ import pytest
 
 from workflow.errors import CheckpointError
 from workflow.state.checkpoint import (
-    Rest,
-    checkpoints,
+    ResumeState,
+    list_checkpoints,
     read_checkpoint,
-    read_rest,
-    set_aside,
+    read_resume_state,
+    retire_checkpoints,
     write_checkpoint,
 )
-from workflow.state.ledger import Bytes, Fate, Ledger, LedgerTable, fill
+from workflow.state.ledger import BoxOutcome, ByteCounts, Ledger, LedgerTable, restore_ledger
 from workflow.types import Key
 
 
@@ -29,7 +29,7 @@ def write(folder, step, *, keep=3, value=None, rest=None):
 
 
 def names(folder):
-    return [path.name for path in checkpoints(folder)]
+    return [path.name for path in list_checkpoints(folder)]
 
 
 def test_arrays_come_back_with_shape_type_and_bits(tmp_path):
@@ -38,12 +38,14 @@ def test_arrays_come_back_with_shape_type_and_bits(tmp_path):
         "optimizer/last_step": np.array(4, dtype=np.int64),
     }
     moments = {"samples": np.array(9, dtype=np.int64), "particles/mean": np.ones(3)}
-    rest = Rest(arrays={"replay/0/keys": np.zeros(0, dtype=np.uint8)}, plain={"steps": np.int64(5)})
+    rest = ResumeState(
+        arrays={"replay/0/keys": np.zeros(0, dtype=np.uint8)}, plain={"steps": np.int64(5)}
+    )
     path = write_checkpoint(
         tmp_path, step=5, state=state, moments=moments, facts={}, keep=1, rest=rest
     )
     read_state, read_moments, facts = read_checkpoint(path)
-    again = read_rest(path)
+    again = read_resume_state(path)
     for written, read in (
         (state, read_state),
         (moments, read_moments),
@@ -64,13 +66,13 @@ def test_the_newest_stay_and_those_of_a_past_that_was_left_go(tmp_path):
     assert names(tmp_path) == ["step-000012", "step-000010"]
     write(tmp_path, 12, keep=1, value=3)
     assert names(tmp_path) == ["step-000012"]
-    assert read_checkpoint(checkpoints(tmp_path)[0])[0]["weights/a"][0] == 3
+    assert read_checkpoint(list_checkpoints(tmp_path)[0])[0]["weights/a"][0] == 3
 
 
 def test_who_goes_back_and_is_killed_does_not_find_what_was_undone(tmp_path):
     for step in (200, 400):
         write(tmp_path, step)
-    set_aside(tmp_path / "checkpoints", after=200)
+    retire_checkpoints(tmp_path / "checkpoints", after=200)
     assert names(tmp_path) == ["step-000200"]
     write(tmp_path, 300)
     there = sorted(path.name for path in (tmp_path / "checkpoints").iterdir())
@@ -87,7 +89,7 @@ def test_non_finite_weights_are_refused_and_the_last_good_ones_stay(tmp_path):
 @pytest.mark.parametrize("name", ["weights.safetensors", "checkpoint.json", "resume.json"])
 @pytest.mark.parametrize("damage", ["cut", "flipped", "missing"])
 def test_a_torn_or_damaged_file_is_named(tmp_path, name, damage):
-    path = write(tmp_path, 5, rest=Rest(plain={"steps": 5}))
+    path = write(tmp_path, 5, rest=ResumeState(plain={"steps": 5}))
     file = path / name
     data = bytearray(file.read_bytes())
     data[len(data) // 2] ^= 0x80
@@ -95,7 +97,7 @@ def test_a_torn_or_damaged_file_is_named(tmp_path, name, damage):
         file.unlink()
     else:
         file.write_bytes(data if damage == "flipped" else data[:-3])
-    read = read_rest if name == "resume.json" else read_checkpoint
+    read = read_resume_state if name == "resume.json" else read_checkpoint
     with pytest.raises(CheckpointError, match=r"wanted a whole checkpoint, got .*Use an older"):
         read(path)
 
@@ -136,7 +138,8 @@ def test_whenever_the_writer_is_killed_only_whole_checkpoints_are_there(tmp_path
     assert len(killed) > 20
     for folder in killed:
         found = [
-            (p.name[:11], int(read_checkpoint(p)[0]["weights/a"][0])) for p in checkpoints(folder)
+            (p.name[:11], int(read_checkpoint(p)[0]["weights/a"][0]))
+            for p in list_checkpoints(folder)
         ]
         assert found, folder
         assert set(found) <= {("step-000009", 9), ("step-000005", 1), ("step-000005", 2)}
@@ -145,17 +148,17 @@ def test_whenever_the_writer_is_killed_only_whole_checkpoints_are_there(tmp_path
 
 def test_a_ledger_comes_back_with_what_changed_since_the_checkpoint_before():
     ledger, table = Ledger(), LedgerTable()
-    ledger.bytes = Bytes(offered=9, read=3, kept=1)
+    ledger.bytes = ByteCounts(offered=9, read=3, kept=1)
     keys = [Key("khi", i, 0) for i in range(3000)]
     for key in keys:
         ledger.received(key)
         ledger.transformed(key)
     table.of(ledger)
     ledger.trained(keys[:2], keys[1:2])
-    ledger.end(Key("khi", 7000, 1), Fate.LOST, by="transform-1", why="its process died")
+    ledger.end(Key("khi", 7000, 1), BoxOutcome.LOST, by="transform-1", why="its process died")
     ledger.produced(Key("khi#2", 1, 0))
     again = Ledger()
-    fill(again, table.of(ledger), until=lambda key: key.iteration != 1)
+    restore_ledger(again, table.of(ledger), until=lambda key: key.iteration != 1)
     assert again.bytes == ledger.bytes
     assert again.entries == {k: e for k, e in ledger.entries.items() if k.iteration != 1}
     assert len(again.entries) == 3000

@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from learners.reducers.averager import Averager
-from learners.reducers.compression import HardThreshold, cut, dense, total
+from learners.reducers.compression import HardThreshold, split_chunks, sum_chunks, to_dense
 from workflow.errors import ConfigError
 from workflow.types import Gradient
 
@@ -38,10 +38,10 @@ def test_sums_of_sparse_pieces_are_those_of_whole_ones(size, pieces, seed):
     for whole in wholes:
         places = np.flatnonzero(rng.random(size) < 0.3)
         whole[places] = rng.integers(1, 9, len(places))
-        cuts.append(cut(places, whole[places], size=size, pieces=pieces))
-    sums = [total(three) for three in zip(*cuts, strict=True)]
+        cuts.append(split_chunks(places, whole[places], size=size, pieces=pieces))
+    sums = [sum_chunks(three) for three in zip(*cuts, strict=True)]
     expected = np.array_split(wholes.sum(axis=0), pieces)
-    assert all(np.array_equal(dense(s), e) for s, e in zip(sums, expected, strict=True))
+    assert all(np.array_equal(to_dense(s), e) for s, e in zip(sums, expected, strict=True))
 
 
 def descend(compression, *, forget=False):

@@ -11,7 +11,7 @@ from workflow.config.loader import Config, read_config, validate
 from workflow.config.template import TEMPLATE
 from workflow.driver.plan import plan
 from workflow.errors import ConfigError
-from workflow.runtime.ray_executor import whole_gpus
+from workflow.runtime.ray_executor import required_gpus
 
 CONFIGS = Path(__file__).parents[2] / "configs"
 
@@ -278,4 +278,4 @@ def test_a_quorum_is_what_is_asked_for_and_what_the_rule_needs(write, rule, quor
     [(0, 9, 0), (1, 8, 8), (2, 3, 6), (0.5, 3, 2), (0.6, 3, 3), (0.1, 10, 1)],
 )
 def test_a_gpu_is_not_cut_in_two(share, nodes, gpus):
-    assert whole_gpus(share, nodes) == gpus
+    assert required_gpus(share, nodes) == gpus

@@ -211,8 +211,8 @@ def test_errors_use_the_typed_spelling(file):
 
 def test_schema_has_both_spellings_and_describes_every_key():
     schema = json.loads(json.dumps(Config.model_json_schema()))
-    assert {"rows", "batch_size"} <= schema["$defs"]["Replay"]["properties"].keys()
-    assert schema["$defs"]["Fault"]["required"] == ["at_step"]
+    assert {"rows", "batch_size"} <= schema["$defs"]["ReplayConfig"]["properties"].keys()
+    assert schema["$defs"]["FaultConfig"]["required"] == ["at_step"]
     for section in (schema, *schema["$defs"].values()):
         assert all(key["description"] for key in section.get("properties", {}).values())
 

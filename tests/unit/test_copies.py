@@ -11,14 +11,14 @@ import zarr
 
 from producers.recording import Recording
 from workflow import streams
-from workflow.cli.replay import Pace
+from workflow.cli.replay import ReplayPacer
 from workflow.driver.recorder import Recorder
 from workflow.errors import ConfigError, StreamError
 from workflow.streams.adios.writer import AdiosWriter
 from workflow.streams.archive.log import LOG
-from workflow.streams.copier import Copies
-from workflow.streams.openpmd.iteration import copy_of
-from workflow.streams.openpmd.layout import lay_out
+from workflow.streams.copier import StreamCopier
+from workflow.streams.openpmd.iteration import copy_iteration
+from workflow.streams.openpmd.layout import build_layout
 from workflow.streams.openpmd.schema import GlobalArray
 from workflow.types import Hosting, StreamState
 
@@ -72,7 +72,7 @@ def test_what_picongpu_wrote_is_the_same_in_the_archive_and_back_on_a_stream(
     kit.assert_same_bits(taken("zarr", archive), original)
     writer = AdiosWriter("BP5", tmp_path / "b.bp5", None, parameters={}, encoding="variable_based")
     reader = streams.open_reader("zarr", archive, name="s")
-    copies = Copies(reader)
+    copies = StreamCopier(reader)
     while not copies.over:
         if copy := copies.next():
             writer.put_layout(copy.layout)
@@ -138,7 +138,7 @@ def test_an_archive_is_a_recording_that_a_run_may_stream_again(kits, tmp_path):
 def layout_with(path, **variables):
     """A copy of the first iteration, with further variables of no known meaning."""
     reader = streams.open_reader("bp5", path, name="s")
-    layout = copy_of(reader.poll())
+    layout = copy_iteration(reader.poll())
     reader.close()
     for name, array in variables.items():
         start = (0,) * np.ndim(array)
@@ -162,7 +162,7 @@ def test_what_means_nothing_to_us_is_kept_and_what_cannot_be_is_told(kits, tmp_p
     recorded("bp5", source, tmp_path / "a.zarr")
     assert "/data/fields/with a blank is not recorded: " in caplog.text
     reader = streams.open_reader("zarr", tmp_path / "a.zarr", name="s")
-    copy = copy_of(reader.poll())
+    copy = copy_iteration(reader.poll())
     reader.close()
     for name in ("/solver/steps", "/solver/matrix"):
         ((_, array),) = copy.variables[name].blocks
@@ -232,7 +232,7 @@ def test_a_full_disk_ends_the_recording_with_a_name_and_leaves_the_rest_readable
 
 def test_what_nobody_wrote_is_not_a_number_in_an_archive_either(tmp_path):
     """Of E one box lacks a half; of whole numbers none may lack."""
-    layout = lay_out(kit.series(), kit.frames(10), "variable_based")
+    layout = build_layout(kit.series(), kit.frames(10), "variable_based")
     for name, path in (("E/x", "/data/fields/E/x"), ("id", "/data/particles/e/id")):
         whole = layout.variables.get(path, layout.variables["/data/particles/e/momentum/x"])
         dtype = np.dtype(np.int64 if name == "id" else whole.dtype)
@@ -278,7 +278,7 @@ def test_files_that_are_written_meanwhile_belong_to_a_series(tmp_path, cleaned_u
 
 def test_the_pace_is_as_recorded_or_as_asked_or_none():
     times = [1000.0, 1000.5, 1000.5, 1003.0, 1002.0]  # a clock may be set back
-    as_recorded, asked, unknown = Pace(None), Pace(2.0), Pace(None)
+    as_recorded, asked, unknown = ReplayPacer(None), ReplayPacer(2.0), ReplayPacer(None)
     assert [as_recorded.gap_s(t) for t in times] == [0.0, 0.5, 0.0, 2.5, 0.0]
     assert [asked.gap_s(t) for t in times] == [2.0] * 5
     assert [unknown.gap_s(math.nan) for _ in times] == [0.0] * 5
@@ -286,7 +286,7 @@ def test_the_pace_is_as_recorded_or_as_asked_or_none():
 
 def test_bytes_are_copied_too(tmp_path):
     """The engine cannot tell where their blocks are."""
-    layout = lay_out(kit.series(), kit.frames(10), "variable_based")
+    layout = build_layout(kit.series(), kit.frames(10), "variable_based")
     momentum = layout.variables["/data/particles/e/momentum/x"]
     values = np.arange(200, 200 + momentum.shape[0], dtype=np.uint8)
     blocks = [(s, values[s[0] : s[0] + len(block)]) for s, block in momentum.blocks]

@@ -7,10 +7,10 @@ import pytest
 from learners.reducers import mean
 from learners.reducers.averager import Averager
 from learners.reducers.reducer import Reducer
-from learners.reducers.replica import CheckedReducer
+from learners.reducers.replica import ReplicaReducer
 from tests.reducing_kit import NAMES, Reducing, use_fake_clock
-from workflow.aggregation.replicated import CheckedCrews, CheckedReducers
-from workflow.aggregation.sharded import SeveralReducers
+from workflow.aggregation.replicated import ReplicaGroupAggregator, ReplicatedAggregator
+from workflow.aggregation.sharded import ShardedAggregator
 from workflow.averaging import Direct
 from workflow.digests import digest_of
 from workflow.state.journal import Journal
@@ -21,9 +21,9 @@ class Crews(Reducing):
 
     def reducers(self, driver, count):
         use = {"use": Averager}
-        start = lambda name: self.host.start(name, "reducer", CheckedReducer, use)  # noqa: E731
-        crew = partial(SeveralReducers, driver, start=start, count=count, averaging=Direct())
-        return CheckedCrews(driver, [crew(quorum=1, first=i * count) for i in range(3)])
+        start = lambda name: self.host.start(name, "reducer", ReplicaReducer, use)  # noqa: E731
+        crew = partial(ShardedAggregator, driver, start=start, count=count, averaging=Direct())
+        return ReplicaGroupAggregator(driver, [crew(quorum=1, first=i * count) for i in range(3)])
 
 
 @pytest.fixture
@@ -91,8 +91,8 @@ class Checked(Reducing):
 
     def reducers(self, driver, count):
         use = {"use": Reducer, "rule": mean, "quorum": 1}
-        start = lambda name: self.host.start(name, "reducer", CheckedReducer, use)  # noqa: E731
-        return CheckedReducers(driver, start=start, copies=count)
+        start = lambda name: self.host.start(name, "reducer", ReplicaReducer, use)  # noqa: E731
+        return ReplicatedAggregator(driver, start=start, copies=count)
 
 
 def test_from_a_checkpoint_each_gets_the_memory_that_most_of_them_had(tmp_path):

@@ -18,14 +18,14 @@ def test_every_shard_sees_every_box_and_equally_often():
 
 def test_a_learner_takes_every_part_in_turn():
     names = ["c", "a", "b"]
-    taken = [partition.parts_to_learners(step, names, 3) for step in range(3)]
+    taken = [partition.assign_micro_batches(step, names, 3) for step in range(3)]
     assert all(sorted(parts.values()) == [0, 1, 2] for parts in taken)
     assert {parts["b"] for parts in taken} == {0, 1, 2}
 
 
 def test_with_a_learner_missing_the_parts_take_turns_to_wait():
     left_out = {
-        ({0, 1, 2} - set(partition.parts_to_learners(step, ["a", "b"], 3).values())).pop()
+        ({0, 1, 2} - set(partition.assign_micro_batches(step, ["a", "b"], 3).values())).pop()
         for step in range(3)
     }
     assert left_out == {0, 1, 2}
@@ -38,7 +38,7 @@ def test_one_iteration_of_every_few_is_held_out():
 
 def test_iterations_that_come_again_stay_held_out_or_not():
     """The simulation died after 50 iterations, and began again with other numbers in between."""
-    held_out = partition.HeldOut(5)
+    held_out = partition.HeldOutSelector(5)
     first = {number: held_out.choose(number) for number in range(0, 100, 2)}
     assert sum(first.values()) == 10
     again = {number: held_out.choose(number) for number in range(100)}
@@ -47,7 +47,7 @@ def test_iterations_that_come_again_stay_held_out_or_not():
 
 
 def test_a_resumed_run_holds_out_what_it_had():
-    held_out, resumed = partition.HeldOut(5), partition.HeldOut(5)
+    held_out, resumed = partition.HeldOutSelector(5), partition.HeldOutSelector(5)
     chosen = [held_out.choose(number) for number in range(33)]
     resumed.load_state(held_out.state(ahead=3))
     assert [resumed.choose(number) for number in range(30, 33)] == chosen[30:]

@@ -52,7 +52,7 @@ def test_the_density_and_plasma_frequency_of_picongpus_run_are_those_of_its_conf
     density = diagnostics.density(frames, series, "e")
     assert density.shape == (48, 40)
     assert density.mean() == pytest.approx(1e25, rel=1e-6)
-    assert diagnostics.lightest(frames, series) == "e"
+    assert diagnostics.lightest_species(frames, series) == "e"
     expected = units.plasma_frequency(1e25)
     assert diagnostics.plasma_frequency(frames, series) == pytest.approx(expected, rel=1e-6)
 
@@ -69,7 +69,7 @@ def test_momenta_and_places_come_in_units_of_mass_and_cells(cold):
     _, frames, series = cold
     u = diagnostics.momentum(frames[1], series, "i")
     assert np.abs(u[0]) == pytest.approx(math.sqrt(1.021**2 - 1), rel=1e-6)
-    x, y = diagnostics.places(frames[1], "i")
+    x, y = diagnostics.grid_positions(frames[1], "i")
     assert 0 <= x.min() < x.max() < 16
     assert 16 <= y.min() < y.max() < 32
 

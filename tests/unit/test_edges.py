@@ -10,7 +10,7 @@ from producers.simulation import fill
 from producers.solver import pic
 from producers.solver.layout import DOWN, GUARD, UP
 from workflow.errors import DataError
-from workflow.utils.tcp import Kind
+from workflow.utils.tcp import MessageKind
 
 
 class NoWire:
@@ -57,7 +57,7 @@ def halves():
 
 def edges(view):
     slabs, own = view
-    found = halo.edges(slabs, own, below=NoWire(), above=NoWire())
+    found = halo.slab_boundaries(slabs, own, below=NoWire(), above=NoWire())
     assert sorted(found) == [own.start, own.stop - 1]
     (down,), (up,) = found[own.start], found[own.stop - 1]
     return down, up
@@ -73,12 +73,12 @@ def cross(views, kind):
 def test_two_hosts_make_the_very_step_that_one_makes(halves):
     whole = started(plasma())
     pic.step(whole)
-    cross(halves, Kind.MOVERS)
+    cross(halves, MessageKind.MOVERS)
     for slabs, own in halves:
         assert sum(int(p.gone.sum()) for i in own for p in slabs[i].particles) > 10
         for index in own:
-            pic.meet(slabs[index], slabs)
-    cross(halves, Kind.FIELD)
+            pic.exchange_boundaries(slabs[index], slabs)
+    cross(halves, MessageKind.FIELD)
     for slabs, own in halves:
         for index in own:
             pic.finish(slabs[index], slabs)
@@ -96,14 +96,14 @@ def test_a_message_is_as_small_as_what_is_read(halves):
     movers = sum(int(p.gone[UP]) for p in up.own.particles)
     assert movers > 3
     rows = 3 * GUARD * columns * 4
-    assert len(up.pack(Kind.FIELD)) == rows
-    assert len(up.pack(Kind.MOVERS)) == rows + 2 * 8 + movers * (4 + 4 * up.own.plasma.width)
-    assert len(up.pack(Kind.MOVERS)) <= up.limit()
+    assert len(up.pack(MessageKind.FIELD)) == rows
+    assert len(up.pack(MessageKind.MOVERS)) == rows + 2 * 8 + movers * (4 + 4 * up.own.plasma.width)
+    assert len(up.pack(MessageKind.MOVERS)) <= up.limit()
 
 
 def test_a_message_that_is_too_long_or_too_short_is_refused(halves):
     down, up = edges(halves[1])[0], edges(halves[0])[1]
-    for kind in (Kind.MOVERS, Kind.FIELD):
+    for kind in (MessageKind.MOVERS, MessageKind.FIELD):
         payload = bytearray(up.pack(kind))
         for wrong in (payload[:-4], payload + b"four", payload[:4], b""):
             with pytest.raises(DataError, match=r"wanted .* bytes"):
@@ -113,10 +113,10 @@ def test_a_message_that_is_too_long_or_too_short_is_refused(halves):
 @pytest.mark.parametrize("n", [-1, 10**9])
 def test_more_movers_than_there_is_room_for_are_refused(halves, n):
     down, up = edges(halves[1])[0], edges(halves[0])[1]
-    payload = bytearray(up.pack(Kind.MOVERS))
+    payload = bytearray(up.pack(MessageKind.MOVERS))
     payload[:8] = np.int64(n).tobytes()
     with pytest.raises(DataError, match=f"host 1: wanted at most .* movers, got {n}"):
-        down.unpack(Kind.MOVERS, payload)
+        down.unpack(MessageKind.MOVERS, payload)
 
 
 @pytest.mark.parametrize("cell", [-1, 16 * 6])
@@ -124,12 +124,12 @@ def test_a_mover_to_no_cell_of_ours_is_refused(halves, cell):
     down, up = edges(halves[1])[0], edges(halves[0])[1]
     up.own.particles[0].targets[UP, 0] = cell
     with pytest.raises(DataError, match="host 1: wanted movers to cells 0 to 95"):
-        down.unpack(Kind.MOVERS, bytearray(up.pack(Kind.MOVERS)))
+        down.unpack(MessageKind.MOVERS, bytearray(up.pack(MessageKind.MOVERS)))
 
 
 def test_one_slab_has_both_edges_of_its_host():
     slabs = empty(plasma(ranks=2))
-    (both,) = halo.edges(slabs, range(1, 2), below=NoWire(), above=NoWire()).values()
+    (both,) = halo.slab_boundaries(slabs, range(1, 2), below=NoWire(), above=NoWire()).values()
     assert [(edge.own.index, edge.other.index, edge.way) for edge in both] == [
         (1, 0, DOWN),
         (1, 0, UP),
@@ -138,7 +138,7 @@ def test_one_slab_has_both_edges_of_its_host():
 
 @pytest.mark.parametrize(("count", "ranks"), [(1, 1), (2, 4), (3, 4), (5, 7), (7, 7)])
 def test_every_rank_has_one_host_and_no_host_is_idle(count, ranks):
-    shares = [hosts.share(host, count, ranks) for host in range(count)]
+    shares = [hosts.host_ranks(host, count, ranks) for host in range(count)]
     assert [rank for share in shares for rank in share] == list(range(ranks))
     sizes = [len(share) for share in shares]
     assert min(sizes) >= 1

@@ -6,17 +6,22 @@ import torch
 
 from learners.autoencoder import PointCloudVAE
 from learners.evaluation import metrics
-from learners.evaluation.baselines import Known, Linear, Nearest, RegionMean
-from learners.evaluation.evaluator import Judgement, by_region, by_time, markdown
-from learners.evaluation.predictors import Scale, Trained
+from learners.evaluation.baselines import (
+    NearestSampleBaseline,
+    RegionMeanBaseline,
+    RidgeBaseline,
+    TrainingSet,
+)
+from learners.evaluation.evaluator import Evaluation, by_region, by_time, markdown
+from learners.evaluation.predictors import ModelPredictor, Scaler
 from learners.evaluation.regions import regions
 from learners.inversion import SpectrumInversion
-from learners.snapshots import weights_of
+from learners.snapshots import copy_weights
 from workflow.errors import ConfigError
 from workflow.types import Box, Sample
 
 ROWS = 8
-UNSCALED = Scale(normaliser=None, moments={})
+UNSCALED = Scaler(normaliser=None, moments={})
 
 
 def sample(cloud, *, row=0, rows=ROWS, iteration=0, **spectra):
@@ -67,9 +72,9 @@ def test_chamfer_counts_both_ways():
 
 def test_direction_counts_every_draw_and_no_box_at_rest():
     clouds = np.stack([cloud_at(v) for v in (0.2, 0.1, -0.2, 0.3)])
-    assert metrics.direction_right(clouds, cloud_at(0.2)) == 0.75
+    assert metrics.direction_accuracy(clouds, cloud_at(0.2)) == 0.75
     assert np.isnan(
-        metrics.direction_right(clouds, np.concatenate([cloud_at(0.2), cloud_at(-0.2)]))
+        metrics.direction_accuracy(clouds, np.concatenate([cloud_at(0.2), cloud_at(-0.2)]))
     )
 
 
@@ -83,18 +88,18 @@ def test_a_perfect_posterior_covers_as_often_as_it_says(draws):
     found = []
     for _ in range(2000):
         clouds = rng.normal(size=(draws + 1, 5, 3)) + rng.normal(size=(draws + 1, 1, 3))
-        found.append(metrics.covered(clouds[1:], clouds[0]))
-    assert np.mean(found) == pytest.approx(metrics.nominal(draws), abs=0.015)
-    assert metrics.nominal(draws) == pytest.approx(0.8, abs=0.01)
+        found.append(metrics.coverage(clouds[1:], clouds[0]))
+    assert np.mean(found) == pytest.approx(metrics.nominal_coverage(draws), abs=0.015)
+    assert metrics.nominal_coverage(draws) == pytest.approx(0.8, abs=0.01)
 
 
 def test_a_posterior_that_is_too_sure_does_not_cover():
     truth = cloud_at(0.2)
     sure = np.stack([cloud_at(0.1, seed=i) for i in range(19)])
     vague = np.stack([cloud_at(0.2 + 0.01 * (i - 9), seed=i) for i in range(19)])
-    assert metrics.covered(sure, truth) < 0.9
-    assert metrics.width(sure) < 0.001 < 0.1 < metrics.width(vague) < 0.18
-    assert np.isnan(metrics.covered(sure[:1], truth))
+    assert metrics.coverage(sure, truth) < 0.9
+    assert metrics.interval_width(sure) < 0.001 < 0.1 < metrics.interval_width(vague) < 0.18
+    assert np.isnan(metrics.coverage(sure[:1], truth))
 
 
 # ---------------------------------------------------------------- regions
@@ -139,12 +144,12 @@ def training(rows=60, seed=0):
 
 
 def test_baselines_say_what_they_must():
-    known = Known(training(), UNSCALED, cloud="particles", spectra=("light",))
+    known = TrainingSet(training(), UNSCALED, cloud="particles", spectra=("light",))
     seen, unseen = known.samples[7], sample(cloud_at(0.5, seed=99), light=[1.0, 0.0])
-    guess = Nearest(known).guess(seen, "")
+    guess = NearestSampleBaseline(known).guess(seen, "")
     np.testing.assert_array_equal(guess.clouds[0], seen.arrays["particles"])
     np.testing.assert_array_equal(guess.spectra["light"], seen.arrays["light"])
-    guess = Linear(known, seed=0).guess(unseen, "")
+    guess = RidgeBaseline(known, seed=0).guess(unseen, "")
     assert guess.clouds[0][:, 0].mean() == pytest.approx(0.5, abs=0.02)
     assert guess.clouds[0].std(axis=0) == pytest.approx([0.001] * 3, abs=5e-4)
     assert guess.spectra["light"] == pytest.approx([1.0, 0.0], abs=0.05)
@@ -154,7 +159,7 @@ def test_the_mean_of_a_region_is_of_that_region():
     samples = [*flow([0.2, 0.4]), *flow([0.6], seed=5)]
     names = {s.key: "a" if s.box.index == 0 else "b" for s in samples}
     samples = [sample(s.arrays["particles"], row=s.box.index, light=[s.box.index]) for s in samples]
-    mean = RegionMean(samples, names, cloud="particles", spectra=("light",), seed=0)
+    mean = RegionMeanBaseline(samples, names, cloud="particles", spectra=("light",), seed=0)
     assert mean.guess(samples[0], "b").clouds[0][:, 0].mean() == pytest.approx(0.4, abs=0.001)
     assert mean.guess(samples[0], "b").spectra["light"] == 1.0
     assert mean.guess(samples[0], "elsewhere").clouds is None
@@ -168,8 +173,8 @@ SMALL = PointCloudVAE(features=3, encoder=(8,), latent=4, decoder=(8,), points=1
 def judged(model, samples, **more):
     with torch.random.fork_rng(devices=[]):
         torch.manual_seed(0)
-        state = weights_of(model.build())
-    found = Judgement(
+        state = copy_weights(model.build())
+    found = Evaluation(
         samples, model=model, state=state, normaliser=None, moments={}, draws=9, seed=0, **more
     )
     found.go(lambda done: None)
@@ -212,4 +217,4 @@ def test_a_model_that_answers_nothing_is_refused():
             return {"particles": (None, 3)}
 
     with pytest.raises(ConfigError, match="Mute"):
-        Trained(Mute(), {}, UNSCALED, draws=1, seed=0)
+        ModelPredictor(Mute(), {}, UNSCALED, draws=1, seed=0)

@@ -5,8 +5,8 @@ import subprocess
 
 import pytest
 
-from workflow.config.schema import Fault
-from workflow.runtime.faults import Faults
+from workflow.config.schema import FaultConfig
+from workflow.runtime.faults import FaultInjector
 from workflow.state.journal import Journal, read_journal
 
 
@@ -20,7 +20,7 @@ def sleeper():
 def strike(tmp_path, pids, *planned, steps=5):
     """The journal after one turn at `steps`, and the end."""
     with Journal(tmp_path / "run.jsonl", source="run") as journal:
-        faults = Faults([Fault(**fault) for fault in planned], journal, pids.get)
+        faults = FaultInjector([FaultConfig(**fault) for fault in planned], journal, pids.get)
         faults.turn(steps)
         faults.close()
     return [(e["event"], e["node"], e.get("why")) for e in read_journal(tmp_path)]

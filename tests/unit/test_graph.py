@@ -6,8 +6,8 @@ import pytest
 
 from tests.fake_clock import FakeClock
 from workflow.errors import BillowError, CheckpointError, NodeLost
-from workflow.runtime.dispatcher import Inbox, Restarts, if_dead
-from workflow.runtime.executor import InlineHost, Joined, Many, arrange, flatten
+from workflow.runtime.dispatcher import Dispatcher, RestartBudget, on_actor_lost
+from workflow.runtime.executor import ConcatRefs, InlineExecutor, RefList, flatten, unflatten
 from workflow.runtime.ray_executor import _Actor
 
 
@@ -57,7 +57,7 @@ class Counter:
 
 @pytest.fixture
 def host():
-    return InlineHost()
+    return InlineExecutor()
 
 
 def start(host, value=0):
@@ -70,7 +70,7 @@ def test_a_call_gives_its_receipt_and_leaves_payloads_for_later_calls(host):
     node = start(host)
     call = host.call(node, "split", payloads=2)
     assert host.result(call) == "receipt"
-    listed = host.call(node, "add_all", Joined(list(call.payloads)), 10)
+    listed = host.call(node, "add_all", ConcatRefs(list(call.payloads)), 10)
     assert host.result(listed) == 16
 
 
@@ -84,8 +84,8 @@ def test_what_is_gathered_has_its_payloads_beside_it(host):
 
 
 def test_list_arguments_survive_the_journey():
-    arguments = (1, Many([2, 3]), Joined([[4], [], [5, 6]]), Many([]), "x")
-    assert arrange(*flatten(arguments)) == [1, [2, 3], [4, 5, 6], [], "x"]
+    arguments = (1, RefList([2, 3]), ConcatRefs([[4], [], [5, 6]]), RefList([]), "x")
+    assert unflatten(*flatten(arguments)) == [1, [2, 3], [4, 5, 6], [], "x"]
 
 
 def test_a_failed_call_fails_the_calls_that_use_its_payload(host):
@@ -106,7 +106,7 @@ def test_a_node_taken_down_is_lost_and_another_is_not(host):
 
 
 def test_the_inbox_gives_each_answer_to_who_expects_it(host):
-    inbox, node, got, lost = Inbox(host), start(host), [], []
+    inbox, node, got, lost = Dispatcher(host), start(host), [], []
     inbox.expect(host.call(node, "add", 1), got.append, fatal)
     inbox.expect(host.call(node, "fail"), got.append, lost.append)
     inbox.turn(0.0)
@@ -116,7 +116,7 @@ def test_the_inbox_gives_each_answer_to_who_expects_it(host):
 
 
 def test_a_forgotten_call_is_dealt_to_nobody(host):
-    inbox, node, got = Inbox(host), start(host), []
+    inbox, node, got = Dispatcher(host), start(host), []
     call = inbox.expect(host.call(node, "add", 1), got.append, fatal)
     inbox.forget(call)
     inbox.turn(0.0)
@@ -124,7 +124,7 @@ def test_a_forgotten_call_is_dealt_to_nobody(host):
 
 
 def test_an_answer_may_make_a_later_one_of_no_interest(host):
-    inbox, node, got = Inbox(host), start(host), []
+    inbox, node, got = Dispatcher(host), start(host), []
     second = host.call(node, "add", 2)
     inbox.expect(host.call(node, "add", 1), lambda _: inbox.forget(second), fatal)
     inbox.expect(second, got.append, fatal)
@@ -133,7 +133,7 @@ def test_an_answer_may_make_a_later_one_of_no_interest(host):
 
 
 def test_an_error_nobody_handles_ends_the_run(host):
-    inbox, node = Inbox(host), start(host)
+    inbox, node = Dispatcher(host), start(host)
     inbox.expect(host.call(node, "fail"), print, fatal)
     with pytest.raises(BillowError, match="on purpose"):
         inbox.turn(0.0)
@@ -141,7 +141,7 @@ def test_an_error_nobody_handles_ends_the_run(host):
 
 def test_who_cannot_do_what_any_node_can_ends_the_run_unless_it_died():
     lost = []
-    failed = if_dead(lost.append)
+    failed = on_actor_lost(lost.append)
     failed(NodeLost("gone"))
     assert len(lost) == 1
     with pytest.raises(CheckpointError):
@@ -149,7 +149,7 @@ def test_who_cannot_do_what_any_node_can_ends_the_run_unless_it_died():
 
 
 def test_restarts_are_counted_by_node_and_limited():
-    restarts = Restarts(limit=2)
+    restarts = RestartBudget(limit=2)
     restarts.note("a", "x")
     restarts.note("b", "x")
     assert restarts.by_node == {"a": 1, "b": 1}

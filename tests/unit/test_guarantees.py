@@ -8,13 +8,13 @@ import pytest
 from learners.attacks import Constant, GaussianNoise, SignFlip
 from learners.collusion import (
     ALittleIsEnough,
-    Away,
+    AttackDirection,
     InnerProduct,
     Mimic,
     Worst,
-    attacked,
-    highest,
+    apply_attack,
     largest_z,
+    most_harmful_scale,
 )
 from learners.reducers import (
     Krum,
@@ -40,8 +40,8 @@ ATTACKS = [
     ALittleIsEnough(z=1.5),
     InnerProduct(scale=0.5),
     Mimic(),
-    Worst(away=Away.SPREAD),
-    Worst(away=Away.MEAN),
+    Worst(away=AttackDirection.SPREAD),
+    Worst(away=AttackDirection.MEAN),
 ]
 
 
@@ -98,7 +98,7 @@ def test_no_lie_breaks_the_promise(attack, k, liars):
         for rule in rules(liars):
             rng = np.random.default_rng(seed)
             good = honest(k - liars, d, seed=seed)
-            x = attacked(attack, good, liars=liars, rule=rule, step=0, rng=rng)
+            x = apply_attack(attack, good, liars=liars, rule=rule, step=0, rng=rng)
             assert x.shape == (k, d)
             error, spread = error_and_spread(rule, x, liars)
             assert error <= rule.kappa(k, liars) * spread * (1 + 1e-5), rule
@@ -143,14 +143,14 @@ def test_the_worst_lie_does_no_less_harm_than_the_plain_one():
     good = honest(12, 300)
     for rule in (median, TrimmedMean(trim=3), Krum(liars=3)):
         harm = {}
-        for attack in (ALittleIsEnough(), Worst(away=Away.SPREAD)):
+        for attack in (ALittleIsEnough(), Worst(away=AttackDirection.SPREAD)):
             rng = np.random.default_rng(0)
-            x = attacked(attack, good, liars=3, rule=rule, step=0, rng=rng)
+            x = apply_attack(attack, good, liars=3, rule=rule, step=0, rng=rng)
             harm[type(attack)] = error_and_spread(rule, x, 3)[0]
         assert harm[Worst] >= harm[ALittleIsEnough]
 
 
 def test_the_search_finds_a_peak_on_either_side_of_one():
     for peak in (0.3, 1.0, 7.0, 300.0):
-        found = highest(lambda length, peak=peak: -abs(np.log(length / peak)), tries=30)
+        found = most_harmful_scale(lambda length, peak=peak: -abs(np.log(length / peak)), tries=30)
         assert found == pytest.approx(peak, rel=0.1)

@@ -2,7 +2,7 @@
 
 from transforms.spectrum import LogSpectrum
 from workflow.errors import StreamBroken
-from workflow.ingest.secondary_actor import Handout
+from workflow.ingest.secondary_actor import SecondaryStreamActor
 from workflow.streams.contact import Contact
 from workflow.types import Box, Dropped, StreamState
 
@@ -43,7 +43,7 @@ class Breaks:
 
 def test_boxes_of_an_iteration_that_broke_while_it_was_copied_are_dropped_with_the_reason():
     chain = [LogSpectrum(frequencies=4)]
-    node = Handout(name="p", make_reader=lambda *_: Breaks(), chain=chain, window=2)
+    node = SecondaryStreamActor(name="p", make_reader=lambda *_: Breaks(), chain=chain, window=2)
     node.open("radiation", Contact(path="memory"))
     assert node.look(False)["iteration"] == 30
     node.look(True)  # the main stream has yet to come to it: it is copied out

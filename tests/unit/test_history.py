@@ -76,9 +76,9 @@ def test_a_run_learns_how_particles_move_from_the_light_of_the_last_steps(run_sm
     summary = finished.summary
     assert summary["status"] == "ended", finished.explain()
     assert summary["loss_last"] < summary["loss_first"]
-    trained, screen = evaluate.find(finished.folder), Progress(plain=True)
-    twice = evaluate.samples_of([finished.folder], trained, screen, seeds=(1, 2))
-    (once,) = evaluate.samples_of([finished.folder], trained, screen, seeds=(1,))
+    trained, screen = evaluate.find_trained_run(finished.folder), Progress(plain=True)
+    twice = evaluate.make_samples([finished.folder], trained, screen, seeds=(1, 2))
+    (once,) = evaluate.make_samples([finished.folder], trained, screen, seeds=(1,))
     for one, other, alone in zip(*twice, once, strict=True):
         np.testing.assert_array_equal(one.arrays["history"], alone.arrays["history"])
         np.testing.assert_array_equal(one.arrays["history"], other.arrays["history"])

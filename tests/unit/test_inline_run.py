@@ -10,7 +10,7 @@ import pytest
 from producers.khi import KelvinHelmholtz
 from producers.settings import Start
 from workflow.errors import ConfigError
-from workflow.state.ledger import Fate
+from workflow.state.ledger import BoxOutcome
 from workflow.types import Box, Key
 
 
@@ -254,7 +254,7 @@ def test_boxes_that_were_dealt_when_the_run_was_stopped_are_counted_unread(run_s
             under_way.deal({**seen, "offers": ()}, {"transform-0": None})
 
     stopped = run_small("limits.max_steps=2", inline=True, on_turn=deal)
-    assert stopped.run.ledger.entries[key].fates[0][0] is Fate.UNREAD
+    assert stopped.run.ledger.entries[key].fates[0][0] is BoxOutcome.UNREAD
     assert stopped.summary["ledger_closed"], stopped.explain()
 
 

@@ -13,7 +13,7 @@ from learners.autoencoder import PointCloudVAE
 from learners.coupling import CouplingNetwork
 from learners.flows import Conditional, Joint
 from learners.inversion import SpectrumInversion
-from learners.learner import Learner
+from learners.learner import TorchLearner
 from learners.losses import mmd
 from learners.optimizers import Adam
 from workflow import plugins
@@ -193,7 +193,8 @@ def test_learners_agree_bit_for_bit(model):
         digest="",
     )
     made = [
-        Learner(name=f"learner-{i}", model=model, optimizer=Adam(lr=1e-3), seed=1) for i in range(2)
+        TorchLearner(name=f"learner-{i}", model=model, optimizer=Adam(lr=1e-3), seed=1)
+        for i in range(2)
     ]
     assert made[0].gradient(batch)[1].digest == made[1].gradient(batch)[1].digest
 

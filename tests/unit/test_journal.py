@@ -18,7 +18,7 @@ import pytest
 
 from workflow.errors import DataError
 from workflow.state.journal import Journal, encode, number, read_journal
-from workflow.state.journal_reader import Tail, tail
+from workflow.state.journal_reader import JournalTail, tail
 from workflow.types import Key, StreamState
 
 
@@ -299,7 +299,7 @@ def test_a_follower_waits_for_the_rest_of_a_line(tmp_path):
     file = tmp_path / "x.jsonl"
     line = encode({"t": 1.0, "source": "o", "event": "c/d"})
     file.write_bytes(line[:20])
-    follower = Tail(tmp_path)
+    follower = JournalTail(tmp_path)
     assert follower.new() == []
     with file.open("ab") as more:
         more.write(line[20:])
@@ -309,7 +309,7 @@ def test_a_follower_waits_for_the_rest_of_a_line(tmp_path):
 def test_a_follower_counts_broken_lines_and_goes_on(tmp_path):
     good = encode({"t": 1.0, "source": "o", "event": "c/d"})
     (tmp_path / "x.jsonl").write_bytes(good + b"{broken\n" + good)
-    follower = Tail(tmp_path)
+    follower = JournalTail(tmp_path)
     assert len(follower.new()) == 2
     assert follower.broken == 1
 

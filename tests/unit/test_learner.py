@@ -10,8 +10,8 @@ import torch
 
 from learners.attacks import NotANumber, OldWeights, SignFlip, WrongPairs
 from learners.autoencoder import PointCloudVAE
-from learners.learner import Learner
-from learners.optimizers import SGD, Adam, clipped
+from learners.learner import TorchLearner
+from learners.optimizers import SGD, Adam, clip_by_norm
 from workflow.digests import digest_of
 from workflow.errors import CheckpointError, ConfigError, DataError
 from workflow.protocols import Learner as LearnerSeam
@@ -27,7 +27,7 @@ OPTIMIZERS = [
 
 
 def learner(name="learner-0", *, model=MODEL, optimizer=OPTIMIZERS[0], seed=1, **kwargs):
-    return Learner(name=name, model=model, optimizer=optimizer, seed=seed, **kwargs)
+    return TorchLearner(name=name, model=model, optimizer=optimizer, seed=seed, **kwargs)
 
 
 def batch(step=0, *, seed=None, rows=4, points=32, scale=1.0):
@@ -202,13 +202,13 @@ def test_an_update_that_does_not_fit_is_refused_and_nothing_changes(fault):
 
 def test_clipping_shortens_and_does_not_hide_nan():
     long = torch.tensor([3.0, 4.0])
-    assert torch.allclose(clipped(long, 1.0), torch.tensor([0.6, 0.8]))
-    assert torch.equal(clipped(long, 5.0), long)
-    assert torch.equal(clipped(long, None), long)
+    assert torch.allclose(clip_by_norm(long, 1.0), torch.tensor([0.6, 0.8]))
+    assert torch.equal(clip_by_norm(long, 5.0), long)
+    assert torch.equal(clip_by_norm(long, None), long)
     for bad in (float("nan"), float("inf")):
-        assert torch.isnan(clipped(torch.tensor([1.0, bad]), 1.0)).all()
+        assert torch.isnan(clip_by_norm(torch.tensor([1.0, bad]), 1.0)).all()
     huge = torch.tensor([3e38, 3e38])  # its norm overflows float32
-    assert torch.allclose(clipped(huge, 1.0), torch.full((2,), 0.5**0.5))
+    assert torch.allclose(clip_by_norm(huge, 1.0), torch.full((2,), 0.5**0.5))
 
 
 def test_a_clipped_update_moves_the_weights_by_no_more():

@@ -2,7 +2,7 @@
 
 import pytest
 
-from workflow.state.ledger import Fate, Ledger
+from workflow.state.ledger import BoxOutcome, Ledger
 from workflow.types import Key
 
 
@@ -19,8 +19,8 @@ def test_a_ledger_of_all_fates_closes():
     for i in (2, 3, 4):
         ledger.transformed(key(i))
     ledger.trained([key(2)], [])
-    ledger.end(key(3), Fate.HELD_OUT)
-    ledger.end(key(5), Fate.DROPPED, by="subsample", why="short box")
+    ledger.end(key(3), BoxOutcome.HELD_OUT)
+    ledger.end(key(5), BoxOutcome.DROPPED, by="subsample", why="short box")
     ledger.settle(default_why="the producer died before it was read")
     balance = ledger.balance()
     assert balance.closed, balance.open
@@ -58,7 +58,7 @@ def test_a_received_box_without_an_end_keeps_the_ledger_open():
     assert ledger.balance().open == ("s iteration 4 box 2: has no end",)
 
 
-@pytest.mark.parametrize("fate", [Fate.HELD_OUT, Fate.UNTRAINED])
+@pytest.mark.parametrize("fate", [BoxOutcome.HELD_OUT, BoxOutcome.UNTRAINED])
 def test_two_ends_keep_the_ledger_open(fate):
     ledger = Ledger()
     ledger.received(key(1))
@@ -71,7 +71,7 @@ def test_two_ends_keep_the_ledger_open(fate):
 def test_an_end_that_contradicts_the_way_keeps_the_ledger_open():
     ledger = Ledger()
     ledger.received(key(1))
-    ledger.end(key(1), Fate.HELD_OUT)  # never transformed into a sample
+    ledger.end(key(1), BoxOutcome.HELD_OUT)  # never transformed into a sample
     ledger.transformed(key(2))
     ledger.trained([key(2)], [])  # never received
     assert len(ledger.balance().open) == 2
@@ -92,7 +92,7 @@ def test_a_sample_that_left_replay_after_it_was_trained_on_stays_trained():
 def test_streams_of_two_epochs_are_counted_apart():
     ledger = Ledger()
     ledger.received(key(5, stream="s#2"))
-    ledger.end(key(5, stream="s#2"), Fate.DROPPED, by="x", why="y")
+    ledger.end(key(5, stream="s#2"), BoxOutcome.DROPPED, by="x", why="y")
     ledger.produced(key(3, stream="s"))
     ledger.settle(default_why="the producer died")
     assert ledger.balance().fates["lost"] == 1  # not before_join: that is of another stream
@@ -104,7 +104,7 @@ def test_a_gap_in_the_stream_and_what_came_after_the_last_reader_are_told_apart(
         ledger.produced(key(i))
     for i in (0, 3):
         ledger.received(key(i))
-        ledger.end(key(i), Fate.DROPPED, by="x", why="y")
+        ledger.end(key(i), BoxOutcome.DROPPED, by="x", why="y")
     ledger.settle(default_why="the producer died")
     reasons = ledger.balance().reasons
     assert reasons["lost: stream: its queue dropped it, or no reader was there"] == 2

@@ -6,7 +6,7 @@ import pytest
 import torch
 from numpy.polynomial.legendre import legval
 
-from learners.legendre import LegendreMemory, system
+from learners.legendre import LegendreMemory, state_matrices
 from learners.temporal import CloudFromHistory
 from workflow.errors import ConfigError
 
@@ -17,7 +17,7 @@ def signal(rows=3, steps=40, features=2):
 
 def step_by_step(given, order, window):
     """m(t) = A m(t - 1) + B u(t), for each feature: (rows, steps, features, order)."""
-    a, b = (part.float() for part in system(order, window))
+    a, b = (part.float() for part in state_matrices(order, window))
     states = [torch.zeros(*given[:, 0].shape, order)]
     for newest in given.unbind(1):
         states.append(states[-1] @ a.T + newest[..., None] * b)

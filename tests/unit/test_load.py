@@ -12,9 +12,9 @@ import pytest
 
 import workflow
 from workflow.errors import DataError
-from workflow.monitor.run_data import Columns
+from workflow.monitor.run_data import TableBuilder
 from workflow.state.journal import RESUME, Journal, read_journal
-from workflow.state.journal_reader import events_of
+from workflow.state.journal_reader import iter_events
 
 WRITER = """
 import itertools, sys
@@ -71,7 +71,7 @@ def test_a_column_is_the_same_in_one_batch_and_in_many():
     for chosen in (events, events[:4], events[:1] * 3, events[4:5] * 2, events[6:8], events[8:9]):
         tables = []
         for size in (1, 2, len(chosen)):
-            columns = Columns("x/y", {})
+            columns = TableBuilder("x/y", {})
             for first in range(0, len(chosen), size):
                 columns.add(chosen[first : first + size])
             tables.append(columns.table(0.0))
@@ -159,7 +159,7 @@ def test_what_a_resumed_run_did_again_is_there_once(journal, tmp_path):
     journal.write(RESUME, since=sizes[3], after=-1, stream="khi")
     for step in range(3, 8):
         journal.write("learner/loss", step=step, value=2.0)
-    assert list(events_of(tmp_path)) == list(read_journal(tmp_path))
+    assert list(iter_events(tmp_path)) == list(read_journal(tmp_path))
     loss = workflow.load_run(tmp_path).learner.loss
     assert loss.step.tolist() == list(range(8))
     assert loss.value.tolist() == [1.0] * 3 + [2.0] * 5

@@ -7,7 +7,7 @@ tests/chaos/test_lost_machine.py.
 import pytest
 
 from workflow.errors import PayloadLost
-from workflow.runtime.executor import InlineHost, flatten
+from workflow.runtime.executor import InlineExecutor, flatten
 
 SHORT = "source.producer.last_step=40"
 SPARSE = "reducer.compression={use: 'learners.reducers.compression:HardThreshold', density: 0.1}"
@@ -17,7 +17,7 @@ def is_plain(argument):
     return argument is None or isinstance(argument, int | str | dict)
 
 
-class Leaky(InlineHost):
+class Leaky(InlineExecutor):
     """Loses the first payload of the so-manyth call of a `method`."""
 
     method, number = "", 0
@@ -57,7 +57,7 @@ def leaky(run_small, monkeypatch):
     """Run the small workflow, and lose something on the way."""
 
     def run(*overrides, method, number=4, host=Leaky):
-        monkeypatch.setattr("workflow.driver.run.InlineHost", host)
+        monkeypatch.setattr("workflow.driver.run.InlineExecutor", host)
         monkeypatch.setattr(Leaky, "method", method)
         monkeypatch.setattr(Leaky, "number", number)
         finished = run_small(SHORT, *overrides, inline=True)

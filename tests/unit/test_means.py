@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 from learners.reducers import mean, means, rules
-from learners.reducers.angles import products
+from learners.reducers.angles import gram_matrix
 
 
 def offers(count, size, scale=1.0):
@@ -23,7 +23,9 @@ def test_the_compiled_way_makes_the_same_mean_and_products(monkeypatch, count, s
     together, whole = means.mean_with_products(given)
     assert together.tobytes() == apart.tobytes() == mean(np.stack(given)).tobytes()
     np.testing.assert_allclose(whole, gram, rtol=1e-4, atol=1e-4 * np.diag(gram).max())
-    np.testing.assert_allclose(whole, products([*given, apart]), rtol=1e-4, atol=1e-4 * gram.max())
+    np.testing.assert_allclose(
+        whole, gram_matrix([*given, apart]), rtol=1e-4, atol=1e-4 * gram.max()
+    )
 
 
 def test_a_mean_of_negative_zeros_is_zero_whoever_adds_them_up(monkeypatch):

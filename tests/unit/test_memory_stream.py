@@ -7,7 +7,7 @@ import pytest
 import stream_kit as kit
 
 from workflow.errors import StreamError
-from workflow.streams import MemoryStream, Pressure
+from workflow.streams import Backpressure, MemoryStream
 from workflow.types import StreamState
 
 
@@ -16,7 +16,7 @@ def iterations(reader):
 
 
 def test_a_full_stream_says_so_and_does_not_wait():
-    stream = MemoryStream(name="s", pressure=Pressure(queue=2))
+    stream = MemoryStream(name="s", pressure=Backpressure(queue=2))
     reader = stream.reader()
     stream.put(kit.frames(10))
     assert not stream.full()
@@ -45,7 +45,7 @@ def test_a_full_stream_says_so_and_does_not_wait():
 def test_a_reader_that_stands_still_gets_what_it_gets_between_processes(
     tmp_path, on_full, delivered, full
 ):
-    choice = Pressure(on_full=on_full, queue=2, spool=tmp_path / "spool")
+    choice = Backpressure(on_full=on_full, queue=2, spool=tmp_path / "spool")
     stream = MemoryStream(name="s", pressure=choice, series=kit.series())
     reader = stream.reader()
     stream.put(kit.frames(0))
@@ -67,7 +67,7 @@ def test_a_reader_that_stands_still_gets_what_it_gets_between_processes(
 
 
 def test_readers_share_one_queue_so_that_an_iteration_is_for_all_or_for_none():
-    stream = MemoryStream(name="s", pressure=Pressure(on_full="latest"), readers=2)
+    stream = MemoryStream(name="s", pressure=Backpressure(on_full="latest"), readers=2)
     fast, slow = stream.reader("a"), stream.reader("b")
     for iteration in range(4):
         stream.put(kit.frames(iteration))
@@ -81,7 +81,7 @@ def test_readers_share_one_queue_so_that_an_iteration_is_for_all_or_for_none():
 
 
 def test_a_spill_comes_back_bit_equal_and_waits_when_its_disk_share_is_full(tmp_path):
-    choice = Pressure(on_full="spill", queue=1, spill_bytes=6000, spool=tmp_path / "spool")
+    choice = Backpressure(on_full="spill", queue=1, spill_bytes=6000, spool=tmp_path / "spool")
     stream = MemoryStream(name="s", pressure=choice, series=kit.series())
     reader = stream.reader("s")
     put = 0
@@ -98,7 +98,7 @@ def test_a_spill_comes_back_bit_equal_and_waits_when_its_disk_share_is_full(tmp_
 
 
 def test_an_abandoned_queue_is_lost_and_told():
-    stream = MemoryStream(name="s", pressure=Pressure(on_full="drop_newest"))
+    stream = MemoryStream(name="s", pressure=Backpressure(on_full="drop_newest"))
     reader = stream.reader()
     for iteration in range(3):
         stream.put(kit.frames(iteration))
@@ -122,7 +122,7 @@ def test_a_reader_never_sees_the_producers_later_writes():
 
 
 def test_every_awaited_reader_gets_every_iteration_and_a_late_one_what_follows():
-    stream = MemoryStream(name="s", pressure=Pressure(queue=3), readers=2)
+    stream = MemoryStream(name="s", pressure=Backpressure(queue=3), readers=2)
     first = stream.reader("a")
     stream.put(kit.frames(10))
     second = stream.reader("b")
@@ -134,7 +134,7 @@ def test_every_awaited_reader_gets_every_iteration_and_a_late_one_what_follows()
 
 
 def test_a_reader_that_left_holds_nobody_up():
-    stream = MemoryStream(name="s", pressure=Pressure(queue=1), readers=2)
+    stream = MemoryStream(name="s", pressure=Backpressure(queue=1), readers=2)
     gone, here = stream.reader(), stream.reader()
     stream.put(kit.frames(10))
     gone.close()

@@ -8,7 +8,7 @@ import os
 
 import pytest
 
-from workflow.monitor.tensorboard import mirror_or_none, scalars, writer_name
+from workflow.monitor.tensorboard import make_exporter, scalars, writer_name
 
 accumulator = pytest.importorskip("tensorboard.backend.event_processing.event_accumulator")
 
@@ -19,7 +19,7 @@ def event(name, t=1000.0, source="run", **fields):
 
 def mirrored(folder, events):
     """What is on the file system after these events: {writer: {tag: [(step, value, time)]}}."""
-    mirror = mirror_or_none(folder)
+    mirror = make_exporter(folder)
     for e in events:
         mirror.feed(e)
     mirror.close()
@@ -112,7 +112,7 @@ def test_no_name_leads_out_of_the_folder(tmp_path, name):
 
 
 def test_what_is_flushed_can_be_read_while_the_run_goes_on(tmp_path):
-    mirror = mirror_or_none(tmp_path)
+    mirror = make_exporter(tmp_path)
     mirror.feed(event("a/b", step=0, value=1.0))
     mirror.flush()
     reader = accumulator.EventAccumulator(str(tmp_path / "tensorboard" / "run"))
@@ -122,7 +122,7 @@ def test_what_is_flushed_can_be_read_while_the_run_goes_on(tmp_path):
 
 
 def test_in_a_standstill_the_last_curves_are_written_all_the_same(tmp_path, monkeypatch):
-    mirror = mirror_or_none(tmp_path)
+    mirror = make_exporter(tmp_path)
     mirror.feed(event("a/b", step=0, value=1.0))
     monkeypatch.setattr("workflow.monitor.tensorboard.FLUSH_S", 0.0)
     mirror.feed(event("run/heartbeat", pid=1))
@@ -140,13 +140,13 @@ def test_events_without_numbers_leave_no_scalars():
 def test_without_tensorboard_there_is_no_mirror_and_the_log_says_why(tmp_path, monkeypatch, caplog):
     monkeypatch.setattr("workflow.monitor.tensorboard.find_spec", lambda name: None)
     with caplog.at_level(logging.INFO, logger="workflow.monitor.tensorboard"):
-        assert mirror_or_none(tmp_path) is None
+        assert make_exporter(tmp_path) is None
     assert "[tensorboard]" in caplog.text
 
 
 def test_a_mirror_that_cannot_write_is_switched_off_and_says_so(tmp_path, caplog):
     (tmp_path / "tensorboard").write_text("a file where the folder should be")
-    mirror = mirror_or_none(tmp_path)
+    mirror = make_exporter(tmp_path)
     for i in range(3):
         mirror.feed(event("a/b", step=i, value=1.0))
     mirror.close()

@@ -9,7 +9,7 @@ from producers import plots
 from producers.khi import KelvinHelmholtz
 from producers.observer import Observer
 from producers.shear import Perturbation
-from producers.snapshots import Album, Picture
+from producers.snapshots import PlasmaSnapshot, SnapshotBuffer
 from workflow.types import Hosting
 
 SMALL = KelvinHelmholtz(
@@ -31,7 +31,7 @@ def whole():
 
 
 def picture(i):
-    return Picture(iteration=i, time_s=0.0, density=None, bz=np.full((2, 2), float(i)))
+    return PlasmaSnapshot(iteration=i, time_s=0.0, density=None, bz=np.full((2, 2), float(i)))
 
 
 def test_a_row_has_energies_and_waves_under_plain_names(whole):
@@ -86,7 +86,7 @@ def test_a_species_without_a_mass_is_named():
 
 
 def test_an_album_keeps_pictures_evenly_and_the_newest():
-    album = Album(4)
+    album = SnapshotBuffer(4)
     for i in range(23):
         album.add(picture(i))
     assert [p.iteration for p in album.pictures] == [0, 8, 16, 22]
@@ -95,9 +95,9 @@ def test_an_album_keeps_pictures_evenly_and_the_newest():
 
 def test_the_pictures_shown_begin_where_there_is_something_to_see():
     album = [picture(i) for i in (0, 0, 0, 0, 50, 60, 80, 100)]
-    assert [p.iteration for p in plots.instants(album)] == [50, 60, 80, 100]
-    assert [p.iteration for p in plots.instants(album[:3])] == [0, 0, 0]
-    assert len(plots.instants(album[:1])) == 1
+    assert [p.iteration for p in plots.select_snapshots(album)] == [50, 60, 80, 100]
+    assert [p.iteration for p in plots.select_snapshots(album[:3])] == [0, 0, 0]
+    assert len(plots.select_snapshots(album[:1])) == 1
 
 
 @pytest.mark.slow

@@ -9,9 +9,9 @@ import stream_kit as kit
 
 from workflow.errors import ConfigError, DataError
 from workflow.streams.openpmd.iteration import Iteration
-from workflow.streams.openpmd.layout import lay_out, rank_table
-from workflow.streams.openpmd.schema import check_encoding, hosts_of, root_attributes
-from workflow.streams.openpmd.step import Notices, attribute_of, iterations_of
+from workflow.streams.openpmd.layout import build_layout, rank_table
+from workflow.streams.openpmd.schema import check_encoding, parse_rank_table, root_attributes
+from workflow.streams.openpmd.step import StreamWarnings, list_iterations, read_attribute
 from workflow.types import Dropped, Unit
 
 
@@ -58,11 +58,11 @@ class StepInMemory:
 
 def step_of(iteration=10, encoding="variable_based", frames=None, **changes):
     told = replace(kit.series(), **changes)
-    return StepInMemory(lay_out(told, frames or kit.frames(iteration), encoding), encoding)
+    return StepInMemory(build_layout(told, frames or kit.frames(iteration), encoding), encoding)
 
 
 def read(step, hosts=(), fresh=False):
-    ((number, base),) = iterations_of(step, name="s")
+    ((number, base),) = list_iterations(step, name="s")
     return Iteration(
         step,
         stream="s",
@@ -70,7 +70,7 @@ def read(step, hosts=(), fresh=False):
         base=base,
         hosts=hosts,
         on_release=lambda: None,
-        notices=Notices("s"),
+        notices=StreamWarnings("s"),
         fresh=fresh,
     )
 
@@ -90,7 +90,7 @@ def test_a_laid_out_iteration_is_read_back_whole(encoding):
 
 
 def test_names_and_attributes_are_those_of_picongpu():
-    layout = lay_out(kit.series(), kit.frames(10), "group_based")
+    layout = build_layout(kit.series(), kit.frames(10), "group_based")
     assert layout.variables["/data/10/fields/E/x"].shape == (8, 10)  # y, x
     assert layout.variables["/data/10/fields/density"].shape == (8, 10)
     said = layout.attributes
@@ -121,32 +121,32 @@ def test_a_path_stands_at_the_root_only_when_something_lies_there():
 
 
 def test_numbers_are_floats_as_picongpus_where_that_loses_nothing():
-    said = lay_out(kit.series(), kit.frames(10), "group_based").attributes
+    said = build_layout(kit.series(), kit.frames(10), "group_based").attributes
     for name in ("fields/E/timeOffset", "fields/E/x/position", "particles/e/momentum/timeOffset"):
         assert said[f"/data/10/{name}"].dtype == np.float32, name
     odd = replace(kit.series(), mesh_position={"E/x": (0.1, 0.0)})
-    position = lay_out(odd, kit.frames(10), "group_based").attributes[
+    position = build_layout(odd, kit.frames(10), "group_based").attributes[
         "/data/10/fields/E/x/position"
     ]
     assert position.tolist() == [0.1, 0.0]
 
 
 def test_attributes_of_a_species_that_is_absent_do_not_go_out():
-    layout = lay_out(kit.series(), kit.frames(20), "variable_based")
+    layout = build_layout(kit.series(), kit.frames(20), "variable_based")
     assert not [name for name in layout.attributes if "/particles/i" in name]
     assert layout.attributes["/data/snapshot"].tolist() == [20]
 
 
 def test_the_iteration_number_never_comes_from_the_step():
     step = step_of(50)
-    assert iterations_of(step, name="s") == [(50, "/data/")]
+    assert list_iterations(step, name="s") == [(50, "/data/")]
     snapshot = step.said.pop("/data/snapshot")
-    assert iterations_of(step, name="s") == [(50, "/data/")]  # from /data/iteration
+    assert list_iterations(step, name="s") == [(50, "/data/")]  # from /data/iteration
     del step.said["/data/iteration"]
     with pytest.raises(DataError, match="iteration number"):
-        iterations_of(step, name="s")
+        list_iterations(step, name="s")
     step.said["/data/snapshot"] = snapshot
-    assert iterations_of(step_of(30, "group_based"), name="s") == [(30, "/data/30/")]
+    assert list_iterations(step_of(30, "group_based"), name="s") == [(30, "/data/30/")]
 
 
 def test_constants_of_earlier_steps_are_not_taken_for_this_one():
@@ -268,8 +268,8 @@ def test_a_mesh_with_a_row_per_rank_gives_each_box_its_row():
 def test_a_list_of_texts_that_was_lost_on_the_way_comes_back_from_its_twin():
     step = step_of()
     step.said |= {"/data/fields/E/axisLabels": "", "/data/fields/E/axisLabels_json": '["y", "x"]'}
-    assert attribute_of(step, "/data/fields/E/axisLabels") == ["y", "x"]
-    assert attribute_of(step, "/software") == "Billow test"
+    assert read_attribute(step, "/data/fields/E/axisLabels") == ["y", "x"]
+    assert read_attribute(step, "/software") == "Billow test"
 
 
 def test_hosts_go_through_a_table_of_characters():
@@ -277,24 +277,24 @@ def test_hosts_go_through_a_table_of_characters():
     table = rank_table(names)
     rows = np.concatenate([block for _, block in table.blocks])
     assert rows.shape == table.shape
-    assert hosts_of(rows) == names
+    assert parse_rank_table(rows) == names
 
 
 def test_frames_that_do_not_fit_are_refused_with_what_was_wanted():
     frames, told = kit.frames(10), kit.series()
     with pytest.raises(DataError, match="at least one frame"):
-        lay_out(told, [], "group_based")
+        build_layout(told, [], "group_based")
     with pytest.raises(DataError, match=r"boxes 0 to 1.*box 2"):
-        lay_out(told, [frames[0], frames[2]], "group_based")
+        build_layout(told, [frames[0], frames[2]], "group_based")
     short = {**frames[0].arrays, "e/weighting": np.zeros(1, np.float32)}
     with pytest.raises(DataError, match=r"e in box 0.*one length"):
-        lay_out(told, [replace(frames[0], arrays=short), *frames[1:]], "group_based")
+        build_layout(told, [replace(frames[0], arrays=short), *frames[1:]], "group_based")
     flat = {**frames[0].arrays, "E/x": np.zeros((4, 3), np.float32)}
     with pytest.raises(DataError, match=r"E/x: wanted shape \(3, 4\).*got \(4, 3\)"):
-        lay_out(told, [replace(frames[0], arrays=flat), *frames[1:]], "group_based")
+        build_layout(told, [replace(frames[0], arrays=flat), *frames[1:]], "group_based")
     odd = [replace(f, arrays={**f.arrays, "e/id": f.arrays["e/weighting"]}) for f in frames]
     with pytest.raises(DataError, match="e/id: wanted its unit"):
-        lay_out(told, odd, "group_based")
+        build_layout(told, odd, "group_based")
     with pytest.raises(ConfigError, match="encoding"):
         check_encoding("fileBased")
 

@@ -8,10 +8,10 @@ import pytest
 import torch
 
 from learners import surrogate
-from learners.learner import Learner
-from learners.networks import here
+from learners.learner import TorchLearner
+from learners.networks import on_available_device
 from learners.optimizers import SGD, Adam
-from learners.reducers.optimizer_shard import cut, step
+from learners.reducers.optimizer_shard import shard_state, step_shard
 from tests.own_models import Odd, Own, Scheduled
 from tests.unit.test_learner import batch, update
 from workflow.cli.app import main
@@ -21,7 +21,7 @@ OWN = "learners.model={use: 'tests.own_models:Own'}"
 
 
 def learner(optimizer, name="learner-0", model=None):
-    return Learner(name=name, model=model or Own(), optimizer=optimizer, seed=1)
+    return TorchLearner(name=name, model=model or Own(), optimizer=optimizer, seed=1)
 
 
 def test_dropout_is_the_same_for_who_computes_the_same_batch_and_absent_from_a_loss():
@@ -49,12 +49,12 @@ def test_a_frozen_layer_stays_as_it_is_and_its_learner_can_be_replaced(optimizer
 def test_a_learning_rate_follows_the_training_step_wherever_the_step_is_taken():
     one, late = learner(Scheduled(lr=1.0)), learner(Scheduled(lr=1.0), "learner-1")
     ones = np.ones(one.size, dtype=np.float32)
-    share = cut(one.state(), 0, 1)
+    share = shard_state(one.state(), 0, 1)
     moved = []
     for i in range(3):
         before = one.state()["weights/last.bias"][0]
         one.apply(update(i, ones))
-        weights, moments = step(Scheduled(lr=1.0), share, update(i, ones))
+        weights, moments = step_shard(Scheduled(lr=1.0), share, update(i, ones))
         share = weights | moments
         assert share["weights/last.bias"][0] == one.state()["weights/last.bias"][0]
         moved.append(before - one.state()["weights/last.bias"][0])
@@ -105,7 +105,7 @@ def test_what_was_trained_on_a_gpu_is_used_on_any_machine(monkeypatch):
 
     monkeypatch.setattr(torch.cuda, "is_available", lambda: False)
     trained = Outer(inner=Own(device="cuda"))
-    assert here(trained) == replace(trained, inner=Own(device="cpu"))
-    assert here(Own()) is not None
+    assert on_available_device(trained) == replace(trained, inner=Own(device="cpu"))
+    assert on_available_device(Own()) is not None
     monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
-    assert here(trained) is trained
+    assert on_available_device(trained) is trained

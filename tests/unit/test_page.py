@@ -7,15 +7,15 @@ import math
 import numpy as np
 import pytest
 
-from workflow.monitor.thumbnails import pictured
+from workflow.monitor.thumbnails import encode_thumbnail
 from workflow.page import cache, state
-from workflow.page.charts import CURVES, About, Chart, Lanes, Slope
-from workflow.page.series import Series
-from workflow.page.state import Picture
+from workflow.page.charts import CURVES, Chart, ChartInfo, Slope, TimelineChart
+from workflow.page.series import DownsampledSeries
+from workflow.page.state import PageState
 from workflow.state.journal import Journal, encode
-from workflow.state.journal_reader import sampled, tail
+from workflow.state.journal_reader import sample_events, tail
 
-ABOUT = About(name="learning/x", title="x", unit="m", meaning="", nothing="")
+ABOUT = ChartInfo(name="learning/x", title="x", unit="m", meaning="", nothing="")
 
 
 def event(kind, **fields):
@@ -23,7 +23,7 @@ def event(kind, **fields):
 
 
 def series(y, x=None):
-    made = Series()
+    made = DownsampledSeries()
     for at, value in zip(itertools.count() if x is None else x, y, strict=False):
         made.add(at, value)
     return made
@@ -44,7 +44,7 @@ def test_thinning_keeps_every_spike_and_few_points():
 
 
 def test_past_its_limit_a_series_keeps_its_spikes_in_bounded_memory():
-    made = Series(kept=256)
+    made = DownsampledSeries(kept=256)
     for step in range(10_000):
         made.add(step, {5000: 9.0, 123: -9.0}.get(step, 1.0))
     x, y = made.thinned(width=1000)
@@ -62,7 +62,7 @@ def test_a_burst_does_not_take_the_pixels_of_what_is_sparse():
 
 def test_a_range_comes_with_its_neighbours_so_that_lines_reach_the_edges():
     assert series(range(10)).thinned(3.5, 5.5, width=100) == ([3, 4, 5, 6], [3, 4, 5, 6])
-    assert Series().thinned(0, 1, width=10) == ([], [])
+    assert DownsampledSeries().thinned(0, 1, width=10) == ([], [])
 
 
 def test_a_zoom_into_many_points_shows_them_all():
@@ -89,7 +89,7 @@ def test_a_rate_begins_anew_when_a_new_process_counts_from_nothing():
 
 
 def test_a_restarted_learner_leaves_a_gap_in_its_lane():
-    lanes = Lanes(ABOUT)
+    lanes = TimelineChart(ABOUT)
     lanes.come("a", 1.0)
     lanes.go("a", 2.0)
     lanes.come("a", 5.0)
@@ -108,7 +108,7 @@ def test_curves_that_cannot_be_told_apart_are_counted_instead():
 
 
 def test_the_loss_is_the_mean_over_the_learners_of_a_step_for_each_term(tmp_path):
-    run = Picture(tmp_path)
+    run = PageState(tmp_path)
     for step, (a, b) in enumerate([(4.0, 2.0), (3.0, 1.0)]):
         for learner, value in (("a", a), ("b", b)):
             terms = {"total": value, "kl": value / 2}
@@ -122,7 +122,7 @@ def test_the_loss_is_the_mean_over_the_learners_of_a_step_for_each_term(tmp_path
 
 
 def test_lag_counts_what_was_simulated_and_has_not_come(tmp_path):
-    run = Picture(tmp_path)
+    run = PageState(tmp_path)
     for step in (10, 20, 30):
         run.take(event("producer/iteration", step=step, value=1))
     run.take(event("stream/iteration", step=20, value=1))
@@ -131,7 +131,7 @@ def test_lag_counts_what_was_simulated_and_has_not_come(tmp_path):
 
 def test_what_a_simulation_computes_once_more_is_counted_and_drawn_once(tmp_path):
     """Resumed, it begins at its first iteration; another epoch is another simulation."""
-    run = Picture(tmp_path)
+    run = PageState(tmp_path)
     for epoch, steps in ((1, (0, 10, 20)), (1, (0, 10, 20, 30)), (2, (0, 10))):
         run.take(event("producer/start", epoch=epoch))
         for step in steps:
@@ -144,7 +144,7 @@ def test_what_a_simulation_computes_once_more_is_counted_and_drawn_once(tmp_path
 
 @pytest.mark.parametrize(("mode", "says"), [(3, "fitted: "), (11, "fitted wave 11: ")])
 def test_a_growing_wave_without_a_curve_of_its_own_is_named(tmp_path, mode, says):
-    run = Picture(tmp_path)
+    run = PageState(tmp_path)
     growth = {"mode": mode, "rate_per_s": 1e12, "steps": [10, 20], "line_T": [1e-3, 1e-2]}
     run.take(event("physics/fields", step=20, waves_T=[1e-4] * 8, growth=growth))
     (line,) = run.charts["physics/waves"].lines
@@ -152,7 +152,7 @@ def test_a_growing_wave_without_a_curve_of_its_own_is_named(tmp_path, mode, says
 
 
 def test_a_curve_over_time_has_a_gap_where_the_run_was_dead():
-    chart = Chart(About(name="stream/x", title="x", unit="m", meaning="", nothing=""))
+    chart = Chart(ChartInfo(name="stream/x", title="x", unit="m", meaning="", nothing=""))
     chart.interrupt(0.5)  # before all of it: no gap
     for t, y in ((1.0, 3.0), (2.0, 4.0), (60.0, 5.0)):
         if t == 60.0:
@@ -164,7 +164,7 @@ def test_a_curve_over_time_has_a_gap_where_the_run_was_dead():
 
 
 def test_learners_were_not_there_while_the_run_was_dead(tmp_path):
-    run = Picture(tmp_path)
+    run = PageState(tmp_path)
     for t, happens in ((0, "run/start"), (1, "learner/join"), (5, "run/heartbeat")):
         run.take(event(happens, learner="a") | {"t": 1000.0 + t})
     for t, happens in ((9000, "run/start"), (9001, "learner/join"), (9002, "run/heartbeat")):
@@ -174,7 +174,7 @@ def test_learners_were_not_there_while_the_run_was_dead(tmp_path):
 
 
 def test_what_is_lost_has_its_reason_and_the_ledger_adds_up(tmp_path):
-    run = Picture(tmp_path)
+    run = PageState(tmp_path)
     for step in range(5):
         run.take(event("producer/iteration", step=step, value=2))
         run.take(event("stream/iteration", step=step, value=2, held_out=step == 4))
@@ -202,7 +202,7 @@ ODD = (None, -1, 2**70, 1e300, "NaN", "Infinity", "<b>\x1b[31m", [], {}, {"a": [
 
 @pytest.mark.parametrize("name", sorted(state._TAKE))
 def test_the_page_outlives_whatever_an_event_holds(tmp_path, name):
-    run = Picture(tmp_path)
+    run = PageState(tmp_path)
     fields = (
         "value",
         "step",
@@ -250,7 +250,7 @@ def a_journal(folder, steps):
 
 def known_of(folder):
     """What the page knows after the whole journal."""
-    known, follower = Picture(folder), tail(folder)
+    known, follower = PageState(folder), tail(folder)
     for line in follower.each():
         known.take(line)
     return known, follower
@@ -286,7 +286,7 @@ def test_what_was_kept_and_does_not_fit_is_not_used(tmp_path, how):
     elif how == "torn":
         file.write_bytes(file.read_bytes()[:-8])
     elif how == "nonsense":
-        file.write_bytes(file.read_bytes().replace(b'["Tally"', b'["nobody"'))
+        file.write_bytes(file.read_bytes().replace(b'["RunStats"', b'["nobody"'))
     elif how == "huge":
         head, _, rest = file.read_bytes().partition(b"\n")
         told = json.loads(head)
@@ -301,7 +301,7 @@ def test_what_was_kept_and_does_not_fit_is_not_used(tmp_path, how):
 
 def test_a_first_look_at_a_long_journal_has_its_beginning_and_its_end(tmp_path):
     a_journal(tmp_path, range(3000))
-    look = sampled(tmp_path, places=10, size=1000)
+    look = sample_events(tmp_path, places=10, size=1000)
     steps = [line["step"] for line in look if line["event"] == "learner/loss"]
     assert (steps[0], steps[-1]) == (0, 2999)
     assert len(set(steps)) == len(steps) < 1500
@@ -309,15 +309,17 @@ def test_a_first_look_at_a_long_journal_has_its_beginning_and_its_end(tmp_path):
 
 
 def test_no_axis_of_a_picture_is_a_formula_in_a_spreadsheet(tmp_path):
-    view = Picture(tmp_path)
+    view = PageState(tmp_path)
     axes = {"x": ("=HYPERLINK(1)", 0, 1), "y": ("+y", 0, 1)}
-    view.take(event("physics/picture", step=3, **pictured("field", "", "T", np.eye(2), **axes)))
+    view.take(
+        event("physics/picture", step=3, **encode_thumbnail("field", "", "T", np.eye(2), **axes))
+    )
     first = view.charts["physics/field"].table(-math.inf, math.inf).splitlines()[0]
     assert first.startswith("iteration,'=HYPERLINK(1),'+y,")
 
 
 def test_whose_ballots_did_not_count_is_told_with_the_reason(tmp_path):
-    view = Picture(tmp_path)
+    view = PageState(tmp_path)
     for step, faults in enumerate(({"learner-7": "lie"}, {}, {"learner-7": "lie", "b": "late"})):
         view.take(event("vote/fault", step=step, faults=faults))
     assert view.news(0, 1000.0)["faults"] == [["learner-7", "lie", 2], ["b", "late", 1]]

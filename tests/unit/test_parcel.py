@@ -10,7 +10,7 @@ import stream_kit as kit
 from workflow.errors import StreamBroken
 from workflow.streams.backpressure import IN_AN_ARCHIVE
 from workflow.streams.ipc import shared_memory
-from workflow.streams.ipc.shared_memory import Parcel
+from workflow.streams.ipc.shared_memory import SharedMemoryBuffer
 from workflow.streams.spool import Spool
 
 
@@ -22,7 +22,7 @@ def line():
 
 
 def test_frames_arrive_as_they_were_and_the_memory_serves_again(line):
-    packed = Parcel()
+    packed = SharedMemoryBuffer()
     for iteration in kit.ITERATIONS:
         packed.pack(kit.frames(iteration))
         packed.send(line[0])
@@ -45,7 +45,7 @@ def test_arrays_of_one_number_and_strided_ones_travel_too(line):
         "cut": wide[::2, 1:],
         "none": wide[:0],
     }
-    packed = Parcel()
+    packed = SharedMemoryBuffer()
     packed.pack(arrays)
     assert packed._table[0] + packed._table[1] < 10_000
     packed.send(line[0])
@@ -59,7 +59,7 @@ def test_arrays_of_one_number_and_strided_ones_travel_too(line):
 
 
 def test_orders_without_an_object_and_a_sender_that_is_gone(line):
-    shared_memory.order(line[0], shared_memory.END)
+    shared_memory.send_command(line[0], shared_memory.END)
     assert shared_memory.receive(line[1]) == (shared_memory.END, None)
     line[0].close()
     with pytest.raises(StreamBroken, match="goodbye"):

@@ -7,10 +7,10 @@ from workflow.config.loader import read_config
 from workflow.config.template import TEMPLATE
 from workflow.driver.estimate import estimate
 from workflow.driver.plan import plan
-from workflow.driver.sources import partner_reader
+from workflow.driver.sources import secondary_reader
 from workflow.errors import ConfigError
-from workflow.ingest.secondary_actor import counterparts
-from workflow.streams.series_files import files_of
+from workflow.ingest.secondary_actor import match_boxes
+from workflow.streams.series_files import list_series_files
 from workflow.types import Box
 
 MAIN = [Box(index=i, offset=(0, 8 * i), extent=(4, 8)) for i in range(3)]
@@ -33,7 +33,7 @@ def read(tmp_path):
 
 def test_a_partner_is_a_path_or_says_how_it_is_read(read):
     config = read({"radiation": "rad.sst", "fields": {"contact": "f_%T.h5", "engine": "hdf5"}})
-    ways = {name: partner_reader(config.source, name)[0] for name in config.source.partners}
+    ways = {name: secondary_reader(config.source, name)[0] for name in config.source.partners}
     assert {name: (way.path, way.engine) for name, way in ways.items()} == {
         "radiation": ("rad.sst", "sst"),
         "fields": ("f_%T.h5", "hdf5"),
@@ -66,21 +66,21 @@ def test_the_estimate_says_how_many_iterations_wait(read):
 
 def test_boxes_are_found_by_their_place_else_by_their_index():
     turned = [Box(index=2 - b.index, offset=b.offset, extent=b.extent) for b in MAIN]
-    found = counterparts(MAIN[:2], turned[::-1], 3)
+    found = match_boxes(MAIN[:2], turned[::-1], 3)
     assert {index: box.index for index, box in found.items()} == {0: 2, 1: 1}
     rows = [Box(index=i, offset=(), extent=()) for i in range(3)]
-    assert counterparts(MAIN[1:], rows, 3) == {1: rows[1], 2: rows[2]}
+    assert match_boxes(MAIN[1:], rows, 3) == {1: rows[1], 2: rows[2]}
 
 
 def test_a_sum_belongs_to_all_boxes_and_particles_without_a_place_to_none():
     total = Box(index=0, offset=(), extent=())
-    assert counterparts(MAIN, [total], 3) == dict.fromkeys(range(3), total)
-    assert counterparts(MAIN, [Box(index=0, offset=(), extent=(), particles=9)], 3) == {}
-    assert counterparts(MAIN, [total, total], 3) == {}
+    assert match_boxes(MAIN, [total], 3) == dict.fromkeys(range(3), total)
+    assert match_boxes(MAIN, [Box(index=0, offset=(), extent=(), particles=9)], 3) == {}
+    assert match_boxes(MAIN, [total, total], 3) == {}
 
 
 def test_files_of_a_folder_come_in_the_order_of_their_iterations(tmp_path):
     names = [f"e_radAmplitudes_{i}_0_0_0.h5" for i in (50, 900, 1000)]
     for name in names:
         (tmp_path / name).touch()
-    assert [file.name for file in files_of(tmp_path, "hdf5")] == names
+    assert [file.name for file in list_series_files(tmp_path, "hdf5")] == names

@@ -115,7 +115,7 @@ def test_a_plug_in_whose_own_import_fails_says_why(tmp_path, monkeypatch):
 
 def test_an_object_that_does_not_fit_its_seam_is_refused():
     with pytest.raises(ConfigError, match=r"Inner does not implement Transform: it has no .*apply"):
-        plugins.fits(Inner(width=1), Transform, "transforms.chain.0")
+        plugins.check_protocol(Inner(width=1), Transform, "transforms.chain.0")
 
 
 def test_a_program_that_came_with_a_run_folder_is_not_run(tmp_path, monkeypatch):

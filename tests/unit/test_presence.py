@@ -8,8 +8,8 @@ import time
 
 import pytest
 
-from workflow.streams.presence import Presence
-from workflow.utils.processes import birth_in, birth_of, stat_of
+from workflow.streams.presence import ProcessWatch
+from workflow.utils.processes import parse_start_time, start_time, stat_path
 
 pytestmark = pytest.mark.slow
 
@@ -22,7 +22,9 @@ def hold(end):
 
 
 def test_start_times_equal_the_kernel_ticks_that_stored_journals_hold():
-    assert birth_of(os.getpid()) == birth_in(stat_of(os.getpid()).read_text()) is not None
+    assert (
+        start_time(os.getpid()) == parse_start_time(stat_path(os.getpid()).read_text()) is not None
+    )
 
 
 def test_a_process_whose_sockets_closed_is_not_taken_for_a_living_one():
@@ -35,7 +37,7 @@ def test_a_process_whose_sockets_closed_is_not_taken_for_a_living_one():
             child.start()
             theirs.close()
             assert ours.recv(1) == b"!"
-            presence = Presence(child.pid, birth_of(child.pid))
+            presence = ProcessWatch(child.pid, start_time(child.pid))
             assert presence.lives()
             os.kill(child.pid, 9)
             assert ours.recv(1) == b""

@@ -10,7 +10,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from producers.recording import Recording, shifted
+from producers.recording import Recording, shift_frame
 from transforms.phase_space import PhaseSpace
 from transforms.subsample import Subsample
 from workflow import plugins, streams
@@ -113,7 +113,7 @@ def test_a_recording_is_a_producer_and_says_what_it_offers(recording):
     producer = plugins.build(
         {"use": "producers.recording:Recording", "path": str(path), "rate_hz": 2}, "source.producer"
     )
-    plugins.fits(producer, Producer, "source.producer")
+    plugins.check_protocol(producer, Producer, "source.producer")
     assert isinstance(producer, Producer)
     assert producer.boxes() == 2
     assert {"e_all/momentum", "e_all/momentumPrev1", "e_all/weighting", "e_all/mass"} <= set(
@@ -256,8 +256,8 @@ def test_wrong_values_are_refused(fields, wanted):
 def test_shifting_a_frame_moves_its_iteration_and_time(recording):
     _, written = recording
     frame = written[0][0]
-    later = shifted(frame, 10)
+    later = shift_frame(frame, 10)
     assert later.iteration == 610
     assert later.time_s == pytest.approx(610 * 1.79e-16)
-    assert shifted(frame, 0) is frame
+    assert shift_frame(frame, 0) is frame
     assert later.arrays.keys() == frame.arrays.keys()

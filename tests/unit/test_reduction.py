@@ -9,12 +9,12 @@ import pytest
 
 from learners.attacks import SignFlip
 from learners.autoencoder import PointCloudVAE
-from learners.learner import Learner
+from learners.learner import TorchLearner
 from learners.optimizers import Adam
 from learners.reducers import TrimmedMean, mean, median
-from learners.reducers.angles import agreement, products
+from learners.reducers.angles import agreement, gram_matrix
 from learners.reducers.reducer import Reducer
-from learners.reducers.suspicion import Suspicion, opponents
+from learners.reducers.suspicion import Suspicion, find_suspects
 from workflow.errors import CheckpointError, ConfigError
 from workflow.types import Batch, Gradient
 
@@ -175,7 +175,7 @@ def test_agreement_is_the_cosine_to_the_sum_of_the_others_directions():
     vectors = {n: rng.standard_normal(200_000).astype(np.float32) for n in "abcd"}
     vectors["d"] *= 1e20
     unit = {n: v / np.linalg.norm(v.astype(np.float64)) for n, v in vectors.items()}
-    agreements = agreement(products(list(vectors.values())))
+    agreements = agreement(gram_matrix(list(vectors.values())))
     for name, agreed in zip(vectors, agreements, strict=True):
         others = sum(unit[n] for n in vectors if n != name)
         assert agreed == pytest.approx(unit[name] @ others / np.linalg.norm(others), abs=1e-9)
@@ -183,10 +183,10 @@ def test_agreement_is_the_cosine_to_the_sum_of_the_others_directions():
 
 def test_agreement_with_nobody_is_zero():
     one = np.ones(3, np.float32)
-    assert agreement(products([one])).tolist() == [0.0]
-    assert agreement(products([one, 0 * one])).tolist() == [0.0, 0.0]
-    assert agreement(products([one, one, -one])) == pytest.approx([0.0, 0.0, -1.0])
-    assert agreement(products([])).tolist() == []
+    assert agreement(gram_matrix([one])).tolist() == [0.0]
+    assert agreement(gram_matrix([one, 0 * one])).tolist() == [0.0, 0.0]
+    assert agreement(gram_matrix([one, one, -one])) == pytest.approx([0.0, 0.0, -1.0])
+    assert agreement(gram_matrix([])).tolist() == []
 
 
 def test_huge_finite_offers_are_measured_without_overflow():
@@ -206,7 +206,9 @@ def test_a_reducer_without_a_quorum_is_refused():
 
 def test_who_opposes_in_nearly_every_step_is_named():
     history = {"a": [-0.5] * 19 + [0.2], "b": [0.5] * 20, "c": [0.3] * 20}
-    assert opponents(history, Suspicion(steps=20)) == {"a": "opposes the others in 19 of 20 steps"}
+    assert find_suspects(history, Suspicion(steps=20)) == {
+        "a": "opposes the others in 19 of 20 steps"
+    }
 
 
 @pytest.mark.parametrize(
@@ -225,7 +227,7 @@ def test_who_opposes_in_nearly_every_step_is_named():
     ],
 )
 def test_nobody_is_named_without_proof(history):
-    assert opponents(history, Suspicion(steps=20)) == {}
+    assert find_suspects(history, Suspicion(steps=20)) == {}
 
 
 def test_the_memory_travels_and_a_step_counts_once():
@@ -251,7 +253,7 @@ def training(*, rule, attacks, steps, count=5):
     """Real learners and a real reducer; yields each update."""
     model = PointCloudVAE(encoder=(16, 32), latent=4, decoder=(16,), points=16, device="cpu")
     learners = [
-        Learner(
+        TorchLearner(
             name=f"learner-{i}",
             model=model,
             optimizer=Adam(lr=5e-3),

@@ -12,14 +12,14 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from workflow.cli.app import main
 from workflow.monitor.csv_files import write_csv
-from workflow.monitor.prometheus import METRICS, Endpoint, text_of
-from workflow.monitor.report_html import html_of
+from workflow.monitor.prometheus import METRICS, MetricsEndpoint, format_metrics
+from workflow.monitor.report_html import render_report
 from workflow.monitor.run_data import load_run
-from workflow.monitor.run_stats import Tally
-from workflow.monitor.svg import HEIGHT, Line, chart, thinned
+from workflow.monitor.run_stats import RunStats
+from workflow.monitor.svg import HEIGHT, Line, chart, downsample
 from workflow.page.png_files import write_png
 from workflow.state.journal import Journal
-from workflow.state.liveness import RunState
+from workflow.state.liveness import RunStatus
 
 EVIL = "</title></style></pre><script>alert('1')</script>\"><b onclick=x>\x1b[31m\n=1+2 ünï"
 
@@ -64,7 +64,7 @@ def evil_run(tmp_path):
 
 
 def test_markup_from_a_run_is_text_in_its_report(evil_run):
-    html = html_of(load_run(evil_run))
+    html = render_report(load_run(evil_run))
     seen = Tags(html)
     assert not seen.tags & {"script", "b", "iframe", "link", "object"}
     assert html.count("<img ") == html.count('src="data:image/png;base64,') == 2
@@ -104,7 +104,7 @@ def test_no_spreadsheet_runs_what_a_run_said(evil_run, tmp_path):
 
 
 def test_every_metric_is_documented_and_can_be_parsed(evil_run):
-    text = Endpoint(evil_run).answer()
+    text = MetricsEndpoint(evil_run).answer()
     families = {family.name: family for family in text_string_to_metric_families(text)}
     names = {sample.name for family in families.values() for sample in family.samples}
     assert names <= set(METRICS)
@@ -115,10 +115,10 @@ def test_every_metric_is_documented_and_can_be_parsed(evil_run):
 
 
 def test_numbers_reach_prometheus_as_they_are():
-    tally = Tally()
+    tally = RunStats()
     for value in (math.nan, math.inf, 0.1):
         tally.add({"t": 5.5, "source": "run", "event": "learner/heldout_loss", "value": value})
-        text = text_of(tally, RunState(state="running", why=""), run='a "run"\\\n')
+        text = format_metrics(tally, RunStatus(state="running", why=""), run='a "run"\\\n')
         samples = [s for f in text_string_to_metric_families(text) for s in f.samples]
         (loss,) = (s for s in samples if s.name == "billow_loss")
         assert repr(loss.value) == repr(value)
@@ -127,7 +127,7 @@ def test_numbers_reach_prometheus_as_they_are():
 
 def test_a_scrape_has_what_came_since_the_last(tmp_path):
     with Journal(tmp_path / "journal" / "run.jsonl", "run") as journal:
-        endpoint = Endpoint(tmp_path)
+        endpoint = MetricsEndpoint(tmp_path)
         for steps in (1, 2, 3):
             journal.write("reduce/update", step=steps - 1)
             assert f'billow_training_steps_total{{run="{tmp_path.name}"}} {steps}.0\n' in (
@@ -137,7 +137,7 @@ def test_a_scrape_has_what_came_since_the_last(tmp_path):
 
 def test_scrapes_count_once_what_a_resumed_run_does_again(tmp_path):
     with Journal(tmp_path / "journal" / "run.jsonl", "run") as journal:
-        endpoint = Endpoint(tmp_path)
+        endpoint = MetricsEndpoint(tmp_path)
         since = journal.size()
         journal.write("sample/insert", value=50)
         assert f'billow_samples_total{{run="{tmp_path.name}"}} 50.0\n' in endpoint.answer()
@@ -149,7 +149,7 @@ def test_scrapes_count_once_what_a_resumed_run_does_again(tmp_path):
 def test_a_long_curve_keeps_its_peaks():
     x, y = np.linspace(0.0, 800.0, 100_000), np.zeros(100_000)
     y[[12_345, 80_000]] = 7.0, -3.0
-    thin_x, thin_y = thinned(x, y)
+    thin_x, thin_y = downsample(x, y)
     assert len(thin_x) <= 2 * 801
     assert thin_y.max() == 7
     assert thin_y.min() == -3

@@ -27,7 +27,7 @@ def config():
 
 
 def placed(config, *, out=None, stream=None, plot=False, movie=False):
-    return simulate.places(config, out=out, stream=stream, plot=plot, movie=movie)
+    return simulate.output_paths(config, out=out, stream=stream, plot=plot, movie=movie)
 
 
 def test_everything_lies_beside_the_series_or_in_a_folder_of_its_own(config, tmp_path):
@@ -61,7 +61,7 @@ def test_a_file_and_a_stream_at_once_are_refused(config, tmp_path):
 
 def test_a_plot_without_matplotlib_is_refused_before_the_run(config, tmp_path, monkeypatch):
     monkeypatch.setattr(importlib.util, "find_spec", lambda name: None)
-    with pytest.raises(ConfigError, match=r"matplotlib.*billow\[plot\]"):
+    with pytest.raises(ConfigError, match=r"matplotlib.*pip install.*\[plot\]"):
         placed(config, out=tmp_path / "khi.bp5", plot=True)
     assert not list(tmp_path.iterdir())
 

@@ -4,14 +4,14 @@ import numpy as np
 import pytest
 import stream_kit as kit
 
-from workflow.streams.adios.index import MOST, Recall, changed_text, index_of
-from workflow.streams.openpmd.layout import lay_out
+from workflow.streams.adios.index import MOST, IndexCache, build_index, encode_changed
+from workflow.streams.openpmd.layout import build_layout
 from workflow.streams.openpmd.schema import PATCHES
-from workflow.streams.tuning import BLOCKS, CACHE, TUNABLES, for_readers
+from workflow.streams.tuning import BLOCKS, CACHE, TUNABLES, reader_environment
 
 
 def variables(iteration):
-    return lay_out(kit.series(), kit.frames(iteration), "variable_based").variables
+    return build_layout(kit.series(), kit.frames(iteration), "variable_based").variables
 
 
 def learnt(recall, arrays):
@@ -20,9 +20,9 @@ def learnt(recall, arrays):
 
 
 def test_an_index_gives_shapes_and_small_values_of_a_later_step():
-    recall, later = learnt(Recall(), variables(10)), variables(50)
+    recall, later = learnt(IndexCache(), variables(10)), variables(50)
     recall.turn(7, None)
-    shapes, small = recall.read(index_of(7, later))
+    shapes, small = recall.read(build_index(7, later))
     assert shapes == {name: array.shape for name, array in later.items()}
     assert small.keys() == {name for name in later if PATCHES in name}
     for name, values in small.items():
@@ -32,11 +32,11 @@ def test_an_index_gives_shapes_and_small_values_of_a_later_step():
 
 @pytest.mark.parametrize("other", ["another step", "other variables", "none"])
 def test_an_index_of_something_else_is_not_believed(other):
-    recall = learnt(Recall(), variables(10))
+    recall = learnt(IndexCache(), variables(10))
     recall.turn(7, None)
     index = {
-        "another step": index_of(6, variables(10)),
-        "other variables": index_of(7, variables(20)),  # without ions
+        "another step": build_index(6, variables(10)),
+        "other variables": build_index(7, variables(20)),  # without ions
         "none": None,
     }
     assert recall.read(index[other]) is None
@@ -47,20 +47,20 @@ def test_values_of_too_many_boxes_are_left_to_a_transfer():
     name = next(n for n in arrays if PATCHES in n)
     many = np.arange(MOST + 1, dtype=np.uint64)
     arrays[name] = type(arrays[name])(dtype=many.dtype, shape=many.shape, blocks=(((0,), many),))
-    recall = learnt(Recall(), arrays)
+    recall = learnt(IndexCache(), arrays)
     recall.turn(0, None)
-    shapes, small = recall.read(index_of(0, arrays))
+    shapes, small = recall.read(build_index(0, arrays))
     assert shapes[name] == many.shape
     assert small == {}
 
 
 def test_what_was_said_is_forgotten_where_it_changed_and_after_a_gap():
-    recall = Recall()
-    recall.turn(0, changed_text(["/data/time", "/software"]))
+    recall = IndexCache()
+    recall.turn(0, encode_changed(["/data/time", "/software"]))
     recall.said |= {"/data/time": 1.0, "/software": "x"}
-    recall.turn(1, changed_text(["/data/time"]))
+    recall.turn(1, encode_changed(["/data/time"]))
     assert recall.said == {"/software": "x"}
-    recall.turn(3, changed_text(["/data/time"]))  # nobody knows what step 2 changed
+    recall.turn(3, encode_changed(["/data/time"]))  # nobody knows what step 2 changed
     assert recall.said == {}
     recall.said["/software"] = "x"
     recall.turn(4, None)  # of a writer that keeps no index
@@ -68,19 +68,19 @@ def test_what_was_said_is_forgotten_where_it_changed_and_after_a_gap():
 
 
 def test_a_step_is_alike_if_only_times_sizes_and_the_same_groups_are_new():
-    recall = Recall()
+    recall = IndexCache()
     marks = ["__openPMD_groups/", "__openPMD_groups/data"]
     passing = [*marks, "/data/time", "/data/particles/e/mass/shape"]
     seen = []
     steps = (passing, passing, marks, [*marks, "/data/particles/e/momentum/x/unitSI"], marks[:1])
     for number, names in enumerate(steps):
-        recall.turn(number, changed_text(names))
+        recall.turn(number, encode_changed(names))
         seen.append(recall.alike)
     assert seen == [False, False, True, False, False]  # the first two have nothing to compare with
 
 
 def test_a_reader_starts_with_room_for_its_variables_unless_somebody_chose():
-    assert for_readers({})[TUNABLES] == f"{CACHE}={BLOCKS}"
-    other = for_readers({TUNABLES: "glibc.malloc.check=1", "HOME": "/"})
+    assert reader_environment({})[TUNABLES] == f"{CACHE}={BLOCKS}"
+    other = reader_environment({TUNABLES: "glibc.malloc.check=1", "HOME": "/"})
     assert other == {TUNABLES: f"glibc.malloc.check=1:{CACHE}={BLOCKS}", "HOME": "/"}
-    assert for_readers({TUNABLES: f"{CACHE}=7"}) == {TUNABLES: f"{CACHE}=7"}
+    assert reader_environment({TUNABLES: f"{CACHE}=7"}) == {TUNABLES: f"{CACHE}=7"}

@@ -5,8 +5,8 @@ import pytest
 import torch
 
 from learners.optimizers import SGD, Adam
-from learners.reducers.optimizer_shard import cut, joined, step
-from learners.snapshots import OptimizerState, set_gradient, weights_of
+from learners.reducers.optimizer_shard import merge_shards, shard_state, step_shard
+from learners.snapshots import OptimizerState, copy_weights, set_gradient
 from workflow.types import Update
 
 
@@ -32,8 +32,8 @@ def test_in_four_shares_it_makes_the_same_bits(plugin, first):
     shares = None
     for number in range(20):
         if number == first:
-            state = weights_of(network) | whole.arrays()
-            shares = [cut(state, i, 4) for i in range(4)]
+            state = copy_weights(network) | whole.arrays()
+            shares = [shard_state(state, i, 4) for i in range(4)]
         values = torch.randn(7 * 13 + 13 + 1)
         set_gradient(parameters.values(), plugin.clip(values))
         whole.step(number)
@@ -41,9 +41,9 @@ def test_in_four_shares_it_makes_the_same_bits(plugin, first):
             update = Update(
                 step=number, values=values.numpy(), heard=(), missing=(), suspects={}, reason=""
             )
-            made = [step(plugin, share, update) for share in shares]
+            made = [step_shard(plugin, share, update) for share in shares]
             shares = [weights | moments for weights, moments in made]
-    wanted, told = weights_of(network) | whole.arrays(), joined(shares, shapes)
+    wanted, told = copy_weights(network) | whole.arrays(), merge_shards(shares, shapes)
     assert told.keys() == wanted.keys()
     assert all(np.array_equal(told[name], wanted[name]) for name in wanted)
     assert all(told[name].shape == wanted[name].shape for name in wanted)

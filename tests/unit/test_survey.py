@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 
 from producers import survey
-from producers.survey import Survey, density_of
-from workflow.monitor.thumbnails import momenta, pixels_of
+from producers.survey import PlasmaSurvey, relative_density
+from workflow.monitor.thumbnails import decode_thumbnail, momentum_thumbnails
 from workflow.streams.memory import MemoryStream
 from workflow.types import Box, Frame, Unit
 
@@ -42,7 +42,7 @@ def frames(iteration, arrays):
 
 def events_of(arrays, iterations=range(0, 200, 10)):
     stream = MemoryStream(name="s")
-    reader, looks = stream.reader(), Survey(["e"])
+    reader, looks = stream.reader(), PlasmaSurvey(["e"])
     found = []
     for iteration in iterations:
         stream.put(frames(iteration, arrays))
@@ -94,12 +94,12 @@ def test_a_density_is_one_on_average_and_high_where_particles_are():
         }
 
     (picture, *_) = [f for name, f in events_of(crowded, [0]) if name == "physics/picture"]
-    density = pixels_of(picture)
+    density = decode_thumbnail(picture)
     assert density.shape == CELLS[::-1]
     assert density.mean() == pytest.approx(1.0, rel=0.01)
     assert set(np.flatnonzero(density.sum(axis=0))) == {3}
-    assert np.array_equal(density, pixels_of(dict(picture)))
-    assert density_of(frames(0, crowded), "e")[1] == CELLS[::-1]
+    assert np.array_equal(density, decode_thumbnail(dict(picture)))
+    assert relative_density(frames(0, crowded), "e")[1] == CELLS[::-1]
 
 
 @pytest.mark.parametrize("how", ["lengths", "an x-z plane"])
@@ -130,10 +130,10 @@ def test_what_is_too_big_is_read_in_part_and_not_pictured(monkeypatch):
 
 def test_truth_and_model_have_the_same_axes():
     truth = np.random.default_rng(1).normal(size=(4, 100, 6))
-    one, other = momenta(truth, truth + 0.1, window="khi/10", way="drawn")
+    one, other = momentum_thumbnails(truth, truth + 0.1, window="khi/10", way="drawn")
     assert (one["x"], one["y"]) == (other["x"], other["y"])
-    assert pixels_of(one).sum() == pytest.approx(100, abs=3)  # [%]
-    assert pixels_of({**one, "pixels": [10**9, 10**9]}) is None
+    assert decode_thumbnail(one).sum() == pytest.approx(100, abs=3)  # [%]
+    assert decode_thumbnail({**one, "pixels": [10**9, 10**9]}) is None
 
 
 def test_a_stream_that_cannot_be_looked_at_is_still_learnt_from():
@@ -148,6 +148,6 @@ def test_a_stream_that_cannot_be_looked_at_is_still_learnt_from():
         def read(self, boxes, records, draw=None):
             raise ZeroDivisionError
 
-    looks = Survey()
+    looks = PlasmaSurvey()
     looks.look(Odd())
     assert [name for name, _ in looks.told() if name != "physics/missing"] == []

@@ -397,8 +397,13 @@ OFFERS = ("e/momentum", "e/momentumPrev1", "e/weighting", "e/mass", "E")
 
 
 def test_a_chain_knows_what_it_needs_and_makes():
-    assert chains.needs(CHAIN) == ("e/momentum", "e/weighting", "e/mass", "e/momentumPrev1")
-    assert chains.makes(CHAIN) == {"particles": (32, 6)}
+    assert chains.required_records(CHAIN) == (
+        "e/momentum",
+        "e/weighting",
+        "e/mass",
+        "e/momentumPrev1",
+    )
+    assert chains.output_shapes(CHAIN) == {"particles": (32, 6)}
     chains.check(CHAIN, OFFERS)
     chains.check(CHAIN, None)
 
@@ -544,8 +549,8 @@ def test_a_frame_that_lacks_a_record_is_dropped_as_missing_it():
 
 
 def test_selection_is_known_before_any_data_is_read():
-    assert chains.selects(CHAIN, Box(index=0, offset=(0,), extent=(1,)))
-    assert not chains.selects(CHAIN, Box(index=1, offset=(0,), extent=(1,)))
+    assert chains.selects_box(CHAIN, Box(index=0, offset=(0,), extent=(1,)))
+    assert not chains.selects_box(CHAIN, Box(index=1, offset=(0,), extent=(1,)))
 
 
 # ---------------------------------------------------------------- where a stream's light ends

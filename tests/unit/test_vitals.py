@@ -9,8 +9,8 @@ import time
 import pytest
 
 from workflow.state.journal import Journal
-from workflow.state.liveness import LISTEN_S, Pulse, run_state, settled_state
-from workflow.utils.processes import own_process
+from workflow.state.liveness import LISTEN_S, LivenessMonitor, confirmed_status, run_status
+from workflow.utils.processes import process_identity
 
 
 def journal_in(folder):
@@ -27,13 +27,13 @@ def gone_pid():
 def test_a_run_with_a_heartbeat_of_a_living_process_is_running(tmp_path):
     with journal_in(tmp_path) as journal:
         journal.heartbeat()
-    assert run_state(tmp_path, time.time()).state == "running"
+    assert run_status(tmp_path, time.time()).state == "running"
 
 
 def test_a_run_without_heartbeat_for_long_is_lost_though_its_process_lives(tmp_path):
     with journal_in(tmp_path) as journal:
         journal.heartbeat()
-    late = run_state(tmp_path, time.time() + 60)
+    late = run_status(tmp_path, time.time() + 60)
     assert late.state == "lost"
     assert late.why == f"no heartbeat for 60 s, though process {os.getpid()} lives"
     assert not late.over, "it may come back"
@@ -42,7 +42,7 @@ def test_a_run_without_heartbeat_for_long_is_lost_though_its_process_lives(tmp_p
 def test_a_killed_run_is_lost_at_once_and_never_running(tmp_path):
     with journal_in(tmp_path) as journal:
         journal.write("run/heartbeat", pid=gone_pid())
-    state = run_state(tmp_path, time.time())
+    state = run_status(tmp_path, time.time())
     assert state.state == "lost"
     assert "is gone" in state.why
 
@@ -53,7 +53,7 @@ def test_a_zombie_is_not_alive(tmp_path):
         with journal_in(tmp_path) as journal:
             journal.write("run/heartbeat", pid=process.pid)
         os.waitid(os.P_PID, process.pid, os.WEXITED | os.WNOWAIT)  # dead, and not yet collected
-        assert run_state(tmp_path, time.time()).state == "lost"
+        assert run_status(tmp_path, time.time()).state == "lost"
     finally:
         process.wait()
 
@@ -62,21 +62,21 @@ def test_a_zombie_is_not_alive(tmp_path):
 def test_a_pid_that_no_process_can_have_is_not_alive(tmp_path, pid):
     with journal_in(tmp_path) as journal:
         journal.write("run/heartbeat", pid=pid)
-    assert run_state(tmp_path, time.time()).state == "lost"
+    assert run_status(tmp_path, time.time()).state == "lost"
 
 
 def test_a_run_that_never_said_its_pid_is_judged_by_its_heartbeat_alone(tmp_path):
     with journal_in(tmp_path) as journal:
         journal.write("run/heartbeat", pid="12")
-    assert run_state(tmp_path, time.time()).state == "running"
-    assert run_state(tmp_path, time.time() + 60).state == "lost"
+    assert run_status(tmp_path, time.time()).state == "running"
+    assert run_status(tmp_path, time.time() + 60).state == "lost"
 
 
 def test_a_run_on_another_host_is_judged_by_its_heartbeat_alone(tmp_path):
     with journal_in(tmp_path) as journal:
         journal.write("run/heartbeat", pid=gone_pid(), host="another")
-    assert run_state(tmp_path, time.time()).state == "running"
-    assert run_state(tmp_path, time.time() + 60).state == "lost"
+    assert run_status(tmp_path, time.time()).state == "running"
+    assert run_status(tmp_path, time.time() + 60).state == "lost"
 
 
 @pytest.mark.parametrize("status", ["ended", "stopped", "failed"])
@@ -84,7 +84,7 @@ def test_the_summary_says_how_a_run_ended(tmp_path, status):
     with journal_in(tmp_path) as journal:
         journal.write("run/heartbeat", pid=gone_pid())
     (tmp_path / "summary.json").write_text(json.dumps({"status": status, "reason": "as asked"}))
-    state = run_state(tmp_path, time.time())
+    state = run_status(tmp_path, time.time())
     assert (state.state, state.why) == (status, "as asked")
 
 
@@ -93,32 +93,32 @@ def test_a_summary_that_cannot_be_read_does_not_hide_the_heartbeat(tmp_path, tex
     (tmp_path / "summary.json").write_text(text)
     with journal_in(tmp_path) as journal:
         journal.heartbeat()
-    assert run_state(tmp_path, time.time()).state == "running"
+    assert run_status(tmp_path, time.time()).state == "running"
 
 
 def test_a_folder_without_any_sign_of_life_is_starting_and_then_lost(tmp_path):
-    assert run_state(tmp_path, time.time()).why == "starting"
-    assert run_state(tmp_path, time.time() + 60).state == "lost"
-    assert run_state(tmp_path / "nowhere", time.time()).state == "lost"
+    assert run_status(tmp_path, time.time()).why == "starting"
+    assert run_status(tmp_path, time.time() + 60).state == "lost"
+    assert run_status(tmp_path / "nowhere", time.time()).state == "lost"
 
 
 def test_a_process_that_has_the_number_of_a_dead_one_is_not_taken_for_it(tmp_path):
     with journal_in(tmp_path) as journal:
-        journal.write("run/heartbeat", **own_process() | {"born": "1"})
-    assert run_state(tmp_path, time.time()).state == "lost"
+        journal.write("run/heartbeat", **process_identity() | {"born": "1"})
+    assert run_status(tmp_path, time.time()).state == "lost"
 
 
 def test_a_process_of_another_container_on_this_host_is_judged_by_its_heartbeat(tmp_path):
     with journal_in(tmp_path) as journal:
         elsewhere = {"pid": gone_pid(), "machine": "this host, another process table"}
-        journal.write("run/heartbeat", **own_process() | elsewhere)
-    assert run_state(tmp_path, time.time()).state == "running"
+        journal.write("run/heartbeat", **process_identity() | elsewhere)
+    assert run_status(tmp_path, time.time()).state == "running"
 
 
 @pytest.mark.parametrize("ahead_s", [-3600, 3600])
 def test_the_clock_of_another_machine_may_be_wrong(tmp_path, ahead_s):
     now = time.time() - ahead_s  # here
-    pulse = Pulse(tmp_path)
+    pulse = LivenessMonitor(tmp_path)
     with journal_in(tmp_path) as journal:
         for second in range(8):
             journal.write("run/heartbeat", pid=1, host="another", machine="another")
@@ -133,7 +133,7 @@ def test_the_clock_of_another_machine_may_be_wrong(tmp_path, ahead_s):
 def test_a_dead_run_of_another_machine_is_over_once_it_was_listened_to(tmp_path):
     with journal_in(tmp_path) as journal:
         journal.write("run/heartbeat", pid=1, host="another", machine="another")
-    pulse, later = Pulse(tmp_path), time.time() + 60
+    pulse, later = LivenessMonitor(tmp_path), time.time() + 60
     assert (pulse.state(later).state, pulse.state(later).over) == ("lost", False)
     assert pulse.state(later + LISTEN_S + 1).over
 
@@ -144,7 +144,7 @@ def test_the_newest_sign_is_found_at_the_end_of_a_long_journal_and_behind_what_w
         for _ in range(3000):
             journal.write("learner/loss", why="run/heartbeat " * 10)
         journal.write("learner/loss", why="x" * 2**20)  # longer than what is read at a time
-        pulse = Pulse(tmp_path)
+        pulse = LivenessMonitor(tmp_path)
         assert pulse.state(time.time()).state == "lost"
         journal.heartbeat()
         journal.write("learner/loss", value=1.0)
@@ -159,7 +159,7 @@ def test_a_torn_sign_counts_once_it_is_whole(tmp_path):
         journal.heartbeat()
         journal.write("run/end", why="x" * 2**20, value="stopped")  # longer than a block
     start, beat, end = journal.path.read_bytes().splitlines(keepends=True)
-    pulse = Pulse(tmp_path)
+    pulse = LivenessMonitor(tmp_path)
     for there, state in (
         (start + beat[:-5], "lost"),
         (start + beat, "running"),
@@ -173,4 +173,4 @@ def test_a_torn_sign_counts_once_it_is_whole(tmp_path):
 def test_who_must_be_sure_listens_before_a_run_is_called_lost(tmp_path):
     with journal_in(tmp_path) as journal:
         journal.write("run/heartbeat", pid=gone_pid())
-    assert settled_state(tmp_path).over
+    assert confirmed_status(tmp_path).over

@@ -11,25 +11,31 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from learners.attacks import Constant, NotANumber, SignFlip
-from learners.testing.byzantine import Forger, Honest, Liar, Quitter, Strategist
-from learners.testing.voting import Faults, VirtualRun
+from learners.testing.byzantine import (
+    ByzantineWorker,
+    ColludingWorker,
+    CrashingWorker,
+    ForgingWorker,
+    HonestWorker,
+)
+from learners.testing.voting import SimulatedRun, StepFaults
 from workflow.votes.ballots import PROVEN
 from workflow.votes.evidence import Evidence
 from workflow.votes.placements import Fixed, Redrawn
-from workflow.votes.poll import Standing
+from workflow.votes.poll import PollStatus
 from workflow.votes.redundancy import Adaptive, Always
 
 FLIP = SignFlip()
 FOR_EVER = 10**6
 LIARS = {
-    "always": Liar(attack=FLIP),
-    "sometimes": Liar(attack=FLIP, share=0.2),
-    "when it wins": Strategist(attack=FLIP),
-    "not a number": Liar(attack=NotANumber(share=0.5)),
-    "minus zero": Liar(attack=Constant(value=-0.0)),
-    "unlike its digest": Forger(attack=FLIP),
-    "two ballots": Forger(attack=FLIP, openly=True),
-    "dies while it sends": Quitter(),
+    "always": ByzantineWorker(attack=FLIP),
+    "sometimes": ByzantineWorker(attack=FLIP, share=0.2),
+    "when it wins": ColludingWorker(attack=FLIP),
+    "not a number": ByzantineWorker(attack=NotANumber(share=0.5)),
+    "minus zero": ByzantineWorker(attack=Constant(value=-0.0)),
+    "unlike its digest": ForgingWorker(attack=FLIP),
+    "two ballots": ForgingWorker(attack=FLIP, openly=True),
+    "dies while it sends": CrashingWorker(),
 }
 
 
@@ -39,8 +45,8 @@ def names(count):
 
 def run(count, lying=(), conduct=None, *, seed=1, parts=2, copies=3, **more):
     """A run of `count` learners, of whom `lying` do as `conduct` says."""
-    return VirtualRun(
-        {name: conduct if i in lying else Honest() for i, name in enumerate(names(count))},
+    return SimulatedRun(
+        {name: conduct if i in lying else HonestWorker() for i, name in enumerate(names(count))},
         seed=seed,
         parts=parts,
         evidence=more.pop("evidence", None) or Evidence(liars=max(1, len(lying)), away=FOR_EVER),
@@ -67,10 +73,10 @@ def test_few_liars_change_no_bit_whatever_they_do_and_whoever_dies(data, copies,
         )
         frozen = data.draw(st.integers(0, len(lost)))
         messages = data.draw(st.integers(0, 3))
-        faults = Faults(dies_after=dict.fromkeys(lost[frozen:], messages), frozen=lost[:frozen])
+        faults = StepFaults(dies_after=dict.fromkeys(lost[frozen:], messages), frozen=lost[:frozen])
         clean.take()
         told = voted.take(faults, order=data.draw(st.integers(0, 99)))
-        assert {verdict.standing for verdict in told["verdicts"]} == {Standing.VERIFIED}
+        assert {verdict.standing for verdict in told["verdicts"]} == {PollStatus.VERIFIED}
         assert voted.digest() == clean.digest()
     assert set(voted.evidence.excluded) <= {names(count)[i] for i in lying}
 
@@ -87,7 +93,7 @@ def test_nobody_honest_is_ever_excluded_while_liars_are_the_minority(data, count
     for _ in range(12):
         lost = data.draw(st.lists(st.sampled_from(names(count)), unique=True, max_size=2))
         messages = data.draw(st.integers(0, 3))
-        voted.take(Faults(dies_after=dict.fromkeys(lost[:1], messages), frozen=lost[1:]))
+        voted.take(StepFaults(dies_after=dict.fromkeys(lost[:1], messages), frozen=lost[1:]))
         assert set(evidence.excluded) <= {names(count)[i] for i in lying}
 
 
@@ -118,7 +124,7 @@ def test_two_colluders_win_nothing_by_the_death_of_the_third():
         for lying in ((), (3, 4))
     )
     clean.take()
-    told = voted.take(Faults(dies_after={"learner-05": 0}))
+    told = voted.take(StepFaults(dies_after={"learner-05": 0}))
     assert voted.digest() == clean.digest()
     assert set(told["excluded"]) == {"learner-03", "learner-04"}
 
@@ -147,28 +153,28 @@ def test_deaths_and_frozen_learners_accuse_nobody():
     for _ in range(1000):
         one = names(4)[rng.integers(4)]
         lost = [
-            Faults(),
-            Faults(),
-            Faults(dies_after={one: int(rng.integers(3))}),
-            Faults(frozen=[one]),
+            StepFaults(),
+            StepFaults(),
+            StepFaults(dies_after={one: int(rng.integers(3))}),
+            StepFaults(frozen=[one]),
         ]
         told = voted.take(lost[rng.integers(4)])
-        assert told["verdicts"][0].standing is Standing.VERIFIED
+        assert told["verdicts"][0].standing is PollStatus.VERIFIED
         assert not any(fault in PROVEN for fault in told["verdicts"][0].faults.values())
     assert voted.evidence.pairs == voted.evidence.excluded == {}
 
 
 def test_a_majority_that_lives_waits_for_nobody():
     """SIGKILL of one of three costs no step and no time; a frozen one neither."""
-    for lost in (Faults(dies_after={"learner-00": 0}), Faults(frozen=["learner-00"])):
+    for lost in (StepFaults(dies_after={"learner-00": 0}), StepFaults(frozen=["learner-00"])):
         told = run(3, parts=1, deadline_s=1000.0).take(lost)
-        assert told["verdicts"][0].standing is Standing.VERIFIED
+        assert told["verdicts"][0].standing is PollStatus.VERIFIED
         assert told["took_s"] < 10
 
 
 def test_past_the_deadline_a_part_goes_on_unverified():
-    told = run(3, parts=1).take(Faults(frozen=["learner-00", "learner-02"]))
-    assert told["verdicts"][0].standing is Standing.UNVERIFIED
+    told = run(3, parts=1).take(StepFaults(frozen=["learner-00", "learner-02"]))
+    assert told["verdicts"][0].standing is PollStatus.UNVERIFIED
     assert told["verdicts"][0].source == "learner-01"
 
 
@@ -180,7 +186,7 @@ class Reformed:
     """Lies in the first steps, and never again."""
 
     def __call__(self, values, task):
-        return (LIARS["always"] if task.manifest.step < 5 else Honest())(values, task)
+        return (LIARS["always"] if task.manifest.step < 5 else HonestWorker())(values, task)
 
 
 def test_who_is_excluded_comes_back_after_honest_work_that_is_not_used():

@@ -16,13 +16,13 @@ from hypothesis import strategies as st
 from learners.reducers.voted import distances
 from workflow.errors import ConfigError, DataError
 from workflow.types import Gradient
-from workflow.votes.ballots import Ballot, Fault
+from workflow.votes.ballots import Ballot, BallotFault
 from workflow.votes.evidence import Evidence
-from workflow.votes.manifest import Part, audit, deal_step
+from workflow.votes.manifest import MicroBatchSpec, assign_step, audit
 from workflow.votes.placements import Fixed, Latin, Redrawn
-from workflow.votes.poll import Poll, Standing, majority
+from workflow.votes.poll import Poll, PollStatus, majority
 from workflow.votes.redundancy import Adaptive, Always
-from workflow.votes.rounds import Round
+from workflow.votes.rounds import VotingRound
 
 RIGHT, WRONG = "right", "wrong"
 
@@ -32,12 +32,12 @@ def names(count):
 
 
 def deal(count=3, *, parts=1, copies=3, step=0, placement=None, **more):
-    return deal_step(
+    return assign_step(
         step,
         seed=1,
         weights=more.pop("weights", "w"),
         environment="e",
-        parts=[Part(data=f"d{i}") for i in range(parts)],
+        parts=[MicroBatchSpec(data=f"d{i}") for i in range(parts)],
         copies=[copies] * parts,
         learners=names(count),
         placement=placement or Redrawn(),
@@ -54,7 +54,7 @@ def poll(votes, *, copies=3, **more):
     """A poll of learners a, b, ...; None has not answered, a Fault has no vote."""
     made = Poll(part=0, copies=copies, dealt=[chr(97 + i) for i in range(len(votes))], **more)
     for name, vote in zip(made.dealt, votes, strict=True):
-        if isinstance(vote, Fault):
+        if isinstance(vote, BallotFault):
             made.drop(name, vote)
         elif vote is not None:
             made.hear(ballot(name, vote), None)
@@ -175,9 +175,9 @@ def test_polls_lose_exactly_the_votes_that_were_counted(learners, liars, r):
 
 
 def test_a_majority_is_one_of_r_and_never_of_those_who_are_there():
-    assert poll([WRONG, Fault.LOST, Fault.LOST]).winner() == ""
+    assert poll([WRONG, BallotFault.LOST, BallotFault.LOST]).winner() == ""
     assert poll([WRONG], copies=3).winner() == ""
-    assert poll([RIGHT, RIGHT, Fault.LOST]).winner() == RIGHT
+    assert poll([RIGHT, RIGHT, BallotFault.LOST]).winner() == RIGHT
     assert poll([RIGHT, RIGHT], copies=5).winner() == ""
 
 
@@ -187,24 +187,24 @@ def test_the_order_of_arrival_changes_nothing(votes, late):
     made.hear(ballot(made.dealt[late], votes[late]), None)
     assert made.winner() == RIGHT
     made.settle(made.sources()[0])
-    assert made.verdict().standing is Standing.VERIFIED
+    assert made.verdict().standing is PollStatus.VERIFIED
 
 
 def test_without_a_majority_a_part_is_lost_and_no_minority_takes_it():
     torn = poll([RIGHT, WRONG, "other"], closing=True)
     assert torn.wanted() == ""
-    assert torn.verdict().standing is Standing.LOST
-    alone = poll([RIGHT, Fault.LOST, Fault.LOST], closing=True)
+    assert torn.verdict().standing is PollStatus.LOST
+    alone = poll([RIGHT, BallotFault.LOST, BallotFault.LOST], closing=True)
     alone.settle("a")
-    assert alone.verdict().standing is Standing.UNVERIFIED
+    assert alone.verdict().standing is PollStatus.UNVERIFIED
 
 
 def test_as_many_more_are_asked_as_a_majority_takes():
     assert poll([RIGHT, WRONG, None]).short_of() == 0
-    assert poll([RIGHT, WRONG, Fault.LOST]).short_of() == 1
+    assert poll([RIGHT, WRONG, BallotFault.LOST]).short_of() == 1
     assert poll([RIGHT, WRONG, "other"]).short_of() == 2
     assert poll([RIGHT, WRONG], copies=2).short_of() == 1  # an audit that failed
-    assert poll([Fault.NOT_FINITE] * 3).short_of() == 2
+    assert poll([BallotFault.NOT_FINITE] * 3).short_of() == 2
 
 
 def test_a_contested_part_is_settled_by_more_than_can_lie():
@@ -221,7 +221,7 @@ def test_two_unlike_ballots_are_a_lie_and_the_same_one_twice_is_none():
     assert made.faults == {}
     made.hear(ballot("a", WRONG), None)
     made.hear(ballot("a"), None)  # there is no way back
-    assert made.faults == {"a": Fault.TWO_BALLOTS}
+    assert made.faults == {"a": BallotFault.TWO_BALLOTS}
     assert made.winner() == RIGHT
 
 
@@ -231,14 +231,14 @@ def test_two_unlike_ballots_are_a_lie_and_the_same_one_twice_is_none():
 @pytest.mark.parametrize(
     ("given", "fault"),
     [
-        ({"weights": "old"}, Fault.WEIGHTS),
-        ({"data": "d9"}, Fault.DATA),
-        ({"environment": "other"}, Fault.ENVIRONMENT),
-        ({"finite": False}, Fault.NOT_FINITE),
+        ({"weights": "old"}, BallotFault.WEIGHTS),
+        ({"data": "d9"}, BallotFault.DATA),
+        ({"environment": "other"}, BallotFault.ENVIRONMENT),
+        ({"finite": False}, BallotFault.NOT_FINITE),
     ],
 )
 def test_who_had_other_inputs_has_no_vote_and_is_told_why(given, fault):
-    polls = Round(deal(3), names(3))
+    polls = VotingRound(deal(3), names(3))
     polls.tasks()
     a, b, c = names(3)
     for one in (ballot(a, WRONG, **given), ballot(b), ballot(c)):
@@ -246,7 +246,7 @@ def test_who_had_other_inputs_has_no_vote_and_is_told_why(given, fault):
     ((source, part),) = polls.fetches()
     polls.delivered(source, part, right=True)
     (verdict,) = polls.verdicts()
-    assert (verdict.standing, verdict.digest) == (Standing.VERIFIED, RIGHT)
+    assert (verdict.standing, verdict.digest) == (PollStatus.VERIFIED, RIGHT)
     assert verdict.faults == {a: fault}
     evidence = Evidence(liars=1)
     assert evidence.take(polls.manifest, [verdict]) == {}
@@ -254,7 +254,7 @@ def test_who_had_other_inputs_has_no_vote_and_is_told_why(given, fault):
 
 
 def test_one_payload_is_sent_for_each_part_and_a_forged_one_is_replaced():
-    polls = Round(deal(3), names(3))
+    polls = VotingRound(deal(3), names(3))
     assert len(polls.tasks()) == 3
     for name in names(3):
         polls.hear(ballot(name))
@@ -265,11 +265,11 @@ def test_one_payload_is_sent_for_each_part_and_a_forged_one_is_replaced():
     assert source != forger
     polls.delivered(source, 0, right=True)
     assert polls.done()
-    assert polls.verdicts()[0].faults == {forger: Fault.PAYLOAD}
+    assert polls.verdicts()[0].faults == {forger: BallotFault.PAYLOAD}
 
 
 def test_ballots_of_other_steps_parts_and_strangers_change_nothing():
-    polls = Round(deal(3), names(3))
+    polls = VotingRound(deal(3), names(3))
     for one in (ballot("learner-00", step=1), ballot("learner-00", part=7), ballot("stranger")):
         polls.hear(one)
     assert polls.polls[0].votes == {}

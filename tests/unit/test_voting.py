@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from workflow.errors import QuorumError
-from workflow.training.voting import Voting
+from workflow.training.voting import VoteCoordinator
 from workflow.votes.evidence import Exclusion
 from workflow.votes.placements import Redrawn
 from workflow.votes.redundancy import Always
@@ -15,7 +15,7 @@ def test_too_few_learners_that_can_be_trusted_end_the_run_with_the_reason():
     members = dict.fromkeys(["learner-0", "learner-1", "learner-2"])
     team = SimpleNamespace(members=members, in_step=lambda: sorted(members))
     driver = SimpleNamespace(inbox=None, journal=None, patience_s=1.0)
-    voting = Voting(
+    voting = VoteCoordinator(
         driver,
         team=team,
         redundancy=Always(copies_each=3),

@@ -17,7 +17,7 @@ import pytest
 from rich.console import Console
 
 from workflow.monitor.curve import BLOCKS, PLAIN, Curve, sparkline
-from workflow.monitor.run_stats import Digests, clean
+from workflow.monitor.run_stats import DigestTracker, sanitise
 from workflow.monitor.watch import LiveView, watch
 from workflow.state.journal import Journal
 
@@ -156,7 +156,7 @@ def test_learners_that_differ_are_named_with_the_step(tmp_path):
 
 
 def test_digests_of_old_steps_are_forgotten():
-    digests = Digests(steps=3)
+    digests = DigestTracker(steps=3)
     for step in range(1000):
         digests.add(step, "learner-0", "x")
     assert len(digests._seen) == 3
@@ -193,8 +193,8 @@ def test_markup_and_terminal_control_in_strings_are_shown_as_text(tmp_path):
 
 
 def test_long_strings_are_cut():
-    assert len(clean("x" * 10_000)) == 200
-    assert clean("x" * 200) == "x" * 200
+    assert len(sanitise("x" * 10_000)) == 200
+    assert sanitise("x" * 200) == "x" * 200
 
 
 def test_no_event_whatever_it_contains_can_break_the_view(tmp_path):

@@ -16,24 +16,25 @@ from typing import Any, Protocol
 import numpy as np
 
 from workflow.errors import BillowError, PayloadLost
-from workflow.runtime.dispatcher import Driver, if_dead
-from workflow.runtime.executor import Call, Handle, Host, Many, has
+from workflow.runtime.dispatcher import DriverContext, on_actor_lost
+from workflow.runtime.executor import ActorFuture, ActorHandle, Executor, RefList, object_exists
 from workflow.types import Array
 
 
 @dataclass(frozen=True, kw_only=True)
-class Offered:
+class StepGradients:
     """What there is to be reduced in a step."""
 
     step: int
     payloads: Mapping[str, Any]  # gradients, by learner; with votes by part
     expected: Sequence[str] | Mapping[str, str]  # who was dealt a part; of parts the digests
-    decided: Callable[[Mapping[str, Any], Any], None]  # (receipt, update: a payload or Sealed)
+    # (receipt, update: a payload or ReplicatedUpdate)
+    decided: Callable[[Mapping[str, Any], Any], None]
     unverified: Sequence[str] = ()  # parts that no majority made, and nobody contradicted
 
 
 @dataclass(frozen=True, kw_only=True)
-class Sealed:
+class ReplicatedUpdate:
     """An update that several reducers made; who applies it takes the one with the digest."""
 
     payloads: Sequence[Any]
@@ -41,7 +42,7 @@ class Sealed:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Weights:
+class WeightShards:
     """What reducers made of an update that took the optimizer's step, too: new weights."""
 
     step: int
@@ -49,47 +50,47 @@ class Weights:
 
 
 @dataclass(eq=False, kw_only=True)
-class Sent:
+class UpdateBroadcast:
     """An update on its way to all learners."""
 
-    update: Any  # a payload, Sealed, or Weights
+    update: Any  # a payload, ReplicatedUpdate, or WeightShards
     step: int = 0  # of the team, when it was sent
     waiting: set[str] = field(default_factory=set)  # for the answers of these
     missed: list[Any] = field(default_factory=list)
     applied: bool = False  # by somebody
     again: set[str] = field(default_factory=set)  # who got it a second time
     in_sync: set[str] = field(default_factory=set)  # learners that had equal weights before it
-    digests: dict[Handle, str] = field(default_factory=dict)  # of their weights after it
+    digests: dict[ActorHandle, str] = field(default_factory=dict)  # of their weights after it
 
-    def left_for(self, name: str, host: Host) -> bool:
+    def left_for(self, name: str, host: Executor) -> bool:
         """Whether there are several copies, and some are left: they are sent once more."""
-        if not isinstance(self.update, Sealed) or name in self.again:
+        if not isinstance(self.update, ReplicatedUpdate) or name in self.again:
             return False
         self.again.add(name)
-        left = [payload for payload in self.update.payloads if has(host, payload)]
+        left = [payload for payload in self.update.payloads if object_exists(host, payload)]
         self.update = replace(self.update, payloads=left)
         return bool(left)
 
     def order(self) -> tuple[Any, ...]:
         """The call that gives a learner the update, or the weights that it gave."""
-        if isinstance(self.update, Sealed):
-            return "apply", Many(self.update.payloads), self.update.digest
-        if isinstance(self.update, Weights):
-            return "take_weights", self.update.step, Many(self.update.shares)
+        if isinstance(self.update, ReplicatedUpdate):
+            return "apply", RefList(self.update.payloads), self.update.digest
+        if isinstance(self.update, WeightShards):
+            return "take_weights", self.update.step, RefList(self.update.shares)
         return "apply", self.update
 
 
-class Reducers(Protocol):
+class Aggregator(Protocol):
     """One reducer or several."""
 
-    driver: Driver
-    nodes: list[Handle]  # those that are there or being started; always the same list
+    driver: DriverContext
+    nodes: list[ActorHandle]  # those that are there or being started; always the same list
 
-    def reduce(self, offered: Offered) -> None:
+    def reduce(self, offered: StepGradients) -> None:
         """Have `offered.decided` called, sooner or later and once."""
         ...
 
-    def ready(self) -> Sequence[Handle]:
+    def ready(self) -> Sequence[ActorHandle]:
         """The nodes that are there and answer, as far as that is known."""
         return self.nodes
 
@@ -99,9 +100,9 @@ class Reducers(Protocol):
 
     def compare(self, payloads: Sequence[Any], take: Callable[[Array], None]) -> None:
         """How far gradients lie from each other, as shares of their length."""
-        ask_distances(self.driver, self, payloads, take)
+        request_distances(self.driver, self, payloads, take)
 
-    def lose(self, node: Handle, error: BillowError) -> None:
+    def lose(self, node: ActorHandle, error: BillowError) -> None:
         """A node is gone; another takes its place. One that is none of these changes nothing."""
         ...
 
@@ -118,17 +119,19 @@ class Reducers(Protocol):
         ...
 
 
-class OneReducer(Reducers):
+class SingleAggregator(Aggregator):
     """All offers go to one node, so that a rule sees them all."""
 
-    def __init__(self, driver: Driver, *, start: Callable[[str], tuple[Handle, Call]]) -> None:
+    def __init__(
+        self, driver: DriverContext, *, start: Callable[[str], tuple[ActorHandle, ActorFuture]]
+    ) -> None:
         self.driver, self._start = driver, start
         self._step = 0
         self.nodes = [start_reducer(driver, start, "reducer", self.lose)]
 
-    def reduce(self, offered: Offered) -> None:
+    def reduce(self, offered: StepGradients) -> None:
         self._step = offered.step
-        call = ask_to_reduce(self.driver, self.nodes[0], offered)
+        call = request_reduce(self.driver, self.nodes[0], offered)
         self.driver.inbox.expect(
             call,
             lambda receipt: offered.decided(receipt, call.payloads[0]),
@@ -136,15 +139,15 @@ class OneReducer(Reducers):
             within_s=self.driver.patience_s,
         )
 
-    def _not_reduced(self, offered: Offered, node: Handle, error: BillowError) -> None:
-        left = what_is_left(self.driver, offered, error)
+    def _not_reduced(self, offered: StepGradients, node: ActorHandle, error: BillowError) -> None:
+        left = drop_lost_gradients(self.driver, offered, error)
         if left is offered:
             self.lose(node, error)
         self.reduce(left)
 
-    def lose(self, node: Handle, error: BillowError) -> None:
+    def lose(self, node: ActorHandle, error: BillowError) -> None:
         if node in self.nodes:
-            bury(self.driver, node, error, step=self._step)
+            remove_lost_reducer(self.driver, node, error, step=self._step)
             self.nodes[0] = start_reducer(self.driver, self._start, node.name, self.lose)
 
     def watch(self) -> None:
@@ -164,20 +167,26 @@ class OneReducer(Reducers):
             self._load(memory)
 
         call = self.driver.host.call(node, "load_state", memory)
-        self.driver.inbox.expect(call, lambda _: None, if_dead(again))
+        self.driver.inbox.expect(call, lambda _: None, on_actor_lost(again))
 
 
-def what_is_left(driver: Driver, offered: Offered, error: BillowError) -> Offered:
+def drop_lost_gradients(
+    driver: DriverContext, offered: StepGradients, error: BillowError
+) -> StepGradients:
     """Without the offers that are gone with a machine, if that is the error."""
     if not isinstance(error, PayloadLost):
         return offered
-    lost = [name for name, payload in offered.payloads.items() if not has(driver.host, payload)]
+    lost = [
+        name
+        for name, payload in offered.payloads.items()
+        if not object_exists(driver.host, payload)
+    ]
     for name in lost:
         driver.journal.write("offer/lost", learner=name, step=offered.step, why=str(error))
-    return without(offered, lost) if lost else offered
+    return exclude_gradients(offered, lost) if lost else offered
 
 
-def without(offered: Offered, names: Sequence[str]) -> Offered:
+def exclude_gradients(offered: StepGradients, names: Sequence[str]) -> StepGradients:
     """As if nobody had made these offers, or parts."""
     expected = offered.expected
     if isinstance(expected, Mapping):
@@ -190,24 +199,32 @@ def without(offered: Offered, names: Sequence[str]) -> Offered:
     )
 
 
-def ask_to_reduce(driver: Driver, node: Handle, offered: Offered) -> Call:
+def request_reduce(driver: DriverContext, node: ActorHandle, offered: StepGradients) -> ActorFuture:
     """Have one node make an update of all offers."""
     names, expected = sorted(offered.payloads), offered.expected
     told = expected, offered.unverified if isinstance(expected, Mapping) else names
     return driver.host.call(
-        node, "reduce", offered.step, Many([offered.payloads[n] for n in names]), *told, payloads=1
+        node,
+        "reduce",
+        offered.step,
+        RefList([offered.payloads[n] for n in names]),
+        *told,
+        payloads=1,
     )
 
 
-def ask_distances(
-    driver: Driver, reducers: Reducers, payloads: Sequence[Any], take: Callable[[Array], None]
+def request_distances(
+    driver: DriverContext,
+    reducers: Aggregator,
+    payloads: Sequence[Any],
+    take: Callable[[Array], None],
 ) -> None:
     """Of any reducer; when it is lost, of the next one. What is lost itself is far from all."""
     node = reducers.nodes[0]
 
     def again(error: BillowError) -> None:
         if isinstance(error, PayloadLost):
-            there = [i for i, payload in enumerate(payloads) if has(driver.host, payload)]
+            there = [i for i, payload in enumerate(payloads) if object_exists(driver.host, payload)]
             far = np.full((len(payloads), len(payloads)), np.inf)
 
             def among_all(distances: Array) -> None:
@@ -215,22 +232,22 @@ def ask_distances(
                 take(far)
 
             if len(there) < len(payloads):
-                ask_distances(driver, reducers, [payloads[i] for i in there], among_all)
+                request_distances(driver, reducers, [payloads[i] for i in there], among_all)
                 return
         reducers.lose(node, error)
-        ask_distances(driver, reducers, payloads, take)
+        request_distances(driver, reducers, payloads, take)
 
-    call = driver.host.call(node, "distances", Many(payloads))
+    call = driver.host.call(node, "distances", RefList(payloads))
     driver.inbox.expect(call, take, again, within_s=driver.patience_s)
 
 
 def start_reducer(
-    driver: Driver,
-    start: Callable[[str], tuple[Handle, Call]],
+    driver: DriverContext,
+    start: Callable[[str], tuple[ActorHandle, ActorFuture]],
     name: str,
-    lose: Callable[[Handle, BillowError], None],
-    joined: Callable[[Handle], None] = lambda node: None,
-) -> Handle:
+    lose: Callable[[ActorHandle, BillowError], None],
+    joined: Callable[[ActorHandle], None] = lambda node: None,
+) -> ActorHandle:
     """A node that is told of in the journal once it is there."""
     node, call = start(name)
 
@@ -243,7 +260,9 @@ def start_reducer(
     return node
 
 
-def bury(driver: Driver, node: Handle, error: BillowError, *, step: int) -> None:
+def remove_lost_reducer(
+    driver: DriverContext, node: ActorHandle, error: BillowError, *, step: int
+) -> None:
     """Take down a node that is lost, and say so."""
     driver.host.kill(node)
     driver.journal.write("reducer/lost", node=node.name, why=str(error), step=step)

@@ -11,10 +11,10 @@ from collections import defaultdict, deque
 from collections.abc import Callable, Sequence
 from functools import partial
 
-from workflow.averaging.plans import Links
+from workflow.averaging.plans import LinkCosts
 from workflow.errors import BillowError
-from workflow.runtime.dispatcher import Driver
-from workflow.runtime.executor import Call, Handle
+from workflow.runtime.dispatcher import DriverContext
+from workflow.runtime.executor import ActorFuture, ActorHandle
 
 PROBE_BYTES = 4 * 2**20
 TIMES = 3  # the quickest counts: the others had to wait for something else
@@ -22,16 +22,16 @@ TIMES = 3  # the quickest counts: the others had to wait for something else
 Pair = tuple[int, int]
 
 
-class LinkTimes:
+class LinkProbe:
     """Sends a probe from every host to every other, one after the other."""
 
     def __init__(
         self,
-        driver: Driver,
-        nodes: Sequence[Handle],
+        driver: DriverContext,
+        nodes: Sequence[ActorHandle],
         *,
-        measured: Callable[[Links], None],
-        lose: Callable[[Handle, BillowError], None],
+        measured: Callable[[LinkCosts], None],
+        lose: Callable[[ActorHandle, BillowError], None],
     ) -> None:
         self._driver, self._nodes, self._measured, self._lose = driver, nodes, measured, lose
         self._took_s: dict[Pair, list[float]] = defaultdict(list)
@@ -54,7 +54,7 @@ class LinkTimes:
         # a new one each time: the target's host keeps what it has fetched
         self._expect(made, lambda _: self._fetch((a, b), made))
 
-    def _fetch(self, pair: Pair, made: Call) -> None:
+    def _fetch(self, pair: Pair, made: ActorFuture) -> None:
         began = time.monotonic()
 
         def came(_: object) -> None:
@@ -63,12 +63,12 @@ class LinkTimes:
 
         self._expect(self._ask(pair[1], "took", made.payloads[0]), came)
 
-    def _expect(self, call: Call, take: Callable[[object], None]) -> None:
+    def _expect(self, call: ActorFuture, take: Callable[[object], None]) -> None:
         self._driver.inbox.expect(
             call, take, partial(self._lose, call.node), within_s=self._driver.patience_s
         )
 
-    def _ask(self, cell: int, method: str, argument: object, payloads: int = 0) -> Call:
+    def _ask(self, cell: int, method: str, argument: object, payloads: int = 0) -> ActorFuture:
         return self._driver.host.call(self._nodes[cell], method, argument, payloads=payloads)
 
     def _conclude(self) -> None:
@@ -80,4 +80,4 @@ class LinkTimes:
             value=PROBE_BYTES / usual,
             slower={f"{a}>{b}": ratio for (a, b), ratio in slower.items()},
         )
-        self._measured(Links(bytes_per_s=PROBE_BYTES / usual, slower=slower))
+        self._measured(LinkCosts(bytes_per_s=PROBE_BYTES / usual, slower=slower))

@@ -21,29 +21,29 @@ from functools import partial
 from typing import Any
 
 from workflow.aggregation.base import (
-    Offered,
-    Reducers,
-    Sealed,
-    ask_to_reduce,
-    bury,
+    Aggregator,
+    ReplicatedUpdate,
+    StepGradients,
+    drop_lost_gradients,
+    remove_lost_reducer,
+    request_reduce,
     start_reducer,
-    what_is_left,
 )
-from workflow.aggregation.sharded import SeveralReducers
+from workflow.aggregation.sharded import ShardedAggregator
 from workflow.digests import digest_of
 from workflow.errors import BillowError, PayloadLost, QuorumError
-from workflow.runtime.dispatcher import Driver
-from workflow.runtime.executor import Call, Handle, has
+from workflow.runtime.dispatcher import DriverContext
+from workflow.runtime.executor import ActorFuture, ActorHandle, object_exists
 from workflow.types import Array
 
 
 @dataclass(eq=False, kw_only=True)
-class Poll:
+class ReplicaPoll:
     """What several, who are asked for the same update, make of the offers of one step."""
 
-    offered: Offered
+    offered: StepGradients
     majority: int
-    words: dict[str, str] = field(default_factory=dict)  # by who said it: see `word_of`
+    words: dict[str, str] = field(default_factory=dict)  # by who said it: see `result_fingerprint`
     suspects: dict[str, Mapping[str, str]] = field(default_factory=dict)  # likewise
     updates: dict[str, Any] = field(default_factory=dict)  # likewise: payloads
     chosen: str = ""  # what most say
@@ -51,7 +51,7 @@ class Poll:
 
     def hear(self, who: str, receipt: Mapping[str, Any], update: Any) -> bool:
         """One more has answered; whether that decides it."""
-        self.words[who], self.updates[who] = word_of(receipt), update
+        self.words[who], self.updates[who] = result_fingerprint(receipt), update
         self.suspects[who] = receipt.get("suspects", {})
         word, count = Counter(self.words.values()).most_common(1)[0]
         if self.chosen or count < self.majority:
@@ -71,7 +71,7 @@ class Poll:
         updates = [self.updates[who] for who in right]
         update = updates[0]  # without a digest: there is no update, and the driver itself says so
         if "digest" in receipt:
-            update = Sealed(payloads=updates, digest=receipt["digest"])
+            update = ReplicatedUpdate(payloads=updates, digest=receipt["digest"])
         self.offered.decided({**receipt, "suspects": agreed | dict(liars)}, update)
 
     def stuck(self) -> QuorumError:
@@ -83,33 +83,37 @@ class Poll:
         )
 
 
-def word_of(receipt: Mapping[str, Any]) -> str:
+def result_fingerprint(receipt: Mapping[str, Any]) -> str:
     """All that a reducer says and the run acts upon; suspects, too, but a new one has yet to learn
     who they are."""
     told = {name: receipt.get(name) for name in ("digest", "reason", "used", "missing", "forged")}
     return json.dumps(told, sort_keys=True)
 
 
-class CheckedReducers(Reducers):
+class ReplicatedAggregator(Aggregator):
     """`copies` reducers; an update is what more than half of them made."""
 
     def __init__(
-        self, driver: Driver, *, start: Callable[[str], tuple[Handle, Call]], copies: int
+        self,
+        driver: DriverContext,
+        *,
+        start: Callable[[str], tuple[ActorHandle, ActorFuture]],
+        copies: int,
     ) -> None:
         self.driver, self._start = driver, start
         self._majority = copies // 2 + 1
         self._liars: dict[str, str] = {}  # reducers that are left out, and why
-        self._poll: Poll | None = None
+        self._poll: ReplicaPoll | None = None
         names = [f"reducer-{i}" for i in range(copies)]
         self.nodes = [start_reducer(driver, start, name, self.lose) for name in names]
 
-    def reduce(self, offered: Offered) -> None:
-        self._poll = Poll(offered=offered, majority=self._majority)
+    def reduce(self, offered: StepGradients) -> None:
+        self._poll = ReplicaPoll(offered=offered, majority=self._majority)
         for node in self.nodes:
             self._ask(self._poll, node)
 
-    def _ask(self, poll: Poll, node: Handle) -> None:
-        call = ask_to_reduce(self.driver, node, poll.offered)
+    def _ask(self, poll: ReplicaPoll, node: ActorHandle) -> None:
+        call = request_reduce(self.driver, node, poll.offered)
         self.driver.inbox.expect(
             call,
             partial(self._told, poll, call),
@@ -117,19 +121,19 @@ class CheckedReducers(Reducers):
             within_s=self.driver.patience_s,
         )
 
-    def _failed(self, poll: Poll, node: Handle, error: BillowError) -> None:
+    def _failed(self, poll: ReplicaPoll, node: ActorHandle, error: BillowError) -> None:
         if poll.void or poll.chosen:
             if not isinstance(error, PayloadLost):
                 self.lose(node, error)
             return
-        left = what_is_left(self.driver, poll.offered, error)
+        left = drop_lost_gradients(self.driver, poll.offered, error)
         if left is poll.offered:
             self.lose(node, error)
         else:
             poll.void = True
             self.reduce(left)
 
-    def _told(self, poll: Poll, call: Call, receipt: Mapping[str, Any]) -> None:
+    def _told(self, poll: ReplicaPoll, call: ActorFuture, receipt: Mapping[str, Any]) -> None:
         """One more has answered; the first that makes a majority has the word."""
         if poll.void:
             return
@@ -141,7 +145,7 @@ class CheckedReducers(Reducers):
         elif not poll.chosen and len(poll.words) == len(self.nodes):
             raise poll.stuck()
 
-    def _leave_out(self, node: Handle, step: int) -> None:
+    def _leave_out(self, node: ActorHandle, step: int) -> None:
         """It is at fault, whatever it is: most of the others made something else."""
         why = "made another update than most reducers, or said something else of it"
         self.driver.journal.write("reducer/excluded", node=node.name, why=why, step=step)
@@ -149,11 +153,11 @@ class CheckedReducers(Reducers):
         self.driver.host.kill(node)
         self.nodes.remove(node)
 
-    def lose(self, node: Handle, error: BillowError) -> None:
+    def lose(self, node: ActorHandle, error: BillowError) -> None:
         if node not in self.nodes:
             return
         poll = self._poll
-        bury(self.driver, node, error, step=poll.offered.step if poll else 0)
+        remove_lost_reducer(self.driver, node, error, step=poll.offered.step if poll else 0)
         fresh = start_reducer(self.driver, self._start, node.name, self.lose)
         self.nodes[self.nodes.index(node)] = fresh
         if poll and not poll.chosen:
@@ -180,25 +184,25 @@ class CheckedReducers(Reducers):
             self.driver.inbox.expect(call, lambda _: None, partial(self.lose, node))
 
 
-class CheckedCrews(Reducers):
+class ReplicaGroupAggregator(Aggregator):
     """An update is what more than half of the crews made, which are one reducer or more each."""
 
-    def __init__(self, driver: Driver, crews: Sequence[SeveralReducers]) -> None:
+    def __init__(self, driver: DriverContext, crews: Sequence[ShardedAggregator]) -> None:
         self.driver, self._crews = driver, list(crews)
         self._majority = len(crews) // 2 + 1
         self._liars: dict[str, str] = {}  # reducers that are left out, and why
-        self._poll: Poll | None = None
+        self._poll: ReplicaPoll | None = None
         self.nodes = []
         self._look()
 
-    def reduce(self, offered: Offered) -> None:
-        self._poll = poll = Poll(offered=offered, majority=self._majority)
+    def reduce(self, offered: StepGradients) -> None:
+        self._poll = poll = ReplicaPoll(offered=offered, majority=self._majority)
         for crew in [*self._crews]:
             crew.drop()  # it is late with the step before
             crew.reduce(replace(offered, decided=partial(self._told, poll, crew)))
 
     def _told(
-        self, poll: Poll, crew: SeveralReducers, receipt: Mapping[str, Any], update: Any
+        self, poll: ReplicaPoll, crew: ShardedAggregator, receipt: Mapping[str, Any], update: Any
     ) -> None:
         """One more has answered; the first that makes a majority has the word."""
         if poll is not self._poll:
@@ -212,16 +216,18 @@ class CheckedCrews(Reducers):
             poll.conclude(receipt, self._liars)
         elif not poll.chosen and len(poll.words) == len(self._crews):
             lost = PayloadLost("a crew had offers that are gone now")
-            left = what_is_left(self.driver, poll.offered, lost)
+            left = drop_lost_gradients(self.driver, poll.offered, lost)
             if left is poll.offered:
                 raise poll.stuck()
             self.reduce(left)
 
-    def _all_there(self, offered: Offered) -> bool:
+    def _all_there(self, offered: StepGradients) -> bool:
         """Else crews differ without a lie: one had an offer that was lost before another had it."""
-        return all(has(self.driver.host, payload) for payload in offered.payloads.values())
+        return all(
+            object_exists(self.driver.host, payload) for payload in offered.payloads.values()
+        )
 
-    def _leave_out(self, crew: SeveralReducers, step: int) -> None:
+    def _leave_out(self, crew: ShardedAggregator, step: int) -> None:
         """One of it is at fault, or all are: most other crews made something else."""
         why = "its crew made another update than most, or said something else of it"
         for node in crew.nodes:
@@ -252,5 +258,5 @@ class CheckedCrews(Reducers):
         """There is none."""
 
 
-def _name(crew: SeveralReducers) -> str:
+def _name(crew: ShardedAggregator) -> str:
     return crew.nodes[0].name

@@ -12,22 +12,22 @@ from collections.abc import Mapping, Sequence
 
 import numpy as np
 
-from workflow.averaging.plans import Hop, Plan, back, exchange, rounds_of
+from workflow.averaging.plans import AllReducePlan, Hop, exchange, nonempty_rounds, reverse_hops
 from workflow.types import Array
 from workflow.votes.placements import shuffled
 
 Line = tuple[int, ...]  # the line of the grid that a member is on: all coordinates but one
 
 
-def grid(members: Sequence[int], dimensions: int = 2) -> Plan:
+def grid(members: Sequence[int], dimensions: int = 2) -> AllReducePlan:
     """On the largest grid that they fill, its sides as equal as can be.
 
     Who is left over rides: it hands its vector to a member of the grid, and gets the result.
     """
     order = sorted(members)
-    lengths = sides(len(order), dimensions)
+    lengths = grid_shape(len(order), dimensions)
     full, riders = order[: math.prod(lengths)], order[math.prod(lengths) :]
-    lines = dict(zip(full, first_lines(lengths), strict=True))
+    lines = dict(zip(full, initial_group_keys(lengths), strict=True))
     pieces = max(lengths)
     rounds: list[Sequence[Hop]] = []
     for _ in lengths:
@@ -38,11 +38,11 @@ def grid(members: Sequence[int], dimensions: int = 2) -> Plan:
         for i, rider in enumerate(riders)
         for piece in range(pieces)
     ]
-    whole = rounds_of(rides, *rounds, back(rides))
-    return Plan(kind="grid", members=tuple(order), pieces=pieces, rounds=whole)
+    whole = nonempty_rounds(rides, *rounds, reverse_hops(rides))
+    return AllReducePlan(kind="grid", members=tuple(order), pieces=pieces, rounds=whole)
 
 
-def sides(members: int, dimensions: int) -> list[int]:
+def grid_shape(members: int, dimensions: int) -> list[int]:
     """Of the grid, longest last; riders are fewer than the members of the grid."""
     lengths: list[int] = []
     for left in range(dimensions, 0, -1):
@@ -51,7 +51,7 @@ def sides(members: int, dimensions: int) -> list[int]:
     return lengths
 
 
-def first_lines(lengths: Sequence[int]) -> list[Line]:
+def initial_group_keys(lengths: Sequence[int]) -> list[Line]:
     """Of each place in a grid, counted through, its coordinates but for the last."""
     return [place[:-1] for place in np.ndindex(*lengths)]
 
@@ -83,7 +83,7 @@ def random_groups(names: Sequence[str], count: int, *, key: str) -> list[list[st
     return [order[i::count] for i in range(count)]
 
 
-def mixing(names: Sequence[str], groups: Sequence[Sequence[str]]) -> Array:
+def mixing_matrix(names: Sequence[str], groups: Sequence[Sequence[str]]) -> Array:
     """What a round does to the values (members, ...): a matrix of shares; rows add up to 1."""
     place = {name: i for i, name in enumerate(names)}
     matrix = np.eye(len(names))

@@ -19,35 +19,39 @@ from functools import cache, partial
 
 from workflow.averaging.cycles import longest_cycle
 from workflow.averaging.plans import (
+    AllReducePlan,
     Hop,
-    Links,
-    Plan,
+    LinkCosts,
     Way,
-    back,
+    estimate_seconds,
     gather,
+    nonempty_rounds,
+    reverse_hops,
     ring,
-    rounds_of,
     scatter,
-    seconds,
 )
 
 Neighbours = Mapping[int, tuple[int, ...]]
 SIZE = 4 * 10**6  # bytes of the vectors that plans are compared for
-LINKS = Links(latency_s=1e-5, bytes_per_s=1e10, switch=False)
+LINKS = LinkCosts(latency_s=1e-5, bytes_per_s=1e10, switch=False)
 
 
 @cache
-def mesh(rows: int, columns: int, dead: frozenset[int] = frozenset()) -> Plan:
+def mesh(rows: int, columns: int, dead: frozenset[int] = frozenset()) -> AllReducePlan:
     """The cheapest plan; who is cut off from the largest connected part is `left_out`."""
     there = neighbours(rows, columns, dead)
-    members = max(connected(there), key=lambda part: (len(part), -min(part)), default=frozenset())
+    members = max(
+        connected_components(there), key=lambda part: (len(part), -min(part)), default=frozenset()
+    )
     there = {cell: there[cell] for cell in sorted(members)}
     left_out = tuple(sorted(set(range(rows * columns)) - dead - members))
     plans = [
-        Plan(kind=kind, members=tuple(there), pieces=pieces, rounds=rounds, left_out=left_out)
+        AllReducePlan(
+            kind=kind, members=tuple(there), pieces=pieces, rounds=rounds, left_out=left_out
+        )
         for kind, pieces, rounds in _ways(rows, columns, there)
     ]
-    return min(plans, key=lambda plan: seconds(plan, SIZE, LINKS))
+    return min(plans, key=lambda plan: estimate_seconds(plan, SIZE, LINKS))
 
 
 def neighbours(rows: int, columns: int, dead: Set[int]) -> dict[int, tuple[int, ...]]:
@@ -62,16 +66,16 @@ def neighbours(rows: int, columns: int, dead: Set[int]) -> dict[int, tuple[int, 
     return found
 
 
-def connected(there: Neighbours) -> Iterator[frozenset[int]]:
+def connected_components(there: Neighbours) -> Iterator[frozenset[int]]:
     """The parts of a mesh between which there is no way."""
     left = set(there)
     while left:
-        part = frozenset(towards(there, [min(left)]))
+        part = frozenset(next_hops(there, [min(left)]))
         left -= part
         yield part
 
 
-def towards(there: Neighbours, core: Sequence[int]) -> dict[int, int]:
+def next_hops(there: Neighbours, core: Sequence[int]) -> dict[int, int]:
     """For each cell the next one on a shortest way to the core; nearest cells come first."""
     found = {cell: cell for cell in core}
     line = list(core)
@@ -95,11 +99,11 @@ def _ways(rows: int, columns: int, there: Neighbours) -> Iterator[Ways]:
     if middle is None:
         yield "nobody", 1, ()
         return
-    yield "tree", 1, _with_riders(there, [middle], 1, [])
+    yield "tree", 1, _attach_outer_cells(there, [middle], 1, [])
     healthy = {divmod(cell, columns) for cell in there}
     if cycle := [i * columns + j for i, j in longest_cycle(rows, columns, healthy)]:
         around = ring(cycle).rounds
-        yield "ring", len(cycle), _with_riders(there, cycle, len(cycle), around)
+        yield "ring", len(cycle), _attach_outer_cells(there, cycle, len(cycle), around)
     if min(rows, columns) == 1 and len(there) > 2:  # out over every other cell, back over the rest
         order = [*there][::2] + [*there][1::2][::-1]
         yield "ring", len(order), ring(order, partial(_shortest, there)).rounds
@@ -111,12 +115,12 @@ def _ways(rows: int, columns: int, there: Neighbours) -> Iterator[Ways]:
             if len(rings) > 1 and len(side[0]) > 1:
                 core = [cell for cells in rings for cell in cells]
                 pieces = len(rings[0])
-                yield name, pieces, _with_riders(there, core, pieces, _pairs(there, rings))
+                yield name, pieces, _attach_outer_cells(there, core, pieces, _pairs(there, rings))
 
 
 def _farthest(there: Neighbours, cell: int) -> int:
     """Rounds that a tree from this cell takes."""
-    return max(_depths(towards(there, [cell])).values())
+    return max(_depths(next_hops(there, [cell])).values())
 
 
 def _pairs(there: Neighbours, rings: Sequence[Sequence[int]]) -> Rounds:
@@ -132,22 +136,22 @@ def _pairs(there: Neighbours, rings: Sequence[Sequence[int]]) -> Rounds:
                 for i in range(len(rings[a]))
             ]
         )
-    return [*scatter(rings), *inwards, *map(back, reversed(inwards)), *gather(rings)]
+    return [*scatter(rings), *inwards, *map(reverse_hops, reversed(inwards)), *gather(rings)]
 
 
 def _shortest(there: Neighbours, a: int, b: int) -> Way:
     """A way between two cells round the holes."""
-    nearer, way = towards(there, [b]), [a]
+    nearer, way = next_hops(there, [b]), [a]
     while way[-1] != b:
         way.append(nearer[way[-1]])
     return tuple(way)
 
 
-def _with_riders(
+def _attach_outer_cells(
     there: Neighbours, core: Sequence[int], pieces: int, rounds: Rounds
 ) -> tuple[tuple[Hop, ...], ...]:
     """All cells that are not in the core hand in their vector before, and get the result after."""
-    nearer = towards(there, core)
+    nearer = next_hops(there, core)
     depths = _depths(nearer)
     rides = [
         [
@@ -158,7 +162,7 @@ def _with_riders(
         ]
         for depth in range(max(depths.values()), 0, -1)
     ]
-    return rounds_of(*rides, *rounds, *map(back, reversed(rides)))
+    return nonempty_rounds(*rides, *rounds, *map(reverse_hops, reversed(rides)))
 
 
 def _depths(nearer: Mapping[int, int]) -> dict[int, int]:

@@ -2,7 +2,7 @@
 
 Vectors are cut into pieces. The hops of a round go on at the same time and send what their source
 had when the round began. A plan knows cells by number and no values: the same one adds up arrays
-(`carry_out`), calls nodes of a run, or is only counted (`seconds`, `traffic`).
+(`execute_plan`), calls nodes of a run, or is only counted (`seconds`, `traffic`).
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ class Hop(NamedTuple):
 
 
 @dataclass(frozen=True, kw_only=True)
-class Plan:
+class AllReducePlan:
     """An all-reduce among `members`."""
 
     kind: str
@@ -37,7 +37,7 @@ class Plan:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Links:
+class LinkCosts:
     """What messages cost. In a mesh each link is by itself; a switch gives each cell one port."""
 
     latency_s: float = 1e-4  # of a message over one link
@@ -50,8 +50,10 @@ class Links:
         return self.latency_s + size / self.bytes_per_s * self.slower.get(link, 1.0)
 
 
-def carry_out(
-    plan: Plan, held: Mapping[int, Sequence[Value]], add: Callable[[int, Sequence[Value]], Value]
+def execute_plan(
+    plan: AllReducePlan,
+    held: Mapping[int, Sequence[Value]],
+    add: Callable[[int, Sequence[Value]], Value],
 ) -> dict[int, list[Value]]:
     """What every member has in the end, piece by piece, of what each `held` in the beginning.
 
@@ -89,12 +91,12 @@ def after_round(
     return pieces
 
 
-def traffic(plan: Plan) -> Counter[tuple[int, int]]:
+def traffic(plan: AllReducePlan) -> Counter[tuple[int, int]]:
     """Pieces that pass each link, in each direction, from the first round to the last."""
     return Counter(link for hops in plan.rounds for hop in hops for link in pairwise(hop.way))
 
 
-def seconds(plan: Plan, size: int, links: Links) -> float:
+def estimate_seconds(plan: AllReducePlan, size: int, links: LinkCosts) -> float:
     """How long it takes for vectors of so many bytes, if all wait for the last hop of a round."""
     total = 0.0
     for hops in plan.rounds:
@@ -114,11 +116,11 @@ def seconds(plan: Plan, size: int, links: Links) -> float:
 # ---------------------------------------------------------------- what plans are made of
 
 
-def direct(members: Sequence[int]) -> Plan:
+def direct(members: Sequence[int]) -> AllReducePlan:
     """Each member adds up one piece of all and sends it back: two rounds, all to all."""
     order = tuple(sorted(members))
     rounds = exchange([order], pieces=len(order))
-    return Plan(kind="direct", members=order, pieces=len(order), rounds=rounds)
+    return AllReducePlan(kind="direct", members=order, pieces=len(order), rounds=rounds)
 
 
 def exchange(groups: Sequence[Sequence[int]], *, pieces: int) -> tuple[tuple[Hop, ...], ...]:
@@ -130,31 +132,31 @@ def exchange(groups: Sequence[Sequence[int]], *, pieces: int) -> tuple[tuple[Hop
         for cell in group
         if cell != (owner := group[piece % len(group)])
     ]
-    return rounds_of(up, back(up))
+    return nonempty_rounds(up, reverse_hops(up))
 
 
-def back(hops: Sequence[Hop]) -> list[Hop]:
+def reverse_hops(hops: Sequence[Hop]) -> list[Hop]:
     """The same ways, turned round, with the result."""
     return [Hop(hop.way[::-1], hop.piece, adds=False) for hop in hops]
 
 
-def straight(a: int, b: int) -> Way:
+def direct_hop(a: int, b: int) -> Way:
     """Over one link."""
     return a, b
 
 
-def ring(order: Sequence[int], way: Callable[[int, int], Way] = straight) -> Plan:
+def ring(order: Sequence[int], way: Callable[[int, int], Way] = direct_hop) -> AllReducePlan:
     """Sums go round once, results a second time: the fewest bytes, the most rounds."""
-    return Plan(
+    return AllReducePlan(
         kind="ring",
         members=tuple(sorted(order)),
         pieces=len(order),
-        rounds=rounds_of(*scatter([order], way), *gather([order], way)),
+        rounds=nonempty_rounds(*scatter([order], way), *gather([order], way)),
     )
 
 
 def scatter(
-    rings: Sequence[Sequence[int]], way: Callable[[int, int], Way] = straight
+    rings: Sequence[Sequence[int]], way: Callable[[int, int], Way] = direct_hop
 ) -> list[list[Hop]]:
     """Until the i-th member of each ring has the sum of piece i + 1. Rings are equally long."""
     n = len(rings[0])
@@ -165,7 +167,7 @@ def scatter(
 
 
 def gather(
-    rings: Sequence[Sequence[int]], way: Callable[[int, int], Way] = straight
+    rings: Sequence[Sequence[int]], way: Callable[[int, int], Way] = direct_hop
 ) -> list[list[Hop]]:
     """The way back of `scatter`: everybody gets all pieces."""
     n = len(rings[0])
@@ -179,6 +181,6 @@ def gather(
     ]
 
 
-def rounds_of(*rounds: Sequence[Hop]) -> tuple[tuple[Hop, ...], ...]:
+def nonempty_rounds(*rounds: Sequence[Hop]) -> tuple[tuple[Hop, ...], ...]:
     """Without those in which nothing is sent."""
     return tuple(tuple(hops) for hops in rounds if hops)

@@ -8,7 +8,7 @@ from typing import Protocol, runtime_checkable
 
 from workflow.averaging.grid import grid
 from workflow.averaging.mesh import mesh
-from workflow.averaging.plans import Links, Plan, direct, ring, seconds
+from workflow.averaging.plans import AllReducePlan, LinkCosts, direct, estimate_seconds, ring
 from workflow.errors import ConfigError
 
 
@@ -16,7 +16,7 @@ from workflow.errors import ConfigError
 class Averaging(Protocol):
     """A choice of plan. Pure: whoever knows members and links has the same one."""
 
-    def plan(self, members: Sequence[int], *, size: int, links: Links) -> Plan:
+    def plan(self, members: Sequence[int], *, size: int, links: LinkCosts) -> AllReducePlan:
         """For those who live now, and vectors of `size` bytes."""
         ...
 
@@ -25,7 +25,7 @@ class Averaging(Protocol):
 class Direct:
     """Everybody adds up one piece of all: two rounds. For few members, or long vectors."""
 
-    def plan(self, members: Sequence[int], *, size: int, links: Links) -> Plan:
+    def plan(self, members: Sequence[int], *, size: int, links: LinkCosts) -> AllReducePlan:
         return direct(members)
 
 
@@ -33,8 +33,8 @@ class Direct:
 class Ring:
     """From neighbour to neighbour, round slow links as far as there is a way round them."""
 
-    def plan(self, members: Sequence[int], *, size: int, links: Links) -> Plan:
-        return ring(quick_round(members, links))
+    def plan(self, members: Sequence[int], *, size: int, links: LinkCosts) -> AllReducePlan:
+        return ring(greedy_ring_order(members, links))
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -47,7 +47,7 @@ class Grid:
         if self.dimensions < 1:
             raise ConfigError(f"Grid: wanted 1 dimension or more, got {self.dimensions}.")
 
-    def plan(self, members: Sequence[int], *, size: int, links: Links) -> Plan:
+    def plan(self, members: Sequence[int], *, size: int, links: LinkCosts) -> AllReducePlan:
         return grid(members, self.dimensions)
 
 
@@ -62,7 +62,7 @@ class Mesh:
         if min(self.rows, self.columns) < 1:
             raise ConfigError(f"Mesh: wanted rows and columns of 1 or more, got {self}.")
 
-    def plan(self, members: Sequence[int], *, size: int, links: Links) -> Plan:
+    def plan(self, members: Sequence[int], *, size: int, links: LinkCosts) -> AllReducePlan:
         cells = set(range(self.rows * self.columns))
         if not set(members) <= cells:
             raise ConfigError(
@@ -76,28 +76,28 @@ class Mesh:
 class Cheapest:
     """What takes the least time by the links that were measured."""
 
-    def plan(self, members: Sequence[int], *, size: int, links: Links) -> Plan:
-        return min(candidates(members, links), key=lambda plan: seconds(plan, size, links))
+    def plan(self, members: Sequence[int], *, size: int, links: LinkCosts) -> AllReducePlan:
+        return min(candidates(members, links), key=lambda plan: estimate_seconds(plan, size, links))
 
 
-def candidates(members: Sequence[int], links: Links) -> Iterator[Plan]:
+def candidates(members: Sequence[int], links: LinkCosts) -> Iterator[AllReducePlan]:
     """Plans worth a comparison; of equals the first is taken."""
     yield direct(members)
     if len(members) > 2:
-        yield ring(quick_round(members, links))
+        yield ring(greedy_ring_order(members, links))
     for dimensions in (2, 3):
         if len(members) >= 2**dimensions:
             yield grid(members, dimensions)
 
 
-def quick_round(members: Sequence[int], links: Links) -> list[int]:
+def greedy_ring_order(members: Sequence[int], links: LinkCosts) -> list[int]:
     """An order in which each is followed by who is reached soonest; the start is the best one."""
     order = sorted(members)
     rounds = [_from(start, order, links) for start in order]
     return min(rounds, key=lambda way: (max(_costs(way, links)), sum(_costs(way, links)), way))
 
 
-def _from(start: int, order: Sequence[int], links: Links) -> list[int]:
+def _from(start: int, order: Sequence[int], links: LinkCosts) -> list[int]:
     way, left = [start], set(order) - {start}
     while left:
         way.append(min(left, key=lambda cell: (links.slower.get((way[-1], cell), 1.0), cell)))
@@ -105,5 +105,5 @@ def _from(start: int, order: Sequence[int], links: Links) -> list[int]:
     return way
 
 
-def _costs(way: Sequence[int], links: Links) -> list[float]:
+def _costs(way: Sequence[int], links: LinkCosts) -> list[float]:
     return [links.slower.get(link, 1.0) for link in zip(way, [*way[1:], way[0]], strict=True)]

@@ -22,7 +22,7 @@ from workflow.cli.report import add_report_commands
 from workflow.config import template
 from workflow.config.examples import example_names, example_text
 from workflow.config.loader import Config, read_config
-from workflow.errors import BillowError, CheckpointError, ConfigError, DataError, harmless
+from workflow.errors import BillowError, CheckpointError, ConfigError, DataError, sanitise_text
 from workflow.types import StreamState
 from workflow.utils.install import version
 from workflow.utils.signals import handling
@@ -100,7 +100,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     """The command line; returns the exit code."""
     options = _parse(argv)
     lines = logging.StreamHandler()
-    lines.setFormatter(Printable("%(levelname)s %(name)s: %(message)s"))
+    lines.setFormatter(SanitisingFormatter("%(levelname)s %(name)s: %(message)s"))
     logging.basicConfig(
         level=logging.INFO if options.verbose else logging.WARNING, handlers=[lines]
     )
@@ -109,10 +109,10 @@ def main(argv: Sequence[str] | None = None) -> int:
         sys.stdout.flush()
         return code
     except (ConfigError, DataError, CheckpointError) as e:  # before anything was started
-        print(f"billow: {harmless(e)}", file=sys.stderr)
+        print(f"billow: {sanitise_text(e)}", file=sys.stderr)
         return BAD_INPUT
     except BillowError as e:
-        print(f"billow: {type(e).__name__}: {harmless(e)}", file=sys.stderr)
+        print(f"billow: {type(e).__name__}: {sanitise_text(e)}", file=sys.stderr)
         return FAILED
     except BrokenPipeError:  # nobody reads on: `billow schema | head`
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
@@ -125,11 +125,11 @@ def main(argv: Sequence[str] | None = None) -> int:
         return INTERRUPTED
 
 
-class Printable(logging.Formatter):
+class SanitisingFormatter(logging.Formatter):
     """What a log quotes of a stream has no power over the terminal."""
 
     def format(self, record: logging.LogRecord) -> str:
-        return harmless(super().format(record))
+        return sanitise_text(super().format(record))
 
 
 def _parse(argv: Sequence[str] | None) -> argparse.Namespace:
@@ -285,7 +285,7 @@ def _launch(options: argparse.Namespace) -> dict[str, Any]:
     def observer(folder: Path) -> Iterator[Callable[[], None]]:
         if saved is not None:
             print(f"goes on from {saved.path.name} of {saved.home}", flush=True)
-        view = console.Screen(folder, plain=options.plain)
+        view = console.RunDisplay(folder, plain=options.plain)
         watch.start_page(folder, options)
         with view:
             yield view.turn
@@ -301,7 +301,7 @@ def _simulate(options: argparse.Namespace) -> int:
     from workflow.cli import simulate
 
     config = read_config(options.config, options.overrides)
-    where = simulate.places(
+    where = simulate.output_paths(
         config,
         out=options.out,
         stream=options.stream,

@@ -22,16 +22,16 @@ from workflow.driver.estimate import MIB, estimate, iteration_bytes
 from workflow.driver.plan import Plan
 from workflow.ingest import chain as chains
 from workflow.monitor import tensorboard
-from workflow.monitor.run_stats import clean
+from workflow.monitor.run_stats import sanitise
 from workflow.monitor.watch import LiveView
-from workflow.state.checkpoint import checkpoints
+from workflow.state.checkpoint import list_checkpoints
 from workflow.state.journal import Event
 from workflow.state.journal_reader import tail
-from workflow.state.ledger import Bytes
+from workflow.state.ledger import ByteCounts
 from workflow.streams.copier import MISSING
 
 if TYPE_CHECKING:
-    from workflow.streams.probe import Description
+    from workflow.streams.probe import RecordingInfo
 
 REFRESH_S = 0.5
 LINE_S = 5.0  # between two lines where there is no terminal
@@ -39,7 +39,7 @@ SHARE = 0.2  # of the run's time, at most, for its journal: a resumed run has a 
 LONG = 2**26  # bytes of a journal that a page could not read in a moment
 
 
-class Screen:
+class RunDisplay:
     """Shows a run while it goes on, from its journal, and mirrors the journal to TensorBoard."""
 
     def __init__(self, folder: Path, *, plain: bool) -> None:
@@ -48,7 +48,7 @@ class Screen:
         self._view = LiveView(folder)
         self._tail = tail(folder)
         self._new: Iterator[Event] | None = None  # events that there was no time for yet
-        self._mirror = tensorboard.mirror_or_none(folder)
+        self._mirror = tensorboard.make_exporter(folder)
         self._live: Live | None = None
         self._plain = plain or not self._console.is_terminal
         self._every_s = LINE_S if self._plain else REFRESH_S
@@ -58,7 +58,7 @@ class Screen:
             curves = f"tensorboard --logdir {shlex.quote(str(folder / tensorboard.FOLDER))}"
             self._console.print(f"curves: {escape(curves)} --reload_multifile true", soft_wrap=True)
 
-    def __enter__(self) -> Screen:
+    def __enter__(self) -> RunDisplay:
         if not self._plain:
             self._live = Live(self._view.render(), console=self._console, auto_refresh=False)
             self._live.__enter__()
@@ -103,9 +103,9 @@ class Screen:
                 self._mirror.feed(event)
         if not self._long and self._tail.size() > LONG:
             self._long = True
-            from workflow.page.server_main import keep_up  # only long runs need it
+            from workflow.page.server_main import start_cache_updater  # only long runs need it
 
-            keep_up(self._folder)
+            start_cache_updater(self._folder)
         if self._live is not None:
             self._live.update(self._view.render(), refresh=True)
         else:
@@ -129,7 +129,7 @@ def print_summary(summary: Mapping[str, Any], folder: Path) -> None:
         "ledger": ("closed: " if summary["ledger_closed"] else "OPEN: ")
         + f"{ledger['produced']} boxes = {ends or '0'}",
         **{fate: text for fate in ("dropped", "lost") if (text := _reasons(ledger, fate))},
-        "data": str(Bytes(**summary["bytes"])),
+        "data": str(ByteCounts(**summary["bytes"])),
         **{
             f"with {name}": f"{told['matched']} of its {told['iterations']} iterations matched, "
             f"{told['state'] or 'running'}"
@@ -142,13 +142,13 @@ def print_summary(summary: Mapping[str, Any], folder: Path) -> None:
         **{f"recording {n}": _recorded(r) for n, r in enumerate(summary["recording"], start=1)},
         "run folder": str(folder),
     }
-    if summary["status"] != "ended" and checkpoints(folder):
+    if summary["status"] != "ended" and list_checkpoints(folder):
         rows["to go on"] = f"billow run --resume {folder}"
         if summary["reason"].startswith("limits.max_steps"):
             rows["to go on"] += f" limits.max_steps={2 * summary['training_steps']}"
     width = max(map(len, rows))
     for name, text in rows.items():  # not a table, which would cut long paths short
-        line = f"[bold]{escape(name):{width}}[/bold]  {escape(clean(text, 2000))}"
+        line = f"[bold]{escape(name):{width}}[/bold]  {escape(sanitise(text, 2000))}"
         console.print(line, soft_wrap=True, highlight=False, emoji=False)
 
 
@@ -180,7 +180,7 @@ def _number(value: float | None) -> str:
     return "-" if value is None else f"{value:.1f}"
 
 
-def _recording_of(config: Config) -> Description | None:
+def _recording_of(config: Config) -> RecordingInfo | None:
     """What a contact holds that is no live stream."""
     source = config.source
     if source.contact is None or source.stream.engine == "sst":
@@ -188,7 +188,7 @@ def _recording_of(config: Config) -> Description | None:
     return streams.describe(source.contact, source.stream.engine)
 
 
-def _about(recorded: Description) -> str:
+def _describe_recording(recorded: RecordingInfo) -> str:
     first, last = recorded.iterations[0], recorded.iterations[-1]
     end = "" if recorded.finished else ", without an end: it is being written, or was cut off"
     return f"recorded: {len(recorded.iterations)} iterations, {first} to {last}{end}"
@@ -196,7 +196,7 @@ def _about(recorded: Description) -> str:
 
 def print_estimate(config: Config, plan: Plan) -> None:
     """What a valid config would start and take."""
-    shapes = chains.makes(plan.chain)
+    shapes = chains.output_shapes(plan.chain)
     recorded = _recording_of(config)
     size = recorded.iteration_bytes if recorded else iteration_bytes(plan)
     console = Console()
@@ -205,7 +205,7 @@ def print_estimate(config: Config, plan: Plan) -> None:
         f"source '{config.source.name}': "
         + (f"{plan.boxes} boxes per iteration" if plan.boxes is not None else "boxes not known yet")
         + (f", records {', '.join(plan.offers)}" if plan.offers else ""),
-        *([_about(recorded)] if recorded else []),
+        *([_describe_recording(recorded)] if recorded else []),
         "samples: " + ", ".join(f"{name} {shape}" for name, shape in shapes.items()),
         f"{config.learners.count} learners, quorum {config.reducer.wanted(config.learners.count)}",
         "memory, besides the programs themselves, with iterations of "

@@ -80,7 +80,7 @@ def _packages() -> str:
 def _self_stream() -> str:
     """Three iterations from a process of our own over SST."""
     from workflow import streams
-    from workflow.streams.contact import look
+    from workflow.streams.contact import read_contact
 
     began = time.monotonic()
     with tempfile.TemporaryDirectory(prefix="billow-doctor-") as folder:
@@ -89,7 +89,8 @@ def _self_stream() -> str:
         writer = multiprocessing.get_context("spawn").Process(target=_write_steps, args=(path,))
         writer.start()
         try:
-            while look(path)[0] is None:  # a build without SST ends the process that opens one
+            # a build without SST ends the process that opens one
+            while read_contact(path)[0] is None:
                 if writer.exitcode is not None:
                     raise OSError(
                         f"the process that writes ended with exit code {writer.exitcode}: wanted "
@@ -153,10 +154,10 @@ def _doctor_frame(step: int, unit: Unit) -> Frame:
 
 
 def _ray() -> str:
-    from workflow.runtime.ray_executor import RayHost
+    from workflow.runtime.ray_executor import RayExecutor
 
     began = time.monotonic()
-    host = RayHost(address=None, object_store_mb=100, cpus={}, gpus={})
+    host = RayExecutor(address=None, object_store_mb=100, cpus={}, gpus={})
     try:
         node, started = host.start("doctor", "check", _Echo, {})
         host.result(started)
@@ -175,7 +176,7 @@ class _Echo:
 def _torch() -> str:
     from workflow.plugins import load
 
-    device = load("learners.autoencoder:placed", "doctor")("auto")
+    device = load("learners.autoencoder:resolve_device", "doctor")("auto")
     return f"learners compute on {device}"
 
 

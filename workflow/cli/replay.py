@@ -17,11 +17,11 @@ from pathlib import Path
 from workflow import streams
 from workflow.errors import ConfigError
 from workflow.streams.adios.writer import AdiosWriter
-from workflow.streams.copier import POLL_S, Copies
-from workflow.streams.series_files import engine_of, is_there
+from workflow.streams.copier import POLL_S, StreamCopier
+from workflow.streams.series_files import detect_engine, series_exists
 from workflow.types import StreamState
 from workflow.utils.progress import Progress
-from workflow.utils.signals import StopRequests, at_once, stop_requests
+from workflow.utils.signals import StopRequests, exit_on_signal, stop_requests
 
 NAP_S = 0.1  # between two looks whether a stop is asked for
 ENDINGS = {
@@ -31,7 +31,7 @@ ENDINGS = {
 }
 
 
-class Pace:
+class ReplayPacer:
     """When the next iteration is due: as recorded, or every so many seconds.
 
     Time lost to slow readers is not made up for by a burst.
@@ -72,14 +72,14 @@ def replay(
     route = {} if interface is None else {"NetworkInterface": interface}
     if readers < 0:
         raise ConfigError(f"--readers: wanted 0 or more, got {readers}.")
-    engine = engine_of(source)
-    if not is_there(source, engine):
+    engine = detect_engine(source)
+    if not series_exists(source, engine):
         raise ConfigError(f"{source}: wanted an archive or a series of files, got nothing there.")
     screen = Progress(plain=plain)
     reader = streams.open_reader(engine, source, name=source.name, deadline_s=0.0)
     screen.say(f"waiting for {readers} reader(s) of {stream}")
     with stop_requests() as stop:
-        with at_once():
+        with exit_on_signal():
             writer = AdiosWriter(
                 "SST",
                 stream,
@@ -89,7 +89,7 @@ def replay(
                 waits_for_reader=True,
             )
         stop.then = writer.stop_waiting
-        copies, pace, count = Copies(reader, records=records), Pace(every_s), 0
+        copies, pace, count = StreamCopier(reader, records=records), ReplayPacer(every_s), 0
         with screen:
             while not (stop.asked or copies.over):
                 copy = copies.next()
@@ -101,14 +101,14 @@ def replay(
                 pace.wait(copy.written_s, stop)
                 writer.put_layout(copy.layout)
                 count += 1
-                screen.turn(partial(_words, copy.layout.iteration, count))
+                screen.turn(partial(_format_summary, copy.layout.iteration, count))
         ended = copies.state if copies.over else None
-        with at_once():  # both wait until readers have taken what is queued
+        with exit_on_signal():  # both wait until readers have taken what is queued
             writer.break_off() if ended is StreamState.PRODUCER_LOST else writer.close()
     reader.close()
     screen.say(f"{ENDINGS[ended]} after {count} iterations")
     return ended
 
 
-def _words(iteration: int, count: int) -> str:
+def _format_summary(iteration: int, count: int) -> str:
     return f"iteration {iteration} ({count})"

@@ -13,13 +13,13 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from workflow.config.loader import read_config
-from workflow.config.schema import Partner
+from workflow.config.schema import SecondaryStreamConfig
 from workflow.driver import resume
 from workflow.driver.plan import plan
-from workflow.driver.recorder_main import archive_of
+from workflow.driver.recorder_main import archive_path
 from workflow.errors import CheckpointError, ConfigError
-from workflow.state.checkpoint import checkpoints
-from workflow.state.step_log import Past, read_past
+from workflow.state.checkpoint import list_checkpoints
+from workflow.state.step_log import StepLog, read_step_log
 from workflow.votes.manifest import audit
 from workflow.votes.placements import Redrawn
 
@@ -42,7 +42,7 @@ def add_options(command: argparse.ArgumentParser) -> None:
 def run(options: argparse.Namespace) -> int:
     """Exit code 3 if the weights are others than the journal has."""
     folder, step = options.folder.resolve(), options.step
-    past = read_past(folder)
+    past = read_step_log(folder)
     if step not in past.digests:
         last = max(past.digests, default=None)
         known = "none" if last is None else f"{min(past.digests)} to {last}"
@@ -71,9 +71,9 @@ def run(options: argparse.Namespace) -> int:
     return OTHER
 
 
-def checkpoint_before(folder: Path, step: int) -> resume.Saved | None:
+def checkpoint_before(folder: Path, step: int) -> resume.LoadedCheckpoint | None:
     """The newest whole checkpoint that does not have the step yet."""
-    for path in checkpoints(folder):
+    for path in list_checkpoints(folder):
         try:
             saved = resume.read(path)
         except CheckpointError:
@@ -83,7 +83,9 @@ def checkpoint_before(folder: Path, step: int) -> resume.Saved | None:
     return None
 
 
-def replay(folder: Path, step: int, past: Past, saved: resume.Saved | None) -> Past:
+def replay(
+    folder: Path, step: int, past: StepLog, saved: resume.LoadedCheckpoint | None
+) -> StepLog:
     """Take all steps up to this one again; what the new journal says of them."""
     from workflow.driver.folder import describe_run, make_run_folder
     from workflow.driver.run import Run
@@ -91,20 +93,20 @@ def replay(folder: Path, step: int, past: Past, saved: resume.Saved | None) -> P
     overrides = [f"limits.max_steps={step + 1}", "faults=[]", "source.record=false"]
     config = read_config(folder / "config.yaml")
     if config.source.contact is not None and config.source.stream.engine == "sst":
-        overrides += recorded(folder, config.source.partners)
+        overrides += recording_overrides(folder, config.source.partners)
     built = plan(read_config(folder / "config.yaml", overrides))
     with tempfile.TemporaryDirectory(prefix="billow-") as place:
         out = Path(place) / "run"
-        new = make_run_folder(out, "") if saved is None else resume.take_up(saved, out)
+        new = make_run_folder(out, "") if saved is None else resume.prepare_folder(saved, out)
         describe_run(new, built, inline=True, command=["replay-step", str(folder), str(step)])
         Run(built, new, inline=True, saved=saved, past=past).go()
-        return read_past(new)
+        return read_step_log(new)
 
 
-def recorded(folder: Path, partners: Mapping[str, Partner]) -> list[str]:
+def recording_overrides(folder: Path, partners: Mapping[str, SecondaryStreamConfig]) -> list[str]:
     """Overrides that put a run's recordings in the place of its live streams."""
-    archive = archive_of(folder, 1, "")
-    if not archive.exists() or archive_of(folder, 2, "").exists():
+    archive = archive_path(folder, 1, "")
+    if not archive.exists() or archive_path(folder, 2, "").exists():
         raise ConfigError(
             f"{folder}: its stream was live: wanted one recording of it, as runs with "
             f"'source.record: true' keep, got {'several' if archive.exists() else 'none'}."
@@ -116,6 +118,6 @@ def recorded(folder: Path, partners: Mapping[str, Partner]) -> list[str]:
         *(
             f"source.partners.{name}.contact={path}"
             for name in partners
-            if (path := archive_of(folder, 1, name)).exists()
+            if (path := archive_path(folder, 1, name)).exists()
         ),
     ]

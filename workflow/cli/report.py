@@ -38,12 +38,12 @@ def add_report_commands(add: Callable[..., argparse.ArgumentParser]) -> None:
 
 def _report(options: argparse.Namespace) -> int:
     from workflow.monitor.csv_files import write_csv
-    from workflow.monitor.report_html import html_of
+    from workflow.monitor.report_html import render_report
     from workflow.monitor.run_data import load_run
 
     run = load_run(options.folder)
     out = options.out or options.folder / "report.html"
-    html = html_of(run)
+    html = render_report(run)
     try:
         if options.out is None and out.is_symlink():  # a folder that was sent may have it lead away
             out.unlink()
@@ -61,9 +61,9 @@ def _report(options: argparse.Namespace) -> int:
 
 
 def _metrics(options: argparse.Namespace) -> int:
-    from workflow.monitor.prometheus import Endpoint
-    from workflow.state.journal_reader import files_of
+    from workflow.monitor.prometheus import MetricsEndpoint
+    from workflow.state.journal_reader import require_journal_files
 
-    files_of(options.folder)  # a folder without a journal is a mistake
-    print(Endpoint(options.folder).answer(), end="")
+    require_journal_files(options.folder)  # a folder without a journal is a mistake
+    print(MetricsEndpoint(options.folder).answer(), end="")
     return 0

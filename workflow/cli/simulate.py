@@ -30,18 +30,18 @@ from workflow import plugins, streams
 from workflow.config.loader import Config
 from workflow.errors import BillowError, ConfigError
 from workflow.protocols import Producer, StreamWriter
-from workflow.streams.split import SplitWriter, is_no_radiation, is_radiation
+from workflow.streams.split import SplitWriter, is_not_radiation, is_radiation
 from workflow.types import Frame, Hosting
-from workflow.utils.files import new_place
+from workflow.utils.files import check_new_path
 from workflow.utils.install import install_command
-from workflow.utils.signals import at_once, stop_requests
+from workflow.utils.signals import exit_on_signal, stop_requests
 
 if TYPE_CHECKING:
     from workflow.streams.adios.writer import AdiosWriter
     from workflow.streams.archive.writer import ArchiveWriter
-    from workflow.streams.queued_writer import PumpedWriter
+    from workflow.streams.queued_writer import QueuedWriter
 
-    Writer = AdiosWriter | PumpedWriter | ArchiveWriter | SplitWriter
+    Writer = AdiosWriter | QueuedWriter | ArchiveWriter | SplitWriter
 
 OBSERVER = "producers.observer:Observer"  # looked up by name, as a config's plug-ins are
 LINE_S = 5.0  # between two lines where there is no terminal
@@ -49,7 +49,7 @@ PICTURES, FILM_PICTURES = 16, 96  # kept in memory for --plot, --movie
 
 
 @dataclass(frozen=True, kw_only=True)
-class Places:
+class OutputPaths:
     """Where a simulation's output goes."""
 
     series: Path | None  # a BP5 folder
@@ -60,7 +60,7 @@ class Places:
     movie: Path | None
 
 
-def places(
+def output_paths(
     config: Config,
     *,
     out: Path | None,
@@ -68,7 +68,7 @@ def places(
     plot: bool,
     movie: bool,
     radiation: Path | None = None,
-) -> Places:
+) -> OutputPaths:
     """All paths, before anything is started; ConfigError when one is taken or cannot be drawn."""
     if (plot or movie) and importlib.util.find_spec("matplotlib") is None:
         raise ConfigError(
@@ -85,7 +85,7 @@ def places(
     folder = Path("runs") / f"{config.name}-simulate-{time.strftime('%Y%m%d-%H%M%S')}"
     beside = folder if out is None else out.parent
     prefix = "" if out is None else f"{out.name.removesuffix('.bp5').removesuffix('.bp')}."
-    found = Places(
+    found = OutputPaths(
         series=out,
         stream=stream,
         radiation=radiation,
@@ -93,13 +93,13 @@ def places(
         picture=beside / f"{prefix}vortices.png" if plot else None,
         movie=beside / f"{prefix}vortices.gif" if movie else None,
     )
-    made = [new_place(path).resolve() for path in vars(found).values() if path is not None]
+    made = [check_new_path(path).resolve() for path in vars(found).values() if path is not None]
     if twice := [path for path in made if made.count(path) > 1]:
         raise ConfigError(f"{twice[0]}: wanted a path for each output, got the same one twice.")
     return found
 
 
-def simulate(config: Config, where: Places, *, plain: bool) -> bool:
+def simulate(config: Config, where: OutputPaths, *, plain: bool) -> bool:
     """Run the producer to its end, print what came of it; False if it was interrupted.
 
     Raises NodeLost when a rank died, and what else the producer raises.
@@ -110,7 +110,7 @@ def simulate(config: Config, where: Places, *, plain: bool) -> bool:
             "`billow run` learns from it."
         )
     producer: Producer = plugins.build(config.source.producer, "source.producer")
-    plugins.fits(producer, Producer, "source.producer")
+    plugins.check_protocol(producer, Producer, "source.producer")
     observer = plugins.load(OBSERVER, "simulate")(
         producer.series(),
         theory=getattr(producer, "cold_growth_rate", None),
@@ -120,7 +120,7 @@ def simulate(config: Config, where: Places, *, plain: bool) -> bool:
     if where.series is None:
         resolved = yaml.safe_dump(config.model_dump(mode="json"), sort_keys=False)
         (where.energies.parent / "config.yaml").write_text(resolved)
-    screen = Screen(config.name, getattr(producer, "outputs", None), plain=plain)
+    screen = SimulationDisplay(config.name, getattr(producer, "outputs", None), plain=plain)
     began = time.monotonic()
     try:
         whole = _run(config, producer, observer, where, screen)
@@ -136,7 +136,9 @@ def simulate(config: Config, where: Places, *, plain: bool) -> bool:
     return whole
 
 
-def _run(config: Config, producer: Producer, observer: Any, where: Places, screen: Screen) -> bool:
+def _run(
+    config: Config, producer: Producer, observer: Any, where: OutputPaths, screen: SimulationDisplay
+) -> bool:
     """Every iteration: computed, measured, written; False if it was interrupted."""
     iterations = producer.iterations(config.seed, hosting=Hosting.PROCESSES)
     with ExitStack() as stack:
@@ -161,7 +163,7 @@ def _run(config: Config, producer: Producer, observer: Any, where: Places, scree
 
 @contextmanager
 def _writer(
-    config: Config, producer: Producer, where: Places, screen: Screen
+    config: Config, producer: Producer, where: OutputPaths, screen: SimulationDisplay
 ) -> Iterator[StreamWriter | None]:
     """The stream's end, closed after success, abandoned after an error."""
     stream = config.source.stream
@@ -170,7 +172,7 @@ def _writer(
         if where.series is not None:
             return streams.open_writer("bp5", path, producer.series(), encoding=stream.encoding)
         screen.say(f"waiting for a reader of {path} ({stream.engine})")
-        with at_once():
+        with exit_on_signal():
             return streams.open_writer(
                 stream.engine,
                 path,
@@ -187,7 +189,7 @@ def _writer(
     opened: Writer = open_one(path)
     if where.radiation is not None:
         radiation = open_one(where.radiation)
-        opened = SplitWriter((opened, is_no_radiation), (radiation, is_radiation))
+        opened = SplitWriter((opened, is_not_radiation), (radiation, is_radiation))
     with opened as writer:
         yield writer
 
@@ -212,7 +214,7 @@ def _table(path: Path) -> Iterator[Any]:
 # ---------------------------------------------------------------- the screen
 
 
-class Screen:
+class SimulationDisplay:
     """A progress bar on a terminal, lines elsewhere, and the results at the end."""
 
     def __init__(self, name: str, outputs: Sequence[int] | None, *, plain: bool) -> None:
@@ -237,7 +239,7 @@ class Screen:
         self._console.print(escape(text), soft_wrap=True, highlight=False)
         sys.stdout.flush()
 
-    def __enter__(self) -> Screen:
+    def __enter__(self) -> SimulationDisplay:
         if not self._plain:
             self._bar.start()
         return self
@@ -282,7 +284,7 @@ class Screen:
                 f"[bold]{escape(what)}[/bold]: {escape(words)}", soft_wrap=True, highlight=False
             )
 
-    def files(self, where: Places) -> None:
+    def files(self, where: OutputPaths) -> None:
         """What was written, and where."""
         for name, path in vars(where).items():
             if path is not None and path.exists():

@@ -63,10 +63,10 @@ def run(options: argparse.Namespace) -> int:
 
 
 def _serve(options: argparse.Namespace) -> None:
-    from workflow.page.server import Server, listen
+    from workflow.page.server import PageServer, listen
 
     listening, token, url = listen(options.host, options.port)
-    with Server(listening, options.folder, token=token, others=options.beside) as server:
+    with PageServer(listening, options.folder, token=token, others=options.beside) as server:
         print(f"page: {url}  (Ctrl-C ends it)", flush=True)
         try:
             server.serve_forever()

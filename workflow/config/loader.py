@@ -19,18 +19,18 @@ from pydantic import Field, ValidationError, model_validator
 from workflow.config.aliases import Spellings, aliases_of
 from workflow.config.paths import path_fields, resolve_path
 from workflow.config.schema import (
-    Cluster,
-    Fault,
-    HeldOut,
+    ClusterConfig,
+    ConfigSection,
+    FaultConfig,
+    HeldOutConfig,
     Kind,
-    Learners,
-    Limits,
+    LearnersConfig,
+    LimitsConfig,
     Name,
-    Reducer,
-    Replay,
-    Section,
-    Source,
-    Transforms,
+    ReducerConfig,
+    ReplayConfig,
+    SourceConfig,
+    TransformsConfig,
 )
 from workflow.config.yaml import (
     MAX_DEPTH,
@@ -41,7 +41,7 @@ from workflow.config.yaml import (
     read_text,
 )
 from workflow.errors import ConfigError
-from workflow.plugins import MAX_SECONDS, explain, nearest, shorten, show
+from workflow.plugins import MAX_SECONDS, explain, shorten, show, suggest_name
 
 MAX_PROBLEMS = 10  # listed in one error message
 _UNION_LABEL = re.compile(r"str|constrained-\w+|.*\[.*\]")  # in pydantic's error locations
@@ -50,7 +50,7 @@ _PART = rf"[\w-]{{1,{MAX_KEY_LENGTH}}}"
 _KEY = re.compile(rf"{_PART}(\.{_PART}){{0,{MAX_DEPTH - 1}}}")
 
 
-class Config(Section):
+class Config(ConfigSection):
     """The validated settings of one run."""
 
     KEY = ""
@@ -62,17 +62,17 @@ class Config(Section):
     seed: Annotated[int, Field(ge=0, lt=2**64)] = Field(
         description="Seed from which all random numbers of the run are derived."
     )
-    source: Source = Field(description="The simulation or recording to learn from.")
-    transforms: Transforms = Field(description="How frames are turned into training samples.")
-    held_out: HeldOut = Field(
-        HeldOut(), description="Iterations that are held out to measure the loss."
+    source: SourceConfig = Field(description="The simulation or recording to learn from.")
+    transforms: TransformsConfig = Field(description="How frames are turned into training samples.")
+    held_out: HeldOutConfig = Field(
+        HeldOutConfig(), description="Iterations that are held out to measure the loss."
     )
-    replay: Replay = Field(Replay(), description="Replay buffer and batch composition.")
-    learners: Learners = Field(description="Model, optimizer and checkpoints.")
-    reducer: Reducer = Field(Reducer(), description="Gradient aggregation and voting.")
-    limits: Limits = Field(Limits(), description="Stopping conditions.")
-    cluster: Cluster = Field(Cluster(), description="Ray cluster and resources.")
-    faults: list[Fault] = Field([], description="Faults to inject, for testing.")
+    replay: ReplayConfig = Field(ReplayConfig(), description="Replay buffer and batch composition.")
+    learners: LearnersConfig = Field(description="Model, optimizer and checkpoints.")
+    reducer: ReducerConfig = Field(ReducerConfig(), description="Gradient aggregation and voting.")
+    limits: LimitsConfig = Field(LimitsConfig(), description="Stopping conditions.")
+    cluster: ClusterConfig = Field(ClusterConfig(), description="Ray cluster and resources.")
+    faults: list[FaultConfig] = Field([], description="Faults to inject, for testing.")
 
     @property
     def parts(self) -> int:
@@ -213,7 +213,7 @@ def validate(values: Mapping[str, Any], *, source: str, lines: Mapping[str, int]
     return _Draft(values, source, lines).finish(())
 
 
-def place(key: str, lines: Mapping[str, int]) -> str:
+def describe_location(key: str, lines: Mapping[str, int]) -> str:
     """Return "line N: " for a key or its closest parent, or "" if the line is unknown."""
     while key:
         if key in lines:
@@ -243,7 +243,7 @@ class _Draft:
     def finish(self, overrides: Sequence[str], folder: Path | None = None) -> Config:
         """Apply overrides, resolve paths (also against `folder`) and validate."""
         for given in overrides:
-            self._overridden.append(override(self.values, given, spellings=self._spellings))
+            self._overridden.append(apply_override(self.values, given, spellings=self._spellings))
         problems = []
         for field in path_fields(self.values):
             try:
@@ -265,7 +265,7 @@ class _Draft:
     def _problem(self, error: Any) -> str:
         key = _key(error)
         if error["type"] == "extra_forbidden":
-            hint = nearest(error["loc"][-1], _known(error["loc"][:-1]))
+            hint = suggest_name(error["loc"][-1], _known(error["loc"][:-1]))
             return self._located(key, f"unknown key.{hint}")
         return self._located(key, self._spellings.reword(shorten(explain(error), 400), key))
 
@@ -273,7 +273,7 @@ class _Draft:
         if not key:
             return message
         overridden = any(f"{key}.".startswith(f"{other}.") for other in self._overridden)
-        origin = "override " if overridden else place(key, self._lines)
+        origin = "override " if overridden else describe_location(key, self._lines)
         return f"{origin}{shorten(self._spellings.as_typed(key), 100)}: {message}"
 
 
@@ -301,22 +301,26 @@ def _relevant(errors: Sequence[Any]) -> list[Any]:
     return [error for key, error in chosen.items() if key not in parents]
 
 
-def section_in(annotation: Any) -> type[Section] | None:
+def section_in(annotation: Any) -> type[ConfigSection] | None:
     """Return the section class in a field's type, such as Fault in list[Fault]."""
     candidates = [annotation, *get_args(annotation)]
-    return next((c for c in candidates if isinstance(c, type) and issubclass(c, Section)), None)
+    return next(
+        (c for c in candidates if isinstance(c, type) and issubclass(c, ConfigSection)), None
+    )
 
 
 def _known(location: Sequence[Any]) -> list[str]:
     """Return the keys of the section at an error location, in both spellings."""
-    model: type[Section] = Config
+    model: type[ConfigSection] = Config
     for part in location:
         if part in model.model_fields:  # otherwise a list index or a name that the user chose
-            model = section_in(model.model_fields[part].annotation) or Section
+            model = section_in(model.model_fields[part].annotation) or ConfigSection
     return [*model.model_fields, *(() if model.KEY is None else aliases_of(model.KEY))]
 
 
-def override(values: dict[str, Any], given: str, *, spellings: Spellings | None = None) -> str:
+def apply_override(
+    values: dict[str, Any], given: str, *, spellings: Spellings | None = None
+) -> str:
     """Apply one override in place, and return its dotted key in the stored spelling.
 
     Args:

@@ -16,7 +16,7 @@ from typing import Any
 from workflow.config.aliases import join
 from workflow.errors import ConfigError
 from workflow.plugins import expand_path
-from workflow.streams.series_files import ENDINGS, is_there
+from workflow.streams.series_files import ENDINGS, series_exists
 
 PATH_WORDS = ("path", "file", "filename", "dir", "directory", "folder")
 _PLUGIN_KEY = re.compile(rf"(^|[._])({'|'.join(PATH_WORDS)})s?(\.\d+)?$")
@@ -84,4 +84,4 @@ def resolve_path(field: PathField, config_folder: Path | None) -> str:
 
 def _exists(path: Path) -> bool:
     """Check for a file, a series matching a %T pattern, or an SST contact file."""
-    return any(is_there(path, engine) for engine in ENDINGS) or os.path.exists(f"{path}.sst")
+    return any(series_exists(path, engine) for engine in ENDINGS) or os.path.exists(f"{path}.sst")

@@ -10,7 +10,7 @@ from typing import Any, get_origin
 from workflow.config.aliases import join, standard_key
 from workflow.config.loader import MAX_PROBLEMS, Config, section_in
 from workflow.config.paths import PATH_WORDS
-from workflow.config.schema import MAX_NAME_BYTES, Section
+from workflow.config.schema import MAX_NAME_BYTES, ConfigSection
 from workflow.config.yaml import MAX_DEPTH, MAX_FILE_BYTES, MAX_KEY_LENGTH, MAX_VALUES, TEXT_KEYS
 from workflow.plugins import MAX_COUNT, MAX_PARTICLES, MAX_REPEATS, MAX_SIZE
 
@@ -109,7 +109,7 @@ def render() -> str:
     return _INTRODUCTION + "\n".join(_section(Config, "")) + "\n"
 
 
-def _section(model: type[Section], path: str) -> Iterator[str]:
+def _section(model: type[ConfigSection], path: str) -> Iterator[str]:
     schema = model.model_json_schema()
     schema = schema.get("anyOf", [schema])[-1]  # a secondary stream may also be a bare path
     yield f"\n### `{path}`\n" if path else "\n### Top level\n"
@@ -131,7 +131,7 @@ def _section(model: type[Section], path: str) -> Iterator[str]:
 
 
 def _default(value: Any) -> str:
-    if isinstance(value, Section):
+    if isinstance(value, ConfigSection):
         return ""
     return f"`{value if isinstance(value, str) else json.dumps(value)}`"
 

@@ -33,8 +33,8 @@ from workflow.plugins import (
     parse_number,
     show,
 )
-from workflow.streams.backpressure import OnFull, OnNoReader, Pressure, check_pressure
-from workflow.streams.series_files import engine_of_contact
+from workflow.streams.backpressure import Backpressure, OnFull, OnNoReader, check_backpressure
+from workflow.streams.series_files import detect_contact_engine
 
 log = logging.getLogger(__name__)
 
@@ -82,7 +82,7 @@ def _add_aliases(schema: dict[str, Any], section: type[Any]) -> None:
         add_to_schema(schema, section.KEY)
 
 
-class Section(BaseModel):
+class ConfigSection(BaseModel):
     """An immutable group of config keys."""
 
     model_config = ConfigDict(extra="forbid", frozen=True, json_schema_extra=_add_aliases)
@@ -95,7 +95,7 @@ class Section(BaseModel):
         return coerce(cls.model_fields[str(info.field_name)].annotation, value)
 
 
-class Stream(Section):
+class StreamConfig(ConfigSection):
     """How frames are transported from the simulation."""
 
     KEY = "source.stream"
@@ -143,7 +143,7 @@ class Stream(Section):
     )
 
     @model_validator(mode="after")
-    def _one_queue(self) -> Stream:
+    def _one_queue(self) -> StreamConfig:
         if self.engine != "sst" and (given := self.chosen()):
             raise ValueError(
                 f"{', '.join(given)}: only valid with engine sst; a file is never full"
@@ -152,7 +152,7 @@ class Stream(Section):
             raise ValueError("set either 'queue' or the parameter QueueLimit, not both")
         if self.on_full == "latest" and "queue" in self.model_fields_set and self.queue > 1:
             raise ValueError("on_full: latest has a queue of 1. Remove 'queue', or use drop_oldest")
-        check_pressure(self.pressure(Path()), self.parameters)
+        check_backpressure(self.pressure(Path()), self.parameters)
         return self
 
     def chosen(self) -> list[str]:
@@ -164,9 +164,9 @@ class Stream(Section):
         """Omit unset backpressure keys, which could conflict when the dump is read back."""
         return {k: v for k, v in dump(self).items() if k not in QUEUE_KEYS or k in self.chosen()}
 
-    def pressure(self, spool: Path) -> Pressure:
+    def pressure(self, spool: Path) -> Backpressure:
         """Return the writer's backpressure policy; `spool` is the folder for spilled data."""
-        return Pressure(
+        return Backpressure(
             on_full=self.on_full,
             queue=self.queue,
             max_stall_s=self.max_stall_s,
@@ -177,7 +177,7 @@ class Stream(Section):
         )
 
 
-class Partner(Section):
+class SecondaryStreamConfig(ConfigSection):
     """A secondary stream of the same simulation, joined with the main stream by iteration."""
 
     contact: Location = Field(
@@ -205,7 +205,7 @@ class Partner(Section):
         return {"anyOf": [{"type": "string"}, handler(schema)]}
 
 
-class Source(Section):
+class SourceConfig(ConfigSection):
     """Where frames come from: a producer that the run starts, or an external stream."""
 
     KEY = "source"
@@ -220,13 +220,13 @@ class Source(Section):
         "JSON series.",
     )
     record: bool = Field(False, description="Also save the stream as an archive in the run folder.")
-    partners: dict[Name, Partner] = Field(
+    partners: dict[Name, SecondaryStreamConfig] = Field(
         {},
         description="Further streams of the same simulation, by name: `{radiation: PATH}`. Their "
         "records are joined with those of the `contact`.",
     )
-    stream: Stream = Field(
-        Stream(), description="Transport, backpressure and timeouts of the stream."
+    stream: StreamConfig = Field(
+        StreamConfig(), description="Transport, backpressure and timeouts of the stream."
     )
     on_lost: Literal["stop", "restart", "wait"] = Field(
         "stop",
@@ -252,12 +252,12 @@ class Source(Section):
                 "source.stream: ignoring %s, because the writer of a contact controls its queue.",
                 ", ".join(idle),
             )
-        engine = engine_of_contact(given["contact"])
+        engine = detect_contact_engine(given["contact"])
         left = {key: value for key, value in stream.items() if key not in idle}
         return {**given, "stream": {"engine": engine, "lost_deadline_s": CONTACT_TIMEOUT_S, **left}}
 
     @model_validator(mode="after")
-    def _one_source(self) -> Source:
+    def _one_source(self) -> SourceConfig:
         if (self.producer is None) == (self.contact is None):
             raise ValueError("set exactly one of 'producer' and 'contact'")
         if self.contact is not None and self.on_lost == "restart":
@@ -283,7 +283,7 @@ class Source(Section):
         return self
 
 
-class Transforms(Section):
+class TransformsConfig(ConfigSection):
     """Actors that turn frames into samples in transit."""
 
     KEY = "transforms"
@@ -295,7 +295,7 @@ class Transforms(Section):
     assignment: str | PlugIn = Field(
         "SameHostFirst",
         description="How boxes are assigned to actors: `SameHostFirst`, `RoundRobin`, `Balanced`, "
-        "`Everyone`, or a plug-in such as `{use: workflow.ingest.assignments:Slabs, axis: "
+        "`Broadcast`, or a plug-in such as `{use: workflow.ingest.assignments:Slabs, axis: "
         "y}`.",
     )
     boxes_per_actor: Count | None = Field(
@@ -317,7 +317,7 @@ class Transforms(Section):
     )
 
 
-class HeldOut(Section):
+class HeldOutConfig(ConfigSection):
     """Validation data: iterations that are never used for training.
 
     Each iteration is a window of earlier simulation time, so the loss over all windows measures
@@ -341,7 +341,7 @@ class HeldOut(Section):
     )
 
     @model_validator(mode="after")
-    def _some_of_each(self) -> HeldOut:
+    def _some_of_each(self) -> HeldOutConfig:
         if min(self.keep, self.evaluate_rows) < self.windows:
             raise ValueError(
                 f"'max_samples' ({self.keep}) and 'evaluate_samples' ({self.evaluate_rows}) must "
@@ -350,7 +350,7 @@ class HeldOut(Section):
         return self
 
 
-class Between(Section):
+class ReplayRatioRange(ConfigSection):
     """An adaptive number of training batches per sample.
 
     The sequence of batches then depends on timing; the journal records it as replay/pace.
@@ -362,13 +362,13 @@ class Between(Section):
     most: Rate = Field(description="Maximum batches per sample while no new samples are waiting.")
 
     @model_validator(mode="after")
-    def _in_order(self) -> Between:
+    def _in_order(self) -> ReplayRatioRange:
         if self.least > self.most:
             raise ValueError(f"min ({self.least:g}) must not exceed max ({self.most:g})")
         return self
 
 
-class Replay(Section):
+class ReplayConfig(ConfigSection):
     """The replay buffer: one shard per micro-batch, each with recent samples and a reservoir."""
 
     KEY = "replay"
@@ -402,7 +402,7 @@ class Replay(Section):
     evict: str | PlugIn = Field(
         "Uniform", description="Eviction policy: `Uniform`, `Oldest`, `TimeBalanced` or `ByLoss`."
     )
-    batches_per_sample: Rate | Between = Field(
+    batches_per_sample: Rate | ReplayRatioRange = Field(
         4.0,
         description="Micro-batches that a shard serves per inserted sample. A range such as "
         "`{min: 1, max: 16}` adapts to the speed of the simulation.",
@@ -417,12 +417,14 @@ class Replay(Section):
     )
 
 
-class Learners(Section):
+class LearnersConfig(ConfigSection):
     """The actors that compute gradients."""
 
     KEY = "learners"
 
-    use: str = Field("learners.learner:Learner", description="Class that implements a learner.")
+    use: str = Field(
+        "learners.learner:TorchLearner", description="Class that implements a learner."
+    )
     count: SmallCount = Field(2, description="Number of learner actors.")
     model: PlugIn = Field(description="Model plug-in to train.")
     optimizer: PlugIn = Field(description="Optimizer plug-in.")
@@ -440,7 +442,7 @@ class Learners(Section):
     )
 
 
-class Fault(Section):
+class FaultConfig(ConfigSection):
     """A signal sent to a process at a given training step, to test fault tolerance."""
 
     KEY = "faults"
@@ -460,13 +462,13 @@ class Fault(Section):
     )
 
     @model_validator(mode="after")
-    def _comes_back(self) -> Fault:
+    def _comes_back(self) -> FaultConfig:
         if self.for_s is not None and self.signal == "KILL":
             raise ValueError("duration_s requires 'signal: STOP'; a killed process cannot continue")
         return self
 
 
-class Cluster(Section):
+class ClusterConfig(ConfigSection):
     """Where Ray runs. Without an address the run starts its own on this machine."""
 
     address: str | None = Field(
@@ -485,7 +487,7 @@ class Cluster(Section):
     )
 
 
-class Limits(Section):
+class LimitsConfig(ConfigSection):
     """When to stop."""
 
     max_steps: Steps | None = Field(
@@ -502,7 +504,7 @@ class Limits(Section):
     )
 
 
-class Reducer(Section):
+class ReducerConfig(ConfigSection):
     """How the learners' gradients are aggregated into one update."""
 
     KEY = "reducer"
@@ -579,7 +581,7 @@ class Reducer(Section):
         return parse_number(value) if isinstance(value, str) else value
 
     @model_validator(mode="after")
-    def _checked(self) -> Reducer:
+    def _checked(self) -> ReducerConfig:
         if self.copies % 2 == 0:
             raise ValueError(f"replicas must be an odd number (got {self.copies})")
         if self.count == 1 and self.averaging != "Cheapest":
@@ -605,7 +607,7 @@ class Reducer(Section):
         return self
 
     @model_validator(mode="after")
-    def _with_votes(self) -> Reducer:
+    def _with_votes(self) -> ReducerConfig:
         of_votes = {
             "tolerance": self.tolerance is not None,
             "max_byzantine": self.liars is not None,
@@ -622,7 +624,7 @@ class Reducer(Section):
         return self
 
     @model_validator(mode="after")
-    def _odd(self) -> Reducer:
+    def _odd(self) -> ReducerConfig:
         if isinstance(self.redundancy, int) and self.redundancy % 2 == 0:
             raise ValueError(
                 f"redundancy must be an odd number (got {self.redundancy}); an even number costs "

@@ -25,8 +25,8 @@ from workflow.digests import digest_of_weights
 from workflow.driver import summary
 from workflow.driver.context import RunContext
 from workflow.errors import BillowError, CheckpointError
-from workflow.runtime.executor import Call, Handle, Many
-from workflow.state.checkpoint import Rest, as_text, write_checkpoint
+from workflow.runtime.executor import ActorFuture, ActorHandle, RefList
+from workflow.state.checkpoint import ResumeState, encode_json, write_checkpoint
 from workflow.state.ledger import LedgerTable
 from workflow.types import Array, Batch
 
@@ -36,7 +36,7 @@ ANSWER_S = 60.0  # for the nodes' states, at the end of a run
 
 
 @dataclass(eq=False, kw_only=True)
-class Cut:
+class RunSnapshot:
     """All of a run at one moment; payloads are on their way."""
 
     step: int
@@ -50,10 +50,10 @@ class Cut:
     wait_s: float = 0.0  # for which nothing new was begun
     source: str = ""  # the learner
     digest: str = ""  # of the weights that most learners had; "" if none told it
-    waiting: set[Call | str] = field(default_factory=set)
+    waiting: set[ActorFuture | str] = field(default_factory=set)
 
 
-class Keeper:
+class Checkpointer:
     """Looks after the checkpoints of one run."""
 
     def __init__(self, run: RunContext) -> None:
@@ -62,7 +62,7 @@ class Keeper:
         self._taken = run.training.steps // self._every
         self._ledger = LedgerTable()
         self._due_at: float | None = None  # time.monotonic()
-        self._cut: Cut | None = None  # its nodes have yet to answer
+        self._cut: RunSnapshot | None = None  # its nodes have yet to answer
         self._thread = ThreadPoolExecutor(max_workers=1)
         self._writing: Future[None] | None = None
         self._refused = False  # the last one
@@ -128,8 +128,8 @@ class Keeper:
             for part, shard in enumerate(run.feed.shards)
         }
         shares = run.training.reducers.shares()
-        told = (Many(shares),) if shares else ()
-        cut = self._cut = Cut(
+        told = (RefList(shares),) if shares else ()
+        cut = self._cut = RunSnapshot(
             step=run.training.steps,
             weights=run.host.call(source.node, "state", *told).receipt,
             nodes=shards | run.training.reducers.state(),
@@ -158,13 +158,13 @@ class Keeper:
         for node in [*run.feed.shards, *run.training.reducers.nodes]:
             self._expect(cut, run.host.about(node))  # answered once its state is there
 
-    def _expect(self, cut: Cut, call: Call) -> None:
+    def _expect(self, cut: RunSnapshot, call: ActorFuture) -> None:
         cut.waiting.add(call)
         self._run.inbox.expect(
             call, partial(self._answered, cut, call), partial(self._failed, cut, call.node)
         )
 
-    def _answered(self, cut: Cut, call: Call | str, answer: Any) -> None:
+    def _answered(self, cut: RunSnapshot, call: ActorFuture | str, answer: Any) -> None:
         cut.waiting.discard(call)
         cut.digest = answer if call == "digest" else cut.digest
         if cut is not self._cut or cut.waiting:
@@ -172,7 +172,7 @@ class Keeper:
         self._cut = None
         self._writing = self._thread.submit(self._write, cut)
 
-    def _failed(self, cut: Cut, node: Handle, error: BillowError) -> None:
+    def _failed(self, cut: RunSnapshot, node: ActorHandle, error: BillowError) -> None:
         """A node died meanwhile: this checkpoint is given up, and the next one due at once."""
         run = self._run
         if cut is self._cut:
@@ -183,7 +183,7 @@ class Keeper:
         if node in run.feed.shards:
             run.feed.lose(run.feed.shards.index(node), node, error)
 
-    def _write(self, cut: Cut) -> None:
+    def _write(self, cut: RunSnapshot) -> None:
         """In the thread."""
         run, began = self._run, time.monotonic()
         self._refused = True
@@ -199,7 +199,7 @@ class Keeper:
                 step=cut.step,
                 state=state,
                 moments=cut.moments,
-                facts=summary.checkpoint_facts(run.plan, digest),
+                facts=summary.checkpoint_metadata(run.plan, digest),
                 keep=run.config.learners.keep_checkpoints,
                 rest=self._rest(cut),
             )
@@ -217,20 +217,23 @@ class Keeper:
             busy_s=time.monotonic() - began,
         )
 
-    def _rest(self, cut: Cut) -> Rest:
+    def _rest(self, cut: RunSnapshot) -> ResumeState:
         fetch = self._run.host.fetch
         parts = {
             **{name: fetch(state) for name, state in cut.nodes.items()},
-            **{f"batches/{name}": of_batch(fetch(batch)) for name, batch in cut.batches.items()},
+            **{
+                f"batches/{name}": batch_to_arrays(fetch(batch))
+                for name, batch in cut.batches.items()
+            },
             "held_out": cut.held_out,
             "ledger": cut.ledger,
         }
         arrays = {f"{part}/{name}": a for part, held in parts.items() for name, a in held.items()}
-        return Rest(arrays=arrays, plain=cut.plain)
+        return ResumeState(arrays=arrays, plain=cut.plain)
 
 
-def of_batch(batch: Batch) -> dict[str, Array]:
+def batch_to_arrays(batch: Batch) -> dict[str, Array]:
     """A batch as arrays; workflow/driver/resume.py has the way back."""
     names = ("step", "part", "rows", "from_now", "seed")
     about = {name: getattr(batch, name) for name in names}
-    return {**{f"data/{name}": a for name, a in batch.arrays.items()}, "of": as_text(about)}
+    return {**{f"data/{name}": a for name, a in batch.arrays.items()}, "of": encode_json(about)}

@@ -9,15 +9,15 @@ from workflow.config.loader import Config
 from workflow.driver.plan import Plan
 from workflow.driver.recording import Recorders
 from workflow.driver.sources import Source
-from workflow.ingest.coordinator import Intake
-from workflow.runtime.dispatcher import Inbox, Restarts
-from workflow.runtime.executor import Host
+from workflow.ingest.coordinator import IngestCoordinator
+from workflow.runtime.dispatcher import Dispatcher, RestartBudget
+from workflow.runtime.executor import Executor
 from workflow.state.journal import Journal
 from workflow.state.ledger import Ledger
-from workflow.training.batch_scheduler import Feed
-from workflow.training.learner_group import Team
-from workflow.training.loop import Training
-from workflow.training.validation import Exam
+from workflow.training.batch_scheduler import BatchScheduler
+from workflow.training.learner_group import LearnerGroup
+from workflow.training.loop import TrainingLoop
+from workflow.training.validation import Validator
 
 
 class RunContext(Protocol):
@@ -35,16 +35,16 @@ class RunContext(Protocol):
     stop_asked: str
     journal: Journal
     ledger: Ledger
-    host: Host
-    inbox: Inbox
-    restarts: Restarts
+    host: Executor
+    inbox: Dispatcher
+    restarts: RestartBudget
     source: Source
     recorders: dict[str, Recorders]
-    intake: Intake
-    feed: Feed
-    team: Team
-    training: Training
-    exam: Exam
+    intake: IngestCoordinator
+    feed: BatchScheduler
+    team: LearnerGroup
+    training: TrainingLoop
+    exam: Validator
     losses: dict[str, dict[str, float]]
     digests: dict[str, str]
     peaks: dict[str, int]

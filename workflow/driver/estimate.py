@@ -20,7 +20,7 @@ IN_A_PUMP = 2  # iterations: QueueLimit 1, plus the one that is being put
 
 
 @dataclass(frozen=True, kw_only=True)
-class Line:
+class EstimateRow:
     """One line of an estimate."""
 
     where: str
@@ -35,7 +35,7 @@ class Line:
         return f"  {number}{self.where}: {size}, {self.what}"
 
 
-def estimate(plan: Plan, *, size: int | None = None) -> list[Line]:
+def estimate(plan: Plan, *, size: int | None = None) -> list[EstimateRow]:
     """Return the memory of each process that holds data, and the disk space for spilling.
 
     `size` is the size of an iteration in bytes; by default the producer's estimate is used.
@@ -54,32 +54,34 @@ def _times(count: int, size: int | None) -> int | None:
     return None if size is None else count * size
 
 
-def _writer(plan: Plan, size: int | None) -> list[Line]:
+def _writer(plan: Plan, size: int | None) -> list[EstimateRow]:
     """Estimate the writer's memory. A queue of n iterations holds up to n + 1."""
     stream = plan.config.source.stream
     if plan.producer is None and stream.engine != "sst":
         return []  # a file is there already
     if plan.producer is None:
         what = "the external writer controls the queue"
-        return [Line(where="external producer", what=what, size=None)]
+        return [EstimateRow(where="external producer", what=what, size=None)]
     if stream.engine != "sst":
         return [
-            Line(where="producer", what="1 iteration, while it is written to the file", size=size)
+            EstimateRow(
+                where="producer", what="1 iteration, while it is written to the file", size=size
+            )
         ]
     pressure = stream.pressure(Path())
     if not pressure.queued_by_us:
         limit = queue_limit(stream.parameters, pressure.queue)
         if limit is None:
             what = "no bound: unbounded is set, so all unread iterations stay in memory"
-            return [Line(where="producer", what=what, size=None)]
+            return [EstimateRow(where="producer", what=what, size=None)]
         what = f"up to {limit + 1} iterations (QueueLimit + 1)"
-        return [Line(where="producer", what=what, size=_times(limit + 1, size))]
+        return [EstimateRow(where="producer", what=what, size=_times(limit + 1, size))]
     held = pressure.limit + (2 if pressure.spills else 1)
     back = ", 1 read from disk" if pressure.spills else ""
     what = f"up to {held} iterations ({pressure.limit} queued, 1 being sent{back})"
     lines = [
-        Line(where="producer", what=what, size=_times(held, size)),
-        Line(
+        EstimateRow(where="producer", what=what, size=_times(held, size)),
+        EstimateRow(
             where="writer process",
             what=f"up to {IN_A_PUMP} iterations (QueueLimit 1, + 1)",
             size=_times(IN_A_PUMP, size),
@@ -88,30 +90,32 @@ def _writer(plan: Plan, size: int | None) -> list[Line]:
     if pressure.spills:
         drained = _times(IN_AN_ARCHIVE - 1, size) or 0
         what = f"at most: spill_mb, and {IN_AN_ARCHIVE - 1} iterations that were already sent"
-        lines.append(Line(where="spool on disk", what=what, size=pressure.spill_bytes + drained))
+        lines.append(
+            EstimateRow(where="spool on disk", what=what, size=pressure.spill_bytes + drained)
+        )
     return lines
 
 
-def _readers(plan: Plan, size: int | None) -> list[Line]:
+def _readers(plan: Plan, size: int | None) -> list[EstimateRow]:
     wanted, partners = plan.config.transforms, plan.config.source.partners
     copies = 1 + max((p.window for p in partners.values()), default=-1)
     what = f"at most {AT_A_READER + copies} iterations, if it is assigned every box"
     if copies:
         what += f" ({copies} buffered for the stream join: window + 1)"
     held = _times(AT_A_READER + copies, size)
-    lines = [Line(where="transform", count=wanted.count, what=what, size=held)]
+    lines = [EstimateRow(where="transform", count=wanted.count, what=what, size=held)]
     if plan.config.source.record:
         what = f"at most {AT_A_READER} iterations; its archive has all of them, compressed"
-        lines.append(Line(where="recorder", what=what, size=_times(AT_A_READER, size)))
+        lines.append(EstimateRow(where="recorder", what=what, size=_times(AT_A_READER, size)))
     for name, partner in partners.items():
         what = f"at most {AT_A_READER + partner.window} of its iterations (window + {AT_A_READER})"
-        lines.append(Line(where=f"secondary stream {name}", what=what, size=None))
+        lines.append(EstimateRow(where=f"secondary stream {name}", what=what, size=None))
     return lines
 
 
-def _samples(plan: Plan) -> list[Line]:
+def _samples(plan: Plan) -> list[EstimateRow]:
     """Estimate the memory for samples, at 4 bytes per value."""
-    config, shapes = plan.config, chains.makes(plan.chain)
+    config, shapes = plan.config, chains.output_shapes(plan.chain)
     sample = sum(4 * math.prod(shape) for shape in shapes.values())
     kept, limit = config.replay.now + config.replay.reservoir, config.replay.memory_mb
     near = kept * sample if limit is None else min(kept * sample, int(limit * MIB))
@@ -121,20 +125,20 @@ def _samples(plan: Plan) -> list[Line]:
     keep, ahead = config.held_out.keep, config.transforms.ahead
     ready = _times(ahead * sample, plan.boxes)
     return [
-        Line(
+        EstimateRow(
             where="replay shard",
             count=config.parts,
             what=what,
             size=near,
         ),
-        Line(
+        EstimateRow(
             where="checkpoint of a shard",
             count=config.parts,
             what="all of its samples, copied briefly while saving",
             size=kept * sample,
         ),
-        Line(where="driver", what=f"{keep} validation samples", size=keep * sample),
-        Line(
+        EstimateRow(where="driver", what=f"{keep} validation samples", size=keep * sample),
+        EstimateRow(
             where="samples in flight",
             what=f"of {ahead} iterations (transforms.prefetch)",
             size=ready,

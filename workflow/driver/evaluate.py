@@ -20,22 +20,22 @@ from workflow import plugins, streams
 from workflow.config.loader import Config, read_config
 from workflow.errors import ConfigError, DataError
 from workflow.ingest import chain as chains
-from workflow.ingest.transform_actor import together
+from workflow.ingest.transform_actor import merge_frames
 from workflow.protocols import Transform
-from workflow.state.checkpoint import newest_whole, read_checkpoint
+from workflow.state.checkpoint import read_checkpoint, read_newest_valid
 from workflow.streams.copier import POLL_S
-from workflow.streams.series_files import engine_of, is_there
+from workflow.streams.series_files import detect_engine, series_exists
 from workflow.streams.status import OVER
 from workflow.types import Dropped, Frame, Sample
-from workflow.utils.files import new_place
+from workflow.utils.files import check_new_path
 from workflow.utils.install import install_command
 from workflow.utils.progress import Progress
 
-JUDGEMENT = "learners.evaluation.evaluator:Judgement"
+JUDGEMENT = "learners.evaluation.evaluator:Evaluation"
 
 
 @dataclass(frozen=True, kw_only=True)
-class Trained:
+class TrainedRun:
     """A checkpoint and the config of its run."""
 
     checkpoint: Path
@@ -47,25 +47,25 @@ class Trained:
         return tuple(plugins.build(spec, f"transforms.chain.{i}") for i, spec in specs)
 
 
-def find(path: Path) -> Trained:
+def find_trained_run(path: Path) -> TrainedRun:
     """The newest whole checkpoint of a run folder, or the checkpoint that the path is."""
-    checkpoint = newest_whole(path, lambda found: (found, read_checkpoint(found)))[0]
+    checkpoint = read_newest_valid(path, lambda found: (found, read_checkpoint(found)))[0]
     config = checkpoint.resolve().parents[1] / "config.yaml"
     if not config.is_file():
         raise ConfigError(
             f"{checkpoint}: wanted the run's config.yaml two folders above, got none. "
             "Leave checkpoints in their run folder, or copy config.yaml with them."
         )
-    return Trained(checkpoint=checkpoint, config=read_config(config))
+    return TrainedRun(checkpoint=checkpoint, config=read_config(config))
 
 
 # ---------------------------------------------------------------- data
 
 
-def recordings(path: Path) -> list[list[Path]]:
+def find_recordings(path: Path) -> list[list[Path]]:
     """A series, or what a run kept: an archive per epoch, and those of its partners with it."""
     if not (path / "journal").is_dir():
-        if not is_there(path, engine_of(path)):
+        if not series_exists(path, detect_engine(path)):
             raise ConfigError(
                 f"{path}: there is no such recording. Give an archive of `billow record`, an "
                 "openPMD series, or the folder of a run that kept its stream."
@@ -81,9 +81,9 @@ def recordings(path: Path) -> list[list[Path]]:
     return [[one, *sorted(one.parent.glob(f"{one.stem}-*.zarr"))] for one in kept]
 
 
-def frames_of(paths: Sequence[Path], chain: Sequence[Transform]) -> Iterator[Frame | Dropped]:
+def read_frames(paths: Sequence[Path], chain: Sequence[Transform]) -> Iterator[Frame | Dropped]:
     """Boxes of the first series, with what further ones (radiation, say) have of them then."""
-    readers = [streams.open_reader(engine_of(p), p, name=p.stem, follow=False) for p in paths]
+    readers = [streams.open_reader(detect_engine(p), p, name=p.stem, follow=False) for p in paths]
     try:
         beside: dict[int, tuple[int, list[Frame | Dropped]]] = {}
         while (main := _next(readers[0], chain)) is not None:
@@ -91,7 +91,7 @@ def frames_of(paths: Sequence[Path], chain: Sequence[Transform]) -> Iterator[Fra
                 while beside.get(i, (-1,))[0] < main[0] and (more := _next(reader, chain)):
                     beside[i] = more
             there = [f for number, found in beside.values() if number == main[0] for f in found]
-            yield from (together(frame, there) for frame in main[1])
+            yield from (merge_frames(frame, there) for frame in main[1])
     finally:
         for reader in readers:
             reader.close()
@@ -103,33 +103,34 @@ def _next(reader: Any, chain: Sequence[Transform]) -> tuple[int, list[Frame | Dr
         if reader.state() in OVER:
             return None
         time.sleep(POLL_S)
-    lacking = chains.lacking(chain, arrival.offers())
-    records = [record for record in chains.needs(chain) if record not in lacking]
-    wanted = [box for box in arrival.boxes if chains.selects(chain, box)]
+    lacking = chains.missing_records(chain, arrival.offers())
+    records = [record for record in chains.required_records(chain) if record not in lacking]
+    wanted = [box for box in arrival.boxes if chains.selects_box(chain, box)]
     frames = arrival.read(wanted, records) if records else []
     arrival.release()
     return arrival.iteration, frames
 
 
-def samples_of(
-    paths: Sequence[Path], trained: Trained, screen: Progress, *, seeds: Sequence[int]
+def make_samples(
+    paths: Sequence[Path], trained: TrainedRun, screen: Progress, *, seeds: Sequence[int]
 ) -> list[list[Sample]]:
     """All boxes as samples, once for each seed of the transforms' draws."""
     found: list[list[Sample]] = [[] for _ in seeds]
     chain, dropped = trained.chain, []
     each = [trained.chain for _ in seeds]  # a stage may remember what it has seen
-    series = recordings(paths[0])
+    series = find_recordings(paths[0])
     for one in series:
-        for frame in frames_of([*one, *paths[1:]], chain):
+        for frame in read_frames([*one, *paths[1:]], chain):
             for into, stages, seed in zip(found, each, seeds, strict=True):
                 made = frame if isinstance(frame, Dropped) else chains.run(stages, frame, seed=seed)
                 into.append(made) if isinstance(made, Sample) else dropped.append(made)
             screen.turn(lambda: f"reading {paths[0]}: {len(found[0])} boxes")
     if not found[0]:
         why = f" The first: {dropped[0].reason} ({dropped[0].by})." if dropped else ""
-        offers = streams.describe(series[0][0], engine_of(series[0][0])).offers
+        offers = streams.describe(series[0][0], detect_engine(series[0][0])).offers
         raise DataError(
-            f"{paths[0]}: wanted {', '.join(chains.needs(chain))} for the run's transforms, got "
+            f"{paths[0]}: wanted {', '.join(chains.required_records(chain))} for the run's "
+            "transforms, got "
             f"{', '.join(offers)}: no box makes a sample.{why} If the records are in several "
             "series, name them one after the other."
         )
@@ -156,19 +157,19 @@ def evaluate(
         raise ConfigError(f"--draws: wanted 1 or more, got {draws}.")
     if plot and importlib.util.find_spec("matplotlib") is None:
         raise ConfigError(f"--plot: matplotlib is not installed. Run: {install_command('plot')}")
-    trained = find(source)
+    trained = find_trained_run(source)
     run = trained.checkpoint.resolve().parents[1]
-    folder = new_place(out or run / f"evaluation-{time.strftime('%Y%m%d-%H%M%S')}")
+    folder = check_new_path(out or run / f"evaluation-{time.strftime('%Y%m%d-%H%M%S')}")
     config, screen = trained.config, Progress(plain=plain)
     state, moments, facts = read_checkpoint(trained.checkpoint)
     screen.say(f"{trained.checkpoint}: training step {facts['step']}, on {data[0]}")
     if not trained_on and sorted((run / "recording").glob("*.zarr")):
         trained_on = [run]
     with screen:
-        samples, again = samples_of(data, trained, screen, seeds=(config.seed, config.seed + 1))
+        samples, again = make_samples(data, trained, screen, seeds=(config.seed, config.seed + 1))
         training: Sequence[Sample] = ()
         if trained_on:
-            training = samples_of(trained_on, trained, screen, seeds=[config.seed])[0]
+            training = make_samples(trained_on, trained, screen, seeds=[config.seed])[0]
         normaliser = config.transforms.normaliser
         judgement = plugins.load(JUDGEMENT, "evaluate")(
             samples,

@@ -13,38 +13,38 @@ from pathlib import Path
 from typing import Any
 
 from workflow import plugins
-from workflow.aggregation.base import OneReducer, Reducers
-from workflow.aggregation.replicated import CheckedCrews, CheckedReducers
-from workflow.aggregation.sharded import SeveralReducers
+from workflow.aggregation.base import Aggregator, SingleAggregator
+from workflow.aggregation.replicated import ReplicaGroupAggregator, ReplicatedAggregator
+from workflow.aggregation.sharded import ShardedAggregator
 from workflow.driver.plan import Plan
-from workflow.driver.sources import partner_reader
+from workflow.driver.sources import secondary_reader
 from workflow.ingest import chain as chains
 from workflow.ingest.cursor import MakeReader
-from workflow.ingest.secondary_actor import Handout
-from workflow.ingest.stream_join import Partner
-from workflow.ingest.transform_actor import Transit
+from workflow.ingest.secondary_actor import SecondaryStreamActor
+from workflow.ingest.stream_join import SecondaryStream
+from workflow.ingest.transform_actor import TransformActor
 from workflow.protocols import Weighing
-from workflow.runtime.dispatcher import Driver
-from workflow.runtime.executor import Call, Handle, Host
-from workflow.training.learner_group import Team
-from workflow.training.sharded_optimizer import SteppingReducers
+from workflow.runtime.dispatcher import DriverContext
+from workflow.runtime.executor import ActorFuture, ActorHandle, Executor
+from workflow.training.learner_group import LearnerGroup
+from workflow.training.sharded_optimizer import ShardedOptimizer
 
-SURVEY = "producers.survey:Survey"  # looked up by name, as a config's plug-ins are
-CHECKED = "learners.reducers.replica:CheckedReducer"
-STEPPING = "learners.reducers.optimizer_shard:SteppingReducer"
+SURVEY = "producers.survey:PlasmaSurvey"  # looked up by name, as a config's plug-ins are
+CHECKED = "learners.reducers.replica:ReplicaReducer"
+STEPPING = "learners.reducers.optimizer_shard:OptimizerShardReducer"
 
 
-class Nodes:
+class ActorFactory:
     """Starts the nodes of one run on its host."""
 
     def __init__(
-        self, host: Host, plan: Plan, make_reader: MakeReader, folder: Path | None = None
+        self, host: Executor, plan: Plan, make_reader: MakeReader, folder: Path | None = None
     ) -> None:
         self._host, self._plan, self._config = host, plan, plan.config
         self._make_reader = make_reader
         self._folder = folder  # of the run
 
-    def transform(self, name: str) -> tuple[Handle, Call]:
+    def transform(self, name: str) -> tuple[ActorHandle, ActorFuture]:
         arguments = {
             "name": name,
             "make_reader": self._make_reader,
@@ -54,15 +54,17 @@ class Nodes:
             "shards": self._config.parts,
         }
         if self._config.transforms.look_at_plasma and _index(name) == 0:
-            species = [r.split("/")[0] for r in chains.needs(self._plan.chain) if "/" in r]
+            species = [
+                r.split("/")[0] for r in chains.required_records(self._plan.chain) if "/" in r
+            ]
             arguments["survey"] = plugins.load(SURVEY, "transforms.look_at_plasma")(species)
-        return self._host.start(name, "transform", Transit, arguments)
+        return self._host.start(name, "transform", TransformActor, arguments)
 
-    def partners(self) -> list[Partner]:
+    def partners(self) -> list[SecondaryStream]:
         """The partners of the source; their readers are started by who drives them."""
         found = []
         for name, wanted in self._config.source.partners.items():
-            way, make_reader = partner_reader(self._config.source, name)
+            way, make_reader = secondary_reader(self._config.source, name)
             node = f"partner-{name}"
             arguments = {
                 "name": node,
@@ -70,11 +72,11 @@ class Nodes:
                 "chain": self._plan.chain,
                 "window": wanted.window,
             }
-            start = partial(self._host.start, node, "partner", Handout, arguments)
-            found.append(Partner(name=name, way=way, window=wanted.window, start=start))
+            start = partial(self._host.start, node, "partner", SecondaryStreamActor, arguments)
+            found.append(SecondaryStream(name=name, way=way, window=wanted.window, start=start))
         return found
 
-    def shard(self, name: str) -> tuple[Handle, Call]:
+    def shard(self, name: str) -> tuple[ActorHandle, ActorFuture]:
         replay = self._config.replay
         arguments = {
             "part": _index(name),
@@ -95,7 +97,7 @@ class Nodes:
             arguments["digests"] = True
         return self._host.start(name, "shard", self._plan.shard, arguments)
 
-    def learner(self, name: str) -> tuple[Handle, Call]:
+    def learner(self, name: str) -> tuple[ActorHandle, ActorFuture]:
         arguments = {
             "name": name,
             "model": self._plan.model,
@@ -106,7 +108,7 @@ class Nodes:
         }
         return self._host.start(name, "learner", self._plan.learner, arguments)
 
-    def reducer(self, name: str) -> tuple[Handle, Call]:
+    def reducer(self, name: str) -> tuple[ActorHandle, ActorFuture]:
         kind, arguments = self._reducer(name)
         if self._config.reducer.sends == "weights":
             arguments |= {
@@ -135,19 +137,22 @@ def _index(name: str) -> int:
     return int(name.rpartition("-")[2])
 
 
-def make_reducers(
-    plan: Plan, driver: Driver, start: Callable[[str], tuple[Handle, Call]], team: Team
-) -> Reducers:
+def make_aggregator(
+    plan: Plan,
+    driver: DriverContext,
+    start: Callable[[str], tuple[ActorHandle, ActorFuture]],
+    team: LearnerGroup,
+) -> Aggregator:
     """One, several that share the work or check each other; and who takes the optimizer's step."""
     wanted = plan.config.reducer
-    reducers: Reducers
+    reducers: Aggregator
     if wanted.count == 1 and wanted.copies > 1:
-        reducers = CheckedReducers(driver, start=start, copies=wanted.copies)
+        reducers = ReplicatedAggregator(driver, start=start, copies=wanted.copies)
     elif wanted.count == 1:
-        reducers = OneReducer(driver, start=start)
+        reducers = SingleAggregator(driver, start=start)
     else:
         crew = partial(
-            SeveralReducers,
+            ShardedAggregator,
             driver,
             start=start,
             count=wanted.count,
@@ -158,5 +163,5 @@ def make_reducers(
             quorum=wanted.wanted(plan.config.offers),
         )
         crews = [crew(first=i * wanted.count) for i in range(wanted.copies)]
-        reducers = CheckedCrews(driver, crews) if wanted.copies > 1 else crews[0]
-    return SteppingReducers(driver, reducers, team) if wanted.sends == "weights" else reducers
+        reducers = ReplicaGroupAggregator(driver, crews) if wanted.copies > 1 else crews[0]
+    return ShardedOptimizer(driver, reducers, team) if wanted.sends == "weights" else reducers

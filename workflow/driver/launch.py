@@ -12,10 +12,10 @@ from typing import Any
 from workflow.config.loader import Config, load_config
 from workflow.driver.folder import describe_run, make_run_folder
 from workflow.driver.plan import Plan, plan
-from workflow.driver.resume import Saved, find, fits, take_up
+from workflow.driver.resume import LoadedCheckpoint, check_compatible, find, prepare_folder
 from workflow.driver.run import make_run
 from workflow.errors import ConfigError, RunFailed
-from workflow.monitor.run_data import Run, load_run
+from workflow.monitor.run_data import RunData, load_run
 
 PathLike = str | os.PathLike[str]
 ConfigLike = PathLike | Mapping[str, Any] | Config
@@ -25,7 +25,7 @@ Observer = Callable[[Path], AbstractContextManager[Callable[[], None]]]
 
 def run(
     config: ConfigLike, *overrides: str, out: PathLike | None = None, inline: bool = False
-) -> Run:
+) -> RunData:
     """Train on a simulation until its stream ends or a limit is reached.
 
     In the main thread, SIGINT, SIGTERM and SIGUSR1 stop the run with a checkpoint, and the
@@ -49,7 +49,7 @@ def run(
 
 def resume(
     folder: PathLike, *overrides: str, out: PathLike | None = None, inline: bool = False
-) -> Run:
+) -> RunData:
     """Continue a stopped or killed run from its newest complete checkpoint.
 
     Args:
@@ -87,7 +87,7 @@ def launch(
     *overrides: str,
     out: PathLike | None,
     inline: bool,
-    saved: Saved | None = None,
+    saved: LoadedCheckpoint | None = None,
     observer: Observer = lambda folder: nullcontext(lambda: None),
 ) -> tuple[Path, dict[str, Any]]:
     """Execute a run, from the checkpoint `saved` if given, and return its folder and summary."""
@@ -96,8 +96,8 @@ def launch(
     if saved is None:
         folder = make_run_folder(place, built.config.name)
     else:
-        fits(built, saved)
-        folder = take_up(saved, place)
+        check_compatible(built, saved)
+        folder = prepare_folder(saved, place)
     try:
         describe_run(folder, built, inline=inline, command=sys.argv)
     except OSError as e:
@@ -106,7 +106,7 @@ def launch(
         return folder, make_run(built, folder, inline=inline, on_turn=refresh, saved=saved).go()
 
 
-def _result(folder: Path, summary: Mapping[str, Any]) -> Run:
+def _result(folder: Path, summary: Mapping[str, Any]) -> RunData:
     if summary["status"] == "failed":
         raise RunFailed(f"{summary['reason']} (run folder: {folder})", folder)
     return load_run(folder)

@@ -15,13 +15,13 @@ import numpy as np
 
 from workflow import plugins
 from workflow.averaging import Averaging, Cheapest, Direct, Grid, Mesh
-from workflow.averaging.plans import Links
+from workflow.averaging.plans import LinkCosts
 from workflow.config.loader import Config
 from workflow.config.schema import MAX_REDUCERS, PlugIn
-from workflow.driver.source_schema import Coming, what_comes
+from workflow.driver.source_schema import SourceSchema, infer_source_schema
 from workflow.errors import ConfigError, DataError
 from workflow.ingest import chain as chains
-from workflow.ingest.assignments import Balanced, Everyone, RoundRobin
+from workflow.ingest.assignments import Balanced, Broadcast, RoundRobin
 from workflow.protocols import (
     Assignment,
     Attack,
@@ -86,13 +86,13 @@ class Plan:
         """Gradients required for an update: the configured quorum, or more if the rule needs it."""
         most = self.config.offers
         wanted = range(self.config.reducer.wanted(most), most)
-        return next((offers for offers in wanted if _serves(self.rule, offers)), most)
+        return next((offers for offers in wanted if _accepts_count(self.rule, offers)), most)
 
     @property
     def stand_in(self) -> bool:
         """Whether a learner may recompute another's micro-batch. Robust rules forbid this."""
         takes = inspect.signature(getattr(self.learner, "gradient", len)).parameters
-        return _of_sums(self.rule) and "name" in takes
+        return _works_on_sums(self.rule) and "name" in takes
 
 
 def plan(config: Config) -> Plan:
@@ -109,21 +109,21 @@ def _plan(config: Config) -> Plan:
     producer = None
     if source.producer is not None:
         producer = plugins.build(source.producer, "source.producer")
-        plugins.fits(producer, Producer, "source.producer")
+        plugins.check_protocol(producer, Producer, "source.producer")
     chain = _chain(config)
     assignment = _named(
         config.transforms.assignment, ASSIGNMENTS, Assignment, "transforms.assignment"
     )
     _check_memories(config, assignment, chain)
     normaliser = _optional(config.transforms.normaliser, Normaliser, "transforms.normaliser")
-    coming = what_comes(config, producer)
+    coming = infer_source_schema(config, producer)
     boxes = coming.boxes
     chains.check(chain, coming.offers)
     if boxes is not None:
-        shared = isinstance(assignment, Everyone)
+        shared = isinstance(assignment, Broadcast)
         _check_boxes(config, boxes, chain, actors=1 if shared else config.transforms.count)
     if hasattr(normaliser, "check"):
-        normaliser.check(chains.makes(chain))
+        normaliser.check(chains.output_shapes(chain))
     _check_training(config, coming)
     model = plugins.build(config.learners.model, "learners.model")
     _check_arrays(model, chain)
@@ -168,7 +168,7 @@ def _chain(config: Config) -> tuple[Transform, ...]:
     for i, spec in enumerate(config.transforms.chain):
         where = f"transforms.chain.{i}"
         stage = plugins.build(spec, where)
-        plugins.fits(stage, Transform, where)
+        plugins.check_protocol(stage, Transform, where)
         chain.append(stage)
     return tuple(chain)
 
@@ -178,7 +178,7 @@ def _named(spec: str | PlugIn, module: str, protocol: type[Any], where: str) -> 
     if isinstance(spec, str):
         spec = {"use": spec if ":" in spec else f"{module}:{spec}"}
     plugin = plugins.build(spec, where)
-    plugins.fits(plugin, protocol, where)
+    plugins.check_protocol(plugin, protocol, where)
     return plugin
 
 
@@ -197,7 +197,7 @@ def _optional(spec: PlugIn | None, protocol: type[Any], where: str) -> Any:
     if spec is None:
         return None
     plugin = plugins.build(spec, where)
-    plugins.fits(plugin, protocol, where)
+    plugins.check_protocol(plugin, protocol, where)
     return plugin
 
 
@@ -211,7 +211,7 @@ def _averaging(config: Config, rule: Rule) -> Averaging:
             "reducers sees only a shard. Use one reducer, or a coordinate-wise or distance-based "
             "rule such as median or krum."
         )
-    if not (asked.count == 1 or _of_sums(rule) or isinstance(averaging, Cheapest | Direct)):
+    if not (asked.count == 1 or _works_on_sums(rule) or isinstance(averaging, Cheapest | Direct)):
         raise ConfigError(
             f"{where}: {averaging} exchanges partial sums, but {rule} needs the individual "
             "gradients. Remove the key, or use the rule mean."
@@ -226,7 +226,7 @@ def _averaging(config: Config, rule: Rule) -> Averaging:
         raise ConfigError(f"{where}: dimensions must be at most {MAX_GRID_DIMENSIONS}.")
     if isinstance(averaging, Mesh) and averaging.rows * averaging.columns > MAX_REDUCERS:
         raise ConfigError(f"{where}: rows x columns must be at most {MAX_REDUCERS}.")
-    averaging.plan(range(asked.count), size=1, links=Links())
+    averaging.plan(range(asked.count), size=1, links=LinkCosts())
     return averaging
 
 
@@ -235,7 +235,7 @@ def _compression(config: Config, rule: Rule) -> Compression | None:
     compression: Compression | None = _optional(
         config.reducer.compression, Compression, "reducer.compression"
     )
-    if compression is not None and (config.reducer.count == 1 or not _of_sums(rule)):
+    if compression is not None and (config.reducer.count == 1 or not _works_on_sums(rule)):
         raise ConfigError(
             "reducer.compression requires several reducers and the rule mean, because other "
             f"rules treat omitted values as zeros. This config has {config.reducer.count} "
@@ -244,7 +244,7 @@ def _compression(config: Config, rule: Rule) -> Compression | None:
     return compression
 
 
-def _of_sums(rule: Rule) -> bool:
+def _works_on_sums(rule: Rule) -> bool:
     """Return whether a rule can be computed from partial sums of gradients."""
     return bool(getattr(rule, "of_sums", False))
 
@@ -287,7 +287,7 @@ def _rule(spec: str | PlugIn) -> Rule:
         if spec not in names:
             raise ConfigError(
                 f"reducer.rule: '{RULES}' has no "
-                f"{plugins.show(spec)}.{plugins.nearest(spec, names)} To set a rule's fields, "
+                f"{plugins.show(spec)}.{plugins.suggest_name(spec, names)} To set a rule's fields, "
                 f"write {{use: package.module:Name, ...}}."
             )
         spec = f"{RULES}:{spec}"
@@ -313,7 +313,7 @@ def _check_rule(rule: Rule, offers: int) -> None:
         ) from e
 
 
-def _serves(rule: Rule, offers: int) -> bool:
+def _accepts_count(rule: Rule, offers: int) -> bool:
     """Return whether the rule produces an update from this many gradients."""
     try:
         some = np.arange(1, offers + 1, dtype=np.float32)[:, None]
@@ -353,7 +353,7 @@ def _choice(config: Config, key: str) -> Any:
     return choice
 
 
-def _check_training(config: Config, coming: Coming) -> None:
+def _check_training(config: Config, coming: SourceSchema) -> None:
     """Check that a source of known length is long enough for one training step."""
     if coming.iterations is None or coming.boxes is None:
         return
@@ -366,7 +366,7 @@ def _check_training(config: Config, coming: Coming) -> None:
 def _check_memories(config: Config, assignment: Assignment, chain: tuple[Transform, ...]) -> None:
     """Check that a stateful transform receives the same boxes in every iteration."""
     moves = isinstance(assignment, RoundRobin | Balanced) and config.transforms.count > 1
-    if moves and chains.remembers(chain):
+    if moves and chains.history_length(chain):
         raise ConfigError(
             f"transforms.assignment: {type(assignment).__name__} gives a box to another actor in "
             "each iteration, but a transform in the chain keeps state per box. Use "
@@ -398,7 +398,7 @@ def _check_arrays(model: Any, chain: tuple[Transform, ...]) -> None:
             f"learners.model: {type(model).__name__} does not implement Model. See "
             "learners/protocols.py."
         )
-    made = chains.makes(chain)
+    made = chains.output_shapes(chain)
     for name, shape in model.needs().items():
         if name not in made:
             raise ConfigError(

@@ -24,9 +24,9 @@ from workflow import plugins, streams
 from workflow.config.loader import read_config
 from workflow.errors import BillowError
 from workflow.protocols import Producer, StreamWriter
-from workflow.runtime.executor import process_facts
+from workflow.runtime.executor import process_info
 from workflow.state.journal import Journal
-from workflow.streams.ipc.parent_death import end_with_parent
+from workflow.streams.ipc.parent_death import exit_with_parent
 from workflow.types import Hosting
 
 log = logging.getLogger(__name__)
@@ -41,7 +41,7 @@ def main(argv: Sequence[str] | None = None) -> None:
     parser.add_argument("--readers", type=int, required=True)
     options = parser.parse_args(argv)
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(name)s: %(message)s")
-    end_with_parent()
+    exit_with_parent()
     signal.signal(signal.SIGUSR1, signal.SIG_IGN)  # a scheduler's warning is for the driver
     code = 3
     try:
@@ -105,7 +105,7 @@ def _produce(options: argparse.Namespace, journal: Journal) -> int:
         "producer/end",
         value="stopped" if stop.asked else "ended",
         wall_s=time.monotonic() - began,
-        peak_bytes=process_facts()["peak_bytes"],
+        peak_bytes=process_info()["peak_bytes"],
         peak_bytes_rank=resource.getrusage(resource.RUSAGE_CHILDREN).ru_maxrss * 1024,
         **_counters(writer),
     )

@@ -13,13 +13,13 @@ from pathlib import Path
 from typing import Any
 
 from workflow import streams
-from workflow.streams.archive.writer import ArchiveWriter, leave_out
-from workflow.streams.copier import MISSING, POLL_S, Copies
-from workflow.streams.series_files import engine_of
+from workflow.streams.archive.writer import ArchiveWriter, drop_unsupported
+from workflow.streams.copier import MISSING, POLL_S, StreamCopier
+from workflow.streams.series_files import detect_engine
 from workflow.types import StreamState
-from workflow.utils.files import new_place
+from workflow.utils.files import check_new_path
 from workflow.utils.progress import Progress
-from workflow.utils.signals import at_once, stop_requests
+from workflow.utils.signals import exit_on_signal, stop_requests
 
 MIB = 2**20
 ENDINGS = {
@@ -39,7 +39,7 @@ class Recorder:
         self, reader: Any, out: Path, *, live: bool, records: Collection[str] | None = None
     ) -> None:
         self._reader, self._out, self._live = reader, out, live
-        self.copies = Copies(reader, records=records)
+        self.copies = StreamCopier(reader, records=records)
         self._writer: ArchiveWriter | None = None
         self.first = -1  # iteration
 
@@ -52,7 +52,7 @@ class Recorder:
         if self._writer is None:
             self._writer = ArchiveWriter(self._out, None, parameters={})
             self.first = layout.iteration
-        for name, why in leave_out(layout).items():
+        for name, why in drop_unsupported(layout).items():
             self.copies.notice(name, f"{name} is not recorded: {why}", layout.iteration)
         self._writer.put_layout(layout, written_s=None if self._live else copy.written_s)
         return True
@@ -85,12 +85,12 @@ def record(
     source: Path, out: Path, *, records: Collection[str] | None, wait_s: float, plain: bool
 ) -> StreamState | None:
     """Record a stream to its end and say what came; how it ended, None if a user ended it."""
-    new_place(out)
-    engine = engine_of(source, otherwise="sst")
+    check_new_path(out)
+    engine = detect_engine(source, otherwise="sst")
     screen = Progress(plain=plain)
     screen.say(f"recording {source} ({engine}) into {out}; Ctrl-C ends it")
     with stop_requests() as stop:
-        with at_once():
+        with exit_on_signal():
             reader = streams.open_reader(
                 engine, source, name=source.name, deadline_s=wait_s, apart=engine == "sst"
             )
@@ -101,17 +101,17 @@ def record(
                 while not (stop.asked or recorder.copies.over):
                     if not recorder.turn():
                         time.sleep(POLL_S)
-                    screen.turn(lambda: _words(recorder, began))
+                    screen.turn(lambda: _format_summary(recorder, began))
         except BaseException:
             recorder.abandon()
             raise
         recorder.close()
     ended = recorder.copies.state if recorder.copies.over else None
-    screen.say(f"{ENDINGS[ended]}: {_words(recorder, began)}")
+    screen.say(f"{ENDINGS[ended]}: {_format_summary(recorder, began)}")
     return ended
 
 
-def _words(recorder: Recorder, began: float) -> str:
+def _format_summary(recorder: Recorder, began: float) -> str:
     """What has been recorded so far."""
     stats = recorder.stats()
     if not stats["iterations"]:

@@ -20,8 +20,8 @@ from workflow import streams
 from workflow.config.loader import read_config
 from workflow.errors import BillowError
 from workflow.state.journal import Journal
-from workflow.streams.ipc.parent_death import end_with_parent
-from workflow.utils.signals import at_once, stop_requests
+from workflow.streams.ipc.parent_death import exit_with_parent
+from workflow.utils.signals import exit_on_signal, stop_requests
 
 log = logging.getLogger(__name__)
 
@@ -35,10 +35,10 @@ def main(argv: Sequence[str] | None = None) -> None:
     parser.add_argument("--partner", default="", help="whose stream it is, if not the main one")
     options = parser.parse_args(argv)
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(name)s: %(message)s")
-    end_with_parent()
+    exit_with_parent()
     code = 3
     try:
-        file = journal_of(options.folder, options.epoch, options.partner)
+        file = journal_path(options.folder, options.epoch, options.partner)
         with Journal(file, source="recorder") as journal:
             _record(options, journal)
             code = 0
@@ -56,7 +56,7 @@ def _record(options: argparse.Namespace, journal: Journal) -> None:
     source = read_config(options.folder / "config.yaml").source
     stream, partner = source.stream, source.partners.get(options.partner)
     own = None if partner is None else partner.parameters
-    with at_once():
+    with exit_on_signal():
         reader = streams.open_reader(
             "sst",
             options.stream,
@@ -71,7 +71,7 @@ def _record(options: argparse.Namespace, journal: Journal) -> None:
     from workflow.driver.recorder import Recorder
     from workflow.streams.copier import POLL_S
 
-    archive = archive_of(options.folder, options.epoch, options.partner)
+    archive = archive_path(options.folder, options.epoch, options.partner)
     recorder = Recorder(reader, archive, live=True)
     with stop_requests() as stop:
         try:
@@ -89,12 +89,12 @@ def _record(options: argparse.Namespace, journal: Journal) -> None:
     journal.write("recorder/end", value=ended, **recorder.stats())
 
 
-def archive_of(folder: Path, epoch: int, partner: str) -> Path:
+def archive_path(folder: Path, epoch: int, partner: str) -> Path:
     """Where a run keeps an epoch of its main stream (partner ""), or of a partner's."""
     return folder / "recording" / f"epoch-{epoch}{'-' * bool(partner)}{partner}.zarr"
 
 
-def journal_of(folder: Path, epoch: int, partner: str) -> Path:
+def journal_path(folder: Path, epoch: int, partner: str) -> Path:
     return folder / "journal" / f"recorder-{epoch}{'-' * bool(partner)}{partner}.jsonl"
 
 

@@ -20,8 +20,8 @@ from typing import Any, Protocol
 
 from workflow import streams
 from workflow.driver.plan import Plan
-from workflow.driver.recorder_main import archive_of, journal_of
-from workflow.driver.source_schema import engine_beside
+from workflow.driver.recorder_main import archive_path, journal_path
+from workflow.driver.source_schema import secondary_engine
 from workflow.driver.sources import Source
 from workflow.errors import BillowError, DataError
 from workflow.runtime.supervise import RecorderProcess
@@ -29,7 +29,7 @@ from workflow.state.journal import Journal, read_journal
 from workflow.streams.contact import Contact
 from workflow.streams.copier import MISSING
 from workflow.types import Frame, StreamState
-from workflow.utils.processes import stands_still
+from workflow.utils.processes import is_suspended
 
 log = logging.getLogger(__name__)
 
@@ -68,13 +68,15 @@ def make_recorders(
     if not source.record:
         return {}
     if inline and plan.producer is not None:
-        return {"": InThisThread(plan, folder)}
-    live = [name for name, p in source.partners.items() if engine_beside("sst", p) == "sst"]
+        return {"": InlineRecorders(plan, folder)}
+    live = [name for name, p in source.partners.items() if secondary_engine("sst", p) == "sst"]
     silent_s = plan.config.transforms.silent_s
-    return {name: InProcesses(folder, journal, name, silent_s=silent_s) for name in ["", *live]}
+    return {
+        name: SubprocessRecorders(folder, journal, name, silent_s=silent_s) for name in ["", *live]
+    }
 
 
-class InProcesses:
+class SubprocessRecorders:
     """A process for each epoch, started when its stream can be reached.
 
     The producer waits for it as for the transforms: so it gets the first iteration, and is replaced
@@ -101,7 +103,7 @@ class InProcesses:
         if epoch not in self._processes or (contact != self._contact and not begun):
             self._start(epoch, contact)
         process = self._processes[epoch]
-        if process.pid is None or not stands_still(process.pid):
+        if process.pid is None or not is_suspended(process.pid):
             self._moved_at = now
         elif now - self._moved_at > self._silent_s:  # it holds up the simulation
             log.warning("the recorder stood still for %g s and is taken down", self._silent_s)
@@ -131,7 +133,7 @@ class InProcesses:
         for epoch, process in self._processes.items():
             last, moved_at = -1, time.monotonic()
             while process.exit_code() is None and time.monotonic() - moved_at < self._silent_s:
-                newest = last_recorded(journal_of(self._folder, epoch, self._partner))
+                newest = last_recorded(journal_path(self._folder, epoch, self._partner))
                 if seen is not None and newest >= seen:
                     break
                 if newest != last:
@@ -143,13 +145,13 @@ class InProcesses:
 
     def summary(self) -> list[dict[str, Any]]:
         return [
-            facts_of(self._folder, epoch, self._partner)
+            archive_stats(self._folder, epoch, self._partner)
             | ({"end": LOST, "why": self._lost[epoch]} if epoch in self._lost else {})
             for epoch in self._processes
         ]
 
 
-class InThisThread:
+class InlineRecorders:
     """For a run in one thread: a reader of its stream in memory, served in every turn."""
 
     pid = None
@@ -157,8 +159,8 @@ class InThisThread:
     def __init__(self, plan: Plan, folder: Path) -> None:
         assert plan.producer is not None
         self._folder = folder
-        self._journal = Journal(journal_of(folder, 1, ""), source="recorder")
-        archive = archive_of(folder, 1, "")
+        self._journal = Journal(journal_path(folder, 1, ""), source="recorder")
+        archive = archive_path(folder, 1, "")
         self._writer = streams.open_writer("zarr", archive, plan.producer.series())
         self._reader: Any = None
         self._end = ""
@@ -200,7 +202,7 @@ class InThisThread:
         self._journal.write(event, value=end, why=why, **self._writer.stats())
 
     def summary(self) -> list[dict[str, Any]]:
-        return [facts_of(self._folder, 1, "")]
+        return [archive_stats(self._folder, 1, "")]
 
 
 def last_recorded(journal: Path) -> int:
@@ -214,16 +216,16 @@ def last_recorded(journal: Path) -> int:
         return -1
 
 
-def facts_of(folder: Path, epoch: int, partner: str) -> dict[str, Any]:
+def archive_stats(folder: Path, epoch: int, partner: str) -> dict[str, Any]:
     """What the recorder of an epoch says of its archive."""
     last: Mapping[str, Any] = {}
-    journal = journal_of(folder, epoch, partner)
+    journal = journal_path(folder, epoch, partner)
     if journal.exists():
         for event in read_journal(journal):
             last = event if "iterations" in event else last
     names = ("iterations", "bytes", "bytes_on_disk", *MISSING)
     return {
-        "archive": str(archive_of(folder, epoch, partner).relative_to(folder)),
+        "archive": str(archive_path(folder, epoch, partner).relative_to(folder)),
         **{name: int(last.get(name, 0)) for name in names},
         "end": last.get("value", LOST),
         "why": last.get("why", ""),

@@ -28,16 +28,16 @@ from workflow.errors import ConfigError
 from workflow.ingest import chain as chains
 from workflow.state.checkpoint import (
     FOLDER,
-    Rest,
-    from_text,
-    newest_whole,
+    ResumeState,
+    decode_json,
     read_checkpoint,
-    read_rest,
-    set_aside,
+    read_newest_valid,
+    read_resume_state,
+    retire_checkpoints,
 )
 from workflow.state.journal import read_journal
-from workflow.state.ledger import Bytes, Fate, fill
-from workflow.state.liveness import SUMMARY, settled_state
+from workflow.state.ledger import BoxOutcome, ByteCounts, restore_ledger
+from workflow.state.liveness import SUMMARY, confirmed_status
 from workflow.types import Array, Batch, Key
 
 FREE = (  # keys of `replay` that may change
@@ -48,14 +48,14 @@ WENT_BY = "went by while no run read the stream"
 
 
 @dataclass(frozen=True, kw_only=True)
-class Saved:
+class LoadedCheckpoint:
     """A whole checkpoint."""
 
     path: Path
     state: Mapping[str, Array]
     moments: Mapping[str, Array]
     facts: Mapping[str, Any]
-    rest: Rest
+    rest: ResumeState
 
     @property
     def home(self) -> Path:
@@ -66,33 +66,35 @@ class Saved:
     def position(self) -> tuple[int, int]:
         """Epoch and iteration up to which the stream is in the checkpoint."""
         position = self.rest.plain["position"]
-        return epoch_of(position["stream"]), position["after"]
+        return stream_generation(position["stream"]), position["after"]
 
     def includes(self, key: Key) -> bool:
         """Return whether a box of the stored ledger had reached replay, or was only read ahead."""
         position = self.rest.plain["position"]
         if key.stream == position["stream"] and "ahead" in position:
             return key.iteration not in position["ahead"]
-        return place(key) <= self.position
+        return stream_position(key) <= self.position
 
 
-def find(place: Path) -> Saved:
+def find(place: Path) -> LoadedCheckpoint:
     """The newest whole checkpoint of a run folder; torn ones are passed over with a warning."""
-    return newest_whole(place, read)
+    return read_newest_valid(place, read)
 
 
-def read(path: Path) -> Saved:
+def read(path: Path) -> LoadedCheckpoint:
     """All of a checkpoint."""
     state, moments, facts = read_checkpoint(path)
-    return Saved(path=path, state=state, moments=moments, facts=facts, rest=read_rest(path))
+    return LoadedCheckpoint(
+        path=path, state=state, moments=moments, facts=facts, rest=read_resume_state(path)
+    )
 
 
-def take_up(saved: Saved, out: Path | None) -> Path:
+def prepare_folder(saved: LoadedCheckpoint, out: Path | None) -> Path:
     """The folder in which a run goes on: its own, or a new one that begins with what it had.
 
     What belonged to processes of before is removed or, if it is data, set aside.
     """
-    state = settled_state(saved.home) if out is None else None
+    state = confirmed_status(saved.home) if out is None else None
     if state is not None and not state.over:
         raise ConfigError(
             f"--resume {saved.home}: wanted a run that is over, got one that runs ({state.why}). "
@@ -105,7 +107,7 @@ def take_up(saved: Saved, out: Path | None) -> Path:
             if not journal.name.startswith("recorder-"):
                 shutil.copy(journal, folder / "journal")
         shutil.copytree(saved.path, folder / FOLDER / saved.path.name)
-    set_aside(folder / FOLDER, after=saved.facts["step"])
+    retire_checkpoints(folder / FOLDER, after=saved.facts["step"])
     for old in ("stream", "replay", "tensorboard"):  # of the dead; a mirror of the journal
         shutil.rmtree(folder / old, ignore_errors=True)
     (folder / SUMMARY).unlink(missing_ok=True)  # of an end that was none
@@ -129,27 +131,27 @@ def _set_recordings_aside(folder: Path) -> None:
 # ---------------------------------------------------------------- what must be as it was
 
 
-def kept(plan: Plan) -> dict[str, Any]:
+def fixed_settings(plan: Plan) -> dict[str, Any]:
     """What a run that goes on must have as it was, by config key: plain values, fit for JSON."""
     config = plan.config
     replay = config.replay.model_dump(mode="json")
     sums = {
-        "reducer.compression": described(plan.compression),
+        "reducer.compression": describe_plugin(plan.compression),
         "reducer.count": config.reducer.count,
     }
     return {
         **(sums if plan.compression is not None else {}),  # each keeps what it has left out
         "seed": config.seed,
         "source.name": config.source.name,
-        "transforms.chain": [described(stage) for stage in plan.chain],
-        "transforms.normaliser": described(plan.normaliser),
+        "transforms.chain": [describe_plugin(stage) for stage in plan.chain],
+        "transforms.normaliser": describe_plugin(plan.normaliser),
         "replay": {k: v for k, v in replay.items() if k not in FREE} | {"parts": config.parts},
-        "learners.model": described(plan.model),
-        "learners.optimizer": {"use": described(plan.optimizer)["use"]},
+        "learners.model": describe_plugin(plan.model),
+        "learners.optimizer": {"use": describe_plugin(plan.optimizer)["use"]},
     }
 
 
-def described(plugin: Any) -> Any:
+def describe_plugin(plugin: Any) -> Any:
     """A plug-in as `workflow.plugins.build` takes it."""
     if plugin is None:
         return None
@@ -161,7 +163,7 @@ def described(plugin: Any) -> Any:
     return {"use": plugins.path_of(plugin)}
 
 
-def fits(plan: Plan, saved: Saved) -> None:
+def check_compatible(plan: Plan, saved: LoadedCheckpoint) -> None:
     """ConfigError that names every key that may not change in a resumed run, and did.
 
     Or if there is nothing left to do.
@@ -173,8 +175,8 @@ def fits(plan: Plan, saved: Saved) -> None:
             f"{limit}. Give a larger one: billow run --resume {saved.home} "
             f"limits.max_steps={2 * step}"
         )
-    was = dict(leaves(canonical_specs(saved.facts["kept"])))
-    now = dict(leaves(canonical_specs(json.loads(json.dumps(kept(plan))))))
+    was = dict(flatten_settings(canonical_specs(saved.facts["kept"])))
+    now = dict(flatten_settings(canonical_specs(json.loads(json.dumps(fixed_settings(plan))))))
     free = {key for key in now if key.startswith("reducer.")} - was.keys()  # it may begin now
     free |= {"reducer.count"} - now.keys()
     missing = "nothing"
@@ -193,13 +195,13 @@ def fits(plan: Plan, saved: Saved) -> None:
         )
 
 
-def leaves(value: Any, key: str = "") -> Iterator[tuple[str, Any]]:
+def flatten_settings(value: Any, key: str = "") -> Iterator[tuple[str, Any]]:
     """Every plain value in nested ones, by its dotted key."""
     inner = value.items() if isinstance(value, dict) else enumerate(value)
     for name, item in inner:
         here = f"{key}.{name}" if key else str(name)
         if isinstance(item, dict | list) and item:
-            yield from leaves(item, here)
+            yield from flatten_settings(item, here)
         else:
             yield here, item
 
@@ -207,51 +209,51 @@ def leaves(value: Any, key: str = "") -> Iterator[tuple[str, Any]]:
 # ---------------------------------------------------------------- back to a run
 
 
-def epoch_of(stream: str) -> int:
+def stream_generation(stream: str) -> int:
     """The epoch in a stream's name: "khi" is the first, "khi#2" the second."""
     return int(stream.partition("#")[2] or 1)
 
 
-def first_epoch(plan: Plan, saved: Saved | None, journal: Path) -> int:
+def first_generation(plan: Plan, saved: LoadedCheckpoint | None, journal: Path) -> int:
     """The epoch that a run begins with: that of the checkpoint, or of a live stream a new one."""
-    if saved is None or not goes_on_elsewhere(plan):
+    if saved is None or not is_external_live_stream(plan):
         return 1 if saved is None else saved.position[0]
     events = read_journal(journal, undone=True)
     return 1 + max((e["value"] for e in events if e["event"] == "stream/reach"), default=0)
 
 
-def goes_on_elsewhere(plan: Plan) -> bool:
+def is_external_live_stream(plan: Plan) -> bool:
     """Whether the stream went on while no run read it: it cannot be had again."""
     return plan.producer is None and plan.config.source.stream.engine == "sst"
 
 
-def restore(run: RunContext, saved: Saved) -> None:
+def restore(run: RunContext, saved: LoadedCheckpoint) -> None:
     """Bring a run that was just built to where the checkpoint was taken."""
     plain, position = saved.rest.plain, saved.rest.plain["position"]
-    fill(run.ledger, part(saved, "ledger"), until=saved.includes)
+    restore_ledger(run.ledger, arrays_with_prefix(saved, "ledger"), until=saved.includes)
     for stream, fate, why, boxes in plain.get("unnumbered", ()):
-        if epoch_of(stream) < run.source.first:  # the others are read and counted again
-            run.ledger.unnumbered[stream, Fate(fate), why] = boxes
-    run.ledger.bytes -= Bytes(**position["bytes_ahead"])
-    if goes_on_elsewhere(run.plan):
-        forget(run, saved)
-    run.exam.load_state(part(saved, "held_out"))
+        if stream_generation(stream) < run.source.first:  # the others are read and counted again
+            run.ledger.unnumbered[stream, BoxOutcome(fate), why] = boxes
+    run.ledger.bytes -= ByteCounts(**position["bytes_ahead"])
+    if is_external_live_stream(run.plan):
+        drop_unfinished_boxes(run, saved)
+    run.exam.load_state(arrays_with_prefix(saved, "held_out"))
     run.feed.moments = saved.moments
-    batches = {name: part(saved, f"batches/{name}") for name in _batches(saved)}
+    batches = {name: arrays_with_prefix(saved, f"batches/{name}") for name in _batches(saved)}
     run.feed.load_state(
         plain["feed"],
-        {name: as_batch(arrays) for name, arrays in batches.items()},
-        [part(saved, f"replay/{i}") for i in range(run.config.parts)],
+        {name: batch_from_arrays(arrays) for name, arrays in batches.items()},
+        [arrays_with_prefix(saved, f"replay/{i}") for i in range(run.config.parts)],
     )
     run.training.load_state(plain["training"])
-    run.training.reducers.load_state(partial(part, saved))
+    run.training.reducers.load_state(partial(arrays_with_prefix, saved))
     run.team.go_on(run.training.steps, run.host.keep(saved.state))
-    run.intake.under_way.go_on(position, remembers=chains.remembers(run.plan.chain))
+    run.intake.under_way.go_on(position, remembers=chains.history_length(run.plan.chain))
     run.began -= plain["wall_s"]
     run.restarts.earlier = plain["restarts"]
 
 
-def said(saved: Saved) -> dict[str, Any]:
+def resume_event_fields(saved: LoadedCheckpoint) -> dict[str, Any]:
     """What the journal has to know of it, to leave out what is done again."""
     position = saved.rest.plain["position"]
     return {
@@ -264,7 +266,7 @@ def said(saved: Saved) -> dict[str, Any]:
     }
 
 
-def forget(run: RunContext, saved: Saved) -> None:
+def drop_unfinished_boxes(run: RunContext, saved: LoadedCheckpoint) -> None:
     """Boxes that a stopped run had seen of a live stream, and that no checkpoint has."""
     for event in read_journal(run.journal.path, undone=True):
         if event["event"] == "stream/iteration":
@@ -276,7 +278,7 @@ def forget(run: RunContext, saved: Saved) -> None:
         for key in (Key(event["stream"], event["step"], box) for box in boxes):
             if key not in run.ledger.entries:
                 run.ledger.produced(key)
-                run.ledger.end(key, Fate.LOST, by="run", why=FORGOTTEN)
+                run.ledger.end(key, BoxOutcome.LOST, by="run", why=FORGOTTEN)
 
 
 def count_gap(run: RunContext) -> None:
@@ -284,7 +286,7 @@ def count_gap(run: RunContext) -> None:
 
     Nobody saw them: they are counted if the simulation writes at a steady pace, as it did before.
     """
-    if not goes_on_elsewhere(run.plan):
+    if not is_external_live_stream(run.plan):
         return
     under_way = run.intake.under_way
     keys = [key for key in run.ledger.entries if key.stream != under_way.stream]
@@ -300,30 +302,30 @@ def count_gap(run: RunContext) -> None:
         for iteration in missed:
             key = seen._replace(iteration=iteration)
             run.ledger.produced(key)
-            run.ledger.end(key, Fate.LOST, by="run", why=WENT_BY)
+            run.ledger.end(key, BoxOutcome.LOST, by="run", why=WENT_BY)
     run.journal.write("stream/gap", value=len(missed), last=last, first=first, why=WENT_BY)
 
 
-def place(key: Key) -> tuple[int, int]:
+def stream_position(key: Key) -> tuple[int, int]:
     """Where in the stream's epochs a box is."""
-    return epoch_of(key.stream), key.iteration
+    return stream_generation(key.stream), key.iteration
 
 
-def part(saved: Saved, name: str) -> dict[str, Array]:
+def arrays_with_prefix(saved: LoadedCheckpoint, name: str) -> dict[str, Array]:
     """Arrays of one part of the run."""
     prefix = f"{name}/"
     arrays = saved.rest.arrays
     return {n.removeprefix(prefix): a for n, a in arrays.items() if n.startswith(prefix)}
 
 
-def _batches(saved: Saved) -> set[str]:
+def _batches(saved: LoadedCheckpoint) -> set[str]:
     names = (name.split("/") for name in saved.rest.arrays if name.startswith("batches/"))
     return {f"{step}/{index}" for _, step, index, *_ in names}
 
 
-def as_batch(arrays: Mapping[str, Array]) -> Batch:
-    """The way back of workflow.driver.checkpointer.of_batch."""
-    about = from_text(arrays["of"])
+def batch_from_arrays(arrays: Mapping[str, Array]) -> Batch:
+    """The way back of workflow.driver.checkpointer.batch_to_arrays."""
+    about = decode_json(arrays["of"])
     rows = tuple(Key(*row) for row in about.pop("rows"))
     data = {n.removeprefix("data/"): a for n, a in arrays.items() if n.startswith("data/")}
     return Batch(**about, rows=rows, arrays=data)

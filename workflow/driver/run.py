@@ -17,29 +17,29 @@ from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
-from workflow.aggregation.base import Reducers
+from workflow.aggregation.base import Aggregator
 from workflow.driver import recording, resume, sources, summary
-from workflow.driver.checkpointer import Keeper
-from workflow.driver.factory import Nodes, make_reducers
+from workflow.driver.checkpointer import Checkpointer
+from workflow.driver.factory import ActorFactory, make_aggregator
 from workflow.driver.plan import Plan
-from workflow.driver.source_restarts import Epochs
+from workflow.driver.source_restarts import SourceSupervisor
 from workflow.errors import BillowError, DataError
-from workflow.ingest.coordinator import Intake
-from workflow.runtime.dispatcher import Driver, Inbox, Restarts
-from workflow.runtime.executor import Handle, Host, InlineHost, answers
-from workflow.runtime.faults import Faults
+from workflow.ingest.coordinator import IngestCoordinator
+from workflow.runtime.dispatcher import Dispatcher, DriverContext, RestartBudget
+from workflow.runtime.executor import ActorHandle, Executor, InlineExecutor, gather_results
+from workflow.runtime.faults import FaultInjector
 from workflow.state.journal import HOLD_S, RESUME, Journal, run_file
 from workflow.state.ledger import Ledger
 from workflow.state.liveness import Heartbeat
-from workflow.state.step_log import Past
-from workflow.training.batch_scheduler import Feed
-from workflow.training.learner_group import Team
-from workflow.training.loop import Training
+from workflow.state.step_log import StepLog
+from workflow.training.batch_scheduler import BatchScheduler
+from workflow.training.learner_group import LearnerGroup
+from workflow.training.loop import TrainingLoop
 from workflow.training.pacing import make_pacing
-from workflow.training.validation import Exam
-from workflow.training.voting import Voting
+from workflow.training.validation import Validator
+from workflow.training.voting import VoteCoordinator
 from workflow.types import StreamState
-from workflow.utils.processes import own_process
+from workflow.utils.processes import process_identity
 from workflow.utils.signals import StopRequests, StopWaiting, handling
 
 log = logging.getLogger(__name__)
@@ -63,8 +63,8 @@ class Run:
         *,
         inline: bool,
         on_turn: Callable[[], None] = lambda: None,
-        saved: resume.Saved | None = None,
-        past: Past | None = None,
+        saved: resume.LoadedCheckpoint | None = None,
+        past: StepLog | None = None,
         signals: bool = False,
     ) -> None:
         self.plan, self.folder, self.inline = plan, folder, inline
@@ -73,7 +73,7 @@ class Run:
         self.began = time.time()
         self.ledger = Ledger()
         self.journal = Journal(run_file(folder), "run", hold_s=HOLD_S)
-        self.exam = Exam(
+        self.exam = Validator(
             self.config.held_out, plan.learner, normaliser=plan.normaliser, journal=self.journal
         )
         self._signals, self._stop = signals, StopRequests()
@@ -81,9 +81,9 @@ class Run:
         self.losses: dict[str, dict[str, float]] = {}
         self.digests: dict[str, str] = {}
         self.peaks: dict[str, int] = {}
-        self.restarts = Restarts(limit=self.config.learners.max_restarts)
-        self._faults = Faults(self.config.faults, self.journal, self._pid)
-        self.keeper: Keeper | None = None
+        self.restarts = RestartBudget(limit=self.config.learners.max_restarts)
+        self._faults = FaultInjector(self.config.faults, self.journal, self._pid)
+        self.keeper: Checkpointer | None = None
 
     # ------------------------------------------------------------ the straight path
 
@@ -94,18 +94,20 @@ class Run:
 
     def _execute(self) -> dict[str, Any]:
         if self._saved is not None:
-            self.journal.write(RESUME, **resume.said(self._saved))
-        self.journal.write("run/start", **own_process(), name=self.config.name, inline=self.inline)
+            self.journal.write(RESUME, **resume.resume_event_fields(self._saved))
+        self.journal.write(
+            "run/start", **process_identity(), name=self.config.name, inline=self.inline
+        )
         self.source = sources.make_source(
             self.plan,
             self.folder,
             inline=self.inline,
-            first=resume.first_epoch(self.plan, self._saved, self.journal.path),
+            first=resume.first_generation(self.plan, self._saved, self.journal.path),
         )
         self.recorders = recording.make_recorders(
             self.plan, self.folder, self.journal, inline=self.inline
         )
-        host: Host | None = None
+        host: Executor | None = None
         self._heartbeat = Heartbeat(self.journal)
         try:
             # Loading an inline producer, or connecting to a cluster, can block for minutes.
@@ -141,7 +143,7 @@ class Run:
             self.journal.close()
         return summary
 
-    def _close(self, host: Host | None) -> dict[str, Any]:
+    def _close(self, host: Executor | None) -> dict[str, Any]:
         """End all that the run has started; returns the summary, which is written meanwhile."""
         self._faults.close()
         self._leave_stream(host)
@@ -176,21 +178,20 @@ class Run:
 
     # ------------------------------------------------------------ building
 
-    def _make_host(self) -> Host:
+    def _make_host(self) -> Executor:
         if self.inline:
-            return InlineHost()
-        from workflow.runtime.ray_executor import (
-            make_host,  # Ray is imported only by runs that use it
-        )
+            return InlineExecutor()
+        # Ray is imported only by runs that use it
+        from workflow.runtime.ray_executor import make_executor
 
-        return make_host(self.config, self.journal)
+        return make_executor(self.config, self.journal)
 
-    def _build(self, host: Host) -> None:
+    def _build(self, host: Executor) -> None:
         config, plan = self.config, self.plan
         self.host = host
-        self.inbox = Inbox(host)
-        nodes = Nodes(host, plan, self.source.make_reader(), self.folder)
-        driver = Driver(
+        self.inbox = Dispatcher(host)
+        nodes = ActorFactory(host, plan, self.source.make_reader(), self.folder)
+        driver = DriverContext(
             host=host,
             inbox=self.inbox,
             ledger=self.ledger,
@@ -198,7 +199,7 @@ class Run:
             restarts=self.restarts,
             patience_s=config.reducer.deadline_s + config.learners.silent_s,
         )
-        self.feed = Feed(
+        self.feed = BatchScheduler(
             driver,
             pacing=make_pacing(config),
             normaliser=plan.normaliser,
@@ -206,15 +207,15 @@ class Run:
             prepare=config.replay.prepare,
             lag=plan.lag,
         )
-        self.team = Team(
+        self.team = LearnerGroup(
             driver,
             start=nodes.learner,
             names=[f"learner-{i}" for i in range(config.learners.count)],
             silent_s=config.learners.silent_s,
             compare_weights=not config.reducer.votes,
         )
-        reducers = make_reducers(plan, driver, nodes.reducer, self.team)
-        self.training = Training(
+        reducers = make_aggregator(plan, driver, nodes.reducer, self.team)
+        self.training = TrainingLoop(
             driver,
             feed=self.feed,
             team=self.team,
@@ -230,7 +231,7 @@ class Run:
         if self.inline and self.source.live and self.plan.producer is None:
             # a writer lets the second in at its next step, for which it waits for the first
             transforms = transforms.model_copy(update={"count": 1})
-        self.intake = Intake(
+        self.intake = IngestCoordinator(
             driver,
             start=nodes.transform,
             transforms=transforms,
@@ -244,17 +245,21 @@ class Run:
             partners=nodes.partners(),
             foreign=plan.producer is None,
         )
-        self.epochs = Epochs(self.source, self.intake, self.training, config, self.journal)
+        self.epochs = SourceSupervisor(
+            self.source, self.intake, self.training, config, self.journal
+        )
         self.epochs.begin()
         if self._saved is not None:
             resume.restore(self, self._saved)
             self._faults.resume(self.training.steps)
-        self.keeper = Keeper(self)
+        self.keeper = Checkpointer(self)
 
-    def _voting(self, driver: Driver, reducers: Reducers) -> Callable[[dict[str, str]], Voting]:
+    def _voting(
+        self, driver: DriverContext, reducers: Aggregator
+    ) -> Callable[[dict[str, str]], VoteCoordinator]:
         """For training, which has the suspects."""
         config = self.plan.config
-        return lambda suspects: Voting(
+        return lambda suspects: VoteCoordinator(
             driver,
             team=self.team,
             redundancy=self.plan.redundancy,
@@ -374,7 +379,7 @@ class Run:
             self._faults.turn(self.training.steps)
         self.exam.windows.collect(self.host, self.feed.held_out)
 
-    def _leave_stream(self, host: Host | None) -> None:
+    def _leave_stream(self, host: Executor | None) -> None:
         """A writer that waits for readers goes on when they have left."""
         if host is not None and hasattr(self, "intake"):
             newest = max((r.seen for r in self.intake.readers.values()), default=-1)
@@ -382,14 +387,14 @@ class Run:
             seen |= self.intake.matching.seen()
             for name, recorder in self.recorders.items():
                 recorder.finish(seen[name])
-            answers(host, self.intake.leave(), within_s=LEAVE_S)
+            gather_results(host, self.intake.leave(), within_s=LEAVE_S)
 
     def _measure(self) -> None:
         """Digests of all learners, the last exam, checkpoint."""
         learners = self.team.able()
         if not self.team.prepared():
             return
-        self.digests = summary.digests(self.host, learners)
+        self.digests = summary.collect_digests(self.host, learners)
         if self.team.initial_state is None:
             return
         assert self.keeper is not None
@@ -412,7 +417,7 @@ class Run:
         comebacks = self.epochs.comebacks if hasattr(self, "epochs") else 0
         return self.restarts.earlier + self.restarts.count + comebacks
 
-    def _nodes(self) -> list[Handle]:
+    def _nodes(self) -> list[ActorHandle]:
         return [
             *(m.node for m in self.team.able()),
             *(r.node for r in self.intake.readers.values() if r.left),
@@ -431,7 +436,7 @@ def make_run(
     *,
     inline: bool,
     on_turn: Callable[[], None] = lambda: None,
-    saved: resume.Saved | None = None,
+    saved: resume.LoadedCheckpoint | None = None,
 ) -> Run:
     """Return a run that SIGINT, SIGTERM and SIGUSR1 stop with a checkpoint while it executes."""
     return Run(plan, folder, inline=inline, on_turn=on_turn, saved=saved, signals=True)

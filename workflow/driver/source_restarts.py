@@ -18,10 +18,10 @@ from workflow.config.loader import Config
 from workflow.driver.sources import Source
 from workflow.errors import StreamBroken, StreamTimeout
 from workflow.ingest import readers
-from workflow.ingest.coordinator import Intake
+from workflow.ingest.coordinator import IngestCoordinator
 from workflow.state.journal import Journal
 from workflow.streams.contact import Contact
-from workflow.training.loop import Training
+from workflow.training.loop import TrainingLoop
 from workflow.types import StreamState
 
 log = logging.getLogger(__name__)
@@ -30,11 +30,16 @@ LAST_S = 1.0  # for readers to find what a producer wrote before its end
 GONE_S = 3.0  # for it to be known how a producer, or a reader, came to its end
 
 
-class Epochs:
+class SourceSupervisor:
     """Looks after the source, from the first `look` to the last loss."""
 
     def __init__(
-        self, source: Source, intake: Intake, training: Training, config: Config, journal: Journal
+        self,
+        source: Source,
+        intake: IngestCoordinator,
+        training: TrainingLoop,
+        config: Config,
+        journal: Journal,
     ) -> None:
         self.source, self._intake, self._training = source, intake, training
         self._config, self._journal = config, journal
@@ -144,7 +149,8 @@ class Epochs:
         if stalled_s > 0 and gone is not None and self.source.live and not first:
             self._over_at = self._over_at or now
             there = self._intake.readers.values()
-            at_work = readers.taking(there, "look_and_take")  # which tells in LOOK_S if it is not
+            # which tells in LOOK_S if it is not
+            at_work = readers.any_processing(there, "look_and_take")
             if not at_work and now - self._over_at > LAST_S:
                 self._intake.give_up(gone)  # the engine does not tell who died while it ended
             return

@@ -8,17 +8,17 @@ from typing import TYPE_CHECKING
 
 from workflow import streams
 from workflow.config.loader import Config
-from workflow.config.schema import Partner
+from workflow.config.schema import SecondaryStreamConfig
 from workflow.errors import BillowError, ConfigError
 from workflow.protocols import Producer
-from workflow.streams.series_files import engine_of, engine_of_contact, is_there
+from workflow.streams.series_files import detect_contact_engine, detect_engine, series_exists
 
 if TYPE_CHECKING:
-    from workflow.streams.probe import Description
+    from workflow.streams.probe import RecordingInfo
 
 
 @dataclass(frozen=True, kw_only=True)
-class Coming:
+class SourceSchema:
     """The schema of a source. None means that a value is unknown before the run starts."""
 
     offers: tuple[str, ...] | None = None  # records of an iteration
@@ -26,7 +26,7 @@ class Coming:
     iterations: int | None = None
 
 
-def what_comes(config: Config, producer: Producer | None) -> Coming:
+def infer_source_schema(config: Config, producer: Producer | None) -> SourceSchema:
     """Inspect the producer or the files of a source; raise ConfigError if they are unusable."""
     source, engine = config.source, config.source.stream.engine
     try:
@@ -34,7 +34,7 @@ def what_comes(config: Config, producer: Producer | None) -> Coming:
             if hasattr(producer, "iteration_bytes"):
                 producer.iteration_bytes()  # overflows now, rather than after the start
             outputs = getattr(producer, "outputs", None)
-            return Coming(
+            return SourceSchema(
                 offers=producer.offers(),
                 boxes=producer.boxes(),
                 iterations=None if outputs is None else len(outputs),
@@ -42,15 +42,15 @@ def what_comes(config: Config, producer: Producer | None) -> Coming:
         assert source.contact is not None
         if engine == "sst":
             _refuse_file(source.contact)
-            return Coming()
+            return SourceSchema()
         described = _describe(source.contact, engine, "source.contact")
         offers = set(described.offers)
-        known = Coming(
+        known = SourceSchema(
             boxes=described.boxes,
             iterations=len(described.iterations) if described.finished else None,
         )
         for name, partner in source.partners.items():
-            beside = engine_beside(engine, partner)
+            beside = secondary_engine(engine, partner)
             if beside == "sst":
                 return known
             offers.update(_describe(partner.contact, beside, f"source.partners.{name}").offers)
@@ -67,23 +67,23 @@ def what_comes(config: Config, producer: Producer | None) -> Coming:
 
 def _refuse_file(contact: str) -> None:
     """Raise ConfigError if the config would wait for a stream at the path of a file series."""
-    engine = engine_of_contact(contact)
-    if engine != "sst" and is_there(Path(contact), engine):
+    engine = detect_contact_engine(contact)
+    if engine != "sst" and series_exists(Path(contact), engine):
         raise ConfigError(
             f"source.stream.engine is sst, but '{contact}' is a {engine} series. Remove the key "
             "to infer the engine from the path."
         )
 
 
-def engine_beside(engine: str, partner: Partner) -> str:
+def secondary_engine(engine: str, partner: SecondaryStreamConfig) -> str:
     """Return the engine of a secondary stream, given that of the main stream."""
     if partner.engine is not None or engine == "sst":
         return partner.engine or "sst"
-    return engine_of(Path(partner.contact))
+    return detect_engine(Path(partner.contact))
 
 
-def _describe(contact: str, engine: str, where: str) -> Description:
-    if not is_there(Path(contact), engine):
+def _describe(contact: str, engine: str, where: str) -> RecordingInfo:
+    if not series_exists(Path(contact), engine):
         raise ConfigError(
             f"{where}: there is no '{contact}'. Give the path of a series, or "
             "engine: sst to wait for a stream."

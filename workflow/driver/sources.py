@@ -16,18 +16,18 @@ from pathlib import Path
 from typing import Protocol
 
 from workflow import streams
-from workflow.config.schema import Source as SourceConfig
+from workflow.config.schema import SourceConfig
 from workflow.driver.plan import Plan
 from workflow.driver.producer_main import write_missed
-from workflow.driver.source_schema import engine_beside
+from workflow.driver.source_schema import secondary_engine
 from workflow.errors import ConfigError
 from workflow.ingest.cursor import MakeReader
 from workflow.protocols import Producer, StreamReader
 from workflow.runtime.supervise import ProducerProcess
 from workflow.state.journal import Journal, read_journal
-from workflow.streams.contact import Contact, contact_name, look, note_of
-from workflow.streams.endpoint import Way
-from workflow.streams.presence import Life, WriterNote
+from workflow.streams.contact import Contact, contact_name, read_contact, writer_note_path
+from workflow.streams.endpoint import StreamEndpoint
+from workflow.streams.presence import WriterState, WriterStatusFile
 from workflow.types import Frame, Hosting, StreamState
 
 log = logging.getLogger(__name__)
@@ -60,13 +60,13 @@ class Source(Protocol):
     def pid(self, name: str) -> int | None: ...
 
 
-def partner_reader(source: SourceConfig, name: str) -> tuple[Way, MakeReader]:
+def secondary_reader(source: SourceConfig, name: str) -> tuple[StreamEndpoint, MakeReader]:
     """How a partner of the source is reached and opened."""
     partner, stream = source.partners[name], source.stream
-    engine = engine_beside(stream.engine, partner)
+    engine = secondary_engine(stream.engine, partner)
     inherited = dict(stream.parameters) if engine == stream.engine else {}
     parameters = inherited if partner.parameters is None else dict(partner.parameters)
-    return Way(partner.contact, engine), partial(
+    return StreamEndpoint(partner.contact, engine), partial(
         open_stream,
         engine=engine,
         parameters=parameters,
@@ -80,7 +80,7 @@ def partner_reader(source: SourceConfig, name: str) -> tuple[Way, MakeReader]:
 def make_source(plan: Plan, folder: Path, *, inline: bool, first: int = 1) -> Source:
     """The source that the config asks for; a resumed run begins with a later epoch."""
     source = plan.config.source
-    ways = [partner_reader(source, name)[0] for name in source.partners]
+    ways = [secondary_reader(source, name)[0] for name in source.partners]
     live = sum(way.live for way in ways) + (source.stream.engine == "sst")
     if inline and source.partners and live > 1:
         raise ConfigError(
@@ -88,10 +88,10 @@ def make_source(plan: Plan, folder: Path, *, inline: bool, first: int = 1) -> So
             "all (--inline): an open that waits would hold up the others. Run without --inline."
         )
     if plan.producer is None:
-        return Elsewhere(plan, first)
+        return ExternalSource(plan, first)
     if inline:
-        return InThisThread(plan, first, plan.producer, folder)
-    return InItsProcess(plan, first, folder)
+        return InlineSource(plan, first, plan.producer, folder)
+    return SubprocessSource(plan, first, folder)
 
 
 class _Named:
@@ -190,13 +190,13 @@ def open_stream(
     )
 
 
-def ends_as(note: WriterNote) -> StreamState | None:
+def final_state(note: WriterStatusFile) -> StreamState | None:
     """How a stream ended, as far as its writer's note tells."""
-    states = {Life.CLOSED: StreamState.ENDED, Life.LOST: StreamState.PRODUCER_LOST}
+    states = {WriterState.CLOSED: StreamState.ENDED, WriterState.LOST: StreamState.PRODUCER_LOST}
     return states.get(note.life())
 
 
-class Elsewhere(_Named):
+class ExternalSource(_Named):
     """Somebody else's stream: a real simulation, known by its contact file, or a BP series.
 
     Under `on_lost: wait` a writer that comes back under the same contact path is the next epoch.
@@ -206,7 +206,7 @@ class Elsewhere(_Named):
         super().__init__(plan, first)
         assert self._source.contact is not None
         self._path = self._source.contact
-        self._way = Way(self._path, self._source.stream.engine)
+        self._way = StreamEndpoint(self._path, self._source.stream.engine)
         self._end: StreamState | None = None  # of this epoch's stream, by its writer's note
         if self._source.on_lost == "wait":
             self.patience_s = self._source.stream.lost_deadline_s
@@ -225,14 +225,16 @@ class Elsewhere(_Named):
     def final_state(self) -> StreamState | None:
         """Once known it stays: the next writer takes the note over."""
         if self._end is None and self.live and self._way.found is not None:
-            self._end = ends_as(note_of(self._path))
+            self._end = final_state(writer_note_path(self._path))
         return self._end
 
     def sign_of_life(self) -> str:
-        note = note_of(self._path)
+        note = writer_note_path(self._path)
         files = [Path(contact_name(self._path) + ".sst"), Path(self._path)]
-        written = f"its contact file {self._path} {age(files)}"
-        return written + {Life.UNKNOWN: ""}.get(note.life(), f"; its writer is {note.life().value}")
+        written = f"its contact file {self._path} {describe_age(files)}"
+        return written + {WriterState.UNKNOWN: ""}.get(
+            note.life(), f"; its writer is {note.life().value}"
+        )
 
     def may_come_again(self) -> bool:
         return self._source.on_lost == "wait"
@@ -244,7 +246,7 @@ class Elsewhere(_Named):
         return "await"
 
 
-def age(files: Sequence[Path]) -> str:
+def describe_age(files: Sequence[Path]) -> str:
     """When the first of these files that is there was written, in words."""
     for file in files:
         try:
@@ -255,7 +257,7 @@ def age(files: Sequence[Path]) -> str:
     return "is not there"
 
 
-class InItsProcess(_Named):
+class SubprocessSource(_Named):
     """A producer that the run starts in a process of its own."""
 
     def __init__(self, plan: Plan, first: int, folder: Path) -> None:
@@ -271,7 +273,7 @@ class InItsProcess(_Named):
 
     def look(self) -> tuple[Contact | None, str]:
         if self.live:
-            return look(self._process.path)
+            return read_contact(self._process.path)
         begun = (self._process.path / "md.idx").exists()
         return (Contact(path=str(self._process.path)), "") if begun else (None, "there is no file")
 
@@ -280,7 +282,7 @@ class InItsProcess(_Named):
 
     def final_state(self) -> StreamState | None:
         """As its note tells; as its process ended, if it never wrote one."""
-        said = ends_as(note_of(self._process.path))
+        said = final_state(writer_note_path(self._process.path))
         code = self._process.exit_code()
         if said is not None or code is None:
             return said
@@ -291,7 +293,7 @@ class InItsProcess(_Named):
         state = f"process {self._process.pid} " + ("runs" if code is None else f"ended with {code}")
         last = self._process.last_words()
         said = f", and said '{last}'" if last else ""
-        return f"{state}; its log {age([self._process.log])}{said}"
+        return f"{state}; its log {describe_age([self._process.log])}{said}"
 
     def wait_gone(self, at_most_s: float) -> None:
         self._process.wait_gone(at_most_s)
@@ -327,7 +329,7 @@ class InItsProcess(_Named):
         return None
 
 
-class InThisThread(_Named):
+class InlineSource(_Named):
     """A producer stepped by the run itself, over a stream in memory; seeded runs repeat."""
 
     def __init__(self, plan: Plan, first: int, producer: Producer, folder: Path) -> None:

@@ -14,40 +14,40 @@ from workflow.driver.context import RunContext
 from workflow.driver.folder import write_json
 from workflow.driver.plan import Plan
 from workflow.errors import DataError
-from workflow.runtime.executor import Handle, Host, answers
+from workflow.runtime.executor import ActorHandle, Executor, gather_results
 from workflow.state.journal import read_journal
-from workflow.state.ledger import PASSED_OVER, Balance, Fate
-from workflow.training.learner_group import Member
+from workflow.state.ledger import PASSED_OVER, Balance, BoxOutcome
+from workflow.training.learner_group import LearnerMember
 from workflow.types import Key, StreamState
 
 OF_BOXES = {  # events of a producer's journal -> what they say of the boxes they name
     "producer/iteration": None,  # that they were produced
-    "producer/dropped": Fate.DROPPED,
-    "producer/unread": Fate.LOST,
+    "producer/dropped": BoxOutcome.DROPPED,
+    "producer/unread": BoxOutcome.LOST,
 }
 QUEUE = (  # counters of a writer, in the summary
     "queued", "dropped", "spilled", "drained", "waiting", "high_water", "blocked_s", "no_reader_s",
 )  # fmt: skip
 
 
-def digests(host: Host, learners: Sequence[Member]) -> dict[str, str]:
+def collect_digests(host: Executor, learners: Sequence[LearnerMember]) -> dict[str, str]:
     """The weights' digest of every learner that answers."""
-    return answers(host, {m.name: host.call(m.node, "digest") for m in learners})
+    return gather_results(host, {m.name: host.call(m.node, "digest") for m in learners})
 
 
-def peak_memory(host: Host, nodes: Sequence[Handle]) -> dict[str, int]:
+def peak_memory(host: Executor, nodes: Sequence[ActorHandle]) -> dict[str, int]:
     """Peak resident memory per kind of process, of the biggest of its kind. [bytes]"""
     calls = {node.name: host.about(node) for node in nodes}
     kinds = {node.name: node.kind for node in nodes}
     peaks: dict[str, int] = {}
-    for name, facts in answers(host, calls, within_s=5.0).items():
+    for name, facts in gather_results(host, calls, within_s=5.0).items():
         kind = kinds[name]
         peaks[kind] = max(peaks.get(kind, 0), int(facts["peak_bytes"]))
     own = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024
     return {"driver": own, **peaks}
 
 
-def checkpoint_facts(plan: Plan, digest: str) -> dict[str, Any]:
+def checkpoint_metadata(plan: Plan, digest: str) -> dict[str, Any]:
     """What has to be known to use the weights."""
     return {
         "weights_digest": digest,
@@ -56,7 +56,7 @@ def checkpoint_facts(plan: Plan, digest: str) -> dict[str, Any]:
         "normaliser": repr(plan.normaliser),
         "chain": [repr(stage) for stage in plan.chain],
         "seed": plan.config.seed,
-        "kept": resume.kept(plan),
+        "kept": resume.fixed_settings(plan),
     }
 
 
@@ -75,8 +75,8 @@ def summarise(run: RunContext) -> dict[str, Any]:
     """The summary of a run; it is whole for a run that failed on its first step, too."""
     _enter_unread(run)
     run.ledger.reconcile()
-    produced = produced_facts(run)
-    balance = settle(run)
+    produced = producer_stats(run)
+    balance = close_ledger(run)
     if run.status != "failed" and (problem := _problem(run, balance)):
         run.fail(problem)
     wall_s = time.time() - run.began
@@ -176,7 +176,7 @@ def _enter_unread(run: RunContext) -> None:
         run.ledger.produced(key)
         entry = run.ledger.entries[key]
         if run.status == "stopped" and not (entry.received or entry.fates):
-            run.ledger.end(key, Fate.UNREAD)
+            run.ledger.end(key, BoxOutcome.UNREAD)
 
 
 def rates(
@@ -199,7 +199,7 @@ def rates(
     }
 
 
-def produced_facts(run: RunContext) -> dict[str, Any]:
+def producer_stats(run: RunContext) -> dict[str, Any]:
     """Enter what the producer says it produced into the ledger; its time blocked, its memory."""
     facts: dict[str, Any] = {"blocked_s": 0.0, "wall_s": 0.0, "peaks": {}, "queue": Counter()}
     for file in sorted((run.folder / "journal").glob("producer-*.jsonl")):
@@ -229,7 +229,7 @@ def produced_facts(run: RunContext) -> dict[str, Any]:
     return facts
 
 
-def settle(run: RunContext) -> Balance:
+def close_ledger(run: RunContext) -> Balance:
     """Bring every box of the run to its end."""
     intake = getattr(run, "intake", None)
     whys = {

@@ -35,7 +35,7 @@ class SameHostFirst:
     def deal(
         self, boxes: Sequence[Box], readers: Mapping[str, str | None], *, iteration: int
     ) -> Deal:
-        dealt = _nobody_has_any(readers)
+        dealt = _empty_assignment(readers)
         at_home: dict[str, list[str]] = {}
         for name in dealt:
             host = readers[name]
@@ -67,7 +67,7 @@ class RoundRobin:
     def deal(
         self, boxes: Sequence[Box], readers: Mapping[str, str | None], *, iteration: int
     ) -> Deal:
-        dealt = _nobody_has_any(readers)
+        dealt = _empty_assignment(readers)
         names = list(dealt)
         turn = zlib.crc32(str(iteration).encode())
         for place, box in enumerate(_by_index(boxes)):
@@ -87,7 +87,7 @@ class Balanced:
     def deal(
         self, boxes: Sequence[Box], readers: Mapping[str, str | None], *, iteration: int
     ) -> Deal:
-        dealt = _nobody_has_any(readers)
+        dealt = _empty_assignment(readers)
         loads = dict.fromkeys(dealt, 0)
         weights = _weights(boxes)
         for box in sorted(boxes, key=lambda b: (-weights[b.index], b.index)):
@@ -110,7 +110,7 @@ class Slabs:
     def deal(
         self, boxes: Sequence[Box], readers: Mapping[str, str | None], *, iteration: int
     ) -> Deal:
-        dealt = _nobody_has_any(readers)
+        dealt = _empty_assignment(readers)
         names = list(dealt)
         cells = {box.index: _cells(box) for box in boxes}
         total, before = sum(cells.values()), 0
@@ -132,7 +132,7 @@ class Slabs:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Everyone:
+class Broadcast:
     """Every reader takes every box: of a box, the first answer counts.
 
     No matter whose it is, for what is drawn depends on the run's seed and the box alone. A box is
@@ -142,10 +142,10 @@ class Everyone:
     def deal(
         self, boxes: Sequence[Box], readers: Mapping[str, str | None], *, iteration: int
     ) -> Deal:
-        return {name: _by_index(boxes) for name in _nobody_has_any(readers)}
+        return {name: _by_index(boxes) for name in _empty_assignment(readers)}
 
 
-def check(dealt: Mapping[str, Sequence[Box]], boxes: Sequence[Box], by: object) -> None:
+def check_assignment(dealt: Mapping[str, Sequence[Box]], boxes: Sequence[Box], by: object) -> None:
     """Refuse a deal that is not what `protocols.Assignment` promises; ConfigError says why."""
     offered = sorted(box.index for box in boxes)
     hands = [[box.index for box in mine] for mine in dealt.values()]
@@ -159,7 +159,7 @@ def check(dealt: Mapping[str, Sequence[Box]], boxes: Sequence[Box], by: object) 
         )
 
 
-def _nobody_has_any(readers: Mapping[str, str | None]) -> Deal:
+def _empty_assignment(readers: Mapping[str, str | None]) -> Deal:
     if not readers:
         raise DataError(
             "transforms.assignment: wanted at least one reader to deal boxes to, got none. "

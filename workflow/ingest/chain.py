@@ -6,11 +6,12 @@ species; a stage that fixes the count of a species says so by an extra method,
 `fixes() -> {species: count}`. Samples are stacked into batches, so no -1 may be left.
 
 A stage that works on what earlier ones made names it by `takes() -> {array: shape}`. One that
-remembers earlier iterations says how many by `remembers() -> int`: a resumed run shows them again.
+remembers earlier iterations says how many by `history_length() -> int`: a resumed run shows them
+again.
 
-Two more optional methods say what is wanted before any data moves: `selects(box)` whether a box is,
-and `reads() -> {species: Spread}` how much of a species (workflow/ranges.py). A stage that has only
-a part read comes before all others that look at the species.
+Two more optional methods say what is wanted before any data moves: `selects_box(box)` whether a box
+is, and `partial_reads() -> {species: Spread}` how much of a species (workflow/ranges.py). A stage
+that has only a part read comes before all others that look at the species.
 """
 
 from __future__ import annotations
@@ -23,9 +24,9 @@ from functools import partial
 import numpy as np
 
 from workflow.errors import ConfigError
-from workflow.plugins import nearest
+from workflow.plugins import suggest_name
 from workflow.protocols import Transform
-from workflow.ranges import Draw, Ranges, Spread
+from workflow.ranges import Draw, Ranges, RangeSampling
 from workflow.types import Array, Box, Dropped, Frame, Key, Sample
 
 log = logging.getLogger(__name__)
@@ -33,23 +34,23 @@ log = logging.getLogger(__name__)
 MAX_REASON = 300  # characters of an error's text that go to the ledger
 
 
-def needs(chain: Sequence[Transform]) -> tuple[str, ...]:
+def required_records(chain: Sequence[Transform]) -> tuple[str, ...]:
     """Records that must be in the stream, in the order of first mention."""
     return tuple(dict.fromkeys(record for stage in chain for record in stage.needs()))
 
 
-def reads(chain: Sequence[Transform]) -> dict[str, Spread]:
+def partial_reads(chain: Sequence[Transform]) -> dict[str, RangeSampling]:
     """Species of which only a part is read, and how much."""
     return {species: part for stage in chain for species, part in _reads(stage).items()}
 
 
-def lacking(chain: Sequence[Transform], offers: Iterable[str]) -> tuple[str, ...]:
+def missing_records(chain: Sequence[Transform], offers: Iterable[str]) -> tuple[str, ...]:
     """Those of the needed records that are not offered; a component is offered by its record."""
     there = set(offers)
-    return tuple(r for r in needs(chain) if not {r, r.rpartition("/")[0]} & there)
+    return tuple(r for r in required_records(chain) if not {r, r.rpartition("/")[0]} & there)
 
 
-def makes(chain: Sequence[Transform]) -> dict[str, tuple[int, ...]]:
+def output_shapes(chain: Sequence[Transform]) -> dict[str, tuple[int, ...]]:
     """Arrays of a sample and their shapes; -1 only where nothing fixes the length."""
     counts: dict[str, int] = {}
     made: dict[str, tuple[int, ...]] = {}
@@ -67,19 +68,19 @@ def check(chain: Sequence[Transform], offers: Iterable[str] | None) -> None:
     Without `offers` (an external stream: nobody knows yet) only the chain itself is looked at.
     """
     if offers is not None:
-        _check_offers(chain, sorted(offers))
+        _check_records(chain, sorted(offers))
     _check_reads(chain)
     _check_arrays(chain)
 
 
-def _check_offers(chain: Sequence[Transform], offers: Sequence[str]) -> None:
+def _check_records(chain: Sequence[Transform], offers: Sequence[str]) -> None:
     there = sorted({record.partition("/")[0] for record in offers if "/" in record})
     for stage in chain:
         species = getattr(stage, "species", None)
         if there and isinstance(species, str) and species not in there:
             raise ConfigError(
                 f"transform {_name(stage)}: wanted a species of the stream, got '{species}'."
-                f"{nearest(species, there)}"
+                f"{suggest_name(species, there)}"
             )
         for record in stage.needs():
             if record not in offers:
@@ -107,7 +108,7 @@ def _check_reads(chain: Sequence[Transform]) -> None:
 def _check_arrays(chain: Sequence[Transform]) -> None:
     _check_names(chain)
     _check_taken(chain)
-    made = makes(chain)
+    made = output_shapes(chain)
     if not made:
         raise ConfigError(
             "the chain of transforms makes no array: a sample would be empty. Add a stage that "
@@ -124,7 +125,7 @@ def _check_arrays(chain: Sequence[Transform]) -> None:
 
 def _check_taken(chain: Sequence[Transform]) -> None:
     for i, stage in enumerate(chain):
-        made = makes(chain[:i])
+        made = output_shapes(chain[:i])
         for name, shape in getattr(stage, "takes", dict)().items():
             if name not in made or not _matches(made[name], shape):
                 got = f"shape {made[name]}" if name in made else f"{', '.join(made) or 'nothing'}"
@@ -134,27 +135,27 @@ def _check_taken(chain: Sequence[Transform]) -> None:
                 )
 
 
-def remembers(chain: Sequence[Transform]) -> int:
+def history_length(chain: Sequence[Transform]) -> int:
     """How many earlier iterations a sample may depend on."""
     return max((stage.remembers() for stage in chain if hasattr(stage, "remembers")), default=0)
 
 
-def selects(chain: Sequence[Transform], box: Box) -> bool:
+def selects_box(chain: Sequence[Transform], box: Box) -> bool:
     """Whether any data of this box is wanted; asked before its data is read."""
     return all(stage.selects(box) for stage in chain if hasattr(stage, "selects"))
 
 
-def draws(chain: Sequence[Transform], *, seed: int) -> Draw | None:
+def draw_ranges(chain: Sequence[Transform], *, seed: int) -> Draw | None:
     """Which particles of a species of a box are read; None: all, of every species.
 
     The same run seed and box give the same particles, whichever actor reads them.
     """
-    wanted = reads(chain)
+    wanted = partial_reads(chain)
     return partial(_draw, wanted, seed) if wanted else None
 
 
 def _draw(
-    wanted: Mapping[str, Spread], seed: int, key: Key, species: str, count: int
+    wanted: Mapping[str, RangeSampling], seed: int, key: Key, species: str, count: int
 ) -> Ranges | None:
     if species not in wanted:
         return None
@@ -224,7 +225,7 @@ def _checked(stage: Transform, frame: Frame) -> Frame | Dropped:
 def _sample(chain: Sequence[Transform], frame: Frame, done: Frame) -> Sample | Dropped:
     """Copies of the made arrays, so that a small sample never pins a big frame."""
     arrays: dict[str, Array] = {}
-    for name, shape in makes(chain).items():
+    for name, shape in output_shapes(chain).items():
         arrays[name] = np.array(done.arrays[name], dtype=np.float32)
         if not _matches(arrays[name].shape, shape):
             reason = f"'{name}': wanted shape {shape}, got {arrays[name].shape}"
@@ -260,8 +261,8 @@ def _matches(got: tuple[int, ...], wanted: tuple[int, ...]) -> bool:
     return len(got) == len(wanted) and all(w in (-1, g) for g, w in zip(got, wanted, strict=True))
 
 
-def _reads(stage: Transform) -> Mapping[str, Spread]:
-    found: Mapping[str, Spread] = getattr(stage, "reads", dict)()
+def _reads(stage: Transform) -> Mapping[str, RangeSampling]:
+    found: Mapping[str, RangeSampling] = getattr(stage, "reads", dict)()
     return found
 
 

@@ -22,30 +22,30 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from workflow.config.schema import Transforms
+from workflow.config.schema import TransformsConfig
 from workflow.errors import BillowError, DataError, NodeLost, StreamBroken, StreamTimeout
 from workflow.ingest import readers
-from workflow.ingest.in_flight import Iteration, UnderWay
-from workflow.ingest.readers import LOOK_S, STUCK_S, Reader
-from workflow.ingest.stream_join import Matching, Partner
+from workflow.ingest.in_flight import InFlight, InFlightIteration
+from workflow.ingest.readers import LOOK_S, STUCK_S, ReaderState
+from workflow.ingest.stream_join import SecondaryStream, StreamJoin
 from workflow.protocols import Assignment
-from workflow.runtime.dispatcher import Driver
-from workflow.runtime.executor import Call, Handle
-from workflow.streams.contact import Contact, hanging
+from workflow.runtime.dispatcher import DriverContext
+from workflow.runtime.executor import ActorFuture, ActorHandle
+from workflow.streams.contact import Contact, explain_hang
 from workflow.streams.presence import adios_version
-from workflow.streams.status import OVER, Standing
+from workflow.streams.status import OVER, StreamStatus
 from workflow.types import StreamState
 
 
-class Intake:
+class IngestCoordinator:
     """Drives the transform actors; `ready` fills with finished iterations, in order."""
 
     def __init__(
         self,
-        driver: Driver,
+        driver: DriverContext,
         *,
-        start: Callable[[str], tuple[Handle, Call]],
-        transforms: Transforms,
+        start: Callable[[str], tuple[ActorHandle, ActorFuture]],
+        transforms: TransformsConfig,
         assignment: Assignment,
         live: bool,
         silence_s: float,
@@ -53,7 +53,7 @@ class Intake:
         held_out_every: int,
         open_deadline_s: float,
         sign_of_life: Callable[[], str],
-        partners: Sequence[Partner] = (),
+        partners: Sequence[SecondaryStream] = (),
         foreign: bool = False,
     ) -> None:
         self._host, self._inbox = driver.host, driver.inbox
@@ -64,8 +64,8 @@ class Intake:
         self._live = live  # nothing is left of the stream when its producer is gone
         self._names = [f"transform-{i}" for i in range(transforms.count)]
         self._silent_s = transforms.silent_s
-        self.readers: dict[str, Reader] = {}
-        self.under_way = UnderWay(
+        self.readers: dict[str, ReaderState] = {}
+        self.under_way = InFlight(
             driver.ledger,
             driver.journal,
             assignment=assignment,
@@ -75,15 +75,15 @@ class Intake:
             foreign=foreign,
         )
         deadlines = {"silent_s": transforms.silent_s, "open_deadline_s": open_deadline_s}
-        self.matching = Matching(driver, self.under_way, partners, **deadlines)
-        self.standing = Standing(driver.journal, silence_s=silence_s)
+        self.matching = StreamJoin(driver, self.under_way, partners, **deadlines)
+        self.standing = StreamStatus(driver.journal, silence_s=silence_s)
         self.contact: Contact | None = None  # how the stream is reached, once that is known
         self.refused = ""  # why nobody could open it, last
         self.hurt = ""  # why the writer may hang or be gone, though it had not begun
         self._away = False
 
     @property
-    def ready(self) -> deque[Iteration]:
+    def ready(self) -> deque[InFlightIteration]:
         return self.under_way.ready
 
     @property
@@ -148,9 +148,9 @@ class Intake:
             reader.state, reader.held = state, None
         self.standing.say(state, self._last())
 
-    def leave(self) -> dict[str, Call]:
+    def leave(self) -> dict[str, ActorFuture]:
         """Have every actor leave the stream; answers to earlier calls are of no interest."""
-        calls = readers.leave(self.readers.values(), self._host, self._inbox)
+        calls = readers.disconnect_all(self.readers.values(), self._host, self._inbox)
         return calls | self.matching.leave()
 
     def over(self) -> bool:
@@ -178,8 +178,8 @@ class Intake:
                 reader.at_door = self._live and not late
                 contact = replace(self.contact, late=late)
                 self._ask(reader, self._opened, "open", self.stream, contact)
-        missing = readers.missing(self.readers.values(), live=self._live)
-        empty = readers.nothing_new(self.readers.values(), live=self._live)
+        missing = readers.awaiting_readers(self.readers.values(), live=self._live)
+        empty = readers.all_idle(self.readers.values(), live=self._live)
         self.matching.turn(empty=empty, over=self.standing.over())
         if missing and not self.under_way.begun and not self.refused:
             return  # the first iteration is dealt when all are there
@@ -203,7 +203,7 @@ class Intake:
         """Take down an actor that does not answer: a frozen reader stalls the simulation."""
         now = time.monotonic()
         self.matching.watch()
-        asked = readers.ask_for_data(self.readers.values(), begun=self.under_way.begun)
+        asked = readers.any_requesting(self.readers.values(), begun=self.under_way.begun)
         self.standing.listen(asked=asked, last_iteration=self._last())
         for reader in list(self.readers.values()):
             if reader.call is None:
@@ -219,7 +219,7 @@ class Intake:
             if now - reader.call.made_at > limit_s:
                 self.lose(reader, NodeLost(f"silent for more than {limit_s:g} s"))
 
-    def lose(self, reader: Reader, error: BillowError) -> None:
+    def lose(self, reader: ReaderState, error: BillowError) -> None:
         """An actor is gone: the others take over what they have yet to come to; it is replaced."""
         if self.readers.get(reader.name) is not reader:
             return  # it is replaced already
@@ -227,7 +227,7 @@ class Intake:
         self._journal.write("transform/lost", node=reader.name, why=str(error))
         if reader.at_door and not self.under_way.begun:
             self.hurt = f"{reader.name} died while it was let in, which may take the writer with it"
-        heirs = readers.heirs(self.readers.values())
+        heirs = readers.takeover_candidates(self.readers.values())
         self.under_way.hand_over(
             reader.name,
             str(error),
@@ -246,21 +246,21 @@ class Intake:
         """Whether the producer's process is gone, and with it all that its stream still had."""
         return self._live and self.standing.producer_state in OVER
 
-    def _drop(self, reader: Reader) -> None:
+    def _drop(self, reader: ReaderState) -> None:
         del self.readers[reader.name]
         self._inbox.forget(reader.call)
         self._host.kill(reader.node)
 
-    def _depart(self, reader: Reader) -> None:
+    def _depart(self, reader: ReaderState) -> None:
         """It has taken all that it was dealt: it closes the stream, and then it is taken down."""
         del self.readers[reader.name]
         self._journal.write("transform/leave", node=reader.name)
-        readers.depart(reader, self._host, self._inbox, within_s=self._silent_s)
+        readers.retire_reader(reader, self._host, self._inbox, within_s=self._silent_s)
 
     def _ask(
         self,
-        reader: Reader,
-        take: Callable[[Reader, Any], None],
+        reader: ReaderState,
+        take: Callable[[ReaderState, Any], None],
         method: str,
         *arguments: Any,
         payloads: int = 0,
@@ -270,18 +270,20 @@ class Intake:
         call = self._host.call(reader.node, method, *arguments, payloads=payloads, wait_s=wait_s)
         self._expect(reader, take, call)
 
-    def _expect(self, reader: Reader, take: Callable[[Reader, Any], None], call: Call) -> None:
+    def _expect(
+        self, reader: ReaderState, take: Callable[[ReaderState, Any], None], call: ActorFuture
+    ) -> None:
         reader.call = self._inbox.expect(
             call, partial(take, reader), partial(self._failed, reader, call)
         )
 
-    def _spawn(self, name: str) -> Reader:
+    def _spawn(self, name: str) -> ReaderState:
         node, call = self._start(name)
-        reader = self.readers[name] = Reader(name=name, node=node)
+        reader = self.readers[name] = ReaderState(name=name, node=node)
         self._expect(reader, self._started, call)
         return reader
 
-    def _started(self, reader: Reader, about: Mapping[str, Any]) -> None:
+    def _started(self, reader: ReaderState, about: Mapping[str, Any]) -> None:
         reader.node.pid, reader.node.host = about["pid"], about["host"]
         reader.host = about["host"]
         self._journal.write(
@@ -289,10 +291,10 @@ class Intake:
         )
         reader.call = None
 
-    def _opened(self, reader: Reader, answer: Mapping[str, Any]) -> None:
+    def _opened(self, reader: ReaderState, answer: Mapping[str, Any]) -> None:
         reader.call, reader.opened, reader.refused_at, reader.at_door = None, True, None, False
 
-    def _failed(self, reader: Reader, call: Call, error: BillowError) -> None:
+    def _failed(self, reader: ReaderState, call: ActorFuture, error: BillowError) -> None:
         """A call failed: the actor died, or it says in words why the stream cannot be read."""
         reader.call = None
         over = self.standing.producer_state or self.standing.state
@@ -308,7 +310,7 @@ class Intake:
         if self._live and not self.iterations and call.method == "open" and hung:
             raise StreamTimeout(  # it would hang again
                 f"stream '{self.stream}': {reader.name} asked to be let in, and "
-                f"{hanging(hung_s, adios_version())} The producer's last sign of life: "
+                f"{explain_hang(hung_s, adios_version())} The producer's last sign of life: "
                 f"{self._sign_of_life()}."
             )
         if not self.iterations and not isinstance(error, NodeLost):
@@ -317,11 +319,11 @@ class Intake:
             reader.unreadable += 1
             reader.unreadable_total += 1
             self.under_way.order.unreadable(reader.unreadable_total)
-            readers.pass_over(reader.name, reader.unreadable, error, self._journal)
+            readers.skip_bad_step(reader.name, reader.unreadable, error, self._journal)
             return
         self.lose(reader, error)
 
-    def _refuse(self, reader: Reader, error: StreamBroken) -> None:
+    def _refuse(self, reader: ReaderState, error: StreamBroken) -> None:
         """Nobody answers there: the contact is stale, or the writer was just lost. Try again."""
         self.refused, refused_s = str(error), reader.turned_away()
         if self.opened() and refused_s > self._open_deadline_s:
@@ -332,7 +334,7 @@ class Intake:
     # ------------------------------------------------------------ iterations
 
     def _looked(
-        self, reader: Reader, answer: Mapping[str, Any] | None, packs: tuple[Any, ...] = ()
+        self, reader: ReaderState, answer: Mapping[str, Any] | None, packs: tuple[Any, ...] = ()
     ) -> None:
         reader.call, reader.empty = None, answer is None or "iteration" not in answer
         if answer is None:
@@ -345,7 +347,7 @@ class Intake:
             self.under_way.passed(reader.name, reader.position)
             reader.seen, reader.unreadable = answer["iteration"], 0
             if "receipt" in answer:
-                readers.note_seen(self._journal, answer["receipt"])
+                readers.log_survey(self._journal, answer["receipt"])
                 self.under_way.took_all(reader.name, reader.host, answer, packs)
                 return
             reader.held, reader.held_at = answer, time.monotonic()
@@ -360,7 +362,7 @@ class Intake:
             self._go_on()
             self._stream_state()
 
-    def _ran_on(self, reader: Reader, answers: Sequence[Mapping[str, Any]] | None) -> None:
+    def _ran_on(self, reader: ReaderState, answers: Sequence[Mapping[str, Any]] | None) -> None:
         """What the only reader took of its own accord, in order."""
         assert reader.call is not None
         for answer, packs in zip(answers or (None,), reader.call.payloads, strict=False):
@@ -373,7 +375,7 @@ class Intake:
             assert reader.held is not None
             repeat = self.under_way.order.is_repeat(reader.position)
             if not repeat and self.under_way.is_new(reader.seen):
-                if not readers.may_deal(reader, self.readers.values()):
+                if not readers.can_assign(reader, self.readers.values()):
                     continue
                 members = readers.members(reader.position, self.readers.values())
                 self.under_way.deal(reader.held, members)
@@ -400,11 +402,11 @@ class Intake:
                 payloads=self.under_way.shards + 1,
             )
 
-    def _took(self, reader: Reader, receipt: Mapping[str, Any]) -> None:
+    def _took(self, reader: ReaderState, receipt: Mapping[str, Any]) -> None:
         call, reader.call = reader.call, None
         assert call is not None
         self.standing.news()
-        readers.note_seen(self._journal, receipt)
+        readers.log_survey(self._journal, receipt)
         if call.method == "copy":
             self.under_way.has_copied(reader.name, receipt)
         else:

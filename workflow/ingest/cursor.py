@@ -19,7 +19,7 @@ log = logging.getLogger(__name__)
 MakeReader = Callable[[str, Contact], StreamReader]
 
 
-class Inlet:
+class StreamCursor:
     """`make_reader` opens the stream. What `look` finds is held until it is read."""
 
     def __init__(self, name: str, make_reader: MakeReader) -> None:
@@ -97,7 +97,7 @@ class Inlet:
         self._reader = self.arrival = None
 
 
-def size_of(frames: Sequence[Frame | Dropped]) -> int:
+def transferred_bytes(frames: Sequence[Frame | Dropped]) -> int:
     """What was transferred; a constant component (no strides) is an attribute. [bytes]"""
     arrays = [a for f in frames if isinstance(f, Frame) for a in f.arrays.values()]
     return sum(a.nbytes for a in arrays if any(a.strides))

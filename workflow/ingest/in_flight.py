@@ -19,13 +19,13 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from workflow.config.schema import Transforms
+from workflow.config.schema import TransformsConfig
 from workflow.ingest import assignments, partition
 from workflow.ingest.reconcile import ArrivalOrder
 from workflow.ingest.transform_actor import BY_CHOICE
 from workflow.protocols import Assignment
 from workflow.state.journal import Journal
-from workflow.state.ledger import Bytes, Fate, Ledger
+from workflow.state.ledger import BoxOutcome, ByteCounts, Ledger
 from workflow.types import Array, Box, Dropped, Key
 
 log = logging.getLogger(__name__)
@@ -40,7 +40,7 @@ Rows = tuple[frozenset[int], Any]  # box indices, payload: their records of anot
 
 
 @dataclass
-class Iteration:
+class InFlightIteration:
     """One iteration on its way through the transforms."""
 
     stream: str
@@ -48,7 +48,7 @@ class Iteration:
     time_s: float
     offers: tuple[str, ...]  # records that the main stream has of it
     shards: dict[int, int]  # box index -> shard
-    bytes: Bytes  # read and kept: so far
+    bytes: ByteCounts  # read and kept: so far
     held_out: bool | None = None  # None: not decided yet, its partners have yet to come
     waiting: dict[str, list[Box]] = field(default_factory=dict)  # reader -> boxes to come from it
     ended: set[int] = field(default_factory=set)  # boxes that came, or were dropped or lost
@@ -87,7 +87,7 @@ class Iteration:
         return [box for box in mine if box.index not in self.ended | others]
 
 
-class UnderWay:
+class InFlight:
     """Deals, takes answers, keeps the ledger of boxes; `ready` fills with what is finished."""
 
     def __init__(
@@ -96,7 +96,7 @@ class UnderWay:
         journal: Journal,
         *,
         assignment: Assignment,
-        transforms: Transforms,
+        transforms: TransformsConfig,
         shards: int,
         held_out_every: int,
         foreign: bool = False,
@@ -104,15 +104,15 @@ class UnderWay:
         self._ledger, self._journal = ledger, journal
         self._assignment, self._per_actor = assignment, transforms.boxes_per_actor
         self._ahead = transforms.ahead
-        self.shards, self._held_out = shards, partition.HeldOut(held_out_every)
+        self.shards, self._held_out = shards, partition.HeldOutSelector(held_out_every)
         self.partnered = False  # whether a box needs records of further streams
         self.stream = ""
         self.begun = False  # whether any iteration of the stream was dealt
         self.offers: tuple[str, ...] = ()  # records that the last one had
-        self.ready: deque[Iteration] = deque()
+        self.ready: deque[InFlightIteration] = deque()
         self.iterations = self.received = self.spoilt = 0  # spoilt: boxes dropped, not by choice
         self.read_s = self.compute_s = 0.0
-        self._pending: dict[int, Iteration] = {}
+        self._pending: dict[int, InFlightIteration] = {}
         self._foreign = foreign
         self.order = ArrivalOrder("", ledger, foreign=foreign)
         self._taken: set[int] = set()  # iteration numbers that were assigned, also before a resume
@@ -167,7 +167,7 @@ class UnderWay:
             "recent": [number for number in self._recent if number not in again],
             "iterations": self.earlier + self.iterations - len(ahead),
             "held_out": self._held_out.state(ahead=sum(it.held_out is not None for it in ahead)),
-            "bytes_ahead": vars(sum((it.bytes for it in self.ready), Bytes())),
+            "bytes_ahead": vars(sum((it.bytes for it in self.ready), ByteCounts())),
             "read_s": self.read_s,
             "compute_s": self.compute_s,
         }
@@ -191,7 +191,7 @@ class UnderWay:
     def __len__(self) -> int:
         return len(self._pending)
 
-    def get(self, number: int) -> Iteration | None:
+    def get(self, number: int) -> InFlightIteration | None:
         """An iteration that is dealt and not finished."""
         return self._pending.get(number)
 
@@ -199,7 +199,7 @@ class UnderWay:
         """Whether it still has to be dealt."""
         return number not in self._taken
 
-    def pending(self) -> list[Iteration]:
+    def pending(self) -> list[InFlightIteration]:
         """Iterations that are dealt and not finished, oldest first."""
         return sorted(self._pending.values(), key=lambda it: it.position)
 
@@ -225,17 +225,17 @@ class UnderWay:
 
     # ------------------------------------------------------------ dealing
 
-    def deal(self, answer: Mapping[str, Any], readers: Hosts) -> Iteration:
+    def deal(self, answer: Mapping[str, Any], readers: Hosts) -> InFlightIteration:
         """Deal an iteration to these readers, from what one of them saw of it."""
         boxes = sorted(answer["boxes"], key=lambda b: b.index)
         number = answer["iteration"]
-        iteration = self._pending[number] = Iteration(
+        iteration = self._pending[number] = InFlightIteration(
             stream=self.stream,
             number=number,
             time_s=answer["time_s"],
             offers=answer["offers"],
             shards=partition.shards_of(self.stream, number, boxes, self.shards),
-            bytes=Bytes(offered=answer["bytes"]),
+            bytes=ByteCounts(offered=answer["bytes"]),
             position=self.order.report(answer),
             highest_before=self._highest,
         )
@@ -259,11 +259,11 @@ class UnderWay:
         self.hand_on()  # an iteration without boxes has nothing to wait for
         return iteration
 
-    def count(self, iteration: Iteration) -> None:
+    def count(self, iteration: InFlightIteration) -> None:
         """Samples are made of it: every so-manyth such iteration is held out."""
         iteration.held_out = self._held_out.choose(iteration.number)
 
-    def set_aside(self, iteration: Iteration, why: str) -> None:
+    def set_aside(self, iteration: InFlightIteration, why: str) -> None:
         """What is left of an iteration is dropped: a partner has nothing of it."""
         dealt = {box.index for boxes in iteration.waiting.values() for box in boxes}
         keys = [Key(self.stream, iteration.number, i) for i in sorted(dealt - iteration.ended)]
@@ -298,10 +298,12 @@ class UnderWay:
                 self._lose(iteration, boxes, reader, why)
         self.hand_on()
 
-    def _share_out(self, iteration: Iteration, boxes: Sequence[Box], readers: Hosts) -> None:
+    def _share_out(
+        self, iteration: InFlightIteration, boxes: Sequence[Box], readers: Hosts
+    ) -> None:
         """Deal boxes on top of what the readers have; past transforms.boxes_per_actor: dropped."""
         dealt = self._assignment.deal(boxes, readers, iteration=iteration.number)
-        assignments.check(dealt, boxes, self._assignment)
+        assignments.check_assignment(dealt, boxes, self._assignment)
         kept: set[int] = set()
         for name, mine in dealt.items():
             has = iteration.waiting.get(name, [])
@@ -333,7 +335,7 @@ class UnderWay:
     def has_copied(self, reader: str, receipt: Mapping[str, Any]) -> None:
         """A reader has copied its boxes of an iteration out of the stream."""
         self.read_s += receipt["read_s"]
-        moved = Bytes(read=receipt["bytes"])
+        moved = ByteCounts(read=receipt["bytes"])
         iteration = self._pending.get(receipt["iteration"])
         if iteration is not None and reader in iteration.waiting:
             iteration.copied.add(reader)
@@ -348,7 +350,7 @@ class UnderWay:
         iteration = self._pending.get(receipt["iteration"])
         if iteration is None or reader not in iteration.waiting:
             return
-        iteration.bytes += Bytes(read=receipt["bytes"])
+        iteration.bytes += ByteCounts(read=receipt["bytes"])
         mine = {box.index: box for box in iteration.waiting[reader]}
         lost = {key.box: why for key, why in receipt["lost"]}
         made = [key for key in receipt["made"] if key.box not in iteration.ended]
@@ -362,7 +364,7 @@ class UnderWay:
             place = bisect(iteration.firsts, made[0])  # whoever answers first
             iteration.firsts.insert(place, made[0])
             iteration.packs.insert(place, payloads)
-            iteration.bytes += Bytes(kept=receipt["kept"])
+            iteration.bytes += ByteCounts(kept=receipt["kept"])
         dropped = [item for item in receipt["dropped"] if item.key.box not in iteration.ended]
         for item in dropped:
             self._came(iteration, item.key)
@@ -379,7 +381,7 @@ class UnderWay:
             self.deal(answer, {reader: host})
             self.took(reader, answer["receipt"], payloads)
 
-    def _came(self, iteration: Iteration, key: Key) -> None:
+    def _came(self, iteration: InFlightIteration, key: Key) -> None:
         iteration.ended.add(key.box)
         self._ledger.received(key)
         self.received += 1
@@ -407,20 +409,20 @@ class UnderWay:
 
     # ------------------------------------------------------------ ledger and journal
 
-    def _key(self, iteration: Iteration, box: Box) -> Key:
+    def _key(self, iteration: InFlightIteration, box: Box) -> Key:
         return Key(self.stream, iteration.number, box.index)
 
-    def count_bytes(self, moved: Bytes, number: int, stream: str) -> None:
+    def count_bytes(self, moved: ByteCounts, number: int, stream: str) -> None:
         """Of an iteration of this stream or of a partner; the journal's lines add up to all."""
         self._ledger.bytes += moved
         self._journal.write("stream/bytes", step=number, stream=stream, terms=vars(moved))
 
-    def _lose(self, iteration: Iteration, boxes: Iterable[Box], by: str, why: str) -> None:
+    def _lose(self, iteration: InFlightIteration, boxes: Iterable[Box], by: str, why: str) -> None:
         for box in boxes:
             key = self._key(iteration, box)
             iteration.ended.add(box.index)
             self._ledger.produced(key)  # its iteration was seen, so it was there
-            self._ledger.end(key, Fate.LOST, by=by, why=why)
+            self._ledger.end(key, BoxOutcome.LOST, by=by, why=why)
             self._journal.write(
                 "frame/lost", step=key.iteration, box=key.box, stream=key.stream, by=by, why=why
             )
@@ -429,7 +431,7 @@ class UnderWay:
         """Enter dropped boxes into the ledger; the journal gets one line per reason."""
         by_reason: dict[tuple[str, str], list[Dropped]] = {}
         for item in dropped:
-            self._ledger.end(item.key, Fate.DROPPED, by=item.by, why=item.reason)
+            self._ledger.end(item.key, BoxOutcome.DROPPED, by=item.by, why=item.reason)
             self.spoilt += item.by not in (BY_CHOICE, NO_PARTNER)
             by_reason.setdefault((item.by, item.reason), []).append(item)
         for (by, why), items in by_reason.items():

@@ -29,7 +29,7 @@ def shards_of(stream: str, iteration: int, boxes: Iterable[Box], shards: int) ->
     return {i: shard_of(stream, iteration, place, shards) for place, i in enumerate(ordered)}
 
 
-def parts_to_learners(step: int, learners: Sequence[str], parts: int) -> dict[str, int]:
+def assign_micro_batches(step: int, learners: Sequence[str], parts: int) -> dict[str, int]:
     """The part that each learner takes in a training step: it turns by one place a step.
 
     With fewer learners than parts some parts wait for their turn; with more, the first parts are
@@ -43,7 +43,7 @@ def is_held_out(ordinal: int, every: int) -> bool:
     return ordinal % every == every // 2
 
 
-class HeldOut:
+class HeldOutSelector:
     """Chooses the iterations that are kept aside, of those that samples are made of.
 
     A simulation that is started again computes the same ones again: they stay what they were, so

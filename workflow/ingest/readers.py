@@ -13,8 +13,8 @@ from dataclasses import dataclass
 from typing import Any
 
 from workflow.errors import DataError
-from workflow.runtime.dispatcher import Inbox
-from workflow.runtime.executor import Call, Handle, Host
+from workflow.runtime.dispatcher import Dispatcher
+from workflow.runtime.executor import ActorFuture, ActorHandle, Executor
 from workflow.state.journal import Journal
 from workflow.types import StreamState
 
@@ -27,13 +27,13 @@ LEVEL_S = 0.5  # for readers to see a first iteration, once one of them has
 
 
 @dataclass
-class Reader:
+class ReaderState:
     """A transform actor as the driver knows it."""
 
     name: str
-    node: Handle
+    node: ActorHandle
     host: str | None = None
-    call: Call | None = None  # the one call under way
+    call: ActorFuture | None = None  # the one call under way
     seen: int = -1  # number of the last iteration it reported
     position: int = -1  # of that iteration in the stream
     held: Mapping[str, Any] | None = None  # the iteration that it holds open, until it takes of it
@@ -79,7 +79,7 @@ class Reader:
         return self.opened and self.state is None
 
 
-def missing(there: Iterable[Reader], *, live: bool) -> bool:
+def awaiting_readers(there: Iterable[ReaderState], *, live: bool) -> bool:
     """Whether a first iteration has to wait for somebody who is not in the stream yet.
 
     Not for one at the door while others are inside: its writer may wait for them to take a step
@@ -88,13 +88,13 @@ def missing(there: Iterable[Reader], *, live: bool) -> bool:
     there = list(there)
     inside = live and any(r.opened for r in there)
 
-    def comes(r: Reader) -> bool:
+    def comes(r: ReaderState) -> bool:
         return inside and r.call is not None and r.call.method == "open"
 
     return any(not (r.opened or r.newcomer or comes(r)) for r in there)
 
 
-def may_deal(reader: Reader, there: Iterable[Reader]) -> bool:
+def can_assign(reader: ReaderState, there: Iterable[ReaderState]) -> bool:
     """Whether no level reader has yet to come to the new iteration that this one holds.
 
     At the start nobody is level: all see a first iteration before one is dealt, or have had a
@@ -109,7 +109,7 @@ def may_deal(reader: Reader, there: Iterable[Reader]) -> bool:
     return all(r.held is not None for r in reading) or waited_s > LEVEL_S
 
 
-def members(number: int, there: Iterable[Reader]) -> dict[str, str | None]:
+def members(number: int, there: Iterable[ReaderState]) -> dict[str, str | None]:
     """Return the hosts, by name, of readers that hold the position `number` or will reach it."""
     come = [
         r
@@ -120,7 +120,9 @@ def members(number: int, there: Iterable[Reader]) -> dict[str, str | None]:
     return {r.name: r.host for r in staying or come}
 
 
-def leave(there: Iterable[Reader], host: Host, inbox: Inbox) -> dict[str, Call]:
+def disconnect_all(
+    there: Iterable[ReaderState], host: Executor, inbox: Dispatcher
+) -> dict[str, ActorFuture]:
     """Have all leave the stream; answers to earlier calls are of no interest."""
     calls = {}
     for reader in there:
@@ -133,7 +135,9 @@ def leave(there: Iterable[Reader], host: Host, inbox: Inbox) -> dict[str, Call]:
     return calls
 
 
-def depart(reader: Reader, host: Host, inbox: Inbox, *, within_s: float) -> None:
+def retire_reader(
+    reader: ReaderState, host: Executor, inbox: Dispatcher, *, within_s: float
+) -> None:
     """Have one close the stream, and take it down then."""
 
     def gone(answer: Any) -> None:
@@ -142,28 +146,28 @@ def depart(reader: Reader, host: Host, inbox: Inbox, *, within_s: float) -> None
     inbox.expect(host.call(reader.node, "close"), gone, gone, within_s=within_s)
 
 
-def pass_over(node: str, times: int, error: DataError, journal: Journal) -> None:
+def skip_bad_step(node: str, times: int, error: DataError, journal: Journal) -> None:
     """A step that is not as it should be, for the so-manyth time; too many in a row end the run."""
     journal.write("stream/unreadable", node=node, why=str(error))
     if times > UNREADABLE:
         raise error
 
 
-def note_seen(journal: Journal, receipt: Mapping[str, Any]) -> None:
+def log_survey(journal: Journal, receipt: Mapping[str, Any]) -> None:
     """What an actor saw of the simulation as a whole goes to the journal."""
     for event, fields in receipt.get("seen", ()):
         journal.write(event, **fields)
 
 
-def ask_for_data(there: Iterable[Reader], *, begun: bool) -> bool:
+def any_requesting(there: Iterable[ReaderState], *, begun: bool) -> bool:
     """Whether a reader asks for data, or all are asking to be let in again."""
     there = list(there)
     methods = {r.call.method for r in there if r.call is not None}
     shut_out = begun and not any(r.opened for r in there) and "open" in methods
-    return shut_out or taking(there)
+    return shut_out or any_processing(there)
 
 
-def taking(there: Iterable[Reader], *more: str) -> bool:
+def any_processing(there: Iterable[ReaderState], *more: str) -> bool:
     """Whether a reader is at the boxes of an iteration: it reads, computes, or hangs.
 
     Or is in one of the calls `more`.
@@ -171,7 +175,7 @@ def taking(there: Iterable[Reader], *more: str) -> bool:
     return any(r.call is not None and r.call.method in ("take", "copy", *more) for r in there)
 
 
-def nothing_new(there: Iterable[Reader], *, live: bool) -> bool:
+def all_idle(there: Iterable[ReaderState], *, live: bool) -> bool:
     """Whether no reader finds anything, or they wait for a live simulation to let them in.
 
     For a moment that is not so: with the door a first iteration may be there, too.
@@ -186,6 +190,6 @@ def nothing_new(there: Iterable[Reader], *, live: bool) -> bool:
     return all(r.empty for r in reading)
 
 
-def heirs(there: Iterable[Reader]) -> dict[str, Reader]:
+def takeover_candidates(there: Iterable[ReaderState]) -> dict[str, ReaderState]:
     """Who can take over boxes of iterations that it has yet to come to."""
     return {r.name: r for r in there if r.level and r.reads() and not r.leaving}

@@ -12,7 +12,7 @@ import logging
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from workflow.state.ledger import PASSED_OVER, Fate, Ledger
+from workflow.state.ledger import PASSED_OVER, BoxOutcome, Ledger
 from workflow.types import Key
 
 log = logging.getLogger(__name__)
@@ -54,7 +54,7 @@ class ArrivalOrder:
             if not self._repeats:
                 log.warning("Stream '%s', iteration %d: %s.", self._stream, number, REPEATED)
             self._repeats.add(position)
-            self._ledger.unnumbered[self._stream, Fate.DROPPED, REPEATED] += len(boxes)
+            self._ledger.unnumbered[self._stream, BoxOutcome.DROPPED, REPEATED] += len(boxes)
         self._boxes = max(self._boxes, len(boxes))
         for step in answer.get("steps", ()) if self._foreign else ():
             self._first_step = min(self._first_step, step) if self._steps else step
@@ -86,9 +86,9 @@ class ArrivalOrder:
             return
         gaps = self._last_step - self._first_step + 1 - len(self._steps) if self._steps else 0
         missed = {
-            (Fate.BEFORE_JOIN, ""): self._first_step * self.counts_before_join,
-            (Fate.LOST, PASSED_OVER): max(0, gaps - self._unreadable),
-            (Fate.LOST, UNREADABLE): self._unreadable,
+            (BoxOutcome.BEFORE_JOIN, ""): self._first_step * self.counts_before_join,
+            (BoxOutcome.LOST, PASSED_OVER): max(0, gaps - self._unreadable),
+            (BoxOutcome.LOST, UNREADABLE): self._unreadable,
         }
         for (fate, why), iterations in missed.items():
             self._ledger.unnumbered[self._stream, fate, why] = iterations * self._boxes

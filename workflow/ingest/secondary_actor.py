@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from workflow.ingest import chain as chains
-from workflow.ingest.cursor import Inlet, MakeReader, size_of
+from workflow.ingest.cursor import MakeReader, StreamCursor, transferred_bytes
 from workflow.protocols import Transform
 from workflow.streams.contact import Contact
 from workflow.types import Box, Dropped, Frame, Key
@@ -22,7 +22,7 @@ Frames = Sequence[Frame | Dropped]
 
 
 @dataclass(frozen=True)
-class Whole:
+class BufferedIteration:
     """An iteration that was copied out whole; or why it could not be."""
 
     boxes: tuple[Box, ...]
@@ -30,15 +30,15 @@ class Whole:
     why: str
 
 
-class Handout:
+class SecondaryStreamActor:
     """One partner's reader. `make_reader` opens the stream, where the node runs."""
 
     def __init__(
         self, *, name: str, make_reader: MakeReader, chain: Sequence[Transform], window: int
     ) -> None:
-        self._inlet = Inlet(name, make_reader)
+        self._inlet = StreamCursor(name, make_reader)
         self._chain, self._window = tuple(chain), window
-        self._copies: dict[int, Whole] = {}
+        self._copies: dict[int, BufferedIteration] = {}
 
     def open(self, stream: str, contact: Contact) -> dict[str, Any]:
         """Join a stream; StreamBroken if its writer is gone, StreamTimeout if it does not come."""
@@ -51,7 +51,7 @@ class Handout:
             boxes = held.boxes if keep else ()
             frames, why = self._inlet.read(boxes, self._wanted(held.offers(), offered=()))
             if keep:
-                self._copies[held.iteration] = Whole(held.boxes, frames, why)
+                self._copies[held.iteration] = BufferedIteration(held.boxes, frames, why)
             for old in list(self._copies)[: -self._window]:
                 del self._copies[old]
         return self._inlet.look()
@@ -65,17 +65,17 @@ class Handout:
         Data moves only for these boxes. Copies of iterations before are forgotten.
         """
         began = time.monotonic()
-        wanted = [box for mine in dealt for box in mine if chains.selects(self._chain, box)]
+        wanted = [box for mine in dealt for box in mine if chains.selects_box(self._chain, box)]
         held, size = self._inlet.arrival, 0
         if held is not None and held.iteration == iteration:
-            theirs = counterparts(wanted, held.boxes, boxes)
+            theirs = match_boxes(wanted, held.boxes, boxes)
             needed = {box.index: box for box in theirs.values()}
             records = self._wanted(held.offers(), offered)
             frames, why = self._inlet.read(list(needed.values()), records)
-            there, size = dict(zip(needed, frames, strict=not why)), size_of(frames)
+            there, size = dict(zip(needed, frames, strict=not why)), transferred_bytes(frames)
         else:
             whole = self._copies[iteration]
-            theirs, why = counterparts(wanted, whole.boxes, boxes), whole.why
+            theirs, why = match_boxes(wanted, whole.boxes, boxes), whole.why
             there = {b.index: f for b, f in zip(whole.boxes, whole.frames, strict=not why)}
         self._copies = {n: self._copies[n] for n in following(list(self._copies), iteration)}
         rows = {
@@ -93,8 +93,8 @@ class Handout:
 
     def _wanted(self, here: Sequence[str], offered: Sequence[str]) -> list[str]:
         """Needed records that are here, and not offered elsewhere."""
-        lacking = chains.lacking(self._chain, here)
-        return [r for r in chains.lacking(self._chain, offered) if r not in lacking]
+        lacking = chains.missing_records(self._chain, here)
+        return [r for r in chains.missing_records(self._chain, offered) if r not in lacking]
 
     def _row(
         self,
@@ -118,7 +118,7 @@ def following(copies: list[int], iteration: int) -> list[int]:
     return copies[copies.index(iteration) + 1 :] if iteration in copies else []
 
 
-def counterparts(boxes: Sequence[Box], theirs: Sequence[Box], count: int) -> dict[int, Box]:
+def match_boxes(boxes: Sequence[Box], theirs: Sequence[Box], count: int) -> dict[int, Box]:
     """The partner's box of each of these boxes, which are some of `count`; of none: left out.
 
     Boxes that say where they lie are found by their place, others (PIConGPU's radiation: a row per

@@ -24,14 +24,14 @@ from functools import partial
 from typing import Any
 
 from workflow.errors import BillowError, DataError, NodeLost, StreamBroken
-from workflow.ingest.in_flight import Iteration, UnderWay
-from workflow.ingest.readers import AGAIN_S, LOOK_S, STUCK_S, Reader, pass_over
+from workflow.ingest.in_flight import InFlight, InFlightIteration
+from workflow.ingest.readers import AGAIN_S, LOOK_S, STUCK_S, ReaderState, skip_bad_step
 from workflow.ingest.secondary_actor import following
-from workflow.runtime.dispatcher import Driver
-from workflow.runtime.executor import Call, Handle, Joined
-from workflow.state.ledger import Bytes
+from workflow.runtime.dispatcher import DriverContext
+from workflow.runtime.executor import ActorFuture, ActorHandle, ConcatRefs
+from workflow.state.ledger import ByteCounts
 from workflow.streams.contact import Contact
-from workflow.streams.endpoint import Way
+from workflow.streams.endpoint import StreamEndpoint
 from workflow.types import StreamState
 
 log = logging.getLogger(__name__)
@@ -41,15 +41,15 @@ GLANCE_S = 0.02  # how long a stream is looked at for something new while the ot
 
 
 @dataclass(eq=False, kw_only=True)
-class Partner:
+class SecondaryStream:
     """A partner as the driver knows it."""
 
     name: str
-    way: Way
+    way: StreamEndpoint
     window: int
-    start: Callable[[], tuple[Handle, Call]]
-    node: Handle | None = None
-    call: Call | None = None  # the one call under way
+    start: Callable[[], tuple[ActorHandle, ActorFuture]]
+    node: ActorHandle | None = None
+    call: ActorFuture | None = None  # the one call under way
     opened: bool = False
     why_not: str = ""  # it could not be opened
     try_at: float = 0.0  # when that is tried again
@@ -83,14 +83,14 @@ class Partner:
         self.highest = -1
 
 
-class Matching:
+class StreamJoin:
     """Drives the partners' readers, and says which iterations have all their streams."""
 
     def __init__(
         self,
-        driver: Driver,
-        under_way: UnderWay,
-        partners: Sequence[Partner],
+        driver: DriverContext,
+        under_way: InFlight,
+        partners: Sequence[SecondaryStream],
         *,
         silent_s: float,
         open_deadline_s: float,
@@ -120,7 +120,7 @@ class Matching:
                     self._inbox.forget(partner.call)
                     partner.call = None
 
-    def may_look(self, reader: Reader) -> bool:
+    def may_look(self, reader: ReaderState) -> bool:
         """Whether a reader looks on: it has to, or there is room for what it finds."""
         partners_follow = all(len(self._waiting(p)) <= p.window for p in self.partners)
         room = partners_follow and self._under_way.room()
@@ -135,7 +135,7 @@ class Matching:
         """What `make` needs, of the oldest iteration that a reader and all partners have ready."""
         for it in self._under_way.pending() if self.partners else ():
             if reader in it.copied and len(it.rows) == len(self.partners):
-                return it.number, it.shards, it.held_out, Joined(it.rows_for(reader))
+                return it.number, it.shards, it.held_out, ConcatRefs(it.rows_for(reader))
         return None
 
     # ------------------------------------------------------------ one turn
@@ -148,7 +148,7 @@ class Matching:
             if partner.call is None:
                 self._next(partner, empty)
 
-    def _waiting(self, partner: Partner) -> list[Iteration]:
+    def _waiting(self, partner: SecondaryStream) -> list[InFlightIteration]:
         """Iterations of the main stream that this partner has yet to come to."""
         return [
             it
@@ -165,7 +165,7 @@ class Matching:
                 partner.alone += 1
                 self._warn(partner, why)
 
-    def _warn(self, partner: Partner, why: str) -> None:
+    def _warn(self, partner: SecondaryStream, why: str) -> None:
         """Say it once where a stream goes on without its partner, or never meets it."""
         if not partner.told and partner.state is not None:
             partner.told = True
@@ -187,7 +187,7 @@ class Matching:
                 partner.at,
             )
 
-    def _why_alone(self, partner: Partner, waiting: Sequence[Iteration]) -> str:
+    def _why_alone(self, partner: SecondaryStream, waiting: Sequence[InFlightIteration]) -> str:
         """Why the oldest of these will never have this partner; nothing if it may."""
         position, oldest = self._under_way.order.first.get(partner.at), waiting[0]
         if partner.at > oldest.number if position is None else position > oldest.position:
@@ -202,7 +202,7 @@ class Matching:
             return f"did not come to it while {partner.window} further ones came"
         return ""
 
-    def _next(self, partner: Partner, empty: bool) -> None:
+    def _next(self, partner: SecondaryStream, empty: bool) -> None:
         """What a partner's idle node does next."""
         if not partner.opened:
             self._seek(partner)
@@ -230,8 +230,8 @@ class Matching:
 
     def _ask(
         self,
-        partner: Partner,
-        take: Callable[[Partner, Call, Any], None],
+        partner: SecondaryStream,
+        take: Callable[[SecondaryStream, ActorFuture, Any], None],
         method: str,
         *arguments: Any,
         payloads: int = 0,
@@ -242,7 +242,10 @@ class Matching:
         self._expect(partner, take, call)
 
     def _expect(
-        self, partner: Partner, take: Callable[[Partner, Call, Any], None], call: Call
+        self,
+        partner: SecondaryStream,
+        take: Callable[[SecondaryStream, ActorFuture, Any], None],
+        call: ActorFuture,
     ) -> None:
         def answered(answer: Any) -> None:
             partner.call = None
@@ -250,17 +253,17 @@ class Matching:
 
         partner.call = self._inbox.expect(call, answered, partial(self._failed, partner, call))
 
-    def _spawn(self, partner: Partner) -> None:
+    def _spawn(self, partner: SecondaryStream) -> None:
         partner.node, call = partner.start()
         self._expect(partner, self._started, call)
 
-    def _started(self, partner: Partner, call: Call, about: Any) -> None:
+    def _started(self, partner: SecondaryStream, call: ActorFuture, about: Any) -> None:
         call.node.pid, call.node.host = about["pid"], about["host"]
         self._journal.write(
             "partner/join", node=call.node.name, pid=about["pid"], host=about["host"]
         )
 
-    def _seek(self, partner: Partner) -> None:
+    def _seek(self, partner: SecondaryStream) -> None:
         """Open it as soon as it is there."""
         if time.monotonic() < partner.try_at or (self._over and partner.way.live):
             return
@@ -270,17 +273,17 @@ class Matching:
             late = partner.way.live and self._under_way.begun
             self._ask(partner, self._opened, "open", partner.name, replace(found, late=late))
 
-    def _opened(self, partner: Partner, call: Call, answer: Any) -> None:
+    def _opened(self, partner: SecondaryStream, call: ActorFuture, answer: Any) -> None:
         partner.opened, partner.why_not = True, ""
         self._tell(partner, StreamState.RUNNING)
 
-    def _looked(self, partner: Partner, call: Call, answer: Any) -> None:
+    def _looked(self, partner: SecondaryStream, call: ActorFuture, answer: Any) -> None:
         if answer is None:
             partner.vain_at = call.made_at
         elif "iteration" in answer:
             partner.at, partner.held, partner.silent = answer["iteration"], True, False
             partner.highest = max(partner.highest, partner.at)
-            offered = Bytes(offered=answer["bytes"])
+            offered = ByteCounts(offered=answer["bytes"])
             self._under_way.count_bytes(offered, partner.at, partner.name)
             partner.seen, partner.unreadable = partner.seen + 1, 0
             self._journal.write("partner/iteration", step=partner.at, stream=partner.name)
@@ -289,12 +292,12 @@ class Matching:
             partner.state = None if partner.silent else state
             self._tell(partner, state)
 
-    def _tell(self, partner: Partner, state: StreamState) -> None:
+    def _tell(self, partner: SecondaryStream, state: StreamState) -> None:
         self._journal.write(
             "partner/state", value=state.value, stream=partner.name, last_iteration=partner.at
         )
 
-    def _hand_out(self, partner: Partner, iteration: Iteration) -> None:
+    def _hand_out(self, partner: SecondaryStream, iteration: InFlightIteration) -> None:
         names = sorted(iteration.waiting)
         dealt = [iteration.waiting[name] for name in names]
         self._ask(
@@ -310,16 +313,16 @@ class Matching:
 
     def _handed_out(
         self,
-        iteration: Iteration,
+        iteration: InFlightIteration,
         names: Sequence[str],
         dealt: Sequence[Any],
-        partner: Partner,
-        call: Call,
+        partner: SecondaryStream,
+        call: ActorFuture,
         receipt: Any,
     ) -> None:
         partner.held = partner.held and partner.at != iteration.number
         partner.copies = following(partner.copies, iteration.number)
-        read = Bytes(read=receipt["bytes"])
+        read = ByteCounts(read=receipt["bytes"])
         self._under_way.count_bytes(read, iteration.number, partner.name)
         self._under_way.read_s += receipt["read_s"]
         if not iteration.waiting:
@@ -334,13 +337,13 @@ class Matching:
 
     # ------------------------------------------------------------ faults
 
-    def _failed(self, partner: Partner, call: Call, error: BillowError) -> None:
+    def _failed(self, partner: SecondaryStream, call: ActorFuture, error: BillowError) -> None:
         partner.call = None
         if call.method == "open" and isinstance(error, StreamBroken):
             partner.why_not = str(error)
         elif call.method == "look" and isinstance(error, DataError):
             partner.unreadable += 1
-            pass_over(call.node.name, partner.unreadable, error, self._journal)
+            skip_bad_step(call.node.name, partner.unreadable, error, self._journal)
         elif isinstance(error, NodeLost):
             self._lose(partner, error)
         else:
@@ -358,7 +361,7 @@ class Matching:
             if time.monotonic() - partner.call.made_at > limit_s:
                 self._lose(partner, NodeLost(f"silent for more than {limit_s:g} s"))
 
-    def _lose(self, partner: Partner, error: BillowError) -> None:
+    def _lose(self, partner: SecondaryStream, error: BillowError) -> None:
         """A reader is gone, with what it had; another one takes its place."""
         assert partner.node is not None
         self._inbox.forget(partner.call)
@@ -412,7 +415,7 @@ class Matching:
             if p.state is StreamState.PRODUCER_LOST
         )
 
-    def leave(self) -> dict[str, Call]:
+    def leave(self) -> dict[str, ActorFuture]:
         """Have every partner's reader leave its stream."""
         calls = {}
         for partner in self.partners:

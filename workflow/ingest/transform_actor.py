@@ -21,7 +21,7 @@ from typing import Any
 from workflow.errors import BillowError
 from workflow.ingest import chain as chains
 from workflow.ingest import partition
-from workflow.ingest.cursor import Inlet, MakeReader, size_of
+from workflow.ingest.cursor import MakeReader, StreamCursor, transferred_bytes
 from workflow.protocols import Normaliser, Survey, Transform
 from workflow.streams.contact import Contact
 from workflow.types import Box, Dropped, Frame, Key, Sample
@@ -30,7 +30,7 @@ BY_CHOICE = "select"  # who drops boxes because the config does not want them
 
 
 @dataclass(frozen=True)
-class Copied:
+class CopiedBoxes:
     """What was copied out of one iteration, and what the receipt has to say of it."""
 
     frames: Sequence[Frame | Dropped]
@@ -38,7 +38,7 @@ class Copied:
     lost: list[tuple[Key, str]]
 
 
-class Transit:
+class TransformActor:
     """One transform node. `make_reader` opens the stream, where the node runs."""
 
     def __init__(
@@ -53,15 +53,15 @@ class Transit:
         survey: Survey | None = None,
     ) -> None:
         self.name = name
-        self._inlet = Inlet(name, make_reader)
+        self._inlet = StreamCursor(name, make_reader)
         self._chain = copy.deepcopy(tuple(chain))  # a stage may remember what passed this node
-        self._records = chains.needs(self._chain)
-        self._draw = chains.draws(self._chain, seed=seed)
+        self._records = chains.required_records(self._chain)
+        self._draw = chains.draw_ranges(self._chain, seed=seed)
         self._normaliser = normaliser
         self._seed = seed
         self._shards = shards
         self._survey = survey  # of one node of a run: it looks at whole iterations now and then
-        self._copies: dict[int, Copied] = {}  # iterations that wait for their partners
+        self._copies: dict[int, CopiedBoxes] = {}  # iterations that wait for their partners
         self._late: BillowError | None = None  # what a look on the way met, for the next one
 
     def open(self, stream: str, contact: Contact) -> dict[str, Any]:
@@ -124,7 +124,7 @@ class Transit:
         arrival = self._inlet.arrival
         assert arrival is not None, "copy before look"
         self._copies = {n: copied for n, copied in self._copies.items() if n in waiting}
-        lacking = chains.lacking(self._chain, arrival.offers())
+        lacking = chains.missing_records(self._chain, arrival.offers())
         records = [record for record in self._records if record not in lacking]
         copied, told = self._copy(iteration, boxes, records)
         if boxes:
@@ -140,7 +140,7 @@ class Transit:
     ) -> tuple[Any, ...]:
         """What `take` returns, of boxes that were copied; with their records of other streams."""
         copied = self._copies.pop(iteration)
-        frames = [together(frame, partners) for frame in copied.frames]
+        frames = [merge_frames(frame, partners) for frame in copied.frames]
         told = {"iteration": iteration, "read_s": 0.0, "bytes": 0}
         return self._make(
             iteration, dataclasses.replace(copied, frames=frames), shards, held_out, told
@@ -154,16 +154,16 @@ class Transit:
 
     def _copy(
         self, iteration: int, boxes: Sequence[Box], records: Sequence[str]
-    ) -> tuple[Copied, dict[str, Any]]:
+    ) -> tuple[CopiedBoxes, dict[str, Any]]:
         """The wanted ones of these boxes, copied out; the iteration is closed then."""
         arrival, stream = self._inlet.arrival, self._inlet.reader.name
         assert arrival is not None, "take before look"
         assert arrival.iteration == iteration, (arrival.iteration, iteration)
         began = time.monotonic()
-        wanted = [box for box in boxes if chains.selects(self._chain, box)]
+        wanted = [box for box in boxes if chains.selects_box(self._chain, box)]
         looked_at = [] if self._survey is None else self._survey.look(arrival)
         frames, why = self._inlet.read(wanted, records, self._draw)
-        copied = Copied(
+        copied = CopiedBoxes(
             frames,
             dropped=[
                 Dropped(key=Key(stream, iteration, box.index), by=BY_CHOICE, reason="not selected")
@@ -174,7 +174,7 @@ class Transit:
         )
         told: dict[str, Any] = {
             "read_s": time.monotonic() - began,
-            "bytes": size_of([*frames, *looked_at]),
+            "bytes": transferred_bytes([*frames, *looked_at]),
         }
         if self._survey is not None:
             told["seen"] = self._survey.told()
@@ -183,7 +183,7 @@ class Transit:
     def _make(
         self,
         iteration: int,
-        copied: Copied,
+        copied: CopiedBoxes,
         shards: Mapping[int, int],
         held_out: bool,
         told: dict[str, Any],
@@ -218,7 +218,7 @@ class Transit:
         return (receipt, *packs)
 
 
-def together(frame: Frame | Dropped, partners: Sequence[Frame | Dropped]) -> Frame | Dropped:
+def merge_frames(frame: Frame | Dropped, partners: Sequence[Frame | Dropped]) -> Frame | Dropped:
     """A box with its records of all streams; its own come first where two have the same."""
     if isinstance(frame, Dropped):
         return frame

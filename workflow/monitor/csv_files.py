@@ -8,12 +8,12 @@ import re
 from pathlib import Path
 from typing import Any
 
-from workflow.monitor.run_data import Run
+from workflow.monitor.run_data import RunData
 
 FORMULA = ("=", "+", "-", "@", "\t", "\r")  # a spreadsheet runs a text that begins so
 
 
-def write_csv(run: Run, folder: Path) -> list[Path]:
+def write_csv(run: RunData, folder: Path) -> list[Path]:
     """Write `learner.loss.csv` and so on, over older ones; returns the files."""
     folder.mkdir(parents=True, exist_ok=True)
     files: list[Path] = []
@@ -24,14 +24,14 @@ def write_csv(run: Run, folder: Path) -> list[Path]:
             file = folder / f"{plain}.{len(files)}.csv"
         with file.open("w", newline="", encoding="utf-8") as text:
             rows = csv.writer(text)
-            rows.writerow(map(cell, table))
+            rows.writerow(map(format_cell, table))
             columns = [column.tolist() for column in table.columns.values()]
-            rows.writerows(map(cell, row) for row in zip(*columns, strict=True))
+            rows.writerows(map(format_cell, row) for row in zip(*columns, strict=True))
         files.append(file)
     return files
 
 
-def cell(value: Any) -> Any:
+def format_cell(value: Any) -> Any:
     """A number as it is; a text so that no spreadsheet takes it for a formula."""
     if isinstance(value, str):
         return f"'{value}" if value.startswith(FORMULA) else value

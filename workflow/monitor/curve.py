@@ -58,7 +58,7 @@ def sparkline(values: Sequence[float], width: int, blocks: str = BLOCKS) -> str:
     return "".join(blocks[round((mean - low) / span * top)] for mean in means)
 
 
-class Spark:
+class Sparkline:
     """A sparkline that takes the width, and the characters, that the terminal has."""
 
     def __init__(self, values: Sequence[float], style: str = "") -> None:

@@ -11,15 +11,15 @@ from typing import get_args, get_type_hints
 
 from prometheus_client import Metric, generate_latest
 
-from workflow.monitor.run_stats import Tally
+from workflow.monitor.run_stats import RunStats
 from workflow.monitor.terminal import LiveView
 from workflow.state.journal import RESUME
 from workflow.state.journal_reader import tail
-from workflow.state.liveness import RunState
+from workflow.state.liveness import RunStatus
 from workflow.types import StreamState
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
-RUN_STATES = get_args(get_type_hints(RunState)["state"])
+RUN_STATES = get_args(get_type_hints(RunStatus)["state"])
 METRICS = {  # name -> (type, what it is)
     "billow_run_state": ("gauge", "1 for the state that the run is in, 0 for the others"),
     "billow_last_event_timestamp_seconds": ("gauge", "Unix time of the newest journal line"),
@@ -45,7 +45,7 @@ METRICS = {  # name -> (type, what it is)
 Labels = Mapping[str, str]
 
 
-def text_of(tally: Tally, state: RunState, *, run: str) -> str:
+def format_metrics(tally: RunStats, state: RunStatus, *, run: str) -> str:
     """All that is known of a run, with the label `run` on everything."""
     families: dict[str, Metric] = {}
     for name, labels, value in _samples(tally, state):
@@ -65,11 +65,11 @@ class _Snapshot:
         return self.families
 
 
-class Endpoint:
+class MetricsEndpoint:
     """Answers the scrapes of one run; each reads only what is new in the journal.
 
-    For any server: `Endpoint(folder).answer()` is a body of type `CONTENT_TYPE`. Safe to call from
-    several threads.
+    For any server: `MetricsEndpoint(folder).answer()` is a body of type `CONTENT_TYPE`. Safe to
+    call from several threads.
     """
 
     def __init__(self, folder: Path) -> None:
@@ -90,10 +90,10 @@ class Endpoint:
                     break
                 self._view.feed(event)
             run = self._folder.resolve().name
-            return text_of(self._view.tally, self._view.state(time.time()), run=run)
+            return format_metrics(self._view.tally, self._view.state(time.time()), run=run)
 
 
-def _samples(tally: Tally, state: RunState) -> Iterator[tuple[str, Labels, float]]:
+def _samples(tally: RunStats, state: RunStatus) -> Iterator[tuple[str, Labels, float]]:
     """(name, labels, value), those of one name together; what is not known is left out."""
     for known in RUN_STATES:
         yield "billow_run_state", {"state": known}, known == state.state
@@ -116,10 +116,10 @@ def _samples(tally: Tally, state: RunState) -> Iterator[tuple[str, Labels, float
     for part, (reservoir, now) in sorted(tally.fill.items()):
         yield "billow_replay_samples", {"part": str(part), "buffer": "reservoir"}, reservoir
         yield "billow_replay_samples", {"part": str(part), "buffer": "now"}, now
-    yield from _of_learning(tally, 0 if state.over else len(tally.learners))
+    yield from _training_samples(tally, 0 if state.over else len(tally.learners))
 
 
-def _of_learning(tally: Tally, learners: int) -> Iterator[tuple[str, Labels, float]]:
+def _training_samples(tally: RunStats, learners: int) -> Iterator[tuple[str, Labels, float]]:
     yield "billow_training_steps_total", {}, tally.steps
     yield "billow_updates_skipped_total", {}, tally.skipped
     yield "billow_offers_late_total", {}, tally.late

@@ -17,13 +17,13 @@ from typing import Any
 import numpy as np
 
 from workflow.monitor import svg
-from workflow.monitor.run_data import Run, Table
-from workflow.monitor.run_stats import clean
+from workflow.monitor.run_data import EventTable, RunData
+from workflow.monitor.run_stats import sanitise
 from workflow.monitor.terminal import LiveView
-from workflow.monitor.thumbnails import axis_of, pixels_of, png_of
+from workflow.monitor.thumbnails import decode_thumbnail, parse_axis, to_png
 from workflow.state.journal import number
-from workflow.state.journal_reader import events_of
-from workflow.state.ledger import Fate
+from workflow.state.journal_reader import iter_events
+from workflow.state.ledger import BoxOutcome
 
 MOST_NOTES = 400
 MOST_CONFIG = 200_000  # characters
@@ -60,17 +60,17 @@ img-src data:">
 """
 
 
-def html_of(run: Run) -> str:
+def render_report(run: RunData) -> str:
     """The whole page."""
     view = LiveView(run.folder)
-    notes = [note for note in map(view.feed, events_of(run.folder)) if note is not None]
-    name = clean(run.config.get("name") or run.folder.resolve().name)
+    notes = [note for note in map(view.feed, iter_events(run.folder)) if note is not None]
+    name = sanitise(run.config.get("name") or run.folder.resolve().name)
     parts = {
         "": _table(view.rows()),
-        "Curves": "".join(curves(run)) or "<p>Nothing was measured yet.</p>",
-        "Physics": "".join(physics(run.tables)) or "<p>No iteration was looked at.</p>",
-        "Ledger": ledger(run.summary),
-        "Forgetting": matrix(view.tally.forgetting.as_dict()),
+        "Curves": "".join(render_curves(run)) or "<p>Nothing was measured yet.</p>",
+        "Physics": "".join(render_physics(run.tables)) or "<p>No iteration was looked at.</p>",
+        "Ledger": render_ledger(run.summary),
+        "Forgetting": render_matrix(view.tally.forgetting.as_dict()),
         "Events": _notes(notes),
         "Config": f"<pre>{escape(_text_of(run.folder / 'config.yaml'))}</pre>",
     }
@@ -78,7 +78,7 @@ def html_of(run: Run) -> str:
     return "\n".join(
         [
             f"{HEAD}<title>{escape(name)}</title><style>{STYLE}{svg.STYLE}</style></head><body>",
-            f"<h1>{escape(name)}</h1><p>{escape(story(run, view))}</p>",
+            f"<h1>{escape(name)}</h1><p>{escape(render_outcome(run, view))}</p>",
             *(f"{f'<h2>{title}</h2>' if title else ''}{part}" for title, part in parts.items()),
             f"<p><small>Written by <code>billow report</code>, {made}, the zone of all times here.",
             "</small></p></body></html>\n",
@@ -86,7 +86,7 @@ def html_of(run: Run) -> str:
     )
 
 
-def story(run: Run, view: LiveView) -> str:
+def render_outcome(run: RunData, view: LiveView) -> str:
     """What became of the run, in sentences."""
     tally = view.tally
     lasted = (tally.last_t or 0.0) - (tally.first_t or 0.0)
@@ -109,7 +109,7 @@ def story(run: Run, view: LiveView) -> str:
     return " ".join(told)
 
 
-def curves(run: Run) -> Iterator[str]:
+def render_curves(run: RunData) -> Iterator[str]:
     """Charts of what was learnt, and of how the data came."""
     tables = run.tables
     losses = [*_lines_by(tables.get("learner/loss"), "learner")]
@@ -134,7 +134,7 @@ def curves(run: Run) -> Iterator[str]:
     yield _titled("Newest iteration that came", came, x="time since the start [s]", y="iteration")
 
 
-def physics(tables: Mapping[str, Table]) -> Iterator[str]:
+def render_physics(tables: Mapping[str, EventTable]) -> Iterator[str]:
     """Field energy, and the newest picture of each kind."""
     fields = tables.get("physics/fields")
     parts = [c for c in fields or () if c.startswith("terms/")]
@@ -148,24 +148,26 @@ def physics(tables: Mapping[str, Table]) -> Iterator[str]:
         for what, row in sorted(newest.items())[:4]:
             columns = table.columns.items()
             event = {column: values[row : row + 1].tolist()[0] for column, values in columns}
-            if pixels_of(event) is not None:
+            if decode_thumbnail(event) is not None:
                 yield _picture(TITLES.get(what, what), event)
 
 
 def _picture(title: str, event: Mapping[str, Any]) -> str:
-    image = base64.b64encode(png_of(event)).decode()
+    image = base64.b64encode(to_png(event)).decode()
     low, high = (f"{number(event.get(end)) or 0.0:.4g}" for end in ("low", "high"))
     about = f"{title} {event.get('what') or ''}, step {event.get('step')}"
-    axes = [axis_of(event.get(axis)) for axis in "xy"]
+    axes = [parse_axis(event.get(axis)) for axis in "xy"]
     ends = "; ".join(f"{label} {first:.4g} to {last:.4g}" for label, first, last in axes)
-    words = clean(f"{about}: {low} (dark or blue) to {high} {event.get('unit') or ''}. {ends}", 400)
+    words = sanitise(
+        f"{about}: {low} (dark or blue) to {high} {event.get('unit') or ''}. {ends}", 400
+    )
     return (
-        f'<figure><img alt="{escape(clean(title))}" src="data:image/png;base64,{image}">'
+        f'<figure><img alt="{escape(sanitise(title))}" src="data:image/png;base64,{image}">'
         f"<figcaption><small>{escape(words)}</small></figcaption></figure>"
     )
 
 
-def ledger(summary: Mapping[str, Any]) -> str:
+def render_ledger(summary: Mapping[str, Any]) -> str:
     """What became of every box, from the summary."""
     told = summary.get("ledger")
     if not isinstance(told, dict):
@@ -173,7 +175,7 @@ def ledger(summary: Mapping[str, Any]) -> str:
     produced = number(told.get("produced")) or 0.0
     closed = "Its sums close" if summary.get("ledger_closed") is True else "Its sums do NOT close"
     rows = []
-    for fate in Fate:
+    for fate in BoxOutcome:
         boxes = number(told.get(fate.value)) or 0.0
         width = 20 * min(1.0, boxes / produced) if produced else 0.0
         bar = f'<span class="bar" style="width:{width:.2f}rem"></span>'
@@ -183,11 +185,11 @@ def ledger(summary: Mapping[str, Any]) -> str:
     why = reasons.items() if isinstance(reasons, dict) else ()
     return (
         f"<p>{closed}: {produced:,.0f} boxes were produced, and this is what became of them.</p>"
-        f"<table>{''.join(rows)}</table>{_table((f'{clean(n)} boxes', text) for text, n in why)}"
+        f"<table>{''.join(rows)}</table>{_table((f'{sanitise(n)} boxes', text) for text, n in why)}"
     )
 
 
-def matrix(told: Mapping[str, Any]) -> str:
+def render_matrix(told: Mapping[str, Any]) -> str:
     """Rows by time, a column for each window; the darker, the higher the loss."""
     windows, rows = told["windows"], told["losses"]
     if len(windows) < 2:
@@ -198,7 +200,7 @@ def matrix(told: Mapping[str, Any]) -> str:
     for step, row in zip(told["steps"], rows, strict=True):
         cells = "".join(_cell(loss, low, high) for loss in row)
         lines.append(f"<tr><th>step {step}</th>{cells}</tr>")
-    heads = "".join(f"<th>{escape(clean(window, 40))}</th>" for window in windows)
+    heads = "".join(f"<th>{escape(sanitise(window, 40))}</th>" for window in windows)
     return (
         "<p>Loss on each window of simulation time (columns, oldest first), as last measured when "
         "the time of each was over (rows). Backward transfer "
@@ -216,7 +218,7 @@ def _cell(loss: float | None, low: float, high: float) -> str:
 
 
 def _lines_by(
-    table: Table | None, field: str, x: str = "step", y: str = "value"
+    table: EventTable | None, field: str, x: str = "step", y: str = "value"
 ) -> Iterator[svg.Line]:
     """A line for each text in a column."""
     if table is None or not {field, x, y} <= set(table):
@@ -225,22 +227,22 @@ def _lines_by(
         yield _line(name, table.where(**{field: name}), x, y)
 
 
-def _line(name: str, table: Table, x: str, y: str) -> svg.Line:
+def _line(name: str, table: EventTable, x: str, y: str) -> svg.Line:
     """Two columns as a line; none of it where they are no numbers."""
     if not {x, y} <= set(table) or any(table[c].dtype.kind not in "if" for c in (x, y)):
         return svg.Line(name=name, x=np.zeros(0), y=np.zeros(0))
     order = np.argsort(table[x], kind="stable")
-    return svg.Line(name=clean(name, 60), x=table[x][order], y=table[y][order])
+    return svg.Line(name=sanitise(name, 60), x=table[x][order], y=table[y][order])
 
 
-def _faults(tables: Mapping[str, Table]) -> Iterator[tuple[float, str]]:
+def _faults(tables: Mapping[str, EventTable]) -> Iterator[tuple[float, str]]:
     """Losses of processes, at the training step in which they happened."""
     for name in FAULTS:
         table = tables.get(name)
         if table is not None and "step" in table and table["step"].dtype.kind in "if":
             who = table["learner"] if "learner" in table else [""] * len(table)
             for step, learner in zip(table["step"][:100], who, strict=False):
-                yield float(step), clean(f"{name.replace('/', ' ')} {learner}")
+                yield float(step), sanitise(f"{name.replace('/', ' ')} {learner}")
 
 
 def _titled(title: str, lines: Sequence[svg.Line], **axes: Any) -> str:
@@ -250,7 +252,7 @@ def _titled(title: str, lines: Sequence[svg.Line], **axes: Any) -> str:
 
 def _table(rows: Iterable[tuple[str, str]]) -> str:
     cells = (
-        f"<tr><th>{escape(name)}</th><td>{escape(clean(text, 2000))}</td></tr>"
+        f"<tr><th>{escape(name)}</th><td>{escape(sanitise(text, 2000))}</td></tr>"
         for name, text in rows
     )
     return f"<table>{''.join(cells)}</table>"

@@ -27,10 +27,10 @@ from typing import Any
 import numpy as np
 import yaml
 
-from workflow.monitor.run_stats import Tally, clean
+from workflow.monitor.run_stats import RunStats, sanitise
 from workflow.state.journal import Event
-from workflow.state.journal_reader import Batches, events_of, files_of
-from workflow.state.liveness import read_summary, run_state
+from workflow.state.journal_reader import EventBatches, iter_events, require_journal_files
+from workflow.state.liveness import read_summary, run_status
 from workflow.types import Array
 
 NOT_FINITE = ("NaN", "Infinity", "-Infinity")  # numbers, in a journal
@@ -39,7 +39,7 @@ MOST_NAMES = 64  # in a dict that becomes columns
 log = logging.getLogger(__name__)
 
 
-class Table:
+class EventTable:
     """Columns of equal length: `table.value`, or `table["terms/total"]` by their full names.
 
     As in a pandas frame, `len(table)` is the number of rows, and iterating gives the names of the
@@ -77,12 +77,12 @@ class Table:
         found = {column: unit(self.name, column) for column in self.columns}
         return {column: known for column, known in found.items() if known}
 
-    def where(self, **wanted: object) -> Table:
+    def where(self, **wanted: object) -> EventTable:
         """The rows in which columns have these values: `loss.where(learner="learner-0")`."""
         rows = np.ones(len(self), dtype=bool)
         for name, value in wanted.items():
             rows &= (self.columns[name] if name in self.columns else getattr(self, name)) == value
-        return Table(self.name, {name: column[rows] for name, column in self.columns.items()})
+        return EventTable(self.name, {name: column[rows] for name, column in self.columns.items()})
 
     def frame(self) -> Any:
         """The table as a pandas frame, with the units in `frame.attrs["units"]`."""
@@ -118,7 +118,7 @@ def unit(event: str, column: str) -> str:
     return {"s": "s", "bytes": "bytes"}.get(last, "")
 
 
-class Columns:
+class TableBuilder:
     """Collects events of one name, batch by batch, and makes a table of them."""
 
     def __init__(self, name: str, texts: dict[str, str]) -> None:
@@ -135,14 +135,14 @@ class Columns:
                 pieces.append((self._rows, piece))
         self._rows += len(events)
 
-    def table(self, began_t: float) -> Table:
+    def table(self, began_t: float) -> EventTable:
         """In order of time, with `run_s`, the time since the run began."""
         columns = {name: _joined(pieces, self._rows) for name, pieces in self._pieces.items()}
         t = columns.pop("t").astype(np.float64)
         if np.any(np.diff(t) < 0):  # from several files
             order = np.argsort(t, kind="stable")
             t, columns = t[order], {name: column[order] for name, column in columns.items()}
-        return Table(self._name, {"t": t, "run_s": t - began_t, **columns})
+        return EventTable(self._name, {"t": t, "run_s": t - began_t, **columns})
 
 
 def _fields(events: Sequence[Event]) -> Iterator[tuple[str, Sequence[Any]]]:
@@ -202,15 +202,15 @@ def _joined(pieces: Sequence[tuple[int, Array]], rows: int) -> Array:
     return column
 
 
-class Area:
+class TableGroup:
     """The tables whose names begin with one word, such as `learner`."""
 
-    def __init__(self, name: str, tables: Mapping[str, Table]) -> None:
+    def __init__(self, name: str, tables: Mapping[str, EventTable]) -> None:
         self._name = name
         self._tables = tables  # by quantity, as Python can write it
 
-    def __getattr__(self, quantity: str) -> Table:
-        tables: Mapping[str, Table] = self.__dict__.get("_tables", {})
+    def __getattr__(self, quantity: str) -> EventTable:
+        tables: Mapping[str, EventTable] = self.__dict__.get("_tables", {})
         if quantity not in tables:
             raise AttributeError(f"{self._name} has no '{quantity}', but {', '.join(tables)}")
         return tables[quantity]
@@ -222,7 +222,7 @@ class Area:
         return "\n".join(map(repr, self._tables.values()))
 
 
-class Run:
+class RunData:
     """What a run has written until it was loaded.
 
     state, why   running, ended, stopped, failed or lost, and how that is known
@@ -237,44 +237,44 @@ class Run:
     def __init__(self, folder: Path) -> None:
         self.folder = folder
         self.broken = self.torn = 0
-        with _without_collector():
+        with _gc_disabled():
             self.tables = self._read()
-        found = run_state(folder, time.time())
+        found = run_status(folder, time.time())
         self.state, self.why = found.state, found.why
         self.summary = read_summary(folder) or {}
         self.config = _config(folder)
-        self._areas: dict[str, dict[str, Table]] = defaultdict(dict)
+        self._areas: dict[str, dict[str, EventTable]] = defaultdict(dict)
         for name, table in self.tables.items():
             area, _, quantity = name.partition("/")
             self._areas[identifier(area)][identifier(quantity)] = table
 
     @cached_property
-    def tally(self) -> Tally:
-        tally = Tally()
-        for event in events_of(self.folder):
+    def tally(self) -> RunStats:
+        tally = RunStats()
+        for event in iter_events(self.folder):
             tally.add(event)
         return tally
 
-    def _read(self) -> dict[str, Table]:
+    def _read(self) -> dict[str, EventTable]:
         texts: dict[str, str] = {}
-        columns: dict[str, Columns] = {}
+        columns: dict[str, TableBuilder] = {}
         began_t: list[float] = []  # of each file
-        for file in files_of(self.folder):
-            batches = Batches(file)
+        for file in require_journal_files(self.folder):
+            batches = EventBatches(file)
             for i, batch in enumerate(batches):
                 began_t += [batch[0]["t"]] if batch and not i else []
                 for name, events in _by_name(batch).items():
-                    columns.setdefault(name, Columns(name, texts)).add(events)
+                    columns.setdefault(name, TableBuilder(name, texts)).add(events)
             self.broken += batches.broken
             self.torn += batches.torn
         began = min(began_t, default=0.0)
         return {name: columns[name].table(began) for name in sorted(columns)}
 
-    def __getattr__(self, area: str) -> Area:
+    def __getattr__(self, area: str) -> TableGroup:
         areas = self.__dict__.get("_areas", {})
         if area not in areas:
             raise AttributeError(f"the run has no '{area}', but {', '.join(areas)}")
-        return Area(area, areas[area])
+        return TableGroup(area, areas[area])
 
     def __dir__(self) -> Iterable[str]:
         return [*super().__dir__(), *self._areas]
@@ -282,25 +282,25 @@ class Run:
     def __repr__(self) -> str:
         """What it is, and the name, length and columns of every table."""
         events = sum(map(len, self.tables.values()))
-        lines = [f"{self.folder}: {self.state} ({clean(self.why)}), {events:,} events"]
+        lines = [f"{self.folder}: {self.state} ({sanitise(self.why)}), {events:,} events"]
         if self.broken:
             lines.append(f"{self.broken} broken line(s) of its journal were passed over")
         for area, tables in self._areas.items():
             for quantity, table in tables.items():
-                columns = ", ".join(clean(column, 30) for column in list(table)[2:10])
+                columns = ", ".join(sanitise(column, 30) for column in list(table)[2:10])
                 more = ", ..." if len(table.columns) > 10 else ""
-                name = clean(f".{area}.{quantity}", 40)
+                name = sanitise(f".{area}.{quantity}", 40)
                 lines.append(f"  {name:32}{len(table):>10,}  {columns}{more}")
         return "\n".join(lines)
 
 
-def load_run(folder: str | os.PathLike[str]) -> Run:
+def load_run(folder: str | os.PathLike[str]) -> RunData:
     """What is in a run folder, whatever became of the run; DataError if it is none."""
-    return Run(Path(folder))
+    return RunData(Path(folder))
 
 
 @contextmanager
-def _without_collector() -> Iterator[None]:
+def _gc_disabled() -> Iterator[None]:
     """Python's collector of cycles goes through all that is parsed, and there are none: a third of
     the time."""
     was = gc.isenabled()

@@ -12,7 +12,7 @@ from typing import Any
 from workflow.monitor.curve import Curve
 from workflow.state.forgetting import ForgettingMatrix
 from workflow.state.journal import Event, number
-from workflow.state.ledger import Bytes
+from workflow.state.ledger import ByteCounts
 
 NOTES = 8  # last events that are shown
 DAY_S = 86_400  # after which a time of day alone says too little
@@ -21,7 +21,7 @@ COMPILING = f"{NOT_OPEN}, the producer is loading or compiling"
 NOTED = ("learner", "node", "value", "signal")  # their fields that are
 
 
-class Digests:
+class DigestTracker:
     """Whether learners hold equal weights, step by step. Remembers the last few steps only."""
 
     def __init__(self, steps: int = 8) -> None:
@@ -47,7 +47,7 @@ class Digests:
         return f"{digest[:16]} in {len(held)} learner(s) at step {step}"
 
 
-class Tally:
+class RunStats:
     """Counters, curves and notable events of a run."""
 
     def __init__(self) -> None:
@@ -58,7 +58,7 @@ class Tally:
         self.iteration: int | None = None
         self.produced = self.seen = self.lost = self.samples = 0
         self.dropped: Counter[str] = Counter()  # by whom
-        self.bytes = Bytes()
+        self.bytes = ByteCounts()
         self.plasma = ""  # in words
         self.fill: dict[int, tuple[int, int]] = {}  # part -> (reservoir, now)
         self.steps = 0  # training steps taken; they are numbered from 0
@@ -69,7 +69,7 @@ class Tally:
         self.forgetting = ForgettingMatrix()
         self.learners: set[str] = set()
         self.suspects: dict[str, str] = {}
-        self.digests = Digests()
+        self.digests = DigestTracker()
         self.checkpoint = ""
         self.notes: deque[str] = deque(maxlen=NOTES)
         self._epoch: int | None = None  # of the simulation
@@ -130,7 +130,7 @@ class Tally:
         then, now = self.forgetting.learnt(first), self.forgetting.rows[-1].losses[first]
         return (
             f"backward transfer {transfer:+.3g} over {len(others)} window(s); the first, "
-            f"{clean(first, 40)}: {then:.4g} -> {now:.4g}"
+            f"{sanitise(first, 40)}: {then:.4g} -> {now:.4g}"
         )
 
     # ------------------------------------------------------------ events
@@ -143,7 +143,7 @@ class Tally:
 
     def _stream_state(self, event: Event) -> None:
         state = event.get("value", event.get("state", ""))
-        self.stream_state = clean(state).replace("_", " ")
+        self.stream_state = sanitise(state).replace("_", " ")
 
     def _stream_iteration(self, event: Event) -> None:
         step = step_of(event)
@@ -154,9 +154,9 @@ class Tally:
 
     def _stream_bytes(self, event: Event) -> None:
         terms = event.get("terms")
-        known = {f.name for f in fields(Bytes)}
+        known = {f.name for f in fields(ByteCounts)}
         said = terms.items() if isinstance(terms, dict) else ()
-        self.bytes += Bytes(**{name: whole(n) or 0 for name, n in said if name in known})
+        self.bytes += ByteCounts(**{name: as_int(n) or 0 for name, n in said if name in known})
 
     def _producer_iteration(self, event: Event) -> None:
         """Boxes that a resumed run's simulation makes once more count once."""
@@ -170,13 +170,13 @@ class Tally:
             self.stream_state = COMPILING
 
     def _producer_start(self, event: Event) -> None:
-        self.producer, self._epoch = "running", whole(event.get("epoch"))
+        self.producer, self._epoch = "running", as_int(event.get("epoch"))
         self._in_this_life = 0
         if self.stream_state == COMPILING:
             self.stream_state = NOT_OPEN
 
     def _producer_lost(self, event: Event) -> None:
-        self.producer = f"lost: {_why(event)}"
+        self.producer = f"lost: {_reason(event)}"
 
     def _producer_restart(self, event: Event) -> None:
         self.producer = "restarted"
@@ -191,10 +191,10 @@ class Tally:
         self.restarts += back
 
     def _producer_end(self, event: Event) -> None:
-        self.producer = clean(event.get("value", "ended"))
+        self.producer = sanitise(event.get("value", "ended"))
 
     def _frame_dropped(self, event: Event) -> None:
-        by = clean(event.get("by", "?"), 40)
+        by = sanitise(event.get("by", "?"), 40)
         who = by if by in self.dropped or len(self.dropped) < 50 else "others"
         self.dropped[who] += _count(event)
 
@@ -208,15 +208,15 @@ class Tally:
         """How fast the leading wave has grown, once that is known."""
         growth = event.get("growth")
         told = growth if isinstance(growth, dict) else {}
-        rate, mode = number(told.get("rate_per_s")), whole(told.get("mode"))
+        rate, mode = number(told.get("rate_per_s")), as_int(told.get("mode"))
         times = number(told.get("efoldings"))
         if rate is not None and mode is not None and times is not None:
             grown = f"wave {mode} of B_z along x grew e-fold {times:.1f} times"
-            self.plasma = f"{grown}, at {rate_of(told)}"
+            self.plasma = f"{grown}, at {format_growth_rate(told)}"
 
     def _replay_fill(self, event: Event) -> None:
-        part, now = whole(event.get("part", 0)), whole(event.get("now", 0))
-        value = whole(event.get("value"))
+        part, now = as_int(event.get("part", 0)), as_int(event.get("now", 0))
+        value = as_int(event.get("value"))
         if part is not None and value is not None:
             self.fill[part] = (value, now or 0)
 
@@ -227,7 +227,7 @@ class Tally:
         if step != self._loss_step:
             self._close_loss()
             self._loss_step = step
-        self._losses[_who(event)] = value
+        self._losses[_actor_name(event)] = value
 
     def _close_loss(self) -> None:
         """The mean over the learners of the step that is over becomes a point of the curve."""
@@ -247,10 +247,10 @@ class Tally:
             self.forgetting.add(step, {n: loss for n, loss in losses.items() if loss is not None})
 
     def _learner_join(self, event: Event) -> None:
-        self.learners.add(_who(event))
+        self.learners.add(_actor_name(event))
 
     def _learner_lost(self, event: Event) -> None:
-        self.learners.discard(_who(event))
+        self.learners.discard(_actor_name(event))
         self.restarts += 1
 
     def _node_lost(self, event: Event) -> None:
@@ -268,12 +268,12 @@ class Tally:
         self._close_loss()
         self._loss_step = None
         if isinstance(suspects, dict):
-            self.suspects.update({clean(n, 40): clean(why) for n, why in suspects.items()})
+            self.suspects.update({sanitise(n, 40): sanitise(why) for n, why in suspects.items()})
         elif isinstance(suspects, list):
-            self.suspects.update({clean(n, 40): "" for n in suspects})
+            self.suspects.update({sanitise(n, 40): "" for n in suspects})
 
     def _excluded(self, event: Event) -> None:
-        self.suspects[_who(event)] = _why(event)
+        self.suspects[_actor_name(event)] = _reason(event)
 
     def _reduce_skipped(self, event: Event) -> None:
         self.skipped += 1
@@ -281,20 +281,22 @@ class Tally:
     def _digest(self, event: Event) -> None:
         step = step_of(event)
         if step is not None:
-            self.digests.add(step, _who(event), clean(event.get("value", ""), 80))
+            self.digests.add(step, _actor_name(event), sanitise(event.get("value", ""), 80))
 
     def _checkpoint(self, event: Event) -> None:
         step = step_of(event)
-        self.checkpoint = clean(event.get("value", "")) + ("" if step is None else f", step {step}")
+        self.checkpoint = sanitise(event.get("value", "")) + (
+            "" if step is None else f", step {step}"
+        )
 
 
-def rate_of(growth: Mapping[str, Any]) -> str:
+def format_growth_rate(growth: Mapping[str, Any]) -> str:
     """A growth rate in words: in plasma frequencies, where that is known."""
     rate, omega_pe = number(growth.get("rate_per_s")) or 0.0, number(growth.get("omega_pe"))
     return f"{rate / omega_pe:.3g} omega_pe" if omega_pe else f"{rate:.3g}/s"
 
 
-def clean(text: object, limit: int = 200) -> str:
+def sanitise(text: object, limit: int = 200) -> str:
     """Text of unknown origin made harmless for a terminal: printable, on one line, not long."""
     if type(text) is str and len(text) <= limit and text.isprintable():
         return text  # nearly always
@@ -308,40 +310,40 @@ def _cleaned(shown: str, limit: int) -> str:
     return shown if len(shown) <= limit else shown[: limit - 3] + "..."
 
 
-_TAKE: dict[str, Callable[[Tally, Event], None]] = {
-    "run/start": Tally._run_start,
-    "run/end": Tally._run_end,
-    "stream/state": Tally._stream_state,
-    "stream/iteration": Tally._stream_iteration,
-    "stream/bytes": Tally._stream_bytes,
-    "producer/iteration": Tally._producer_iteration,
-    "producer/load": Tally._producer_load,
-    "producer/start": Tally._producer_start,
-    "producer/lost": Tally._producer_lost,
-    "producer/restart": Tally._producer_restart,
-    "producer/await": Tally._producer_await,
-    "stream/reach": Tally._stream_reach,
-    "producer/end": Tally._producer_end,
-    "frame/dropped": Tally._frame_dropped,
-    "frame/lost": Tally._frame_lost,
-    "sample/insert": Tally._sample_insert,
-    "physics/fields": Tally._physics_fields,
-    "replay/fill": Tally._replay_fill,
-    "learner/loss": Tally._learner_loss,
-    "learner/heldout_loss": Tally._held_out_loss,
-    "forgetting/loss": Tally._forgetting_loss,
-    "learner/join": Tally._learner_join,
-    "learner/lost": Tally._learner_lost,
-    "learner/wait_s": Tally._learner_wait,
-    "learner/late": Tally._learner_late,
-    "transform/lost": Tally._node_lost,
-    "shard/lost": Tally._node_lost,
-    "reducer/lost": Tally._node_lost,
-    "reduce/update": Tally._reduce_update,
-    "reduce/skipped": Tally._reduce_skipped,
-    "vote/excluded": Tally._excluded,
-    "weights/digest": Tally._digest,
-    "checkpoint/written": Tally._checkpoint,
+_TAKE: dict[str, Callable[[RunStats, Event], None]] = {
+    "run/start": RunStats._run_start,
+    "run/end": RunStats._run_end,
+    "stream/state": RunStats._stream_state,
+    "stream/iteration": RunStats._stream_iteration,
+    "stream/bytes": RunStats._stream_bytes,
+    "producer/iteration": RunStats._producer_iteration,
+    "producer/load": RunStats._producer_load,
+    "producer/start": RunStats._producer_start,
+    "producer/lost": RunStats._producer_lost,
+    "producer/restart": RunStats._producer_restart,
+    "producer/await": RunStats._producer_await,
+    "stream/reach": RunStats._stream_reach,
+    "producer/end": RunStats._producer_end,
+    "frame/dropped": RunStats._frame_dropped,
+    "frame/lost": RunStats._frame_lost,
+    "sample/insert": RunStats._sample_insert,
+    "physics/fields": RunStats._physics_fields,
+    "replay/fill": RunStats._replay_fill,
+    "learner/loss": RunStats._learner_loss,
+    "learner/heldout_loss": RunStats._held_out_loss,
+    "forgetting/loss": RunStats._forgetting_loss,
+    "learner/join": RunStats._learner_join,
+    "learner/lost": RunStats._learner_lost,
+    "learner/wait_s": RunStats._learner_wait,
+    "learner/late": RunStats._learner_late,
+    "transform/lost": RunStats._node_lost,
+    "shard/lost": RunStats._node_lost,
+    "reducer/lost": RunStats._node_lost,
+    "reduce/update": RunStats._reduce_update,
+    "reduce/skipped": RunStats._reduce_skipped,
+    "vote/excluded": RunStats._excluded,
+    "weights/digest": RunStats._digest,
+    "checkpoint/written": RunStats._checkpoint,
 }
 
 _QUIET = {"frame/lost", "frame/dropped"}  # counted; one line each would bury the others
@@ -362,8 +364,8 @@ def _note(event: Event, first_t: float) -> str:
     """One line: when, what, who, why."""
     clock = _clock(event["t"], with_day=event["t"] - first_t > DAY_S)
     said = [event[field] for field in NOTED if event.get(field) not in (None, "")]
-    words = [clock, clean(event["event"], 60), *(clean(word, 80) for word in said)]
-    step, why = step_of(event), _why(event)
+    words = [clock, sanitise(event["event"], 60), *(sanitise(word, 80) for word in said)]
+    step, why = step_of(event), _reason(event)
     words += [f"at step {step}"] if step is not None else []
     return " ".join(words) + (f": {why}" if why else "")
 
@@ -376,25 +378,25 @@ def _clock(t: Any, *, with_day: bool) -> str:
         return "??:??:??"
 
 
-def _why(event: Event) -> str:
-    return clean(event.get("why") or event.get("reason") or "")
+def _reason(event: Event) -> str:
+    return sanitise(event.get("why") or event.get("reason") or "")
 
 
-def _who(event: Event) -> str:
-    return clean(event.get("learner") or event.get("node") or event["source"], 40)
+def _actor_name(event: Event) -> str:
+    return sanitise(event.get("learner") or event.get("node") or event["source"], 40)
 
 
 def step_of(event: Event) -> int | None:
-    return whole(event.get("step"))
+    return as_int(event.get("step"))
 
 
 def _count(event: Event) -> int:
     """How many things an event is about; 1 if it does not say."""
-    value = whole(event.get("value"))
+    value = as_int(event.get("value"))
     return 1 if value is None else value
 
 
-def whole(field: object) -> int | None:
+def as_int(field: object) -> int | None:
     """The whole number in a field; None for anything else, infinities and NaN included."""
     if type(field) is int and -(2**53) < field < 2**53:
         return field

@@ -48,7 +48,7 @@ class Line:
 
 
 @dataclass(frozen=True)
-class Scale:
+class AxisScale:
     """From numbers to pixels along one axis, linear or logarithmic."""
 
     low: float
@@ -114,7 +114,7 @@ def chart(
     return "\n".join(drawn)
 
 
-def thinned(x: Array, y: Array) -> tuple[Array, Array]:
+def downsample(x: Array, y: Array) -> tuple[Array, Array]:
     """The lowest and the highest y of each whole number of x; x in rising order. (m,), (m,)"""
     if len(x) <= 2 * WIDTH:
         return x, y
@@ -129,13 +129,13 @@ def _finite(line: Line) -> Line:
     return Line(name=line.name, x=x[known], y=y[known])
 
 
-def _scale(values: Sequence[Array], start: float, end: float, *, may_log: bool) -> Scale:
+def _scale(values: Sequence[Array], start: float, end: float, *, may_log: bool) -> AxisScale:
     low, high = min(float(v.min()) for v in values), max(float(v.max()) for v in values)
     if may_log and low > 0 and high >= 10 * low:
-        return Scale(low, high, start, end, log=True)
+        return AxisScale(low, high, start, end, log=True)
     if not high - low > 1e-9 * max(abs(low), abs(high)):  # one value: in the middle
         low, high = low - (abs(low) or 1) / 2, high + (abs(high) or 1) / 2
-    return Scale(low, high, start, end)
+    return AxisScale(low, high, start, end)
 
 
 def _round_up(step: float) -> float:
@@ -144,7 +144,7 @@ def _round_up(step: float) -> float:
     return next(m * power for m in (1.0, 2.0, 5.0, 10.0) if m * power >= step * (1 - 1e-9))
 
 
-def _axes(across: Scale, up: Scale, x: str, y: str) -> list[str]:
+def _axes(across: AxisScale, up: AxisScale, x: str, y: str) -> list[str]:
     bottom, right, middle = HEIGHT - BOTTOM, WIDTH - RIGHT, (TOP + HEIGHT - BOTTOM) // 2
     parts = []
     for tick in across.ticks():
@@ -162,14 +162,14 @@ def _axes(across: Scale, up: Scale, x: str, y: str) -> list[str]:
     return [*parts, f"<text {turned}>{escape(y)}</text>"]
 
 
-def _mark(across: Scale, at: float, words: str) -> str:
+def _mark(across: AxisScale, at: float, words: str) -> str:
     place = float(across(np.array(at)))
     line = f'<path class="mark" d="M{place:.1f} {TOP}V{HEIGHT - BOTTOM}">'
     return f"{line}<title>{escape(words)}</title></path>"
 
 
-def _curve(line: Line, across: Scale, up: Scale, colour: int) -> str:
-    x, y = thinned(across(line.x), up(line.y))
+def _curve(line: Line, across: AxisScale, up: AxisScale, colour: int) -> str:
+    x, y = downsample(across(line.x), up(line.y))
     points = " ".join(f"{a:.1f},{b:.1f}" for a, b in zip(x, y, strict=True))
     dots = "".join(
         f'<circle r="2.2" cx="{a:.1f}" cy="{b:.1f}"/>' for a, b in zip(x, y, strict=True)

@@ -69,7 +69,7 @@ class ScalarFile:
                     writer.write(event.SerializeToString())
 
 
-class Mirror:
+class TensorBoardExporter:
     """Writes the numbers of events as scalars. Feed it events in order of time."""
 
     def __init__(self, folder: Path) -> None:
@@ -123,12 +123,12 @@ class Mirror:
             yield self._steps[name, tag] - 1, [(tag, value)]
 
 
-def mirror_or_none(folder: Path) -> Mirror | None:
+def make_exporter(folder: Path) -> TensorBoardExporter | None:
     """A mirror into the run folder, or None (and a line in the log) where TensorBoard is not."""
     if find_spec("tensorboard") is None:
         log.info("For TensorBoard curves, run: %s", install_command("tensorboard"))
         return None
-    return Mirror(folder)
+    return TensorBoardExporter(folder)
 
 
 def scalars(event: Event) -> Iterator[tuple[str, float]]:

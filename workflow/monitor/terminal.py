@@ -11,10 +11,10 @@ from rich.console import Group, RenderableType
 from rich.table import Table
 from rich.text import Text
 
-from workflow.monitor.curve import Spark
-from workflow.monitor.run_stats import Tally, clean
+from workflow.monitor.curve import Sparkline
+from workflow.monitor.run_stats import RunStats, sanitise
 from workflow.state.journal import Event
-from workflow.state.liveness import Pulse, RunState, read_summary
+from workflow.state.liveness import LivenessMonitor, RunStatus, read_summary
 
 COLOURS = {
     "running": "green",
@@ -31,8 +31,8 @@ class LiveView:
 
     def __init__(self, folder: Path) -> None:
         self._folder = Path(folder)
-        self._pulse = Pulse(folder)
-        self.tally = Tally()
+        self._pulse = LivenessMonitor(folder)
+        self.tally = RunStats()
 
     def feed(self, event: Event) -> str | None:
         """Take in one event; returns a line about it if a user should hear of it at once."""
@@ -42,7 +42,7 @@ class LiveView:
         """Feed many; the lines about those that matter."""
         return [line for line in map(self.feed, events) if line is not None]
 
-    def state(self, now: float) -> RunState:
+    def state(self, now: float) -> RunStatus:
         """What the run is doing at unix time `now`."""
         return self._pulse.state(now)
 
@@ -80,24 +80,27 @@ class LiveView:
         for label, text in self.rows():
             table.add_row(Text(label), Text(text, style=colour if label == "state" else ""))
             if label in curves and len(curves[label].points) > 1:
-                table.add_row(Text(""), Spark(curves[label].points, "cyan"))
+                table.add_row(Text(""), Sparkline(curves[label].points, "cyan"))
         notes = [Text(note, style="dim", overflow="fold") for note in self.tally.notes]
         return Group(table, *notes)
 
     def rows(self) -> Iterator[tuple[str, str]]:
         """The whole view as labels and texts."""
         tally, state = self.tally, self.state(time.time())
-        yield "state", f"{state.state}: {clean(state.why)}" + _lasted(tally.first_t, tally.last_t)
+        yield (
+            "state",
+            f"{state.state}: {sanitise(state.why)}" + _format_duration(tally.first_t, tally.last_t),
+        )
         summary = read_summary(self._folder) if state.over else None
         yield "stream", ("last known: " if state.over else "") + tally.stream_words()
-        yield "frames", tally.frame_words(_whole(summary, "frames_lost"))
+        yield "frames", tally.frame_words(_summary_int(summary, "frames_lost"))
         yield "data", str(tally.bytes)
         if tally.plasma:
             yield "plasma", tally.plasma
         yield "samples", tally.sample_words()
         yield "training", tally.training_words()
-        yield "loss", _curve_words(tally.loss.first, tally.loss.last)
-        yield "held-out loss", _curve_words(tally.held_out.first, tally.held_out.last)
+        yield "loss", _format_curve(tally.loss.first, tally.loss.last)
+        yield "held-out loss", _format_curve(tally.held_out.first, tally.held_out.last)
         yield "forgetting", tally.forgetting_words()
         yield "learners", tally.learner_words("at the end" if state.over else "alive")
         if tally.suspects:
@@ -107,28 +110,28 @@ class LiveView:
         if tally.checkpoint:
             yield "checkpoint", tally.checkpoint
         if summary is not None:
-            yield "summary", _summary_words(summary)
+            yield "summary", _format_summary(summary)
 
 
-def _whole(summary: dict[str, Any] | None, key: str) -> int:
+def _summary_int(summary: dict[str, Any] | None, key: str) -> int:
     value = (summary or {}).get(key)
     return value if isinstance(value, int) else 0
 
 
-def _summary_words(summary: dict[str, Any]) -> str:
+def _format_summary(summary: dict[str, Any]) -> str:
     first, last = summary.get("loss_first"), summary.get("loss_last")
     words = [
         f"held-out loss {_number(first)} untrained -> {_number(last)}",
-        f"{clean(summary.get('training_steps', '?'))} training steps",
-        f"{clean(summary.get('samples', '?'))} samples",
-        f"frames {clean(summary.get('frames_seen', '?'))} of "
-        f"{clean(summary.get('frames_produced', '?'))} seen",
+        f"{sanitise(summary.get('training_steps', '?'))} training steps",
+        f"{sanitise(summary.get('samples', '?'))} samples",
+        f"frames {sanitise(summary.get('frames_seen', '?'))} of "
+        f"{sanitise(summary.get('frames_produced', '?'))} seen",
         "ledger closed" if summary.get("ledger_closed") is True else "ledger NOT closed",
     ]
     return ", ".join(words)
 
 
-def _curve_words(first: float | None, last: float | None) -> str:
+def _format_curve(first: float | None, last: float | None) -> str:
     return "not measured yet" if last is None else f"{_number(first)} -> {_number(last)}"
 
 
@@ -138,5 +141,5 @@ def _number(value: object) -> str:
     return "-"
 
 
-def _lasted(first: float | None, last: float | None) -> str:
+def _format_duration(first: float | None, last: float | None) -> str:
     return "" if first is None or last is None else f", {last - first:.0f} s of events"

@@ -10,7 +10,7 @@ from typing import Any
 
 import numpy as np
 
-from workflow.monitor.run_stats import clean
+from workflow.monitor.run_stats import sanitise
 from workflow.state.journal import number
 from workflow.types import Array
 
@@ -27,7 +27,7 @@ DIVERGING = ((20, 70, 160), (110, 165, 215), (245, 245, 245), (230, 140, 100), (
 Axis = tuple[str, float, float]  # label with its unit, from, to
 
 
-def pictured(name: str, what: str, unit: str, values: Array, *, x: Axis, y: Axis) -> Any:
+def encode_thumbnail(name: str, what: str, unit: str, values: Array, *, x: Axis, y: Axis) -> Any:
     """Fields of an event with a picture of `values` (y, x), the first row at the bottom.
 
     `name` is its place on the page: density, field, truth or model. Every finite value is one of
@@ -50,7 +50,7 @@ def pictured(name: str, what: str, unit: str, values: Array, *, x: Axis, y: Axis
     }
 
 
-def pixels_of(event: Mapping[str, Any]) -> Array | None:
+def decode_thumbnail(event: Mapping[str, Any]) -> Array | None:
     """The values (y, x) of a picture, to a 255th of their range; None if it is none."""
     try:
         rows, columns = (int(n) for n in event["pixels"])
@@ -63,16 +63,16 @@ def pixels_of(event: Mapping[str, Any]) -> Array | None:
         return None
 
 
-def axis_of(said: object) -> Axis:
+def parse_axis(said: object) -> Axis:
     """Label and ends of an axis, whatever an event says."""
     label, low, high = said if isinstance(said, list) and len(said) == 3 else ("", 0.0, 1.0)
     first, last = number(low) or 0.0, number(high) or 0.0
-    return clean(label, 40), first, last if last > first else first + 1.0
+    return sanitise(label, 40), first, last if last > first else first + 1.0
 
 
-def png_of(picture: Mapping[str, Any]) -> bytes:
+def to_png(picture: Mapping[str, Any]) -> bytes:
     """A picture as a PNG file, a pixel for each value, the first row at the bottom."""
-    values = pixels_of(picture)
+    values = decode_thumbnail(picture)
     assert values is not None
     low, high = float(values.min()), float(values.max())
     most = max(-low, high)  # white is zero, where both signs are there
@@ -94,7 +94,7 @@ def png_of(picture: Mapping[str, Any]) -> bytes:
     )
 
 
-def momenta(truth: Array, model: Array, *, window: str, way: str) -> list[Any]:
+def momentum_thumbnails(truth: Array, model: Array, *, window: str, way: str) -> list[Any]:
     """Two pictures with the same axes: where in u_x and u_y particles of a held-out `window` are,
     and where a model has them, in some `way`. Both (..., at least 2) [m c]; a share of all in each
     pixel."""
@@ -109,5 +109,5 @@ def momenta(truth: Array, model: Array, *, window: str, way: str) -> list[Any]:
         )
         share = 100.0 * counts / max(1, len(cloud))
         x, y = ("u_x [m c]", left, right), ("u_y [m c]", bottom, top)
-        made.append(pictured(name, what, "% of them", share, x=x, y=y))
+        made.append(encode_thumbnail(name, what, "% of them", share, x=x, y=y))
     return made

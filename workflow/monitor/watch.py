@@ -14,8 +14,8 @@ from rich.console import Console
 from rich.live import Live
 
 from workflow.monitor.terminal import LiveView
-from workflow.state.journal_reader import Tail, tail
-from workflow.state.liveness import RunState
+from workflow.state.journal_reader import JournalTail, tail
+from workflow.state.liveness import RunStatus
 
 __all__ = ["LiveView", "watch"]
 
@@ -32,7 +32,7 @@ def watch(
     console: Console | None = None,
     refresh_s: float = REFRESH_S,
     line_s: float = LINE_S,
-) -> RunState:
+) -> RunStatus:
     """Show the run in a folder; with `follow` until it is over or the user leaves (Ctrl-C)."""
     console = console or Console()
     view, follower = LiveView(folder), tail(folder)
@@ -49,7 +49,7 @@ def watch(
     return view.state(time.time())
 
 
-def _live(view: LiveView, follower: Tail, console: Console, refresh_s: float) -> None:
+def _live(view: LiveView, follower: JournalTail, console: Console, refresh_s: float) -> None:
     view.take(follower.each())
     with Live(view.render(), console=console, auto_refresh=False) as live:
         while not view.state(time.time()).over:
@@ -60,7 +60,7 @@ def _live(view: LiveView, follower: Tail, console: Console, refresh_s: float) ->
 
 def _lines(
     view: LiveView,
-    follower: Tail,
+    follower: JournalTail,
     console: Console,
     *,
     follow: bool,
@@ -71,20 +71,20 @@ def _lines(
     view.take(follower.each())
     if follow and not view.state(time.time()).over:  # else they come with the whole state below
         for note in view.tally.notes:
-            _say(console, note)
+            _print_line(console, note)
     shown, said_at = "", time.monotonic()
     while follow and not view.state(time.time()).over:
         line = view.one_line()
         if line != shown and (not shown or time.monotonic() - said_at >= line_s):
-            _say(console, line)
+            _print_line(console, line)
             shown, said_at = line, time.monotonic()
         time.sleep(refresh_s)
         for note in view.take(follower.each()):
-            _say(console, note)
+            _print_line(console, note)
     view.take(follower.each())
     for line in view.lines():
-        _say(console, line)
+        _print_line(console, line)
 
 
-def _say(console: Console, line: str) -> None:
+def _print_line(console: Console, line: str) -> None:
     console.print(line, markup=False, highlight=False, soft_wrap=True)

@@ -21,7 +21,7 @@ import numpy as np
 from workflow.monitor import curve, run_stats, terminal
 from workflow.page import charts, plasma, series, state
 from workflow.state import forgetting, ledger, liveness
-from workflow.state.journal_reader import Tail
+from workflow.state.journal_reader import JournalTail
 from workflow.types import Array
 
 log = logging.getLogger(__name__)
@@ -31,32 +31,32 @@ MODULES = (charts, curve, forgetting, ledger, state, plasma, series, run_stats, 
 CLASSES = {
     kind.__name__: kind
     for kind in (
-        charts.About,
-        charts.Album,
-        charts.Bars,
+        charts.ChartInfo,
+        charts.ImageChart,
+        charts.HistogramChart,
         charts.Chart,
-        charts.Lanes,
-        charts.Marks,
-        charts.Means,
+        charts.TimelineChart,
+        charts.EventChart,
+        charts.StepMeans,
         charts.Slope,
         curve.Curve,
         forgetting.ForgettingMatrix,
-        forgetting.Row,
-        ledger.Bytes,
-        state.Picture,
-        plasma.Ages,
-        series.Series,
-        run_stats.Digests,
-        run_stats.Tally,
+        forgetting.ForgettingRow,
+        ledger.ByteCounts,
+        state.PageState,
+        plasma.ReplayAges,
+        series.DownsampledSeries,
+        run_stats.DigestTracker,
+        run_stats.RunStats,
         terminal.LiveView,
-        liveness.Pulse,
-        liveness.Sign,
+        liveness.LivenessMonitor,
+        liveness.HeartbeatRecord,
     )
 }
 SEQUENCES: dict[str, Callable[[list[Any]], Any]] = {"list": list, "tuple": tuple, "set": set}
 
 
-def save(folder: Path, known: state.Picture, tail: Tail) -> None:
+def save(folder: Path, known: state.PageState, tail: JournalTail) -> None:
     """Keep what is known; OSError where that cannot be written."""
     arrays: list[Array] = []
     head = {
@@ -76,7 +76,7 @@ def save(folder: Path, known: state.Picture, tail: Tail) -> None:
         torn.unlink(missing_ok=True)
 
 
-def load(folder: Path, tail: Tail) -> state.Picture | None:
+def load(folder: Path, tail: JournalTail) -> state.PageState | None:
     """What was known, with the tail behind it; None if there is nothing of use."""
     try:
         with (folder / NAME).open("rb") as file:
@@ -85,7 +85,7 @@ def load(folder: Path, tail: Tail) -> state.Picture | None:
                 return None  # of another version of Billow
             arrays = [_array(file, np.dtype(kind), int(n)) for kind, n in head["arrays"]]
         known = _restored(head["known"], arrays, folder)
-        if isinstance(known, state.Picture) and tail.go_on(head["places"]):
+        if isinstance(known, state.PageState) and tail.go_on(head["places"]):
             return known
     except FileNotFoundError:
         return None
@@ -126,7 +126,7 @@ def _plain(value: Any, arrays: list[Array]) -> Any:
         return [kind, *(_plain(item, arrays) for item in value)]
     if CLASSES.get(kind) is not type(value):
         raise TypeError(f"the page's memory has a {type(value)}, which cannot be kept")
-    fields = value.state() if isinstance(value, series.Series) else vars(value)
+    fields = value.state() if isinstance(value, series.DownsampledSeries) else vars(value)
     return [kind, {name: _plain(item, arrays) for name, item in fields.items()}]
 
 
@@ -142,7 +142,7 @@ def _restored(plain: Any, arrays: Sequence[Array], folder: Path) -> Any:
     if kind in CLASSES:
         made = object.__new__(CLASSES[kind])
         fields = {name: _restored(item, arrays, folder) for name, item in rest[0].items()}
-        if isinstance(made, series.Series):
+        if isinstance(made, series.DownsampledSeries):
             made.load_state(fields)
         else:
             vars(made).update(fields)

@@ -13,10 +13,10 @@ from typing import Any, Literal
 
 import numpy as np
 
-from workflow.monitor.csv_files import cell
-from workflow.monitor.run_stats import clean
-from workflow.monitor.thumbnails import pixels_of
-from workflow.page.series import KEPT, Series
+from workflow.monitor.csv_files import format_cell
+from workflow.monitor.run_stats import sanitise
+from workflow.monitor.thumbnails import decode_thumbnail
+from workflow.page.series import KEPT, DownsampledSeries
 from workflow.state.journal import Event, number
 
 CURVES = 16  # in one chart; more cannot be told apart
@@ -35,7 +35,7 @@ UNITS_OF_X = {
 
 
 @dataclass(frozen=True, kw_only=True)
-class About:
+class ChartInfo:
     """What a reader is told of a chart. Its panel stands before the slash of its name."""
 
     name: str
@@ -50,9 +50,9 @@ class About:
 class Chart:
     """Curves that share their axes. `changed` is the count of events when it last did."""
 
-    def __init__(self, about: About) -> None:
+    def __init__(self, about: ChartInfo) -> None:
         self.about = about
-        self.curves: dict[str, Series] = {}
+        self.curves: dict[str, DownsampledSeries] = {}
         self.lines: dict[
             str, tuple[list[float], list[float]]
         ] = {}  # beside the curves, as they are
@@ -73,7 +73,7 @@ class Chart:
                     self.left_out.add(curve)
                 return
             losses = self.about.name.startswith(("learning/", "forgetting/"))
-            self.curves[curve] = Series(KEPT if losses else FEWER)
+            self.curves[curve] = DownsampledSeries(KEPT if losses else FEWER)
         if self.about.x == "iteration" and x <= self.curves[curve].newest:
             return  # of a simulation that computes it once more, after a resume or a restart
         self.curves[curve].add(x, y)
@@ -101,18 +101,20 @@ class Chart:
 
     def table(self, low: float, high: float) -> str:
         """Every point that is kept from x = `low` to `high`, as CSV."""
-        return csv_of(self.about, self.drawn(low, high, width=ALL, mean=1))
+        return to_csv(self.about, self.drawn(low, high, width=ALL, mean=1))
 
 
-def csv_of(about: About, told: Told) -> str:
+def to_csv(about: ChartInfo, told: Told) -> str:
     """What is drawn as lines of text: a curve's name, x and y, or x, y and value of a pixel."""
     text = io.StringIO()
     lines = csv.writer(text)
     if "picture" in told:
         picture = told["picture"]
         (across, left, right), (up, bottom, top) = picture["x"], picture["y"]
-        lines.writerow([about.x, cell(across), cell(up), f"{about.title} [{picture['unit']}]"])
-        values = pixels_of(picture)
+        lines.writerow(
+            [about.x, format_cell(across), format_cell(up), f"{about.title} [{picture['unit']}]"]
+        )
+        values = decode_thumbnail(picture)
         assert values is not None
         rows, columns = values.shape
         for (row, column), value in np.ndenumerate(values):
@@ -123,14 +125,14 @@ def csv_of(about: About, told: Told) -> str:
     lines.writerow(["curve", UNITS_OF_X[about.x], f"{about.title} [{about.unit}]"])
     for curve in told["curves"]:
         points = zip(curve["x"], curve["y"], strict=True)
-        lines.writerows([cell(curve["name"]), x, y] for x, y in points if y is not None)
+        lines.writerows([format_cell(curve["name"]), x, y] for x, y in points if y is not None)
     return text.getvalue()
 
 
-class Lanes(Chart):
+class TimelineChart(Chart):
     """Who was there when: a lane for each, with a bar from its coming to its going."""
 
-    def __init__(self, about: About) -> None:
+    def __init__(self, about: ChartInfo) -> None:
         super().__init__(about)
         self._spans: dict[str, deque[list[float | None]]] = {}
         self.now = 0.0
@@ -170,7 +172,7 @@ class Lanes(Chart):
         }
 
 
-class Marks(Chart):
+class EventChart(Chart):
     """When things happened: a lane for each kind, with a mark for each time."""
 
     def interrupt(self, x: float) -> None:
@@ -183,17 +185,17 @@ class Marks(Chart):
         return {**told, "lanes": list(self.curves), "marks": True}
 
 
-class Bars(Chart):
+class HistogramChart(Chart):
     """Histograms as they are now, in `lines`: a bar for each x."""
 
     def drawn(self, low: float, high: float, *, width: int, mean: int) -> Told:
         return {**super().drawn(low, high, width=width, mean=1), "bars": True}
 
 
-class Album(Chart):
+class ImageChart(Chart):
     """Pictures by x: the newest is shown, or the newest of the time that is zoomed to."""
 
-    def __init__(self, about: About) -> None:
+    def __init__(self, about: ChartInfo) -> None:
         super().__init__(about)
         self._kept: deque[Told] = deque()
 
@@ -228,7 +230,7 @@ class Slope:
         return (y - y0) / (x - x0) if x > x0 else None
 
 
-class Means:
+class StepMeans:
     """Means over the learners of a training step, term by term."""
 
     def __init__(self) -> None:
@@ -257,7 +259,7 @@ def numbers(terms: object) -> dict[str, float]:
     for name, said in terms.items() if isinstance(terms, dict) else ():
         value = said if type(said) is float else number(said)
         if value is not None:
-            found[clean(name, 60)] = value
+            found[sanitise(name, 60)] = value
     return found
 
 

@@ -7,9 +7,9 @@ from dataclasses import replace
 
 import numpy as np
 
-from workflow.monitor.run_stats import clean, rate_of, step_of, whole
-from workflow.monitor.thumbnails import axis_of, pixels_of
-from workflow.page.charts import Album, Chart, Told, numbers
+from workflow.monitor.run_stats import as_int, format_growth_rate, sanitise, step_of
+from workflow.monitor.thumbnails import decode_thumbnail, parse_axis
+from workflow.page.charts import Chart, ImageChart, Told, numbers
 from workflow.state.journal import Event, number
 from workflow.types import Array
 
@@ -19,7 +19,7 @@ WAVES = 8
 Charts = Mapping[str, Chart]
 
 
-def fields(charts: Charts, event: Event) -> Iterator[str]:
+def add_fields(charts: Charts, event: Event) -> Iterator[str]:
     """Energies, waves, and the line of the fitted growth; the names of charts that changed."""
     step = step_of(event)
     if step is None:
@@ -37,33 +37,35 @@ def fields(charts: Charts, event: Event) -> Iterator[str]:
     if isinstance(growth, dict):
         steps, ends = _pair(growth.get("steps")), _pair(growth.get("line_T"))
         if steps and ends:
-            mode = whole(growth.get("mode"))
+            mode = as_int(growth.get("mode"))
             which = f" wave {mode}" if mode is not None and mode > WAVES else ""  # has no curve
-            charts["physics/waves"].lines = {f"fitted{which}: {rate_of(growth)}": (steps, ends)}
+            charts["physics/waves"].lines = {
+                f"fitted{which}: {format_growth_rate(growth)}": (steps, ends)
+            }
 
 
-def picture(charts: Charts, event: Event) -> Iterator[str]:
+def add_image(charts: Charts, event: Event) -> Iterator[str]:
     """One more picture for its album."""
     chart, step = charts.get(f"physics/{event.get('name')}"), step_of(event)
-    pixels = pixels_of(event)
-    if isinstance(chart, Album) and step is not None and pixels is not None:
-        told: Told = {name: clean(event.get(name) or "", 80) for name in ("what", "unit")}
-        axes = {axis: list(axis_of(event.get(axis))) for axis in "xy"}
+    pixels = decode_thumbnail(event)
+    if isinstance(chart, ImageChart) and step is not None and pixels is not None:
+        told: Told = {name: sanitise(event.get(name) or "", 80) for name in ("what", "unit")}
+        axes = {axis: list(parse_axis(event.get(axis))) for axis in "xy"}
         ends = {"low": float(pixels.min()), "high": float(pixels.max())}
         plain = {"pixels": list(pixels.shape), "base64": event["base64"]}
         chart.put(step, {**told, **axes, **ends, **plain})
         yield chart.about.name
 
 
-def missing(charts: Charts, event: Event) -> Iterator[str]:
+def note_missing(charts: Charts, event: Event) -> Iterator[str]:
     """Why something cannot be shown stands in its place."""
     chart = charts.get(f"physics/{event.get('value')}")
     if chart is not None:
-        chart.about = replace(chart.about, nothing=f"Not shown: {clean(event.get('why', '?'))}.")
+        chart.about = replace(chart.about, nothing=f"Not shown: {sanitise(event.get('why', '?'))}.")
         yield chart.about.name
 
 
-class Ages:
+class ReplayAges:
     """Of how many samples from which time of the simulation replay consists, over all parts."""
 
     def __init__(self) -> None:
@@ -75,13 +77,13 @@ class Ages:
         self._first = iteration if self._first is None else min(self._first, iteration)
 
     def take(self, charts: Charts, event: Event, t: float) -> Iterator[str]:
-        part, width = whole(event.get("part")), whole(event.get("width"))
+        part, width = as_int(event.get("part")), as_int(event.get("width"))
         if part is None or width is None or width < 1 or len(self._parts) > 1000:
             return
         self._parts[part] = (
             width,
             {
-                buffer: [max(0, whole(n) or 0) for n in counts][:256]
+                buffer: [max(0, as_int(n) or 0) for n in counts][:256]
                 for buffer in ("now", "reservoir")
                 if isinstance(counts := event.get(buffer), list)
             },

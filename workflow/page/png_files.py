@@ -9,10 +9,10 @@ from pathlib import Path
 from typing import Any
 
 from workflow.errors import ConfigError
-from workflow.monitor.thumbnails import pixels_of
+from workflow.monitor.thumbnails import decode_thumbnail
 from workflow.page.charts import UNITS_OF_X, WIDEST, Chart, Told
-from workflow.page.state import Picture
-from workflow.state.journal_reader import events_of
+from workflow.page.state import PageState
+from workflow.state.journal_reader import iter_events
 from workflow.utils.install import install_command
 
 COLOURS = ("#0067b0", "#c24e00", "#00835c", "#a8408a", "#7a6a00", "#2f8fc4", "#6b4fc8", "#5b6472")
@@ -22,8 +22,8 @@ def write_png(folder: Path, out: Path) -> list[Path]:
     """A file for each chart of the page that has anything; they are light, whatever the screen."""
     if importlib.util.find_spec("matplotlib") is None:
         raise ConfigError(f"--png: matplotlib is not installed. Run: {install_command('plot')}")
-    known = Picture(folder)
-    for event in events_of(folder):
+    known = PageState(folder)
+    for event in iter_events(folder):
         known.take(event)
     out.mkdir(parents=True, exist_ok=True)
     return [
@@ -82,7 +82,7 @@ def _curves(axes: Any, told: Told) -> None:
 
 
 def _picture(figure: Any, axes: Any, picture: Told) -> None:
-    values = pixels_of(picture)
+    values = decode_thumbnail(picture)
     assert values is not None
     (across, left, right), (up, bottom, top) = picture["x"], picture["y"]
     both = picture["low"] < 0 < picture["high"]

@@ -13,12 +13,12 @@ from contextlib import suppress
 from itertools import islice
 from pathlib import Path
 
-from workflow.monitor.csv_files import cell
+from workflow.monitor.csv_files import format_cell
 from workflow.page import cache
 from workflow.page.charts import WIDEST, Told
-from workflow.page.state import Picture
+from workflow.page.state import PageState
 from workflow.state.journal import RESUME
-from workflow.state.journal_reader import sampled, tail
+from workflow.state.journal_reader import sample_events, tail
 
 log = logging.getLogger(__name__)
 
@@ -32,7 +32,7 @@ IDLE_S = 30.0  # without a question nothing is read
 Query = Mapping[str, str]
 
 
-class Reader:
+class PageReader:
     """Follows the journal of a run while somebody asks, and answers from what it has read.
 
     One that `keeps_up` also reads what has become long while nobody asks, and keeps it.
@@ -52,10 +52,10 @@ class Reader:
 
     def _begin(self) -> None:
         """Know nothing yet. Browsers begin anew, too, when `life` is another."""
-        self._picture, self._tail = Picture(self._folder), tail(self._folder)
+        self._picture, self._tail = PageState(self._folder), tail(self._folder)
         self._life = time.time()
         self._first = True  # the journal was not read to its end yet
-        self._look: Picture | None = None  # made of a part of it meanwhile
+        self._look: PageState | None = None  # made of a part of it meanwhile
 
     def start(self) -> None:
         self._thread = threading.Thread(target=self._follow, name="journal", daemon=True)
@@ -66,7 +66,7 @@ class Reader:
         self._asked.set()
 
     def news(self, query: Query) -> Told:
-        """See `Picture.news`; `reading` while there is more in the journal than is shown."""
+        """See `PageState.news`; `reading` while there is more in the journal than is shown."""
         since = int(_number(query, "since", 0))
         self._ask()
         with self._lock:
@@ -77,7 +77,7 @@ class Reader:
             told = {"reading": self._first, "life": self._life}
             return {**news, **told, "progress": progress if self._first else ""}
 
-    def _first_look(self, look: Picture) -> Told:
+    def _first_look(self, look: PageState) -> Told:
         """Curves from here and there in a long journal; nothing that would have to be counted."""
         size = self._tail.size() + self._tail.unread()
         done = min(99, 100 * self._picture.events * BYTES_OF_EVENT // max(1, size))
@@ -157,8 +157,8 @@ class Reader:
 
     def _glance(self) -> None:
         """So that there is something to see while all is read."""
-        look = Picture(self._folder)
-        for event in sampled(self._folder):
+        look = PageState(self._folder)
+        for event in sample_events(self._folder):
             look.take(event)
         with self._lock:
             self._look = look
@@ -188,12 +188,12 @@ class Reader:
             self._first, self._look = False, None
 
 
-class Together:
+class RunComparison:
     """A run, and beside its losses those of other runs."""
 
     def __init__(self, folder: Path, others: Sequence[Path], *, keeps_up: bool = False) -> None:
-        self._run = Reader(folder, keeps_up=keeps_up)
-        self._others = {str(path): Reader(path) for path in others}
+        self._run = PageReader(folder, keeps_up=keeps_up)
+        self._others = {str(path): PageReader(path) for path in others}
 
     @property
     def asked_at(self) -> float | None:
@@ -209,7 +209,7 @@ class Together:
             reader.stop()
 
     def finish(self) -> None:
-        """The run is over: see `Reader.finish`."""
+        """The run is over: see `PageReader.finish`."""
         self._run.finish()
 
     def news(self, query: Query) -> Told:
@@ -229,7 +229,9 @@ class Together:
         for run, other in self._others.items() if _is_loss(query["name"]) else ():
             with suppress(KeyError):  # its loss has no such term
                 _, *rows = csv.reader(other.table(query).splitlines())
-                csv.writer(text).writerows([cell(f"{run}: {row[0]}"), *row[1:]] for row in rows)
+                csv.writer(text).writerows(
+                    [format_cell(f"{run}: {row[0]}"), *row[1:]] for row in rows
+                )
         return text.getvalue()
 
     def chart(self, query: Query) -> Told:

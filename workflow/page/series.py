@@ -18,7 +18,7 @@ Points = tuple[list[float], list[float]]
 KEPT = 2**22  # points, 64 MiB
 
 
-class Series:
+class DownsampledSeries:
     """y over x; x never goes back. Numbers that are not finite are counted, not kept.
 
     Past `kept` points, a power of two, the lowest and the highest of every four stay: memory stays

@@ -26,8 +26,8 @@ from typing import Any
 from urllib.parse import parse_qs, urlsplit
 
 from workflow.errors import ConfigError
-from workflow.monitor.prometheus import CONTENT_TYPE, Endpoint
-from workflow.page.reader import Together
+from workflow.monitor.prometheus import CONTENT_TYPE, MetricsEndpoint
+from workflow.page.reader import RunComparison
 from workflow.state.journal import encode
 
 log = logging.getLogger(__name__)
@@ -62,7 +62,7 @@ def read_assets() -> dict[str, tuple[bytes, str]]:
         raise ConfigError(f"A file of the page cannot be read: {e}. Reinstall Billow.") from e
 
 
-class Server(ThreadingHTTPServer):
+class PageServer(ThreadingHTTPServer):
     """Serves the page of a run on a socket that listens already; with the losses of `others`."""
 
     daemon_threads = True
@@ -77,12 +77,12 @@ class Server(ThreadingHTTPServer):
         keeps_up: bool = False,
     ) -> None:
         self.files = read_assets()
-        super().__init__(listening.getsockname()[:2], Answer, bind_and_activate=False)
+        super().__init__(listening.getsockname()[:2], RequestHandler, bind_and_activate=False)
         self.socket.close()
         self.socket, self.token = listening, token
-        self.reader = Together(folder, others, keeps_up=keeps_up)
+        self.reader = RunComparison(folder, others, keeps_up=keeps_up)
         self.reader.start()
-        self.metrics = Endpoint(folder)
+        self.metrics = MetricsEndpoint(folder)
 
     def server_close(self) -> None:
         self.reader.stop()
@@ -92,10 +92,10 @@ class Server(ThreadingHTTPServer):
         log.debug("a browser went away: %r", sys.exception())
 
 
-class Answer(BaseHTTPRequestHandler):
+class RequestHandler(BaseHTTPRequestHandler):
     """One browser's connection."""
 
-    server: Server
+    server: PageServer
     protocol_version = "HTTP/1.1"
     server_version, sys_version = "billow", ""
     timeout = 60.0

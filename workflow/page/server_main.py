@@ -17,8 +17,8 @@ import threading
 import time
 from pathlib import Path
 
-from workflow.page.reader import Reader
-from workflow.page.server import HERE, Server, listen, read_assets
+from workflow.page.reader import PageReader
+from workflow.page.server import HERE, PageServer, listen, read_assets
 from workflow.utils.processes import PYTHON, python_environment
 
 log = logging.getLogger(__name__)
@@ -62,7 +62,7 @@ def _report_exit(process: subprocess.Popen[bytes], folder: Path) -> None:
     )
 
 
-def keep_up(folder: Path) -> None:
+def start_cache_updater(folder: Path) -> None:
     """For a run with a long journal: if it has no page, somebody still reads it for one."""
     if not (folder / URL).exists():
         try:
@@ -87,9 +87,9 @@ def _process(folder: Path, listening: int) -> subprocess.Popen[bytes]:
 
 def serve(listening: socket.socket, folder: Path, run: int) -> None:
     """Serve until process `run`, our parent, is gone and nobody looks any more."""
-    with Server(listening, folder, keeps_up=True) as server:
+    with PageServer(listening, folder, keeps_up=True) as server:
         threading.Thread(target=server.serve_forever, daemon=True).start()
-        while os.getppid() == run or _looked_at(server):
+        while os.getppid() == run or _has_viewers(server):
             time.sleep(1.0)
         server.shutdown()
         server.reader.finish()
@@ -98,16 +98,16 @@ def serve(listening: socket.socket, folder: Path, run: int) -> None:
         url.unlink()  # a resumed run may have another page by now
 
 
-def read_along(folder: Path, run: int) -> None:
+def update_cache(folder: Path, run: int) -> None:
     """Keep what a page would know until process `run` is gone."""
-    reader = Reader(folder, keeps_up=True)
+    reader = PageReader(folder, keeps_up=True)
     reader.start()
     while os.getppid() == run:
         time.sleep(1.0)
     reader.finish()
 
 
-def _looked_at(server: Server) -> bool:
+def _has_viewers(server: PageServer) -> bool:
     asked = server.reader.asked_at
     return asked is not None and time.monotonic() - asked < LOOKED_S
 
@@ -116,6 +116,6 @@ if __name__ == "__main__":
     os.nice(15)
     number, place, parent = int(sys.argv[1]), Path(sys.argv[2]), int(sys.argv[3])
     if number == NO_PAGE:
-        read_along(place, parent)
+        update_cache(place, parent)
     else:
         serve(socket.socket(fileno=number), place, parent)

@@ -8,23 +8,23 @@ from itertools import islice
 from pathlib import Path
 from typing import Any
 
-from workflow.monitor.run_stats import clean, step_of, whole
+from workflow.monitor.run_stats import as_int, sanitise, step_of
 from workflow.monitor.terminal import LiveView
 from workflow.page import plasma
 from workflow.page.charts import (
-    Album,
-    Bars,
     Chart,
-    Lanes,
-    Marks,
-    Means,
+    EventChart,
+    HistogramChart,
+    ImageChart,
     Slope,
+    StepMeans,
+    TimelineChart,
     Told,
     degrees,
     losses,
     numbers,
 )
-from workflow.page.labels import ABOUT, MEANINGS, kind, loss_about
+from workflow.page.labels import ABOUT, MEANINGS, event_lane, loss_chart_info
 from workflow.state.journal import Event, number
 from workflow.state.liveness import read_summary
 
@@ -33,9 +33,13 @@ NOTES = 300  # of what happened, the newest
 REASONS = 50  # for which data did not get into training
 UNREAD = 100_000  # iterations that the simulation is ahead, at most
 SPECIAL: dict[str, type[Chart]] = {
-    "learners/members": Lanes, "events/times": Marks, "replay/ages": Bars,
-    **dict.fromkeys(("physics/density", "physics/field", "physics/truth", "physics/model"), Album),
-}  # fmt: skip
+    "learners/members": TimelineChart,
+    "events/times": EventChart,
+    "replay/ages": HistogramChart,
+    **dict.fromkeys(
+        ("physics/density", "physics/field", "physics/truth", "physics/model"), ImageChart
+    ),
+}
 ENDS = {  # of a box, in the ledger of summary.json
     "trained": "learnt from",
     "held_out": "held out for tests",
@@ -47,7 +51,7 @@ ENDS = {  # of a box, in the ledger of summary.json
 }
 
 
-class Picture:
+class PageState:
     """Feed it events in order of time; it never raises on their contents."""
 
     def __init__(self, folder: Path) -> None:
@@ -64,8 +68,8 @@ class Picture:
         self._unread: deque[int] = deque(maxlen=UNREAD)
         self._epoch: int | None = None  # of the simulation
         self._newest = -1  # iteration that came of it
-        self._means = Means()
-        self._ages = plasma.Ages()
+        self._means = StepMeans()
+        self._ages = plasma.ReplayAges()
         self._fill: dict[str, dict[int, float]] = {"reservoir": {}, "now-buffer": {}}
         self._slopes: dict[str, Slope] = {}
         self._busy_s: Counter[str] = Counter()
@@ -99,7 +103,7 @@ class Picture:
         elif name.endswith("/join") and who in self._gone:
             self._gone.remove(who)
             return "restarts"
-        return kind(name)
+        return event_lane(name)
 
     def news(self, since: int, now: float) -> Told:
         """The state of the run at unix time `now`, and what happened after event `since`."""
@@ -115,7 +119,7 @@ class Picture:
             "folder": str(self.folder),
             "times": [tally.first_t, now if tally.first_t and not state.over else tally.last_t],
             "state": state.state,
-            "why": clean(state.why),
+            "why": sanitise(state.why),
             "over": state.over,
             "words": words,
             "ledger": self._settled(summary) if summary else self._under_way(),
@@ -145,7 +149,7 @@ class Picture:
     def _settled(summary: dict[str, Any]) -> Told:
         """The ledger of a run that is over."""
         ledger = summary.get("ledger")
-        counts = {name: whole(count) or 0 for name, count in numbers(ledger).items()}
+        counts = {name: as_int(count) or 0 for name, count in numbers(ledger).items()}
         parts = [(words, counts.get(name, 0)) for name, words in ENDS.items()]
         closed = summary.get("ledger_closed") is True
         return {"made": counts.get("produced", 0), "parts": parts, "closed": closed}
@@ -156,7 +160,7 @@ class Picture:
         if not matrix.rows:
             return []
         now = matrix.rows[-1].losses
-        return [[clean(w, 60), matrix.learnt(w), now[w]] for w in matrix.windows if w in now]
+        return [[sanitise(w, 60), matrix.learnt(w), now[w]] for w in matrix.windows if w in now]
 
     # ------------------------------------------------------------ events
 
@@ -169,7 +173,7 @@ class Picture:
         return self._slopes.setdefault(curve, Slope()).at(x, y)
 
     def _run_start(self, event: Event, t: float) -> None:
-        self.name = clean(event.get("name") or self.name, 100)
+        self.name = sanitise(event.get("name") or self.name, 100)
         self._lanes.all_go(self._lanes.now)  # with the last sign of an earlier life of this run
         self._slopes.clear()
         for chart in self.charts.values():
@@ -194,7 +198,7 @@ class Picture:
 
     def _producer_starts(self, event: Event, t: float) -> None:
         self._unread.clear()
-        epoch = whole(event.get("epoch"))
+        epoch = as_int(event.get("epoch"))
         if epoch != self._epoch:  # else a resumed run, which has learnt from the first of these
             self._epoch, self._newest = epoch, -1
 
@@ -204,7 +208,7 @@ class Picture:
         self._newest = self._newest if step is None else step
         self._add("stream/rate", "received", t, self._slope("received", t, self._received))
         if event.get("held_out") is True:
-            self._held_out += int(_sane(boxes))
+            self._held_out += int(_number_or_zero(boxes))
         if step is not None and self._unread:
             while self._unread and self._unread[0] <= step:
                 self._unread.popleft()
@@ -212,16 +216,18 @@ class Picture:
 
     def _not_used(self, event: Event, t: float) -> None:
         what = {"frame/dropped": "set aside", "frame/lost": "lost"}.get(event["event"], "went by")
-        why = clean(event.get("why") or "no reason given").partition(":")[0]
-        reason = (what, clean(event.get("by") or event["source"], 40), why)
+        why = sanitise(event.get("why") or "no reason given").partition(":")[0]
+        reason = (what, sanitise(event.get("by") or event["source"], 40), why)
         full = len(self._reasons) >= REASONS and reason not in self._reasons
         count = number(event.get("value", 1))
-        self._reasons[(what, "others", "other reasons") if full else reason] += int(_sane(count))
+        self._reasons[(what, "others", "other reasons") if full else reason] += int(
+            _number_or_zero(count)
+        )
 
     def _filled(self, event: Event, t: float) -> None:
-        part = int(_sane(number(event.get("part"))))
+        part = int(_number_or_zero(number(event.get("part"))))
         for curve, value in (("reservoir", event.get("value")), ("now-buffer", event.get("now"))):
-            self._fill[curve][part] = _sane(number(value))
+            self._fill[curve][part] = _number_or_zero(number(value))
             self._add("replay/fill", curve, t, sum(self._fill[curve].values()))
 
     def _came(self, event: Event, t: float) -> None:
@@ -244,9 +250,9 @@ class Picture:
             self._close_step()
         self._means.step = step
         self._means.add(losses(event))
-        busy, who = number(event.get("busy_s")), clean(event.get("learner") or "?", 40)
+        busy, who = number(event.get("busy_s")), sanitise(event.get("learner") or "?", 40)
         if busy is not None:
-            self._busy_s[who] += _sane(busy)  # type: ignore[assignment]
+            self._busy_s[who] += _number_or_zero(busy)  # type: ignore[assignment]
             busy = _percent(self._slope(f"busy {who}", t, self._busy_s[who]))
             self._add("learners/wait", who, t, None if busy is None else 100.0 - busy)
 
@@ -258,7 +264,7 @@ class Picture:
     def _add_loss(self, term: str, curve: str, step: float, value: float) -> None:
         name = f"learning/{term}"
         if name not in self.charts and len(self.charts) < CHARTS:
-            self.charts[name] = Chart(loss_about(term))
+            self.charts[name] = Chart(loss_chart_info(term))
         if name in self.charts:
             self._add(name, curve, step, value)
 
@@ -276,17 +282,17 @@ class Picture:
             self._add("forgetting/windows", window, step or 0, loss)
 
     @property
-    def _lanes(self) -> Lanes:
+    def _lanes(self) -> TimelineChart:
         lanes = self.charts["learners/members"]
-        assert isinstance(lanes, Lanes)
+        assert isinstance(lanes, TimelineChart)
         return lanes
 
     def _comes(self, event: Event, t: float) -> None:
-        self._lanes.come(clean(event.get("learner") or "?", 40), t)
+        self._lanes.come(sanitise(event.get("learner") or "?", 40), t)
         self._alive(event, t)
 
     def _goes(self, event: Event, t: float) -> None:
-        self._lanes.go(clean(event.get("learner") or "?", 40), t)
+        self._lanes.go(sanitise(event.get("learner") or "?", 40), t)
         self._alive(event, t)
 
     def _updated(self, event: Event, t: float) -> None:
@@ -309,7 +315,7 @@ class Picture:
         self._add("events/times", "verdicts", t, 0.0)
         faults = event.get("faults")
         for who, why in faults.items() if isinstance(faults, dict) else ():
-            fault = (clean(who, 40), clean(why))
+            fault = (sanitise(who, 40), sanitise(why))
             if fault in self._faults or len(self._faults) < REASONS:
                 self._faults[fault] += 1
 
@@ -318,40 +324,40 @@ def _percent(share: float | None) -> float | None:
     return None if share is None else min(100.0, 100.0 * share)
 
 
-def _sane(value: float | None) -> float:
+def _number_or_zero(value: float | None) -> float:
     """A number that can be summed up; 0 for none."""
     return value if value is not None and abs(value) < 2**53 else 0.0
 
 
 def _of_plasma(
     take: Callable[[plasma.Charts, Event], Iterable[str]],
-) -> Callable[[Picture, Event, float], None]:
+) -> Callable[[PageState, Event, float], None]:
     """An event that only charts of the plasma are of."""
     return lambda picture, event, t: picture._changed(take(picture.charts, event))
 
 
-_TAKE: dict[str, Callable[[Picture, Event, float], None]] = {
-    "run/start": Picture._run_start,
-    "run/heartbeat": Picture._alive,
-    "run/end": Picture._alive,
-    "producer/start": Picture._producer_starts,
-    "producer/iteration": Picture._produced,
-    "stream/iteration": Picture._arrived,
-    "stream/gap": Picture._not_used,
-    "frame/dropped": Picture._not_used,
-    "frame/lost": Picture._not_used,
-    "replay/fill": Picture._filled,
-    "replay/ages": Picture._aged,
-    "physics/fields": _of_plasma(plasma.fields),
-    "physics/picture": _of_plasma(plasma.picture),
-    "learner/picture": _of_plasma(plasma.picture),
-    "physics/missing": _of_plasma(plasma.missing),
-    "sample/insert": Picture._came,
-    "learner/loss": Picture._loss,
-    "learner/heldout_loss": Picture._held_out_loss,
-    "forgetting/loss": Picture._windows,
-    "learner/join": Picture._comes,
-    "learner/lost": Picture._goes,
-    "reduce/update": Picture._updated,
-    "vote/fault": Picture._voted,
+_TAKE: dict[str, Callable[[PageState, Event, float], None]] = {
+    "run/start": PageState._run_start,
+    "run/heartbeat": PageState._alive,
+    "run/end": PageState._alive,
+    "producer/start": PageState._producer_starts,
+    "producer/iteration": PageState._produced,
+    "stream/iteration": PageState._arrived,
+    "stream/gap": PageState._not_used,
+    "frame/dropped": PageState._not_used,
+    "frame/lost": PageState._not_used,
+    "replay/fill": PageState._filled,
+    "replay/ages": PageState._aged,
+    "physics/fields": _of_plasma(plasma.add_fields),
+    "physics/picture": _of_plasma(plasma.add_image),
+    "learner/picture": _of_plasma(plasma.add_image),
+    "physics/missing": _of_plasma(plasma.note_missing),
+    "sample/insert": PageState._came,
+    "learner/loss": PageState._loss,
+    "learner/heldout_loss": PageState._held_out_loss,
+    "forgetting/loss": PageState._windows,
+    "learner/join": PageState._comes,
+    "learner/lost": PageState._goes,
+    "reduce/update": PageState._updated,
+    "vote/fault": PageState._voted,
 }

@@ -1,6 +1,6 @@
 """The driver's inbox: calls under way, and what to do with what each of them gives.
 
-And `Driver`: what every part of the driver works with.
+And `DriverContext`: what every part of the driver works with.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from workflow.errors import BillowError, NodeLost
-from workflow.runtime.executor import Call, Handle, Host
+from workflow.runtime.executor import ActorFuture, ActorHandle, Executor
 from workflow.state.journal import Journal
 from workflow.state.ledger import Ledger
 
@@ -23,15 +23,17 @@ Take = Callable[[Any], None]
 Fail = Callable[[BillowError], None]
 
 
-class Inbox:
+class Dispatcher:
     """Dispatches answers. A call without a `failed` handler lets its error end the run."""
 
-    def __init__(self, host: Host) -> None:
+    def __init__(self, host: Executor) -> None:
         self._host = host
-        self._waiting: dict[Call, tuple[Take, Fail]] = {}
-        self._due: dict[Call, tuple[float, float]] = {}  # time.monotonic(), seconds allowed
+        self._waiting: dict[ActorFuture, tuple[Take, Fail]] = {}
+        self._due: dict[ActorFuture, tuple[float, float]] = {}  # time.monotonic(), seconds allowed
 
-    def expect(self, call: Call, take: Take, failed: Fail, within_s: float = math.inf) -> Call:
+    def expect(
+        self, call: ActorFuture, take: Take, failed: Fail, within_s: float = math.inf
+    ) -> ActorFuture:
         """Wait for a call: `take` gets its receipt, `failed` one of our errors (NodeLost, ...).
 
         A node that does not answer within the time (it is frozen) is taken down: NodeLost.
@@ -41,7 +43,7 @@ class Inbox:
             self._due[call] = (time.monotonic() + within_s, within_s)
         return call
 
-    def forget(self, call: Call | None) -> None:
+    def forget(self, call: ActorFuture | None) -> None:
         """What it gives is of no interest any more."""
         if call is not None:
             self._waiting.pop(call, None)
@@ -50,11 +52,11 @@ class Inbox:
     def __len__(self) -> int:
         return len(self._waiting)
 
-    def __contains__(self, call: Call | None) -> bool:
+    def __contains__(self, call: ActorFuture | None) -> bool:
         """Whether it has yet to be answered."""
         return call in self._waiting
 
-    def waits_for(self, nodes: Collection[Handle]) -> bool:
+    def waits_for(self, nodes: Collection[ActorHandle]) -> bool:
         """Whether one of these nodes has yet to answer."""
         return any(call.node in nodes for call in self._waiting)
 
@@ -67,7 +69,7 @@ class Inbox:
         self._answer(self._host.wait(list(self._waiting), timeout_s))
         self._take_down_the_frozen()
 
-    def _answer(self, there: Sequence[Call]) -> None:
+    def _answer(self, there: Sequence[ActorFuture]) -> None:
         for call in there:
             handlers = self._waiting.pop(call, None)
             self._due.pop(call, None)
@@ -93,7 +95,7 @@ class Inbox:
 
 
 @dataclass
-class Restarts:
+class RestartBudget:
     """How often nodes of a run were replaced; past the limit the run cannot go on."""
 
     limit: int
@@ -116,18 +118,18 @@ class Restarts:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Driver:
+class DriverContext:
     """What intake, feed, team and training share."""
 
-    host: Host
-    inbox: Inbox
+    host: Executor
+    inbox: Dispatcher
     ledger: Ledger
     journal: Journal
-    restarts: Restarts
+    restarts: RestartBudget
     patience_s: float  # for an answer or a quorum; a shard or reducer silent so long is frozen
 
 
-def if_dead(lose: Fail) -> Fail:
+def on_actor_lost(lose: Fail) -> Fail:
     """A `failed` handler for what any node can do: one that cannot ends the run, unless it died."""
 
     def failed(error: BillowError) -> None:

@@ -21,7 +21,7 @@ from workflow.errors import BillowError, NodeLost, PayloadLost
 
 
 @dataclass(eq=False, kw_only=True)
-class Handle:
+class ActorHandle:
     """A node that was started. `engine` is what its host needs to reach it."""
 
     name: str
@@ -32,10 +32,10 @@ class Handle:
 
 
 @dataclass(eq=False, kw_only=True)
-class Call:
+class ActorFuture:
     """A call under way or done."""
 
-    node: Handle
+    node: ActorHandle
     method: str
     receipt: Any = field(repr=False)
     payloads: tuple[Any, ...] = field(repr=False)
@@ -43,18 +43,18 @@ class Call:
 
 
 @dataclass(frozen=True)
-class Many:
+class RefList:
     """A list argument whose items are payloads."""
 
     items: Sequence[Any]
 
 
 @dataclass(frozen=True)
-class Joined(Many):
+class ConcatRefs(RefList):
     """One list argument, joined from payloads that are lists."""
 
 
-def arrange(arguments: Sequence[Any], spans: Sequence[tuple[int, bool] | None]) -> list[Any]:
+def unflatten(arguments: Sequence[Any], spans: Sequence[tuple[int, bool] | None]) -> list[Any]:
     """Arguments from flat ones; a span is (how many make one list, whether they are joined)."""
     items = iter(arguments)
     arranged: list[Any] = []
@@ -69,12 +69,12 @@ def arrange(arguments: Sequence[Any], spans: Sequence[tuple[int, bool] | None]) 
 
 
 def flatten(arguments: Sequence[Any]) -> tuple[list[Any], list[tuple[int, bool] | None]]:
-    """The inverse of `arrange`: payloads of list arguments beside the plain arguments."""
+    """The inverse of `unflatten`: payloads of list arguments beside the plain arguments."""
     flat: list[Any] = []
     spans: list[tuple[int, bool] | None] = []
     for argument in arguments:
-        if isinstance(argument, Many):
-            spans.append((len(argument.items), isinstance(argument, Joined)))
+        if isinstance(argument, RefList):
+            spans.append((len(argument.items), isinstance(argument, ConcatRefs)))
             flat.extend(argument.items)
         else:
             spans.append(None)
@@ -82,28 +82,35 @@ def flatten(arguments: Sequence[Any]) -> tuple[list[Any], list[tuple[int, bool] 
     return flat, spans
 
 
-def process_facts() -> dict[str, Any]:
+def process_info() -> dict[str, Any]:
     """Of this process: pid, host and peak memory."""
     peak_kib = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
     return {"pid": os.getpid(), "host": socket.gethostname(), "peak_bytes": peak_kib * 1024}
 
 
-class Host(Protocol):
+class Executor(Protocol):
     """Starts nodes and carries calls to them."""
 
     def start(
         self, name: str, kind: str, factory: Callable[..., Any], arguments: Mapping[str, Any]
-    ) -> tuple[Handle, Call]:
+    ) -> tuple[ActorHandle, ActorFuture]:
         """A node, made where it runs; the call gives its {"pid", "host"} once it is there."""
         ...
 
     def call(
-        self, node: Handle, method: str, *arguments: Any, payloads: int = 0, wait_s: float = 0.0
-    ) -> Call:
+        self,
+        node: ActorHandle,
+        method: str,
+        *arguments: Any,
+        payloads: int = 0,
+        wait_s: float = 0.0,
+    ) -> ActorFuture:
         """Call a method. With `wait_s`, repeat it for so long while it returns None."""
         ...
 
-    def gather(self, node: Handle, method: str, *, most: int, payloads: int, wait_s: float) -> Call:
+    def gather(
+        self, node: ActorHandle, method: str, *, most: int, payloads: int, wait_s: float
+    ) -> ActorFuture:
         """Call a method again and again while it gives something, up to `most` times in a row.
 
         The receipt is the list of all receipts, or None after `wait_s` without any; `payloads` has
@@ -111,15 +118,15 @@ class Host(Protocol):
         """
         ...
 
-    def about(self, node: Handle) -> Call:
+    def about(self, node: ActorHandle) -> ActorFuture:
         """Facts of the node's process: pid, host, peak_bytes of memory."""
         ...
 
-    def wait(self, calls: Sequence[Call], timeout_s: float) -> list[Call]:
+    def wait(self, calls: Sequence[ActorFuture], timeout_s: float) -> list[ActorFuture]:
         """Those of the calls that are done, in the given order; all are waited for together."""
         ...
 
-    def result(self, call: Call) -> Any:
+    def result(self, call: ActorFuture) -> Any:
         """The receipt of a call that is done; NodeLost if the node died, else what it raised."""
         ...
 
@@ -131,62 +138,71 @@ class Host(Protocol):
         """Make a payload of a value of the caller's."""
         ...
 
-    def kill(self, node: Handle) -> None:
+    def kill(self, node: ActorHandle) -> None:
         """Take a node down at once."""
         ...
 
     def close(self) -> None: ...
 
 
-class InlineHost:
+class InlineExecutor:
     """All nodes in the caller's thread; a call is done when it returns. Seeded runs repeat."""
 
     def __init__(self) -> None:
-        self._dead: set[Handle] = set()
+        self._dead: set[ActorHandle] = set()
 
     def start(
         self, name: str, kind: str, factory: Callable[..., Any], arguments: Mapping[str, Any]
-    ) -> tuple[Handle, Call]:
-        node = Handle(name=name, kind=kind, engine=factory(**arguments))
+    ) -> tuple[ActorHandle, ActorFuture]:
+        node = ActorHandle(name=name, kind=kind, engine=factory(**arguments))
         return node, self.about(node)
 
-    def about(self, node: Handle) -> Call:
-        return Call(node=node, method="start", receipt=process_facts() | {"pid": None}, payloads=())
+    def about(self, node: ActorHandle) -> ActorFuture:
+        return ActorFuture(
+            node=node, method="start", receipt=process_info() | {"pid": None}, payloads=()
+        )
 
     def call(
-        self, node: Handle, method: str, *arguments: Any, payloads: int = 0, wait_s: float = 0.0
-    ) -> Call:
+        self,
+        node: ActorHandle,
+        method: str,
+        *arguments: Any,
+        payloads: int = 0,
+        wait_s: float = 0.0,
+    ) -> ActorFuture:
         if node in self._dead:
             lost = _Raised(NodeLost(f"{node.name}: taken down"))
-            return Call(node=node, method=method, receipt=lost, payloads=(lost,) * payloads)
+            return ActorFuture(node=node, method=method, receipt=lost, payloads=(lost,) * payloads)
         flat, spans = flatten(arguments)
         try:
-            plain = arrange([self.fetch(a) for a in flat], spans)
+            plain = unflatten([self.fetch(a) for a in flat], spans)
             returned = getattr(node.engine, method)(*plain)
         except Exception as e:  # kept for `result`, as a remote host would
-            return Call(
+            return ActorFuture(
                 node=node, method=method, receipt=_Raised(e), payloads=(_Raised(e),) * payloads
             )
         receipt, *rest = returned if payloads else (returned,)
-        return Call(node=node, method=method, receipt=receipt, payloads=tuple(rest))
+        return ActorFuture(node=node, method=method, receipt=receipt, payloads=tuple(rest))
 
-    def gather(self, node: Handle, method: str, *, most: int, payloads: int, wait_s: float) -> Call:
+    def gather(
+        self, node: ActorHandle, method: str, *, most: int, payloads: int, wait_s: float
+    ) -> ActorFuture:
         if node in self._dead:
             return self.call(node, method, payloads=payloads)
         try:
             returned = getattr(node.engine, method)()
         except Exception as e:  # kept for `result`, as a remote host would
-            return Call(node=node, method=method, receipt=_Raised(e), payloads=())
+            return ActorFuture(node=node, method=method, receipt=_Raised(e), payloads=())
         receipt, *rest = returned or (None,)
         receipts = [receipt] if returned else None
-        return Call(node=node, method=method, receipt=receipts, payloads=(tuple(rest),))
+        return ActorFuture(node=node, method=method, receipt=receipts, payloads=(tuple(rest),))
 
-    def wait(self, calls: Sequence[Call], timeout_s: float) -> list[Call]:
+    def wait(self, calls: Sequence[ActorFuture], timeout_s: float) -> list[ActorFuture]:
         if not calls and timeout_s > 0:
             time.sleep(min(timeout_s, 0.005))
         return list(calls)
 
-    def result(self, call: Call) -> Any:
+    def result(self, call: ActorFuture) -> Any:
         return self.fetch(call.receipt)
 
     def fetch(self, payload: Any) -> Any:
@@ -197,14 +213,14 @@ class InlineHost:
     def keep(self, value: Any) -> Any:
         return value
 
-    def kill(self, node: Handle) -> None:
+    def kill(self, node: ActorHandle) -> None:
         self._dead.add(node)
 
     def close(self) -> None:
         self._dead.clear()
 
 
-def has(host: Host, payload: Any) -> bool:
+def object_exists(host: Executor, payload: Any) -> bool:
     """Whether a payload is still there. It is brought to the caller: for when one was lost."""
     try:
         host.fetch(payload)
@@ -218,10 +234,12 @@ class _Raised:
     error: Exception
 
 
-ANSWER_S = 60.0  # for a node's answer at the end
+RESULT_TIMEOUT_S = 60.0  # for a node's answer at the end
 
 
-def answers(host: Host, calls: Mapping[str, Call], *, within_s: float = ANSWER_S) -> dict[str, Any]:
+def gather_results(
+    host: Executor, calls: Mapping[str, ActorFuture], *, within_s: float = RESULT_TIMEOUT_S
+) -> dict[str, Any]:
     """What calls give, by name; those that fail or do not answer are left out."""
     until = time.monotonic() + within_s
     left = dict(calls)

@@ -9,17 +9,17 @@ import signal
 import time
 from collections.abc import Callable, Sequence
 
-from workflow.config.schema import Fault
+from workflow.config.schema import FaultConfig
 from workflow.state.journal import Journal
 
 log = logging.getLogger(__name__)
 
 
-class Faults:
+class FaultInjector:
     """Sends what a config plans; `pid` finds a node's process, None while it is not up."""
 
     def __init__(
-        self, planned: Sequence[Fault], journal: Journal, pid: Callable[[str], int | None]
+        self, planned: Sequence[FaultConfig], journal: Journal, pid: Callable[[str], int | None]
     ) -> None:
         self._planned, self._journal, self._pid = list(planned), journal, pid
         self._frozen: list[tuple[float, int]] = []  # when a process goes on; time.monotonic()
@@ -53,6 +53,6 @@ class Faults:
         for fault in self._planned:
             self._miss(fault, "the run ended before, or it is no process of this machine")
 
-    def _miss(self, fault: Fault, why: str) -> None:
+    def _miss(self, fault: FaultConfig, why: str) -> None:
         self._journal.write("fault/missed", node=fault.node, signal=fault.signal, why=why)
         log.warning("faults: %s at step %d did not come: %s", fault.node, fault.at_step, why)

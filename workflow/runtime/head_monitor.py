@@ -14,7 +14,7 @@ OWN_MISSES = 5  # looks in vain after which one that the run started itself is d
 SHARED_MISSES = 45  # a cluster's may come back: its service can be set up to outlive its process
 
 
-class Head:
+class HeadMonitor:
     """Looks, in a thread of its own, whether the head's service takes connections."""
 
     def __init__(self, address: str, *, own: bool) -> None:

@@ -23,8 +23,8 @@ from ray.util.metrics import Counter
 from workflow.config.loader import Config
 from workflow.errors import ClusterLost, ConfigError, NodeLost, PayloadLost
 from workflow.runtime import ray_start
-from workflow.runtime.executor import Call, Handle, arrange, flatten, process_facts
-from workflow.runtime.head_monitor import Head
+from workflow.runtime.executor import ActorFuture, ActorHandle, flatten, process_info, unflatten
+from workflow.runtime.head_monitor import HeadMonitor
 from workflow.runtime.ray_start import start_ray as start_ray
 from workflow.state.journal import Journal
 
@@ -81,7 +81,7 @@ class _Actor:
         self._late: Exception | None = None  # after something had been gathered
 
     def about(self) -> dict[str, Any]:
-        return process_facts()
+        return process_info()
 
     def invoke(self, order: tuple[Any, ...], *payloads: Any) -> Any:
         """`order`: method, wait_s, spans, and the flat arguments with the places of payloads."""
@@ -89,7 +89,7 @@ class _Actor:
         method, wait_s, spans, flat, places = order
         for place, payload in zip(places, payloads, strict=True):
             flat[place] = payload
-        arguments = arrange(flat, spans)
+        arguments = unflatten(flat, spans)
         bound = getattr(self.node, method)
         began = time.monotonic()
         until = began + wait_s
@@ -130,13 +130,13 @@ class _Actor:
         return (receipts or None, *found)
 
 
-def make_host(config: Config, journal: Journal) -> RayHost:
+def make_executor(config: Config, journal: Journal) -> RayExecutor:
     """The host that a config asks for; ConfigError if this machine is too small for its nodes.
 
     A cluster may grow: that is waited for, and told.
     """
     cluster = config.cluster
-    host = RayHost(
+    host = RayExecutor(
         address=cluster.address,
         object_store_mb=cluster.object_store_mb,
         cpus={str(kind): n for kind, n in cluster.cpus.items()},
@@ -154,12 +154,12 @@ def make_host(config: Config, journal: Journal) -> RayHost:
     return host
 
 
-def whole_gpus(share: float, nodes: int) -> float:
+def required_gpus(share: float, nodes: int) -> float:
     """GPUs that so many nodes take, of which each reserves a share of one, or some."""
     return math.ceil(nodes / int(1 / share + 1e-9)) if 0 < share < 1 else share * nodes
 
 
-class RayHost:
+class RayExecutor:
     """Starts Ray on this machine, or joins a cluster, and runs nodes as its actors."""
 
     def __init__(
@@ -172,11 +172,11 @@ class RayHost:
     ) -> None:
         """`cpus` and `gpus` are what a node of each kind reserves."""
         self._cpus, self._gpus = cpus, gpus
-        self._nodes: list[Handle] = []
+        self._nodes: list[ActorHandle] = []
         self._ours = ray_start.acquire(address, object_store_mb)
         self._alone = self._ours and address is None  # then nobody collects Ray's metrics
         service = ray.get_runtime_context().gcs_address
-        self._head: Head | None = Head(service, own=address is None)
+        self._head: HeadMonitor | None = HeadMonitor(service, own=address is None)
 
     def lacks(self, nodes: Mapping[str, int]) -> str:
         """What the cluster has too little of for so many nodes of each kind, in words; or "".
@@ -185,7 +185,7 @@ class RayHost:
         """
         there = ray.cluster_resources()
         cpus = math.fsum(self._cpus.get(kind, 0) * n for kind, n in nodes.items())
-        gpus = math.fsum(whole_gpus(self._gpus.get(kind, 0), n) for kind, n in nodes.items())
+        gpus = math.fsum(required_gpus(self._gpus.get(kind, 0), n) for kind, n in nodes.items())
         wanted = {"CPU": round(cpus, 4), "GPU": round(gpus, 4)}
         return ", ".join(
             f"{amount:g} {name}s, got {there.get(name, 0):g}"
@@ -195,7 +195,7 @@ class RayHost:
 
     def start(
         self, name: str, kind: str, factory: Callable[..., Any], arguments: Mapping[str, Any]
-    ) -> tuple[Handle, Call]:
+    ) -> tuple[ActorHandle, ActorFuture]:
         actor = (
             ray.remote(_Actor)
             .options(
@@ -206,17 +206,22 @@ class RayHost:
             )
             .remote(factory, dict(arguments), "" if self._alone else name)
         )
-        node = Handle(name=name, kind=kind, engine=actor)
+        node = ActorHandle(name=name, kind=kind, engine=actor)
         self._nodes.append(node)
         return node, self.about(node)
 
-    def about(self, node: Handle) -> Call:
+    def about(self, node: ActorHandle) -> ActorFuture:
         receipt = node.engine.about.remote()
-        return Call(node=node, method="start", receipt=receipt, payloads=())
+        return ActorFuture(node=node, method="start", receipt=receipt, payloads=())
 
     def call(
-        self, node: Handle, method: str, *arguments: Any, payloads: int = 0, wait_s: float = 0.0
-    ) -> Call:
+        self,
+        node: ActorHandle,
+        method: str,
+        *arguments: Any,
+        payloads: int = 0,
+        wait_s: float = 0.0,
+    ) -> ActorFuture:
         flat, spans = flatten(arguments)
         places = [i for i, a in enumerate(flat) if isinstance(a, ray.ObjectRef)]
         given = [flat[i] for i in places]  # Ray brings them only if they are arguments themselves;
@@ -225,15 +230,17 @@ class RayHost:
         remote = node.engine.invoke.options(num_returns=1 + payloads)
         refs = remote.remote((method, wait_s, spans, flat, places), *given)
         receipt, *rest = refs if payloads else (refs,)
-        return Call(node=node, method=method, receipt=receipt, payloads=tuple(rest))
+        return ActorFuture(node=node, method=method, receipt=receipt, payloads=tuple(rest))
 
-    def gather(self, node: Handle, method: str, *, most: int, payloads: int, wait_s: float) -> Call:
+    def gather(
+        self, node: ActorHandle, method: str, *, most: int, payloads: int, wait_s: float
+    ) -> ActorFuture:
         remote = node.engine.gather.options(num_returns=1 + most * payloads)
         receipt, *rest = remote.remote(method, most, payloads, wait_s)
         each = tuple(tuple(rest[i : i + payloads]) for i in range(0, len(rest), payloads))
-        return Call(node=node, method=method, receipt=receipt, payloads=each)
+        return ActorFuture(node=node, method=method, receipt=receipt, payloads=each)
 
-    def wait(self, calls: Sequence[Call], timeout_s: float) -> list[Call]:
+    def wait(self, calls: Sequence[ActorFuture], timeout_s: float) -> list[ActorFuture]:
         if self._head is not None and self._head.lost:
             self._give_up(self._head)
         if not calls:
@@ -246,28 +253,30 @@ class RayHost:
         there = set(done)
         return [call for call in calls if call.receipt in there]
 
-    def result(self, call: Call) -> Any:
+    def result(self, call: ActorFuture) -> Any:
         try:
             return ray.get(call.receipt)
         except ray.exceptions.RayTaskError as e:
             if isinstance(e.cause, ray.exceptions.RayError):  # of a payload, or its maker
-                raise PayloadLost(f"{call.node.name}: a payload is lost ({_why(e.cause)})") from e
+                raise PayloadLost(
+                    f"{call.node.name}: a payload is lost ({_failure_reason(e.cause)})"
+                ) from e
             raise (e.cause if isinstance(e.cause, Exception) else e) from e
         except ray.exceptions.RayActorError as e:
-            raise NodeLost(f"{call.node.name}: its process is gone ({_why(e)})") from e
+            raise NodeLost(f"{call.node.name}: its process is gone ({_failure_reason(e)})") from e
         except ray.exceptions.RayError as e:  # out of memory, an object lost, a node gone
-            raise NodeLost(f"{call.node.name}: {type(e).__name__} ({_why(e)})") from e
+            raise NodeLost(f"{call.node.name}: {type(e).__name__} ({_failure_reason(e)})") from e
 
     def fetch(self, payload: Any) -> Any:
         try:
             return ray.get(payload) if isinstance(payload, ray.ObjectRef) else payload
         except ray.exceptions.RayError as e:
-            raise PayloadLost(f"a payload is lost ({_why(e)})") from e
+            raise PayloadLost(f"a payload is lost ({_failure_reason(e)})") from e
 
     def keep(self, value: Any) -> Any:
         return ray.put(value)
 
-    def kill(self, node: Handle) -> None:
+    def kill(self, node: ActorHandle) -> None:
         if node.pid is not None and node.host == socket.gethostname():
             try:
                 os.kill(node.pid, signal.SIGKILL)  # a stopped process does not hear Ray
@@ -275,7 +284,7 @@ class RayHost:
                 log.debug("%s: its process %d is gone already", node.name, node.pid)
         ray.kill(node.engine, no_restart=True)
 
-    def _give_up(self, head: Head) -> None:
+    def _give_up(self, head: HeadMonitor) -> None:
         """Say once that the head is lost: nodes still answer, and may be asked what they know."""
         head.close()
         self._head = None
@@ -295,7 +304,7 @@ class RayHost:
             ray_start.release()
 
 
-def _why(error: Exception) -> str:
+def _failure_reason(error: Exception) -> str:
     """The telling sentence of one of Ray's long messages."""
     text = " ".join(str(error).split())
     detail = text.partition("Worker exit detail: ")[2] or text

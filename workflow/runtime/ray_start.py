@@ -27,7 +27,7 @@ import ray._private.worker
 from ray.job_config import JobConfig
 
 from workflow.errors import ConfigError
-from workflow.streams.tuning import for_readers
+from workflow.streams.tuning import reader_environment
 from workflow.utils.processes import python_environment
 from workflow.utils.signals import STOPS
 
@@ -44,7 +44,7 @@ def start_ray(address: str | None, object_store_mb: int) -> None:
     Raises:
         ConfigError: Ray cannot be reached or started.
     """
-    os.environ.update(for_readers(os.environ))  # Ray's processes inherit the environment
+    os.environ.update(reader_environment(os.environ))  # Ray's processes inherit the environment
     os.environ["RAY_USAGE_STATS_ENABLED"] = "0"
     os.environ["RAY_IGNORE_UNHANDLED_ERRORS"] = "1"  # of calls whose result is no longer needed
     os.environ.setdefault("RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO", "0")

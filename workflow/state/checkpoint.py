@@ -44,7 +44,7 @@ CHUNK = 2**20  # bytes
 
 
 @dataclass(frozen=True, kw_only=True)
-class Rest:
+class ResumeState:
     """What a run needs to go on, beside weights, optimizer and moments."""
 
     arrays: Mapping[str, Array] = field(default_factory=dict)
@@ -59,7 +59,7 @@ def write_checkpoint(
     moments: Mapping[str, Array],
     facts: Mapping[str, Any],
     keep: int,
-    rest: Rest | None = None,
+    rest: ResumeState | None = None,
 ) -> Path:
     """Write a checkpoint under `folder`, where the newest `keep` of them stay.
 
@@ -92,7 +92,7 @@ def write_checkpoint(
 def _write(
     final: Path,
     parts: Mapping[str, Mapping[str, Array]],
-    rest: Rest | None,
+    rest: ResumeState | None,
     facts: Mapping[str, Any],
 ) -> None:
     torn = final.with_name(f".{final.name}.{os.getpid()}")
@@ -112,7 +112,7 @@ def _write(
 
 def read_checkpoint(path: Path) -> tuple[dict[str, Array], dict[str, Array], dict[str, Any]]:
     """State, moments and facts of a checkpoint; CheckpointError when it is torn or not one."""
-    facts = _facts(path)
+    facts = _read_metadata(path)
     kinds = [name.partition(".")[0] for name in facts["files"] if name.endswith(".safetensors")]
     loaded = {kind: _arrays(path, kind, facts) for kind in kinds if kind != RESUME}
     moments = loaded.pop(MOMENTS, {})
@@ -120,16 +120,16 @@ def read_checkpoint(path: Path) -> tuple[dict[str, Array], dict[str, Array], dic
     return state, moments, facts
 
 
-def read_rest(path: Path) -> Rest:
+def read_resume_state(path: Path) -> ResumeState:
     """What a run needs to go on from a checkpoint; CheckpointError when it is not all there."""
-    facts = _facts(path)
+    facts = _read_metadata(path)
     if f"{RESUME}.json" not in facts["files"]:
-        raise _torn(path, "only weights")
+        raise _corrupt_error(path, "only weights")
     plain = _checked(path, f"{RESUME}.json", facts)
-    return Rest(arrays=_arrays(path, RESUME, facts), plain=json.loads(plain.read_text()))
+    return ResumeState(arrays=_arrays(path, RESUME, facts), plain=json.loads(plain.read_text()))
 
 
-def checkpoints(place: Path) -> list[Path]:
+def list_checkpoints(place: Path) -> list[Path]:
     """The checkpoints of a run folder, newest first; of a checkpoint itself, that one."""
     if (place / FACTS).exists():
         return [place]
@@ -137,9 +137,9 @@ def checkpoints(place: Path) -> list[Path]:
     return sorted(found, key=_order, reverse=True)
 
 
-def newest_whole(place: Path, read: Callable[[Path], T]) -> T:
+def read_newest_valid(place: Path, read: Callable[[Path], T]) -> T:
     """What `read` gives of the newest checkpoint that it can read; torn ones are passed over."""
-    found = checkpoints(place)
+    found = list_checkpoints(place)
     for path in found:
         try:
             return read(path)
@@ -152,12 +152,12 @@ def newest_whole(place: Path, read: Callable[[Path], T]) -> T:
     )
 
 
-def as_text(value: Any) -> Array:
+def encode_json(value: Any) -> Array:
     """A value as JSON, in an array of bytes."""
     return np.frombuffer(_json(value).encode(), dtype=np.uint8)
 
 
-def from_text(array: Array) -> Any:
+def decode_json(array: Array) -> Any:
     """The way back."""
     return json.loads(np.asarray(array, dtype=np.uint8).tobytes())
 
@@ -179,7 +179,7 @@ def _put(torn: Path, final: Path) -> None:
     _remove(aside)
 
 
-def set_aside(folder: Path, *, after: int) -> None:
+def retire_checkpoints(folder: Path, *, after: int) -> None:
     """Checkpoints after a step are of a past that the run goes back from; they go with the next."""
     for path in folder.glob("step-*"):
         if _step(path) > after:
@@ -235,13 +235,13 @@ def _on_disk(*paths: Path) -> None:
 # ---------------------------------------------------------------- reading
 
 
-def _facts(path: Path) -> dict[str, Any]:
+def _read_metadata(path: Path) -> dict[str, Any]:
     try:
         facts = json.loads((path / FACTS).read_text())
     except (OSError, ValueError) as e:
-        raise _torn(path, str(e)) from e
+        raise _corrupt_error(path, str(e)) from e
     if not isinstance(facts, dict) or not isinstance(facts.get("files"), dict):
-        raise _torn(path, f"a {FACTS} that does not say which files there are")
+        raise _corrupt_error(path, f"a {FACTS} that does not say which files there are")
     if facts.get("format", 1) not in range(1, FORMAT + 1):
         raise CheckpointError(f"{path} has format {facts['format']!r}, which needs a newer Billow.")
     return facts
@@ -252,7 +252,7 @@ def _arrays(path: Path, kind: str, facts: Mapping[str, Any]) -> dict[str, Array]
     try:
         return load_file(file)
     except (OSError, SafetensorError) as e:
-        raise _torn(path, f"{file.name}: {e}") from e
+        raise _corrupt_error(path, f"{file.name}: {e}") from e
 
 
 def _checked(path: Path, name: str, facts: Mapping[str, Any]) -> Path:
@@ -261,9 +261,9 @@ def _checked(path: Path, name: str, facts: Mapping[str, Any]) -> Path:
     try:
         got = _size_and_sum(path / name)
     except OSError as e:
-        raise _torn(path, str(e)) from e
+        raise _corrupt_error(path, str(e)) from e
     if got != wanted:
-        raise _torn(path, f"{name} with (bytes, CRC-32) {got}, not {wanted}")
+        raise _corrupt_error(path, f"{name} with (bytes, CRC-32) {got}, not {wanted}")
     return path / name
 
 
@@ -279,7 +279,7 @@ def _chunks(data: Any) -> Iterator[bytes]:
     return iter(lambda: data.read(CHUNK), b"")
 
 
-def _torn(path: Path, got: str) -> CheckpointError:
+def _corrupt_error(path: Path, got: str) -> CheckpointError:
     return CheckpointError(
         f"{path}: wanted a whole checkpoint, got {got}. Use an older step folder beside it."
     )

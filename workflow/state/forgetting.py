@@ -20,7 +20,7 @@ from workflow.types import Array
 
 
 @dataclass(frozen=True)
-class Row:
+class ForgettingRow:
     """One measurement: losses by window, oldest first."""
 
     step: int
@@ -33,22 +33,24 @@ class ForgettingMatrix:
 
     def __init__(self) -> None:
         self._windows: list[str] = []  # oldest first
-        self._rows: dict[str, Row] = {}
+        self._rows: dict[str, ForgettingRow] = {}
 
     def add(self, step: int, losses: Mapping[str, float]) -> None:
         """Take in a measurement of all windows that there are, oldest first."""
         known = [*self._windows, *(w for w in losses if w not in self._windows)]
-        rows: dict[str, Row] = {}
+        rows: dict[str, ForgettingRow] = {}
         home = ""
         for window in known:
             home = window if window in losses else home
             if window in self._rows and home:
                 old = self._rows[window]
-                rows[home] = Row(old.step, {w: x for w, x in old.losses.items() if w in losses})
+                rows[home] = ForgettingRow(
+                    old.step, {w: x for w, x in old.losses.items() if w in losses}
+                )
         self._windows, self._rows = list(losses), rows
         if losses:
             rows.pop(self._windows[-1], None)
-            rows[self._windows[-1]] = Row(step, dict(losses))
+            rows[self._windows[-1]] = ForgettingRow(step, dict(losses))
 
     @property
     def windows(self) -> tuple[str, ...]:
@@ -56,7 +58,7 @@ class ForgettingMatrix:
         return tuple(self._windows)
 
     @property
-    def rows(self) -> tuple[Row, ...]:
+    def rows(self) -> tuple[ForgettingRow, ...]:
         """The rows, in order of time; the last one is the newest measurement."""
         return tuple(self._rows.values())
 
@@ -118,7 +120,7 @@ class ForgettingMatrix:
         """Go on from a state; CheckpointError when it is torn."""
         try:
             windows, rows = json.loads(np.asarray(state["matrix"]).tobytes())
-            self._rows = {home: Row(step, dict(losses)) for home, step, losses in rows}
+            self._rows = {home: ForgettingRow(step, dict(losses)) for home, step, losses in rows}
             self._windows = windows
         except (KeyError, ValueError, TypeError) as e:
             raise CheckpointError(

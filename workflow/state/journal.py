@@ -31,7 +31,7 @@ import numpy as np
 import orjson
 
 from workflow.errors import DataError
-from workflow.utils.processes import own_process
+from workflow.utils.processes import process_identity
 
 log = logging.getLogger(__name__)
 
@@ -70,7 +70,7 @@ class Journal:
         self.path.parent.mkdir(parents=True, exist_ok=True)
         self._file = os.open(self.path, os.O_RDWR | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o644)
         self._hold_s = 0.0
-        torn = _cut_torn_line(self._file)
+        torn = _drop_truncated_line(self._file)
         if torn:  # an earlier process of this name was killed while it wrote
             self.write("journal/torn", value=torn)
         if hold_s:
@@ -105,7 +105,7 @@ class Journal:
 
     def heartbeat(self) -> None:
         """Say that this run is alive; `workflow.state.liveness` reads it."""
-        self.write(HEARTBEAT, **own_process())
+        self.write(HEARTBEAT, **process_identity())
 
     def close(self) -> None:
         with self._lock:
@@ -225,7 +225,7 @@ def _clean(value: Any) -> Any:
     return _clean(_plain(value))
 
 
-def _cut_torn_line(file: int) -> int:
+def _drop_truncated_line(file: int) -> int:
     """Remove what stands behind the last newline; returns how many bytes that was."""
     size = os.fstat(file).st_size
     end = size
@@ -256,7 +256,7 @@ class Events(Iterator[Event]):
         return next(self._merged)
 
     def _of(self, file: Path) -> Iterator[Event]:
-        undone = Undone() if self._with_undone else Undone.of(file)
+        undone = RollbackFilter() if self._with_undone else RollbackFilter.of(file)
         with file.open("rb") as lines:
             broken = ""
             for i, line in enumerate(lines, start=1):
@@ -277,7 +277,7 @@ class Events(Iterator[Event]):
 RESUMED = encode({"event": RESUME})[1:-2]  # in every line of such an event
 
 
-class Undone:
+class RollbackFilter:
     """What a resumed run went back from, in one file. Ask for every line, in order."""
 
     def __init__(self, resumes: Sequence[tuple[int, Event]] = ()) -> None:
@@ -285,10 +285,11 @@ class Undone:
         self._at = 0
 
     @classmethod
-    def of(cls, file: Path) -> Undone:
+    def of(cls, file: Path) -> RollbackFilter:
         found, at = [], 0
         with file.open("rb") as lines:
-            if not has(lines, RESUMED):  # in most files: five times as fast as line by line
+            # in most files: five times as fast as line by line
+            if not file_contains(lines, RESUMED):
                 return cls()
             lines.seek(0)
             for line in lines:
@@ -320,7 +321,7 @@ def _is_of(event: Event | None, resume: Event) -> bool:
     return step is not None and until is not None and step < until
 
 
-def has(file: BinaryIO, text: bytes) -> bool:
+def file_contains(file: BinaryIO, text: bytes) -> bool:
     """Whether a text stands anywhere in a file."""
     end = b""
     while block := file.read(1 << 20):

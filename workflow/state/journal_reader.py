@@ -20,7 +20,15 @@ import numpy as np
 import orjson
 
 from workflow.errors import DataError
-from workflow.state.journal import MAX_T, RESUMED, Event, Undone, decode, has, journal_files
+from workflow.state.journal import (
+    MAX_T,
+    RESUMED,
+    Event,
+    RollbackFilter,
+    decode,
+    file_contains,
+    journal_files,
+)
 
 log = logging.getLogger(__name__)
 
@@ -28,7 +36,7 @@ TEXTS = ("event", "source")  # fields that every event has, beside t
 BATCH_BYTES = 1 << 18  # what a processor keeps near; with four times as much it takes longer
 
 
-class Tail:
+class JournalTail:
     """Follows the journal of a run: each `new()` gives the events since the last call, by time.
 
     Only complete lines are read; the rest of a line is waited for. A broken complete line is
@@ -39,7 +47,7 @@ class Tail:
         self.folder = Path(folder)
         self.broken = 0
         self._read: dict[Path, int] = {}  # bytes of each file that were read
-        self._undone: dict[Path, Undone] = {}
+        self._undone: dict[Path, RollbackFilter] = {}
 
     def new(self) -> list[Event]:
         return list(self.each())
@@ -72,16 +80,16 @@ class Tail:
                 return False
             with file.open("rb") as lines:
                 lines.seek(place)
-                if has(lines, RESUMED):
+                if file_contains(lines, RESUMED):
                     return False
         self._read = {files[name]: int(place) for name, (place, _) in places.items()}
-        self._undone = {file: Undone() for file in self._read}
+        self._undone = {file: RollbackFilter() for file in self._read}
         return True
 
     def _new_of(self, file: Path) -> Iterator[Event]:
         position = self._read.get(file, 0)
         if file not in self._undone:
-            self._undone[file] = Undone.of(file)
+            self._undone[file] = RollbackFilter.of(file)
         undone, torn = self._undone[file], False
         with file.open("rb") as text:
             if os.fstat(text.fileno()).st_size < position:
@@ -102,12 +110,12 @@ class Tail:
         self._read[file] = position
 
 
-def tail(folder: Path) -> Tail:
+def tail(folder: Path) -> JournalTail:
     """A follower of a run's journal; the folder may still be empty."""
-    return Tail(folder)
+    return JournalTail(folder)
 
 
-def sampled(folder: Path, *, places: int = 512, size: int = 2**15) -> list[Event]:
+def sample_events(folder: Path, *, places: int = 512, size: int = 2**15) -> list[Event]:
     """Events from evenly spread places of every file, and its end, by time: for a first look."""
     events: list[Event] = []
     for file in journal_files(folder):
@@ -132,7 +140,7 @@ def _before(file: Path, place: int) -> bytes:
         return text.read(min(place, 200))
 
 
-class Batches:
+class EventBatches:
     """The events of one file in lists, in order, without what a resumed run went back from."""
 
     def __init__(self, file: Path) -> None:
@@ -141,7 +149,7 @@ class Batches:
         self.torn = False  # the last line has no end: its writer was killed, or is at it
 
     def __iter__(self) -> Iterator[list[Event]]:
-        undone = Undone.of(self.file)
+        undone = RollbackFilter.of(self.file)
         with self.file.open("rb") as file:
             while lines := file.readlines(BATCH_BYTES):
                 if not lines[-1].endswith(b"\n"):
@@ -156,7 +164,7 @@ class Batches:
                 yield whole
 
 
-def files_of(folder: Path) -> list[Path]:
+def require_journal_files(folder: Path) -> list[Path]:
     """The journal files of a run folder; DataError where there is none."""
     files = journal_files(folder)
     if not files:
@@ -167,9 +175,11 @@ def files_of(folder: Path) -> list[Path]:
     return files
 
 
-def events_of(folder: Path) -> Iterator[Event]:
+def iter_events(folder: Path) -> Iterator[Event]:
     """All events of a run, merged by time. Memory stays bounded."""
-    each = [itertools.chain.from_iterable(Batches(file)) for file in files_of(folder)]
+    each = [
+        itertools.chain.from_iterable(EventBatches(file)) for file in require_journal_files(folder)
+    ]
     return heapq.merge(*each, key=itemgetter("t"))
 
 

@@ -33,7 +33,7 @@ from typing import Any
 import numpy as np
 
 from workflow.errors import CheckpointError
-from workflow.state.checkpoint import as_text, from_text
+from workflow.state.checkpoint import decode_json, encode_json
 from workflow.types import Array, Key
 
 PASSED_OVER = "its queue dropped it, or no reader was there"
@@ -42,7 +42,7 @@ COLUMNS = 7  # stream, iteration, box, flags, drawn, replayed, ends
 PRODUCED, RECEIVED, TRANSFORMED = 1, 2, 4  # flags
 
 
-class Fate(enum.Enum):
+class BoxOutcome(enum.Enum):
     BEFORE_JOIN = "before_join"
     LOST = "lost"
     UNREAD = "unread"
@@ -53,7 +53,7 @@ class Fate(enum.Enum):
 
 
 @dataclass
-class Entry:
+class LedgerEntry:
     """What is known of one box."""
 
     produced: bool = False  # its producer says so
@@ -61,32 +61,34 @@ class Entry:
     transformed: bool = False
     drawn: int = 0
     replayed: int = 0
-    fates: list[tuple[Fate, str, str]] = field(default_factory=list)  # (fate, by whom, why)
+    fates: list[tuple[BoxOutcome, str, str]] = field(default_factory=list)  # (fate, by whom, why)
 
 
 @dataclass(frozen=True, kw_only=True)
-class Bytes:
+class ByteCounts:
     """How much data there was: in the iterations that were seen, and on its way to learners."""
 
     offered: int = 0  # all that the iterations published, each counted once
     read: int = 0  # what crossed the stream, to all transform actors together
     kept: int = 0  # what became samples
 
-    def __add__(self, other: Bytes) -> Bytes:
-        return Bytes(
+    def __add__(self, other: ByteCounts) -> ByteCounts:
+        return ByteCounts(
             offered=self.offered + other.offered,
             read=self.read + other.read,
             kept=self.kept + other.kept,
         )
 
-    def __sub__(self, other: Bytes) -> Bytes:
-        return Bytes(**{name: size - getattr(other, name) for name, size in vars(self).items()})
+    def __sub__(self, other: ByteCounts) -> ByteCounts:
+        return ByteCounts(
+            **{name: size - getattr(other, name) for name, size in vars(self).items()}
+        )
 
     def __str__(self) -> str:
-        return ", ".join(f"{amount(size)} {name}" for name, size in vars(self).items())
+        return ", ".join(f"{format_bytes(size)} {name}" for name, size in vars(self).items())
 
 
-def amount(size: float) -> str:
+def format_bytes(size: float) -> str:
     """So many bytes in words: two digits or more, 3.1 GB."""
     for unit in ("B", "kB", "MB", "GB", "TB"):
         if size < 999.5 or unit == "TB":
@@ -129,14 +131,14 @@ class Ledger:
     """Counts boxes; kept by the driver, fed by receipts."""
 
     def __init__(self) -> None:
-        self.entries: dict[Key, Entry] = {}
-        self.bytes = Bytes()  # of the iterations that were handed on
+        self.entries: dict[Key, LedgerEntry] = {}
+        self.bytes = ByteCounts()  # of the iterations that were handed on
         # Boxes whose iteration number is unknown or repeated, by (stream, fate, why).
-        self.unnumbered: Counter[tuple[str, Fate, str]] = Counter()
+        self.unnumbered: Counter[tuple[str, BoxOutcome, str]] = Counter()
         self._reader_counts: dict[str, int] = {}  # stream -> most boxes that one reader counted
         self._mismatches: list[str] = []
         self._published: dict[str, dict[int, int]] = {}  # stream -> iteration -> place in it
-        self._told: dict[Key, tuple[Fate, str]] = {}
+        self._told: dict[Key, tuple[BoxOutcome, str]] = {}
         self._changed: set[Key] = set()  # since the last checkpoint
 
     def take_changed(self) -> set[Key]:
@@ -144,16 +146,16 @@ class Ledger:
         changed, self._changed = self._changed, set()
         return changed
 
-    def enter(self, key: Key, entry: Entry) -> None:
+    def enter(self, key: Key, entry: LedgerEntry) -> None:
         """All that is known of a box, from a checkpoint."""
         self._changed.add(key)
         self.entries[key] = entry
 
-    def _entry(self, key: Key) -> Entry:
+    def _entry(self, key: Key) -> LedgerEntry:
         key = Key(*key)
         self._changed.add(key)
         if key not in self.entries:
-            self.entries[key] = Entry()
+            self.entries[key] = LedgerEntry()
         return self.entries[key]
 
     def produced(self, key: Key) -> None:
@@ -176,14 +178,14 @@ class Ledger:
         """
         known = Counter(key.stream for key in self.entries)
         for (stream, fate, _), boxes in self.unnumbered.items():
-            known[stream] += boxes if fate is Fate.DROPPED else 0  # no reader saw the others
+            known[stream] += boxes if fate is BoxOutcome.DROPPED else 0  # no reader saw the others
         self._mismatches = [
             f"{stream}: a reader counted {boxes} boxes, but the ledger has {known[stream]}"
             for stream, boxes in self._reader_counts.items()
             if boxes > known[stream]
         ]
 
-    def told(self, key: Key, fate: Fate, *, why: str) -> None:
+    def told(self, key: Key, fate: BoxOutcome, *, why: str) -> None:
         """Its producer says that no reader gets it, and why: so it ends if it never comes."""
         self.produced(key)
         self._told[Key(*key)] = fate, why
@@ -196,7 +198,7 @@ class Ledger:
     def transformed(self, key: Key) -> None:
         self._entry(key).transformed = True
 
-    def end(self, key: Key, fate: Fate, *, by: str = "", why: str = "") -> None:
+    def end(self, key: Key, fate: BoxOutcome, *, by: str = "", why: str = "") -> None:
         """The box has come to its end; LOST, DROPPED and UNTRAINED say by whom and why."""
         self._entry(key).fates.append((fate, by, why))
 
@@ -206,7 +208,7 @@ class Ledger:
             for key in keys:
                 entry = self._entry(key)
                 if not entry.drawn:
-                    entry.fates.append((Fate.TRAINED, "", ""))
+                    entry.fates.append((BoxOutcome.TRAINED, "", ""))
                 entry.drawn += 1
                 entry.replayed += again
 
@@ -214,7 +216,7 @@ class Ledger:
         """Samples that left without an update having used them; those that were used stay so."""
         for key in keys:
             if not self._entry(key).fates:
-                self.end(key, Fate.UNTRAINED, by=by, why=why)
+                self.end(key, BoxOutcome.UNTRAINED, by=by, why=why)
 
     def without_end(self) -> list[Key]:
         """Boxes that have not come to an end yet."""
@@ -245,22 +247,25 @@ class Ledger:
         for key in self.without_end():
             entry, place = self.entries[key], self._place(key)
             gap = place < last.get(key.stream, place)
-            fate, why = self._told.get(key, (Fate.LOST, ""))
+            fate, why = self._told.get(key, (BoxOutcome.LOST, ""))
             if entry.transformed:
                 self.end(
-                    key, Fate.UNTRAINED, by="run", why="no update had used it when the run ended"
+                    key,
+                    BoxOutcome.UNTRAINED,
+                    by="run",
+                    why="no update had used it when the run ended",
                 )
             elif entry.received:
                 continue  # no end for a box that came: the ledger stays open and says so
-            elif key.stream == unread and fate is Fate.LOST and not gap:
-                self.end(key, Fate.UNREAD)
+            elif key.stream == unread and fate is BoxOutcome.LOST and not gap:
+                self.end(key, BoxOutcome.UNREAD)
             elif key in self._told:
                 self.end(key, fate, by="stream", why=why)
             elif place < first.get(key.stream, place):
-                self.end(key, Fate.BEFORE_JOIN)
+                self.end(key, BoxOutcome.BEFORE_JOIN)
             else:
                 why = (by_stream or {}).get(key.stream, default_why)
-                self.end(key, Fate.LOST, by="stream", why=PASSED_OVER if gap else why)
+                self.end(key, BoxOutcome.LOST, by="stream", why=PASSED_OVER if gap else why)
 
     def _place(self, key: Key) -> int:
         """Return a box's place in the producer's order, or else its iteration number."""
@@ -269,7 +274,7 @@ class Ledger:
 
     def balance(self) -> Balance:
         """The sums, and every box for which they do not close."""
-        fates = Counter({fate.value: 0 for fate in Fate})
+        fates = Counter({fate.value: 0 for fate in BoxOutcome})
         reasons: Counter[str] = Counter()
         wrong = [*self._mismatches]
         for (_, fate, why), boxes in self.unnumbered.items():
@@ -296,17 +301,17 @@ class Ledger:
         )
 
 
-def _problem(entry: Entry) -> str:
+def _problem(entry: LedgerEntry) -> str:
     """Why an entry does not close, or nothing."""
     if not entry.fates:
         return "has no end"
     if len(entry.fates) > 1:
         return "has several ends: " + ", ".join(fate.value for fate, _, _ in entry.fates)
     fate = entry.fates[0][0]
-    made_sample = fate in (Fate.HELD_OUT, Fate.TRAINED, Fate.UNTRAINED)
+    made_sample = fate in (BoxOutcome.HELD_OUT, BoxOutcome.TRAINED, BoxOutcome.UNTRAINED)
     if made_sample != entry.transformed:
         return f"ended as {fate.value} but transformed is {entry.transformed}"
-    if fate is Fate.BEFORE_JOIN and entry.received:
+    if fate is BoxOutcome.BEFORE_JOIN and entry.received:
         return "ended as before_join but was received"
     if entry.transformed and not entry.received:
         return "was transformed but never received"
@@ -332,12 +337,12 @@ class LedgerTable:
         sizes = vars(ledger.bytes)
         return {
             "boxes": self._rows[: len(self._places)].copy(),
-            "streams": as_text([*self._streams]),
-            "ends": as_text([*self._ends]),
+            "streams": encode_json([*self._streams]),
+            "ends": encode_json([*self._ends]),
             "bytes": np.array([*sizes.values()], dtype=np.int64),
         }
 
-    def _row(self, key: Key, entry: Entry) -> tuple[int, ...]:
+    def _row(self, key: Key, entry: LedgerEntry) -> tuple[int, ...]:
         ends = tuple((fate.value, by, why) for fate, by, why in entry.fates)
         flags = (
             PRODUCED * entry.produced + RECEIVED * entry.received + TRANSFORMED * entry.transformed
@@ -347,13 +352,15 @@ class LedgerTable:
         return stream, key.iteration, key.box, flags, entry.drawn, entry.replayed, end
 
 
-def fill(ledger: Ledger, state: Mapping[str, Array], *, until: Callable[[Key], bool]) -> None:
+def restore_ledger(
+    ledger: Ledger, state: Mapping[str, Array], *, until: Callable[[Key], bool]
+) -> None:
     """Enter what `LedgerTable.of` gave into an empty ledger, of the boxes that `until` says."""
     try:
-        streams, ends = from_text(state["streams"]), from_text(state["ends"])
-        fates = [[(Fate(fate), by, why) for fate, by, why in end] for end in ends]
+        streams, ends = decode_json(state["streams"]), decode_json(state["ends"])
+        fates = [[(BoxOutcome(fate), by, why) for fate, by, why in end] for end in ends]
         for stream, iteration, box, flags, drawn, replayed, end in state["boxes"].tolist():
-            entry = Entry(
+            entry = LedgerEntry(
                 produced=bool(flags & PRODUCED),
                 received=bool(flags & RECEIVED),
                 transformed=bool(flags & TRANSFORMED),
@@ -363,7 +370,9 @@ def fill(ledger: Ledger, state: Mapping[str, Array], *, until: Callable[[Key], b
             )
             if until(key := Key(streams[stream], iteration, box)):
                 ledger.enter(key, entry)
-        ledger.bytes = Bytes(**dict(zip(vars(Bytes()), state["bytes"].tolist(), strict=True)))
+        ledger.bytes = ByteCounts(
+            **dict(zip(vars(ByteCounts()), state["bytes"].tolist(), strict=True))
+        )
     except (KeyError, ValueError, IndexError) as e:
         raise CheckpointError(
             f"ledger: wanted boxes, streams, ends and bytes, got {sorted(state)} ({e!r}). "

@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Any, BinaryIO, Literal
 
 from workflow.state.journal import HEARTBEAT, Event, Journal, decode, run_file
-from workflow.utils.processes import lives, machine
+from workflow.utils.processes import is_alive, machine_id
 
 log = logging.getLogger(__name__)
 
@@ -39,7 +39,7 @@ EVERY_S = 1.0
 
 
 @dataclass(frozen=True, kw_only=True)
-class RunState:
+class RunStatus:
     """What a run is doing, and how that is known."""
 
     state: Literal["running", "ended", "stopped", "failed", "lost"]
@@ -48,7 +48,7 @@ class RunState:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Sign:
+class HeartbeatRecord:
     """The newest sign of life of a run's own process."""
 
     t: float  # by the clock of its machine
@@ -60,7 +60,7 @@ class Sign:
     why: str = ""
 
     @classmethod
-    def of(cls, event: Event) -> Sign:
+    def of(cls, event: Event) -> HeartbeatRecord:
         """What an event says, whoever wrote it."""
         pid = event.get("pid")
         texts = {name: event.get(name) for name in ("born", "host", "machine")}
@@ -75,11 +75,11 @@ class Sign:
     def here(self) -> bool:
         """Whether its process is one of this machine."""
         if self.machine is not None:
-            return self.machine == machine()
+            return self.machine == machine_id()
         return self.host in (None, socket.gethostname())
 
 
-class Pulse:
+class LivenessMonitor:
     """What a run is doing, whenever it is asked for: from its summary, else from the newest sign of
     life, at the end of its journal.
 
@@ -88,12 +88,12 @@ class Pulse:
 
     def __init__(self, folder: Path, *, silence_s: float = 30.0) -> None:
         self._folder, self._silence_s = Path(folder), silence_s
-        self._sign: Sign | None = None
+        self._sign: HeartbeatRecord | None = None
         self._read = 0  # bytes of the journal that were looked through
         self._first_at: float | None = None  # unix time here, when somebody asked first
         self._new_at: float | None = None  # when a sign came that was not there before
 
-    def state(self, now: float) -> RunState:
+    def state(self, now: float) -> RunStatus:
         """The state at unix time `now`."""
         self._look(now)
         state = self._judge(now)
@@ -103,39 +103,39 @@ class Pulse:
 
     def _look(self, now: float) -> None:
         """Take in the newest sign behind what was read before."""
-        sign, self._read = _newest_sign(run_file(self._folder), self._read)
+        sign, self._read = _newest_heartbeat(run_file(self._folder), self._read)
         if sign is not None:
             self._sign = sign
             self._new_at = None if self._first_at is None else now
         if self._first_at is None:
             self._first_at = now
 
-    def _judge(self, now: float) -> RunState:
+    def _judge(self, now: float) -> RunStatus:
         summary, sign = read_summary(self._folder), self._sign
         if summary is not None:
             status = summary.get("status")
             if status in ENDINGS:
-                return RunState(state=status, why=str(summary.get("reason") or "see summary.json"))
-            return RunState(state="failed", why=f"summary.json has the unknown status {status!r}")
+                return RunStatus(state=status, why=str(summary.get("reason") or "see summary.json"))
+            return RunStatus(state="failed", why=f"summary.json has the unknown status {status!r}")
         if sign is None:
-            if now - _made_at(self._folder) <= self._silence_s:
-                return RunState(state="running", why="starting", over=False)
-            return RunState(state="lost", why="no sign of life in the journal")
+            if now - _modified_at(self._folder) <= self._silence_s:
+                return RunStatus(state="running", why="starting", over=False)
+            return RunStatus(state="lost", why="no sign of life in the journal")
         if sign.end in ENDINGS:
-            return RunState(state=sign.end, why=sign.why or "says its journal")
+            return RunStatus(state=sign.end, why=sign.why or "says its journal")
         return self._here(sign, now) if sign.here() else self._elsewhere(sign, now)
 
-    def _here(self, sign: Sign, now: float) -> RunState:
-        if sign.pid is not None and not lives(sign.pid, sign.born):
-            return RunState(state="lost", why=f"process {sign.pid} is gone and left no summary")
+    def _here(self, sign: HeartbeatRecord, now: float) -> RunStatus:
+        if sign.pid is not None and not is_alive(sign.pid, sign.born):
+            return RunStatus(state="lost", why=f"process {sign.pid} is gone and left no summary")
         if now - sign.t <= self._silence_s:
-            return RunState(state="running", why=f"process {sign.pid}", over=False)
+            return RunStatus(state="running", why=f"process {sign.pid}", over=False)
         why = f"no heartbeat for {now - sign.t:.0f} s"
         if sign.pid is None:
-            return RunState(state="lost", why=why)
-        return RunState(state="lost", why=f"{why}, though process {sign.pid} lives", over=False)
+            return RunStatus(state="lost", why=why)
+        return RunStatus(state="lost", why=f"{why}, though process {sign.pid} lives", over=False)
 
-    def _elsewhere(self, sign: Sign, now: float) -> RunState:
+    def _elsewhere(self, sign: HeartbeatRecord, now: float) -> RunStatus:
         """By its clock, until we have listened for long enough to do without."""
         assert self._first_at is not None
         silent_s, listened_s = now - sign.t, now - (self._new_at or self._first_at)
@@ -145,19 +145,19 @@ class Pulse:
             silent_s = 0.0
         if silent_s <= self._silence_s:
             why = f"process {sign.pid} on {sign.host}"
-            return RunState(state="running", why=why, over=False)
+            return RunStatus(state="running", why=why, over=False)
         why = f"no heartbeat from {sign.host} for {silent_s:.0f} s"
-        return RunState(state="lost", why=why, over=listened_s > LISTEN_S)
+        return RunStatus(state="lost", why=why, over=listened_s > LISTEN_S)
 
 
-def run_state(folder: Path, now: float) -> RunState:
+def run_status(folder: Path, now: float) -> RunStatus:
     """The state of the run in a folder at unix time `now`, as far as one look tells."""
-    return Pulse(folder).state(now)
+    return LivenessMonitor(folder).state(now)
 
 
-def settled_state(folder: Path) -> RunState:
+def confirmed_status(folder: Path) -> RunStatus:
     """The same, for who must not be wrong: listens for a while to one that seems lost."""
-    pulse = Pulse(folder)
+    pulse = LivenessMonitor(folder)
     until = time.monotonic() + 2 * LISTEN_S
     while (state := pulse.state(time.time())).state == "lost" and not state.over:
         if time.monotonic() > until:
@@ -166,23 +166,23 @@ def settled_state(folder: Path) -> RunState:
     return state
 
 
-def _newest_sign(file: Path, begin: int) -> tuple[Sign | None, int]:
+def _newest_heartbeat(file: Path, begin: int) -> tuple[HeartbeatRecord | None, int]:
     """The newest one behind a place of a file, and up to where it was looked through."""
     try:
         with file.open("rb") as text:
             size = os.fstat(text.fileno()).st_size
             begin = begin if begin <= size else 0  # it was replaced
             end = 0
-            for place, lines in _last_first(text, max(begin, size - MOST), size):
+            for place, lines in _lines_reversed(text, max(begin, size - MOST), size):
                 end = max(end, place + len(lines))
-                if (sign := _last_sign(lines)) is not None:
+                if (sign := _last_heartbeat(lines)) is not None:
                     return sign, end
             return None, max(begin, end)
     except OSError:
         return None, 0
 
 
-def _last_first(text: BinaryIO, begin: int, end: int) -> Iterator[tuple[int, bytes]]:
+def _lines_reversed(text: BinaryIO, begin: int, end: int) -> Iterator[tuple[int, bytes]]:
     """Whole lines between two places, and where they begin: a block from the end, then the one
     before it. A torn line at the end is left out: it is looked at once it is whole."""
     rest = b""  # the end of a line that begins in the block before
@@ -197,12 +197,12 @@ def _last_first(text: BinaryIO, begin: int, end: int) -> Iterator[tuple[int, byt
         end, rest = start, block[:first] if whole else block
 
 
-def _last_sign(lines: bytes) -> Sign | None:
+def _last_heartbeat(lines: bytes) -> HeartbeatRecord | None:
     if any(name in lines for name in NAMES):
         for line in reversed(lines.splitlines(keepends=True)):
             event = decode(line)[0] if any(name in line for name in NAMES) else None
             if event is not None and event["event"] in SIGNS:
-                return Sign.of(event)
+                return HeartbeatRecord.of(event)
     return None
 
 
@@ -218,7 +218,7 @@ def read_summary(folder: Path) -> dict[str, Any] | None:
     return summary if isinstance(summary, dict) else None
 
 
-def _made_at(folder: Path) -> float:
+def _modified_at(folder: Path) -> float:
     """When the run folder was last given or rid of something, as unix time; 0 without one."""
     try:
         return Path(folder).stat().st_mtime

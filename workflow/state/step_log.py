@@ -12,7 +12,7 @@ from workflow.state.journal import Event, read_journal
 
 
 @dataclass(frozen=True)
-class Past:
+class StepLog:
     """By training step. With votes the names in `updates` are those of parts."""
 
     parts: Mapping[int, dict[str, int]] = field(default_factory=lambda: defaultdict(dict))
@@ -31,9 +31,9 @@ class Past:
         return sorted({*self.updates[step]["heard"], *self.updates[step]["missing"]})
 
 
-def read_past(folder: Path) -> Past:
+def read_step_log(folder: Path) -> StepLog:
     """Of a run folder. All learners that hold the weights have one digest; the last told counts."""
-    past = Past()
+    past = StepLog()
     for event in read_journal(folder):
         step: Any = event.get("step")
         match event["event"]:

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from workflow.errors import ConfigError
-from workflow.streams.backpressure import Pressure, check_pressure
+from workflow.streams.backpressure import Backpressure, check_backpressure
 from workflow.streams.contact import Contact
 from workflow.streams.memory import MemoryStream
 from workflow.streams.openpmd.schema import check_encoding
@@ -28,11 +28,11 @@ if TYPE_CHECKING:
     from workflow.streams.archive.reader import ArchiveReader
     from workflow.streams.archive.writer import ArchiveWriter
     from workflow.streams.hdf5_reader import ApiReader
-    from workflow.streams.probe import Description
-    from workflow.streams.proxy_reader import ReceivedReader
-    from workflow.streams.queued_writer import PumpedWriter
+    from workflow.streams.probe import RecordingInfo
+    from workflow.streams.proxy_reader import ProxyReader
+    from workflow.streams.queued_writer import QueuedWriter
 
-__all__ = ["MemoryStream", "Pressure", "describe", "open_reader", "open_writer"]
+__all__ = ["Backpressure", "MemoryStream", "describe", "open_reader", "open_writer"]
 
 WRITERS = {"sst": "SST", "bp5": "BP5", "zarr": "zarr"}
 READERS = {
@@ -47,8 +47,8 @@ def open_writer(
     *,
     parameters: Mapping[str, str] | None = None,
     encoding: str = "variable_based",
-    pressure: Pressure | None = None,
-) -> AdiosWriter | PumpedWriter | ArchiveWriter:
+    pressure: Backpressure | None = None,
+) -> AdiosWriter | QueuedWriter | ArchiveWriter:
     """The producer's end. `parameters` keep ADIOS2's names; see `engine.sst_parameters`.
 
     Defaults for sst: QueueFullPolicy Block, DataTransport WAN, RendezvousReaderCount 1,
@@ -64,11 +64,11 @@ def open_writer(
     checked = check_encoding(encoding)
     chosen = dict(parameters or {})
     if pressure is not None and kind == "SST":
-        check_pressure(pressure, chosen)
+        check_backpressure(pressure, chosen)
         if pressure.queued_by_us:
-            from workflow.streams.queued_writer import PumpedWriter
+            from workflow.streams.queued_writer import QueuedWriter
 
-            return PumpedWriter(
+            return QueuedWriter(
                 path, series, parameters=chosen, encoding=checked, pressure=pressure
             )
         chosen.setdefault("QueueLimit", str(pressure.queue))
@@ -96,7 +96,7 @@ def open_reader(
     lost_s: float = 300.0,
     follow: bool = True,
     apart: bool = False,
-) -> AdiosReader | ReceivedReader | ArchiveReader | ApiReader:
+) -> AdiosReader | ProxyReader | ArchiveReader | ApiReader:
     """A consumer's end; its frames carry `name` as their stream.
 
     Waits at most `deadline_s` for the stream to be there, else StreamTimeout. After `silence_s`
@@ -113,9 +113,9 @@ def open_reader(
     """
     kind = _engine(engine, READERS)
     if kind == "SST" and apart:
-        from workflow.streams.proxy_reader import ReceivedReader
+        from workflow.streams.proxy_reader import ProxyReader
 
-        return ReceivedReader(
+        return ProxyReader(
             path,
             contact=contact,
             name=name,
@@ -154,18 +154,18 @@ def open_reader(
     )
 
 
-def describe(path: Path | str, engine: str = "bp5") -> Description:
+def describe(path: Path | str, engine: str = "bp5") -> RecordingInfo:
     """What a recording holds: its Series, records, boxes, iterations. Raises DataError.
 
     A BP series is looked through in a process apart: a damaged file may crash the engine.
     """
     if engine.lower() in ("zarr", "hdf5", "json"):  # read safely already
-        from workflow.streams.probe import describe as look_through
+        from workflow.streams.probe import describe as describe_in_process
 
-        return look_through(path, engine)
-    from workflow.streams.probe_main import describe_apart
+        return describe_in_process(path, engine)
+    from workflow.streams.probe_main import describe_in_subprocess
 
-    return describe_apart(path, engine)
+    return describe_in_subprocess(path, engine)
 
 
 def _engine(engine: str, known: Mapping[str, str]) -> str:

@@ -31,7 +31,7 @@ T = TypeVar("T")
 
 
 @dataclass(frozen=True, kw_only=True)
-class Pressure:
+class Backpressure:
     """How a writer meets readers that are slow, or not there.
 
     queue:         iterations that may wait in memory.
@@ -115,7 +115,7 @@ def queue_limit(parameters: Mapping[str, str], otherwise: int) -> int | None:
     return int(limit) or None
 
 
-def check_pressure(pressure: Pressure, parameters: Mapping[str, str]) -> None:
+def check_backpressure(pressure: Backpressure, parameters: Mapping[str, str]) -> None:
     """Refuse a queue without bound, and parameters of ADIOS2's own queue beside one of ours."""
     queue_limit(parameters, pressure.queue)
     theirs = [name for name in ("QueueLimit", "QueueFullPolicy") if name in parameters]
@@ -127,7 +127,7 @@ def check_pressure(pressure: Pressure, parameters: Mapping[str, str]) -> None:
         )
 
 
-class Place(enum.Enum):
+class Destination(enum.Enum):
     """Where an iteration that is put has to go."""
 
     MEMORY = "memory"
@@ -137,12 +137,12 @@ class Place(enum.Enum):
 
 
 @dataclass(frozen=True, kw_only=True)
-class Waiting(Generic[T]):
+class BacklogEntry(Generic[T]):
     """One entry of a backlog."""
 
     item: T
     size: int  # [bytes]
-    place: Place
+    place: Destination
 
 
 class Backlog(Generic[T]):
@@ -152,9 +152,9 @@ class Backlog(Generic[T]):
     it there; `take` gives the oldest. At any time, admitted = taken + dropped + waiting.
     """
 
-    def __init__(self, pressure: Pressure) -> None:
+    def __init__(self, pressure: Backpressure) -> None:
         self._pressure = pressure
-        self._waiting: deque[Waiting[T]] = deque()
+        self._waiting: deque[BacklogEntry[T]] = deque()
         self.in_memory = self.on_disk = 0  # iterations
         self.disk_bytes = 0
         self.spilled = self.taken = self.high_water = 0
@@ -162,22 +162,24 @@ class Backlog(Generic[T]):
     def __len__(self) -> int:
         return len(self._waiting)
 
-    def admit(self, size: int, *, may_spill: bool = True) -> tuple[Place, Waiting[T] | None]:
+    def admit(
+        self, size: int, *, may_spill: bool = True
+    ) -> tuple[Destination, BacklogEntry[T] | None]:
         """Where an iteration of so many bytes goes now, and the one that goes in its stead.
 
         `may_spill`: whether the disk may be used at this moment, if the choice has one.
         """
         on_full = self._pressure.on_full
         if self.in_memory < self._pressure.limit:
-            return Place.MEMORY, None
+            return Destination.MEMORY, None
         if on_full in ("drop_oldest", "latest"):
-            return Place.MEMORY, self._pop()
+            return Destination.MEMORY, self._pop()
         if on_full == "drop_newest":
-            return Place.NOWHERE, None
+            return Destination.NOWHERE, None
         spills = on_full == "spill" or (may_spill and self._pressure.on_no_reader == "spill")
         if spills and self.disk_bytes + size <= self._pressure.spill_bytes:
-            return Place.DISK, None
-        return Place.FULL, None
+            return Destination.DISK, None
+        return Destination.FULL, None
 
     def full(self, size: int) -> bool:
         """Whether there is no place at all for an iteration of so many bytes."""
@@ -195,11 +197,11 @@ class Backlog(Generic[T]):
             "high_water": self.high_water,
         }
 
-    def add(self, item: T, size: int, place: Place) -> None:
+    def add(self, item: T, size: int, place: Destination) -> None:
         """Put it behind all others, in the place that `admit` said."""
-        assert place in (Place.MEMORY, Place.DISK), place
-        self._waiting.append(Waiting(item=item, size=size, place=place))
-        if place is Place.MEMORY:
+        assert place in (Destination.MEMORY, Destination.DISK), place
+        self._waiting.append(BacklogEntry(item=item, size=size, place=place))
+        if place is Destination.MEMORY:
             self.in_memory += 1
         else:
             self.on_disk += 1
@@ -207,20 +209,20 @@ class Backlog(Generic[T]):
             self.spilled += 1
         self.high_water = max(self.high_water, len(self._waiting))
 
-    def take(self) -> Waiting[T] | None:
+    def take(self) -> BacklogEntry[T] | None:
         """The oldest, if there is one."""
         if not self._waiting:
             return None
         self.taken += 1
         return self._pop()
 
-    def clear(self) -> list[Waiting[T]]:
+    def clear(self) -> list[BacklogEntry[T]]:
         """All that wait; the backlog is empty then."""
         return [self._pop() for _ in range(len(self._waiting))]
 
-    def _pop(self) -> Waiting[T]:
+    def _pop(self) -> BacklogEntry[T]:
         oldest = self._waiting.popleft()
-        if oldest.place is Place.MEMORY:
+        if oldest.place is Destination.MEMORY:
             self.in_memory -= 1
         else:
             self.on_disk -= 1

@@ -1,9 +1,9 @@
 """Contact information of an SST stream: how a reader finds the writer.
 
 The writer leaves it in a file, `NAME.sst`. Where there is no shared file system a reader cannot see
-that file, so its text travels: whoever can see it (`look`) hands it to the reader, which puts it
-into a file of its own and opens that. A text that is cut off ends the process that opens it (an
-assertion of the engine), so nothing is handed on that is not whole.
+that file, so its text travels: whoever can see it (`read_contact`) hands it to the reader, which
+puts it into a file of its own and opens that. A text that is cut off ends the process that opens it
+(an assertion of the engine), so nothing is handed on that is not whole.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from workflow.streams.presence import Life, WriterNote, adios_version
+from workflow.streams.presence import WriterState, WriterStatusFile, adios_version
 
 GRACE_S = 5.0  # past the deadline, before a reader that hangs in an open is given up
 MAGIC = "#ADIOS2-SST v"
@@ -48,12 +48,12 @@ def contact_name(path: Path | str) -> str:
     return text
 
 
-def note_of(path: Path | str) -> WriterNote:
+def writer_note_path(path: Path | str) -> WriterStatusFile:
     """The note that a writer of ours leaves beside its contact file."""
-    return WriterNote(file=Path(contact_name(path) + ".writer"))
+    return WriterStatusFile(file=Path(contact_name(path) + ".writer"))
 
 
-def look(path: Path | str) -> tuple[Contact | None, str]:
+def read_contact(path: Path | str) -> tuple[Contact | None, str]:
     """The contact of a writer that may be there, or None and why not, in words."""
     file = Path(contact_name(path) + ".sst")
     try:
@@ -67,13 +67,13 @@ def look(path: Path | str) -> tuple[Contact | None, str]:
     except OSError as e:
         return None, f"the contact file cannot be read: {e.strerror}"
     text = content.decode("ascii", "replace")
-    if wrong := flaw(text):
+    if wrong := contact_problem(text):
         return None, f"{file} is no whole contact file: {wrong}"
-    note = note_of(path)
+    note = writer_note_path(path)
     life = note.life()
-    if life in (Life.LOST, Life.STOPPED, Life.CLOSED):
+    if life in (WriterState.LOST, WriterState.STOPPED, WriterState.CLOSED):
         return None, f"its contact file is there, but its writer is {life.value}"
-    if wrong := strangers(note.version(), adios_version()):
+    if wrong := version_mismatch(note.version(), adios_version()):
         return None, wrong
     return Contact(path=str(path), text=text, mark=mark), ""
 
@@ -88,7 +88,7 @@ def _read(file: Path) -> tuple[tuple[int, ...], bytes]:
     return (facts.st_ino, facts.st_mtime_ns), content
 
 
-def flaw(text: str) -> str:
+def contact_problem(text: str) -> str:
     """What keeps a text from being whole contact information, or nothing.
 
     `#ADIOS2-SST v0`, then on a line of its own an address in the writer and, in base64, a list of
@@ -120,7 +120,7 @@ def flaw(text: str) -> str:
     return "" if at <= len(data) else "its address is cut off; is it just being written?"
 
 
-def strangers(theirs: str, ours: str) -> str:
+def version_mismatch(theirs: str, ours: str) -> str:
     """Why two versions of ADIOS2 cannot talk over SST; nothing if they can, or are not known."""
     known = [re.match(r"(\d+)\.(\d+)", version) for version in (theirs, ours)]
     if None in known:
@@ -134,7 +134,7 @@ def strangers(theirs: str, ours: str) -> str:
     )
 
 
-def hanging(seconds: float, version: str) -> str:
+def explain_hang(seconds: float, version: str) -> str:
     """Why an open may hang; `version` of ADIOS2 is this side's."""
     return (
         f"the writer did not answer within {seconds:g} s and the open hangs. Its next step takes "
@@ -145,7 +145,7 @@ def hanging(seconds: float, version: str) -> str:
 
 
 @contextmanager
-def private(contact: Contact) -> Iterator[str]:
+def private_contact_file(contact: Contact) -> Iterator[str]:
     """The name to open: the contact's text, in a file of this process's own."""
     with tempfile.TemporaryDirectory(prefix="billow-contact-") as folder:
         name = str(Path(folder) / Path(contact_name(contact.path)).name)

@@ -10,7 +10,7 @@ from typing import Any
 
 from workflow.errors import ConfigError, DataError, StreamBroken
 from workflow.streams.openpmd.schema import Layout
-from workflow.streams.openpmd.step import Notices
+from workflow.streams.openpmd.step import StreamWarnings
 from workflow.streams.status import OVER
 from workflow.types import StreamState
 
@@ -26,23 +26,23 @@ MISSING = {  # counters of iterations that do not come, in words
 
 
 @dataclass(frozen=True, kw_only=True)
-class Copy:
+class IterationCopy:
     """One iteration; written_s: when it was recorded, in seconds since 1970, NaN if not known."""
 
     layout: Layout
     written_s: float
 
 
-class Copies:
+class StreamCopier:
     """What a reader gets, whole, or of `records` only the chosen ones. Tells what it leaves out."""
 
     def __init__(self, reader: Any, *, records: Collection[str] | None = None) -> None:
         self._reader, self._records = reader, records
-        self._notices = Notices(reader.name)
+        self._notices = StreamWarnings(reader.name)
         self._passed_over = 0  # iterations in a row
         self.unreadable = 0
 
-    def next(self) -> Copy | None:
+    def next(self) -> IterationCopy | None:
         """The next iteration, if one is there; what cannot be read is told and passed over."""
         arrival: Any = None
         try:
@@ -59,7 +59,7 @@ class Copies:
             if arrival is not None:
                 arrival.release()  # the simulation may go on
         self._passed_over = 0
-        return Copy(layout=layout, written_s=getattr(self._reader, "written_s", math.nan))
+        return IterationCopy(layout=layout, written_s=getattr(self._reader, "written_s", math.nan))
 
     def _chosen(self, arrival: Any) -> Collection[str] | None:
         if self._records is None:

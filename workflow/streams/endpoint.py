@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from workflow.streams.contact import Contact, look
-from workflow.streams.series_files import is_there
+from workflow.streams.contact import Contact, read_contact
+from workflow.streams.series_files import series_exists
 
 
-class Way:
+class StreamEndpoint:
     """In one epoch after the other."""
 
     def __init__(self, path: str, engine: str) -> None:
@@ -20,9 +20,9 @@ class Way:
     def look(self) -> tuple[Contact | None, str]:
         """The contact of a live writer, or a file; None and why not, in words."""
         if not self.live:
-            there = is_there(Path(self.path), self.engine)
+            there = series_exists(Path(self.path), self.engine)
             return (Contact(path=self.path), "") if there else (None, "there is no such file yet")
-        found, why = look(self.path)
+        found, why = read_contact(self.path)
         if found is not None and found == self._before:
             return None, "its contact file is that of the writer that was lost"
         self.found = found or self.found

@@ -23,14 +23,14 @@ from typing import Any
 import numpy as np
 import openpmd_api as io
 
-from workflow.streams.hdf5_reader import Contents
+from workflow.streams.hdf5_reader import ApiContents
 from workflow.streams.openpmd.step import Span
 from workflow.types import Array
 
 SCALAR = io.Mesh_Record_Component.SCALAR
 
 
-class Room:
+class ApiServer:
     """The file that is open and the iteration that is held."""
 
     def __init__(self) -> None:
@@ -52,22 +52,22 @@ class Room:
             return ("end",)
         self._held = held
         number = int(held.iteration_index)
-        contents = Contents(number=number, base=f"/data/{number}/")
+        contents = ApiContents(number=number, base=f"/data/{number}/")
         self._walk(contents)
         return ("iteration", contents)
 
-    def _walk(self, contents: Contents) -> None:
+    def _walk(self, contents: ApiContents) -> None:
         base, held = contents.base, self._held
-        _say(contents, "/", self._series)
-        _say(contents, base, held)
+        _collect_attributes(contents, "/", self._series)
+        _collect_attributes(contents, base, held)
         meshes, particles = (_folder(self._series, kind) for kind in ("meshes", "particles"))
-        _say(contents, base + meshes, held.meshes)
+        _collect_attributes(contents, base + meshes, held.meshes)
         for name, mesh in held.meshes.items():
             self._record(contents, base + meshes + name, mesh)
-        _say(contents, base + particles, held.particles)
+        _collect_attributes(contents, base + particles, held.particles)
         for kind, species in held.particles.items():
             path = base + particles + kind
-            _say(contents, path + "/", species)
+            _collect_attributes(contents, path + "/", species)
             for name, record in species.items():
                 self._record(contents, f"{path}/{name}", record)
             for name, record in species.particle_patches.items():
@@ -76,11 +76,11 @@ class Room:
             table = self._series.get_rank_table(collective=False)
             contents.hosts = [table[rank] for rank in sorted(table)]
 
-    def _record(self, contents: Contents, path: str, record: Any) -> None:
-        _say(contents, path + "/", record)
+    def _record(self, contents: ApiContents, path: str, record: Any) -> None:
+        _collect_attributes(contents, path + "/", record)
         for name, component in record.items():
             full = path if name == SCALAR else f"{path}/{name}"
-            _say(contents, full + "/", component)
+            _collect_attributes(contents, full + "/", component)
             if getattr(component, "constant", False):
                 continue  # the attributes `value` and `shape` say it all
             contents.variables[full] = tuple(int(n) for n in component.shape)
@@ -137,7 +137,7 @@ def _folder(series: Any, kind: str) -> str:
     return str(said).strip("/") + "/"
 
 
-def _say(contents: Contents, prefix: str, thing: Any) -> None:
+def _collect_attributes(contents: ApiContents, prefix: str, thing: Any) -> None:
     """Attributes with the type that the file gives them: text, a list of text, or an array."""
     dtypes = thing.attribute_dtypes
     for name in thing.attributes:
@@ -148,7 +148,7 @@ def _say(contents: Contents, prefix: str, thing: Any) -> None:
 
 def serve(connection: Connection) -> None:
     """Answer until the other end is gone."""
-    room = Room()
+    room = ApiServer()
     calls: dict[str, Callable[..., Any]] = {
         "open": room.open,
         "next": room.next,

@@ -23,8 +23,8 @@ import numpy as np
 
 from workflow.errors import ConfigError, DataError, StreamError, StreamTimeout
 from workflow.streams.openpmd.iteration import Iteration
-from workflow.streams.openpmd.step import Notices, Span, software_of
-from workflow.streams.series_files import files_of
+from workflow.streams.openpmd.step import Span, StreamWarnings, read_software
+from workflow.streams.series_files import list_series_files
 from workflow.types import Array, StreamState
 from workflow.utils.install import install_command
 from workflow.utils.processes import PYTHON, python_environment
@@ -37,7 +37,7 @@ DATA_S = 300.0  # for the data of one iteration
 
 
 @dataclass(kw_only=True)
-class Contents:
+class ApiContents:
     """What an iteration holds, under the full names that ADIOS2 would show."""
 
     number: int
@@ -48,7 +48,7 @@ class Contents:
     hosts: list[str] = field(default_factory=list)
 
 
-class Room:
+class ApiClient:
     """Our end of the process that knows openPMD-api; started when first asked."""
 
     def __init__(self) -> None:
@@ -120,9 +120,9 @@ class Room:
 
 
 class ApiStep:
-    """One iteration that the room holds open; see `step.Step`."""
+    """One iteration that the room holds open; see `step.StreamStep`."""
 
-    def __init__(self, room: Room, contents: Contents) -> None:
+    def __init__(self, room: ApiClient, contents: ApiContents) -> None:
         self._room, self._contents = room, contents
         self.bytes_read = 0
 
@@ -161,7 +161,7 @@ class ApiReader:
 
     def __init__(self, engine: str, path: Path | str, *, name: str, deadline_s: float) -> None:
         self.name = name
-        self._room, self._notices = Room(), Notices(name)
+        self._room, self._notices = ApiClient(), StreamWarnings(name)
         self._files = self._wait(engine, Path(path), deadline_s)
         self._file: Path | None = None
         self._step: ApiStep | None = None
@@ -175,7 +175,7 @@ class ApiReader:
         ends = time.monotonic() + deadline_s
         while True:
             try:
-                files = files_of(path, engine) or ([path] if path.exists() else [])
+                files = list_series_files(path, engine) or ([path] if path.exists() else [])
             except DataError:
                 files = []  # none of this pattern yet
             if files:
@@ -254,7 +254,7 @@ class ApiReader:
 
     def software(self) -> tuple[str, str]:
         """Name and version of what wrote the iteration that is held."""
-        return software_of(self._step, self.name)
+        return read_software(self._step, self.name)
 
     def state(self) -> StreamState:
         """After the last poll."""

@@ -15,16 +15,16 @@ from typing import TYPE_CHECKING, Literal
 import numpy as np
 
 from workflow.errors import DataError, StreamError
-from workflow.ranges import Draw, cut
-from workflow.streams.backpressure import BROKE, NOBODY, Backlog, Place, Pressure
-from workflow.streams.openpmd.schema import number_as_it_is, record_of
+from workflow.ranges import Draw, select_ranges
+from workflow.streams.backpressure import BROKE, NOBODY, Backlog, Backpressure, Destination
+from workflow.streams.openpmd.schema import preserve_scalar_type, record_of
 from workflow.types import Array, Box, Dropped, Frame, Key, Missed, Series, StreamState, Unit
 
 if TYPE_CHECKING:
     from workflow.streams.spool import Spool
 
 Frames = tuple[Frame, ...]
-ROOMY = Pressure(on_full="block")
+ROOMY = Backpressure(on_full="block")
 
 
 class MemoryStream:
@@ -41,7 +41,7 @@ class MemoryStream:
         self,
         *,
         name: str,
-        pressure: Pressure = ROOMY,
+        pressure: Backpressure = ROOMY,
         readers: int = 1,
         series: Series | None = None,
     ) -> None:
@@ -102,11 +102,11 @@ class MemoryStream:
         why = f"on_full {self._pressure.on_full}"
         if gone is not None:
             self._miss(self._frames(gone.item), "dropped", why)
-        if place is Place.NOWHERE:
+        if place is Destination.NOWHERE:
             self._miss(copies, "dropped", why)
             return
         item: Frames | Path = copies
-        if place is Place.DISK:
+        if place is Destination.DISK:
             assert self._pressure.spool is not None
             assert self._series is not None, "a spool needs the series"
             from workflow.streams.spool import Spool  # loads zarr, which others do without
@@ -216,7 +216,7 @@ class MemoryArrival:
         for name, value in (series.constants if series else {}).items():
             species = name.split("/")[0] + "/"
             if any(record.startswith(species) for record in self._components):
-                self._constants[name] = np.asarray(number_as_it_is(value))
+                self._constants[name] = np.asarray(preserve_scalar_type(value))
                 known = self._components.setdefault(record_of(name, meshes), [])
                 if name not in known:
                     known.append(name)
@@ -269,7 +269,9 @@ class MemoryArrival:
         return replace(
             frame,
             stream=self._reader.name,
-            arrays={name: cut(a, drawn.get(name.split("/")[0])) for name, a in arrays.items()},
+            arrays={
+                name: select_ranges(a, drawn.get(name.split("/")[0])) for name, a in arrays.items()
+            },
             particles=counts,
             units={name: units[name] for name in arrays if name in units},
         )

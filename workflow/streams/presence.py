@@ -29,14 +29,14 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from workflow.utils.processes import birth_in, birth_of, letter_of, machine, stat_of
+from workflow.utils.processes import machine_id, parse_start_time, start_time, stat_path, state_code
 
 FOLDER = ".readers"  # behind the stream's name
 NEW = ".new"  # a note that is being written
 TICK_NS = 50_000_000  # longer than file systems take for one of their times
 
 
-class Life(enum.Enum):
+class WriterState(enum.Enum):
     """What is known of a stream's writer."""
 
     UNKNOWN = "unknown"  # no note, or of another machine
@@ -47,7 +47,7 @@ class Life(enum.Enum):
 
 
 @dataclass(frozen=True, kw_only=True)
-class WriterNote:
+class WriterStatusFile:
     """The note of one stream."""
 
     file: Path
@@ -58,7 +58,7 @@ class WriterNote:
         Only "open" takes a note over: a writer that was given up, and ends at last, must not
         speak for the one that came after it under the same name.
         """
-        mine = {"pid": os.getpid(), "born": birth_of(os.getpid()), "host": machine()}
+        mine = {"pid": os.getpid(), "born": start_time(os.getpid()), "host": machine_id()}
         known = self._facts()
         if state != "open" and any(known.get(k, v) != v for k, v in mine.items()):
             return
@@ -67,20 +67,21 @@ class WriterNote:
         new.write_text(json.dumps(facts))
         new.replace(self.file)
 
-    def life(self) -> Life:
+    def life(self) -> WriterState:
         """What the note says of the writer, checked against the machine's processes."""
         facts = self._facts()
-        life = _life_by(facts)
-        if life is Life.LOST:  # unless it closed the stream and ended between these two looks
+        life = _writer_state(facts)
+        # unless it closed the stream and ended between these two looks
+        if life is WriterState.LOST:
             newer = self._facts()
             if all(newer.get(k) == facts.get(k) for k in ("pid", "born")):
-                return _life_by(newer)
+                return _writer_state(newer)
         return life
 
     def watch(self) -> Callable[[], bool]:
         """Tells whether the process that writes now is gone, whoever comes in its place."""
         facts = {**self._facts(), "state": "open"}
-        return lambda: _life_by(facts) is Life.LOST
+        return lambda: _writer_state(facts) is WriterState.LOST
 
     def checksums(self) -> dict[str, int]:
         """Of the files beside it, by name, if the writer left any."""
@@ -117,19 +118,19 @@ def _written_at(file: Path) -> float:
     return about.st_mtime if stat.S_ISREG(about.st_mode) else -math.inf
 
 
-def _life_by(facts: Mapping[str, Any]) -> Life:
+def _writer_state(facts: Mapping[str, Any]) -> WriterState:
     state, pid, born, host = (facts.get(k) for k in ("state", "pid", "born", "host"))
     if not isinstance(pid, int):
-        return Life.UNKNOWN
+        return WriterState.UNKNOWN
     if state == "closed":
-        return Life.CLOSED
+        return WriterState.CLOSED
     if state == "abandoned":
-        return Life.LOST
-    if host != machine() or born is None:
-        return Life.UNKNOWN
-    if born != birth_of(pid):
-        return Life.LOST
-    return Life.STOPPED if letter_of(pid) == "T" else Life.ALIVE
+        return WriterState.LOST
+    if host != machine_id() or born is None:
+        return WriterState.UNKNOWN
+    if born != start_time(pid):
+        return WriterState.LOST
+    return WriterState.STOPPED if state_code(pid) == "T" else WriterState.ALIVE
 
 
 @functools.cache
@@ -141,7 +142,7 @@ def adios_version() -> str:
         return ""
 
 
-class Seat(enum.Enum):
+class ReaderPhase(enum.Enum):
     """How far a reader has come."""
 
     COMING = "coming"  # it is about to open, or hangs in it: let in when the writer ends a step
@@ -149,7 +150,7 @@ class Seat(enum.Enum):
 
 
 @dataclass(frozen=True, kw_only=True)
-class ReaderNote:
+class ReaderStatusFile:
     """The note of one reader, written by itself or for it. What cannot be written is not there."""
 
     file: Path
@@ -157,19 +158,19 @@ class ReaderNote:
     born: str | None
 
     @classmethod
-    def of(cls, stream: str, name: str) -> ReaderNote:
+    def of(cls, stream: str, name: str) -> ReaderStatusFile:
         """Of this process, for a stream's base name; two readers of a process need two names."""
         pid = os.getpid()
-        whose = f"{name}.{machine()}.{pid}"
+        whose = f"{name}.{machine_id()}.{pid}"
         safe = "".join(c if c.isalnum() or c in "-_." else "_" for c in whose)
-        return cls(file=Path(stream + FOLDER) / safe, pid=pid, born=birth_of(pid))
+        return cls(file=Path(stream + FOLDER) / safe, pid=pid, born=start_time(pid))
 
-    def write(self, seat: Seat) -> None:
+    def write(self, seat: ReaderPhase) -> None:
         facts = {"seat": seat.value, "pid": self.pid, "born": self.born}
         new = self.file.with_name(self.file.name + NEW)
         try:
             self.file.parent.mkdir(parents=True, exist_ok=True)
-            new.write_text(json.dumps({**facts, "host": machine()}))
+            new.write_text(json.dumps({**facts, "host": machine_id()}))
             new.replace(self.file)
         except OSError:
             return  # a folder that is not ours to write: as a reader of another program
@@ -182,7 +183,7 @@ class ReaderNote:
 
 
 @dataclass
-class Audience:
+class ReaderRegistry:
     """Who reads a stream, as its writer sees it.
 
     expected: readers that were there when the stream opened. If fewer left a note, or none was
@@ -191,7 +192,7 @@ class Audience:
 
     stream: str
     known: bool = field(default=False, init=False)
-    _seated: list[tuple[Seat, Presence | None]] = field(default_factory=list, init=False)
+    _seated: list[tuple[ReaderPhase, ProcessWatch | None]] = field(default_factory=list, init=False)
     _changed_ns: int | None = field(default=None, init=False)  # the folder, when notes were read
 
     def opened(self, expected: int) -> None:
@@ -200,13 +201,13 @@ class Audience:
 
     def inside(self) -> bool:
         """Whether somebody reads."""
-        return not self.known or self._seats()[Seat.INSIDE] > 0
+        return not self.known or self._seats()[ReaderPhase.INSIDE] > 0
 
     def coming(self) -> bool:
         """Whether somebody waits to be let in."""
-        return self.known and self._seats()[Seat.COMING] > 0
+        return self.known and self._seats()[ReaderPhase.COMING] > 0
 
-    def _seats(self) -> Counter[Seat]:
+    def _seats(self) -> Counter[ReaderPhase]:
         """How many living readers sit where; a reader of another machine counts as living."""
         folder = Path(self.stream + FOLDER)
         try:
@@ -220,7 +221,7 @@ class Audience:
         return Counter(seat for seat, who in self._seated if who is None or who.lives())
 
 
-def _read_notes(folder: Path) -> Iterator[tuple[Seat, Presence | None]]:
+def _read_notes(folder: Path) -> Iterator[tuple[ReaderPhase, ProcessWatch | None]]:
     """Where readers sit, and how to see whether they live; None: on another machine."""
     for file in folder.iterdir():
         if file.name.endswith(NEW):
@@ -228,26 +229,29 @@ def _read_notes(folder: Path) -> Iterator[tuple[Seat, Presence | None]]:
         try:
             facts = json.loads(file.read_text())
             seat, pid, born, host = (facts[k] for k in ("seat", "pid", "born", "host"))
-            yield Seat(seat), Presence(pid, born) if host == machine() else None
+            yield ReaderPhase(seat), ProcessWatch(pid, born) if host == machine_id() else None
         except (OSError, ValueError, KeyError, TypeError):
             continue  # it is being removed
 
 
-class Presence:
+class ProcessWatch:
     """A process of this machine, watched at the price of one system call where that is possible."""
 
     def __init__(self, pid: int, born: str) -> None:
         self._pid, self._born = pid, born
         self._stat: int | None = None  # an open file stays with its process, not with the number
         with contextlib.suppress(OSError):  # Linux only; it may be gone
-            self._stat = os.open(stat_of(pid), os.O_RDONLY)
+            self._stat = os.open(stat_path(pid), os.O_RDONLY)
             weakref.finalize(self, os.close, self._stat)
 
     def lives(self) -> bool:
         """Whether it is there and not about to end: its sockets close before it is gone."""
         if self._stat is None:
-            return birth_of(self._pid) == self._born
+            return start_time(self._pid) == self._born
         try:
-            return birth_in(os.pread(self._stat, 2048, 0).decode(errors="replace")) == self._born
+            return (
+                parse_start_time(os.pread(self._stat, 2048, 0).decode(errors="replace"))
+                == self._born
+            )
         except OSError:
             return False

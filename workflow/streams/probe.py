@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from workflow.errors import ConfigError, DataError
 from workflow.streams.adios.reader import AdiosReader
-from workflow.streams.openpmd.series import series_of
+from workflow.streams.openpmd.series import read_series
 from workflow.types import Series, StreamState
 
 if TYPE_CHECKING:
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Description:
+class RecordingInfo:
     """All that is needed to check a config against a recording, and to publish it again."""
 
     series: Series
@@ -31,7 +31,7 @@ class Description:
 
 def describe(
     path: Path | str, engine: str = "bp5", *, tell: Callable[[int], None] = lambda _: None
-) -> Description:
+) -> RecordingInfo:
     """Look through a recording. Raises DataError if it is not openPMD.
 
     `tell` hears of every iteration. A damaged BP file may end the process: see `probe_main`.
@@ -44,8 +44,8 @@ def describe(
     iterations: list[int] = []
     try:
         while (arrival := reader.poll()) is not None:
-            here = series_of(arrival, *reader.software())
-            series = here if series is None else _wider(series, here, varied)
+            here = read_series(arrival, *reader.software())
+            series = here if series is None else _merge_series(series, here, varied)
             offers = set(arrival.offers()) if not iterations else offers & set(arrival.offers())
             boxes = max(boxes, len(arrival.boxes))
             most = max(most, arrival.size())
@@ -56,7 +56,7 @@ def describe(
         reader.close()
     if series is None:
         raise DataError(f"{path}: wanted at least one iteration, got none.")
-    return Description(
+    return RecordingInfo(
         series=series,
         offers=tuple(sorted(offers)),
         boxes=boxes,
@@ -86,7 +86,7 @@ def _open(path: Path | str, engine: str) -> AdiosReader | ArchiveReader | ApiRea
     )
 
 
-def _wider(old: Series, new: Series, varied: set[str]) -> Series:
+def _merge_series(old: Series, new: Series, varied: set[str]) -> Series:
     """Species may come late: what a later iteration adds is added, what was known stays."""
     both = old.units.keys() & new.units.keys()
     varied |= {c for c in both if old.constants.get(c) != new.constants.get(c)}

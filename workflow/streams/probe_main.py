@@ -23,14 +23,16 @@ from workflow.errors import BillowError, DataError
 from workflow.utils.processes import PYTHON, python_environment
 
 if TYPE_CHECKING:
-    from workflow.streams.probe import Description
+    from workflow.streams.probe import RecordingInfo
 
 log = logging.getLogger(__name__)
 
 SILENCE_S = 60.0  # of the child; it speaks at every iteration
 
 
-def describe_apart(path: Path | str, engine: str, *, silence_s: float = SILENCE_S) -> Description:
+def describe_in_subprocess(
+    path: Path | str, engine: str, *, silence_s: float = SILENCE_S
+) -> RecordingInfo:
     """`probe.describe` in a child. Raises DataError if the child dies or hangs."""
     seen = "none"
     with _child(path, engine) as (process, connection):
@@ -41,7 +43,7 @@ def describe_apart(path: Path | str, engine: str, *, silence_s: float = SILENCE_
                     break
                 kind, *answer = connection.recv()
             except (EOFError, OSError):
-                why = _end_of(process)
+                why = _exit_reason(process)
                 break
             if kind == "iteration":
                 seen = str(answer[0])
@@ -61,7 +63,7 @@ def describe_apart(path: Path | str, engine: str, *, silence_s: float = SILENCE_
 @contextmanager
 def _child(path: Path | str, engine: str) -> Iterator[tuple[subprocess.Popen[bytes], Connection]]:
     ours, theirs = socket.socketpair()
-    code = "from workflow.streams.probe_main import answer; answer()"
+    code = "from workflow.streams.probe_main import run_probe; run_probe()"
     with theirs:
         process = subprocess.Popen(
             [*PYTHON, "-c", code, str(theirs.fileno()), str(path), engine],
@@ -80,7 +82,7 @@ def _child(path: Path | str, engine: str) -> Iterator[tuple[subprocess.Popen[byt
         process.wait()
 
 
-def _end_of(process: subprocess.Popen[bytes]) -> str:
+def _exit_reason(process: subprocess.Popen[bytes]) -> str:
     try:
         code = process.wait(10.0)
     except subprocess.TimeoutExpired:
@@ -91,7 +93,7 @@ def _end_of(process: subprocess.Popen[bytes]) -> str:
     return f"ended with exit code {code}"
 
 
-def answer() -> None:
+def run_probe() -> None:
     """What the child does: describe a series, and say at every step how far it is."""
     connection, (path, engine) = Connection(int(sys.argv[1])), sys.argv[2:]
     logging.basicConfig(handlers=[_ToParent(connection)], level=logging.WARNING)

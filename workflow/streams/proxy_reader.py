@@ -1,4 +1,4 @@
-"""A reader's end of an SST stream that a process apart holds for this one; `receiver` says why."""
+"""A reader's end of an SST stream that a process apart holds for this one; see `reader_main`."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ from typing import Any
 
 from workflow.errors import BillowError, NodeLost, StreamBroken, StreamError, StreamTimeout
 from workflow.ranges import Draw
-from workflow.streams.contact import GRACE_S, Contact, contact_name, hanging, note_of
-from workflow.streams.ipc.shared_memory import Mail
+from workflow.streams.contact import GRACE_S, Contact, contact_name, explain_hang, writer_note_path
+from workflow.streams.ipc.shared_memory import SharedMemoryChannel
 from workflow.streams.openpmd.schema import Layout
-from workflow.streams.presence import ReaderNote, adios_version
-from workflow.streams.tuning import for_readers
+from workflow.streams.presence import ReaderStatusFile, adios_version
+from workflow.streams.tuning import reader_environment
 from workflow.types import Box, Dropped, Frame, StreamState
 from workflow.utils.processes import PYTHON, python_environment
 
@@ -31,7 +31,7 @@ HUNG_S = 2.0  # for data of a writer that is gone
 OVER = (StreamState.ENDED, StreamState.PRODUCER_LOST)
 
 
-class ReceivedReader:
+class ProxyReader:
     """See `StreamReader`. Its process may be killed at any moment: the writer takes no harm.
 
     `deadline_s`: for the writer to let it in; None: as long as it takes. Past it, StreamTimeout:
@@ -51,18 +51,18 @@ class ReceivedReader:
         self.name = name
         self._silence_s = silence_s
         self._state = StreamState.RUNNING
-        self._held: ReceivedArrival | None = None
+        self._held: ProxyArrival | None = None
         self._stats: Mapping[str, float] = {}
-        self._seat = ReaderNote.of(contact_name(path), name)
-        self._mail, self._leash = _start_receiver()
+        self._seat = ReaderStatusFile.of(contact_name(path), name)
+        self._mail, self._leash = _start_reader_process()
         setup = {"path": path, "contact": contact, "name": name, "parameters": dict(parameters)}
         self._mail.send({**setup, "seat": self._seat, "deadline_s": deadline_s or 0.0})
         patience_s = None if deadline_s is None else deadline_s + GRACE_S
         if not select.select([self._mail], [], [], patience_s)[0]:
             self.close()
-            words = hanging(patience_s or 0.0, adios_version())
+            words = explain_hang(patience_s or 0.0, adios_version())
             raise StreamTimeout(f"stream '{name}' ({path}): {words}")
-        self._is_writer_gone = note_of(path).watch()
+        self._is_writer_gone = writer_note_path(path).watch()
         self.receiver_pid: int = self.hear()
         self._news_at = time.monotonic()
 
@@ -94,7 +94,7 @@ class ReceivedReader:
         except OSError:
             raise NodeLost(f"{self.name}: the process that receives its stream is gone") from None
 
-    def poll(self) -> ReceivedArrival | None:
+    def poll(self) -> ProxyArrival | None:
         """The next iteration if one is there. Raises DataError on a step that is not openPMD."""
         if self._held is not None:
             raise StreamError(
@@ -111,7 +111,7 @@ class ReceivedReader:
         if isinstance(said, StreamState):
             self._state = said
             return None
-        self._state, self._held = StreamState.RUNNING, ReceivedArrival(self, **said)
+        self._state, self._held = StreamState.RUNNING, ProxyArrival(self, **said)
         return self._held
 
     def released(self) -> None:
@@ -136,12 +136,12 @@ class ReceivedReader:
             self._leash = -1
 
 
-class ReceivedArrival:
+class ProxyArrival:
     """See `Arrival`."""
 
     def __init__(
         self,
-        reader: ReceivedReader,
+        reader: ProxyReader,
         *,
         iteration: int,
         time_s: float,
@@ -152,7 +152,7 @@ class ReceivedArrival:
     ) -> None:
         self.iteration, self.time_s, self.dt_s, self.boxes = iteration, time_s, dt_s, boxes
         self._offers, self._size = offers, size
-        self._reader: ReceivedReader | None = reader
+        self._reader: ProxyReader | None = reader
 
     def offers(self) -> tuple[str, ...]:
         return self._offers
@@ -183,7 +183,7 @@ class ReceivedArrival:
             reader.released()
 
 
-def _start_receiver() -> tuple[Mail, int]:
+def _start_reader_process() -> tuple[SharedMemoryChannel, int]:
     """A receiver's line and its leash: when the leash is closed, the receiver is killed."""
     here, there = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     end, leash = os.pipe()
@@ -195,7 +195,7 @@ def _start_receiver() -> tuple[Mail, int]:
             pass_fds=files,
             start_new_session=True,
             check=True,
-            env=for_readers(python_environment()),
+            env=reader_environment(python_environment()),
         )
     os.close(end)
-    return Mail(here), leash
+    return SharedMemoryChannel(here), leash

@@ -3,7 +3,7 @@
     put ──copy──▶ backlog (memory, then disk) ──thread──▶ pump (a process) ──SST──▶ readers
 
 ADIOS2's own queue can only block, or drop the newest untold. Here every choice of
-`backpressure.Pressure` holds, and whatever no reader will get is told by `missed`.
+`backpressure.Backpressure` holds, and whatever no reader will get is told by `missed`.
 """
 
 from __future__ import annotations
@@ -20,14 +20,14 @@ from pathlib import Path
 from typing import Any
 
 from workflow.errors import DataError, StreamBroken, StreamError, StreamTimeout
-from workflow.streams.backpressure import BROKE, Backlog, Place, Pressure, Waiting
+from workflow.streams.backpressure import BROKE, Backlog, BacklogEntry, Backpressure, Destination
 from workflow.streams.ipc import shared_memory
-from workflow.streams.ipc.shared_memory import Parcel
-from workflow.streams.openpmd.layout import lay_out
+from workflow.streams.ipc.shared_memory import SharedMemoryBuffer
+from workflow.streams.openpmd.layout import build_layout
 from workflow.streams.openpmd.schema import Encoding
-from workflow.streams.presence import Audience
+from workflow.streams.presence import ReaderRegistry
 from workflow.streams.spool import Spool
-from workflow.streams.writer_context import Goodbye
+from workflow.streams.writer_context import WriterContext
 from workflow.types import Frame, Missed, Series
 from workflow.utils.processes import PYTHON, python_environment
 
@@ -47,11 +47,11 @@ class _Entry:
 
     iteration: int
     boxes: tuple[int, ...]
-    parcel: Parcel | None
+    parcel: SharedMemoryBuffer | None
     place: Path | None
 
 
-class PumpedWriter(Goodbye):
+class QueuedWriter(WriterContext):
     """Puts whole iterations without waiting for readers, if that is the choice; see `StreamWriter`.
 
     Opening waits until `RendezvousReaderCount` readers have come. A producer that failed calls
@@ -65,13 +65,13 @@ class PumpedWriter(Goodbye):
         *,
         parameters: Mapping[str, str],
         encoding: Encoding,
-        pressure: Pressure,
+        pressure: Backpressure,
     ) -> None:
         self._series, self._encoding, self._pressure = series, encoding, pressure
         self._began = time.monotonic()
         self._backlog: Backlog[_Entry] = Backlog(pressure)
         self._turn = threading.Condition()
-        self._free: list[Parcel] = []
+        self._free: list[SharedMemoryBuffer] = []
         self._in_hand: _Entry | None = None  # with the pump
         self._error: Exception | None = None
         self._closing = self._closed = self._hurry = False
@@ -81,7 +81,7 @@ class PumpedWriter(Goodbye):
         names = ("iterations", "queued", "dropped", "blocked_s", "no_reader_s")
         self._stats = {**dict.fromkeys(names, 0.0), "last_iteration": -1.0}
         self._spool = Spool(pressure.spool, series) if pressure.spills and pressure.spool else None
-        self._line, self._process = _start_pump()
+        self._line, self._process = _start_writer_process()
         setup = {
             "path": str(path),
             "series": series,
@@ -89,7 +89,7 @@ class PumpedWriter(Goodbye):
             "parameters": {**parameters, "QueueLimit": "1"},
         }
         self._hand_over(setup)
-        self._audience = Audience(str(path).removesuffix(".sst"))
+        self._audience = ReaderRegistry(str(path).removesuffix(".sst"))
         self._audience.opened(int(parameters.get("RendezvousReaderCount", "1")))
         self._thread = threading.Thread(target=self._feed, name="pump feeder", daemon=True)
         self._thread.start()
@@ -107,18 +107,18 @@ class PumpedWriter(Goodbye):
         """
         if self._closed or self._closing:
             raise StreamError("the stream is closed; put is possible until close().")
-        lay_out(self._series, frames, self._encoding)  # refuses here what cannot be published
+        build_layout(self._series, frames, self._encoding)  # refuses here what cannot be published
         size = sum(a.nbytes for f in frames for a in f.arrays.values() if any(a.strides))
         boxes = tuple(frame.box.index for frame in frames)
         place = self._find_place(size, frames[0].iteration, boxes)
-        if place is Place.NOWHERE:
+        if place is Destination.NOWHERE:
             self._stats["iterations"] += 1
             return
         entry = _Entry(
             iteration=frames[0].iteration,
             boxes=boxes,
-            parcel=self._packed(tuple(frames)) if place is Place.MEMORY else None,
-            place=self._spool.put(frames) if place is Place.DISK and self._spool else None,
+            parcel=self._packed(tuple(frames)) if place is Destination.MEMORY else None,
+            place=self._spool.put(frames) if place is Destination.DISK and self._spool else None,
         )
         with self._turn:
             if self._error is not None:  # it broke meanwhile, and what waited was told as lost
@@ -129,7 +129,7 @@ class PumpedWriter(Goodbye):
             self._stats["queued"] += 1
             self._turn.notify_all()
 
-    def _find_place(self, size: int, iteration: int, boxes: tuple[int, ...]) -> Place:
+    def _find_place(self, size: int, iteration: int, boxes: tuple[int, ...]) -> Destination:
         """Where it goes; waits for room if that is the choice, and makes room if that is."""
         began = time.monotonic()
         on_full = self._pressure.on_full
@@ -138,19 +138,19 @@ class PumpedWriter(Goodbye):
                 self._check()
                 may_spill = self._pressure.on_no_reader == "spill" and not self._audience.inside()
                 place, gone = self._backlog.admit(size, may_spill=may_spill)
-                if place is not Place.FULL or not self._rest(began):
+                if place is not Destination.FULL or not self._rest(began):
                     break
             self._stats["blocked_s"] += time.monotonic() - began
             if gone is not None:
                 self._drop(gone.item.iteration, gone.item.boxes, f"on_full {on_full}")
                 self._recycle(gone.item)
-            if place is Place.NOWHERE:
+            if place is Destination.NOWHERE:
                 self._drop(iteration, boxes, f"on_full {on_full}")
-            if place is Place.FULL:
+            if place is Destination.FULL:
                 limit = self._pressure.max_stall_s
                 why = f"on_full {on_full}, and readers stood still for more than {limit:g} s"
                 self._drop(iteration, boxes, why)
-                place = Place.NOWHERE
+                place = Destination.NOWHERE
         return place
 
     def _rest(self, began: float) -> bool:
@@ -170,9 +170,9 @@ class PumpedWriter(Goodbye):
         self._stats["dropped"] += 1
         self._missed.append(Missed(iteration=iteration, boxes=boxes, fate="dropped", why=why))
 
-    def _packed(self, value: Any) -> Parcel:
+    def _packed(self, value: Any) -> SharedMemoryBuffer:
         with self._turn:
-            packed = self._free.pop() if self._free else Parcel()
+            packed = self._free.pop() if self._free else SharedMemoryBuffer()
         packed.pack(value)
         return packed
 
@@ -200,7 +200,7 @@ class PumpedWriter(Goodbye):
                     self._turn.notify_all()
                 if waiting is not None:
                     self._publish(waiting)
-            shared_memory.order(self._line, shared_memory.END)
+            shared_memory.send_command(self._line, shared_memory.END)
             self._hear()
         except Exception as e:
             with self._turn:
@@ -220,7 +220,7 @@ class PumpedWriter(Goodbye):
         began, door_s = time.monotonic(), -DOOR_S
         while not (self._pressure.on_no_reader == "drop" or self._hurry or self._audience.inside()):
             if self._audience.coming() and time.monotonic() - door_s > DOOR_S:
-                shared_memory.order(self._line, shared_memory.DOOR)
+                shared_memory.send_command(self._line, shared_memory.DOOR)
                 self._hear()
                 door_s = time.monotonic()
             time.sleep(LOOK_S)
@@ -228,7 +228,7 @@ class PumpedWriter(Goodbye):
                 raise self._error
         self._stats["no_reader_s"] += time.monotonic() - began
 
-    def _publish(self, waiting: Waiting[_Entry]) -> None:
+    def _publish(self, waiting: BacklogEntry[_Entry]) -> None:
         entry = waiting.item
         packed = entry.parcel
         if packed is None:
@@ -368,7 +368,7 @@ class PumpedWriter(Goodbye):
             }
 
 
-def _start_pump() -> tuple[socket.socket, subprocess.Popen[bytes]]:
+def _start_writer_process() -> tuple[socket.socket, subprocess.Popen[bytes]]:
     """The pump's process and our end of the line to it."""
     here, there = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     with there:

@@ -1,6 +1,6 @@
 """A receiver: a process that is one end of an SST stream for another process.
 
-    receiver FD LEASH, started by `proxy_reader.ReceivedReader`
+    receiver FD LEASH, started by `proxy_reader.ProxyReader`
 
 A writer lets readers in when it ends a step. One that dies while it waits for that takes the writer
 with it: with ADIOS2 2.12.1, the writer's next step is a segmentation fault. So for those who may be
@@ -22,7 +22,7 @@ from typing import Any
 
 from workflow.errors import BillowError
 from workflow.streams.adios.reader import AdiosReader
-from workflow.streams.ipc.shared_memory import Mail
+from workflow.streams.ipc.shared_memory import SharedMemoryChannel
 from workflow.streams.openpmd.iteration import Iteration
 
 log = logging.getLogger(__name__)
@@ -31,7 +31,7 @@ log = logging.getLogger(__name__)
 def main() -> None:
     """Serve one stream to its end; never returns."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C is for those whom it serves
-    mail, leash = Mail(socket.socket(fileno=int(sys.argv[1]))), int(sys.argv[2])
+    mail, leash = SharedMemoryChannel(socket.socket(fileno=int(sys.argv[1]))), int(sys.argv[2])
     try:
         _receive(mail, leash)
     except (EOFError, OSError):
@@ -41,7 +41,7 @@ def main() -> None:
     os._exit(0)
 
 
-def _receive(mail: Mail, leash: int) -> None:
+def _receive(mail: SharedMemoryChannel, leash: int) -> None:
     setup = mail.receive()
     try:
         reader = AdiosReader("SST", **setup, waits=True)
@@ -49,14 +49,14 @@ def _receive(mail: Mail, leash: int) -> None:
         mail.send(({}, e))
         return
     try:
-        _tie(leash)
+        _exit_with_owner(leash)
         mail.send((reader.stats(), os.getpid()))
         _serve(mail, reader)
     finally:
         reader.close()
 
 
-def _tie(leash: int) -> None:
+def _exit_with_owner(leash: int) -> None:
     """From now on the system kills this process, even a frozen one, when its leash is let go.
 
     Raises EOFError if that has happened already.
@@ -68,7 +68,7 @@ def _tie(leash: int) -> None:
         raise EOFError
 
 
-def _serve(mail: Mail, reader: AdiosReader) -> None:
+def _serve(mail: SharedMemoryChannel, reader: AdiosReader) -> None:
     """Tell of one iteration after the other, and hand over what is asked of it."""
     while True:
         try:
@@ -84,10 +84,10 @@ def _serve(mail: Mail, reader: AdiosReader) -> None:
         facts = {name: getattr(arrival, name) for name in ("iteration", "time_s", "dt_s", "boxes")}
         facts |= {"offers": arrival.offers(), "size": arrival.size()}
         mail.send((reader.stats(), facts))
-        _hand_over(mail, reader, arrival)
+        _serve_iteration(mail, reader, arrival)
 
 
-def _hand_over(mail: Mail, reader: AdiosReader, arrival: Iteration) -> None:
+def _serve_iteration(mail: SharedMemoryChannel, reader: AdiosReader, arrival: Iteration) -> None:
     """Answer for one iteration until it is released."""
     while (order := mail.receive())[0] != "release":
         try:

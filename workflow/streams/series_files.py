@@ -11,7 +11,7 @@ ENDINGS = {"bp5": r"\.bp[45]?", "hdf5": r"\.h5", "json": r"\.json"}
 PATTERN = re.compile(r"%0?\d*T")
 
 
-def files_of(path: Path, engine: str = "bp5") -> list[Path] | None:
+def list_series_files(path: Path, engine: str = "bp5") -> list[Path] | None:
     """Files of a file-based series, by iteration; None if the path is one file.
 
     The path is a pattern with %T or %06T, or a folder of such files. In a folder the first number
@@ -38,22 +38,24 @@ def files_of(path: Path, engine: str = "bp5") -> list[Path] | None:
     return [file for _, file in sorted(found)] or None
 
 
-def is_there(path: Path, engine: str = "bp5") -> bool:
+def series_exists(path: Path, engine: str = "bp5") -> bool:
     """Whether there is something to read: the file, or one file at least of the series."""
     if not PATTERN.search(path.name):
         return path.exists()
     try:
-        return bool(files_of(path, engine))
+        return bool(list_series_files(path, engine))
     except (ConfigError, DataError):
         return False
 
 
-def engine_of_contact(contact: str) -> str:
+def detect_contact_engine(contact: str) -> str:
     """The engine of a stream of somebody else's: sst unless the path is that of files."""
-    return "sst" if Path(f"{contact}.sst").exists() else engine_of(Path(contact), otherwise="sst")
+    return (
+        "sst" if Path(f"{contact}.sst").exists() else detect_engine(Path(contact), otherwise="sst")
+    )
 
 
-def engine_of(path: Path, otherwise: str = "bp5") -> str:
+def detect_engine(path: Path, otherwise: str = "bp5") -> str:
     """The engine that reads a path: by its name, or by what lies in the folder."""
     if (path / "zarr.json").is_file() or path.suffix == ".zarr":
         return "zarr"

@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping, Sequence
 
 from workflow.protocols import StreamWriter
 from workflow.streams.openpmd.schema import OFF_GRID
-from workflow.streams.writer_context import Goodbye
+from workflow.streams.writer_context import WriterContext
 from workflow.types import Frame, Missed
 
 
@@ -16,11 +16,11 @@ def is_radiation(component: str) -> bool:
     return component.split("/")[0] in OFF_GRID
 
 
-def is_no_radiation(component: str) -> bool:
+def is_not_radiation(component: str) -> bool:
     return not is_radiation(component)
 
 
-class SplitWriter(Goodbye):
+class SplitWriter(WriterContext):
     """The producer's end of all; see `StreamWriter`.
 
     An iteration is put on one stream after the other, each with the components that it `takes`, and

@@ -14,7 +14,7 @@ from workflow.types import StreamState
 OVER = (StreamState.ENDED, StreamState.PRODUCER_LOST)
 
 
-class Standing:
+class StreamStatus:
     """The state of the stream of one epoch after the other, in the journal at every change."""
 
     def __init__(self, journal: Journal, *, silence_s: float) -> None:

@@ -31,7 +31,7 @@ TUNABLES, CACHE = "GLIBC_TUNABLES", "glibc.malloc.tcache_count"
 BLOCKS = 2000  # of one size in the cache: more than a step has variables
 
 
-def for_readers(environment: Mapping[str, str]) -> dict[str, str]:
+def reader_environment(environment: Mapping[str, str]) -> dict[str, str]:
     """The environment of a process that will read a stream; a choice that is in it stays."""
     chosen = environment.get(TUNABLES, "")
     if CACHE in chosen:
@@ -51,7 +51,7 @@ def keep_freed_memory() -> None:
         mallopt(M_MMAP_MAX, 0)
 
 
-class PromptSockets:
+class NoDelaySockets:
     """Sockets that are opened after this was made, and how to have them send at once.
 
     An engine hides its sockets, but they are open files of this process: /dev/fd lists them.

@@ -11,7 +11,7 @@ from typing import Self
 log = logging.getLogger(__name__)
 
 
-class Goodbye(abc.ABC):
+class WriterContext(abc.ABC):
     """Closes after success, and abandons after an error: a failure never looks like an end."""
 
     @abc.abstractmethod

@@ -21,32 +21,32 @@ from typing import Any
 from workflow.errors import BillowError
 from workflow.streams.adios.writer import AdiosWriter
 from workflow.streams.ipc import shared_memory
-from workflow.streams.ipc.parent_death import end_with_parent
+from workflow.streams.ipc.parent_death import exit_with_parent
 
 log = logging.getLogger(__name__)
 
 
 def main() -> None:
     """Serve one stream to its end; never returns."""
-    end_with_parent()
+    exit_with_parent()
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C is for the producer, which then ends us
     line = socket.socket(fileno=int(sys.argv[1]))
     code = 3
     try:
-        _pump(line)
+        _serve(line)
         code = 0
     except BillowError as e:
-        _say(line, failed=type(e).__name__, words=str(e))
+        _report(line, failed=type(e).__name__, words=str(e))
     except Exception as e:
         log.exception("the pump failed")
-        _say(line, failed="StreamError", words=f"the pump failed: {e!r}")
+        _report(line, failed="StreamError", words=f"the pump failed: {e!r}")
     os._exit(code)  # no destructor may say goodbye on the stream in our place
 
 
-def _pump(line: socket.socket) -> None:
+def _serve(line: socket.socket) -> None:
     _, setup = shared_memory.receive(line)
     writer = AdiosWriter("SST", setup.pop("path"), setup.pop("series"), **setup)
-    _say(line, stats=writer.stats())
+    _report(line, stats=writer.stats())
     while (order := shared_memory.receive(line))[0] != shared_memory.END:
         if order[0] == shared_memory.DOOR:
             writer.let_in()
@@ -54,12 +54,12 @@ def _pump(line: socket.socket) -> None:
             writer.put(order[1])
         del order  # its memory is the producer's again once we have answered
         missed = [asdict(missed) for missed in writer.missed()]
-        _say(line, stats=writer.stats(), missed=missed)
+        _report(line, stats=writer.stats(), missed=missed)
     writer.close()
-    _say(line, stats=writer.stats())
+    _report(line, stats=writer.stats())
 
 
-def _say(line: socket.socket, **facts: Any) -> None:
+def _report(line: socket.socket, **facts: Any) -> None:
     try:
         line.send(json.dumps(facts).encode())
     except OSError:

@@ -13,17 +13,17 @@ from functools import partial
 from typing import Any
 
 from workflow.errors import BillowError, PayloadLost
-from workflow.ingest.in_flight import Iteration
+from workflow.ingest.in_flight import InFlightIteration
 from workflow.protocols import Normaliser
-from workflow.runtime.dispatcher import Driver, if_dead
-from workflow.runtime.executor import Call, Handle, Joined, has
-from workflow.state.ledger import Fate
+from workflow.runtime.dispatcher import DriverContext, on_actor_lost
+from workflow.runtime.executor import ActorFuture, ActorHandle, ConcatRefs, object_exists
+from workflow.state.ledger import BoxOutcome
 from workflow.training.pacing import Pacing
 from workflow.types import Array, Batch, Key
 
 
 @dataclass
-class Prepared:
+class PreparedStep:
     """The batches of one training step, one per part."""
 
     step: int
@@ -31,16 +31,16 @@ class Prepared:
     manifests: dict[int, Mapping[str, Any]] = field(default_factory=dict)
 
 
-class Feed:
+class BatchScheduler:
     """Drives the replay shards."""
 
     def __init__(
         self,
-        driver: Driver,
+        driver: DriverContext,
         *,
         pacing: Pacing,
         normaliser: Normaliser | None,
-        start: Callable[[str], tuple[Handle, Call]],
+        start: Callable[[str], tuple[ActorHandle, ActorFuture]],
         prepare: int,
         lag: int = 0,
     ) -> None:
@@ -52,11 +52,11 @@ class Feed:
         self.losses: dict[int, dict[int, list[tuple[Any, float]]]] = {}  # step -> part -> told
         self.moments: Mapping[str, Array] = {}
         self.held_out: list[list[Any]] = []  # per iteration the payloads: lists of samples
-        self._prepared: deque[Prepared] = deque()
+        self._prepared: deque[PreparedStep] = deque()
         self._batches_made = self._batches_before = 0  # by now; when samples came in last
         self.shards = [self._spawn(part) for part in range(pacing.parts)]
 
-    def turn(self, ready: deque[Iteration]) -> None:
+    def turn(self, ready: deque[InFlightIteration]) -> None:
         """Go on with the sequence, as far as there is something to do and room for it."""
         while len(self._prepared) < self._prepare:
             if self.pacing.owed > self._batches_made or (not ready and self.pacing.go_on()):
@@ -67,7 +67,7 @@ class Feed:
             else:
                 return
 
-    def take(self) -> Prepared | None:
+    def take(self) -> PreparedStep | None:
         """The next step's batches, once all parts are there."""
         if self._prepared and len(self._prepared[0].manifests) == self.pacing.parts:
             return self._prepared.popleft()
@@ -82,7 +82,7 @@ class Feed:
         """Whether no batch is under way or waits to be trained on."""
         return not self._prepared
 
-    def lose(self, part: int, node: Handle, error: BillowError) -> None:
+    def lose(self, part: int, node: ActorHandle, error: BillowError) -> None:
         """A shard is gone, with its samples; an empty one takes its place."""
         if self.shards[part] is not node:
             return
@@ -114,7 +114,7 @@ class Feed:
         self._batches_made = self._batches_before = state["made"]
         self.losses = {step: dict(told) for step, told in state["losses"]}
         for saved in state["prepared"]:
-            prepared = Prepared(step=saved["step"])
+            prepared = PreparedStep(step=saved["step"])
             for part, manifest in saved["manifests"].items():
                 prepared.manifests[int(part)] = manifest
                 if batch := batches.get(f"{saved['step']}/{part}"):
@@ -123,22 +123,22 @@ class Feed:
         for part, held in enumerate(shards):
             shard = self.shards[part]
             call = self._host.call(shard, "load_state", self._host.keep(held))
-            self._inbox.expect(call, lambda _: None, if_dead(partial(self.lose, part, shard)))
+            self._inbox.expect(call, lambda _: None, on_actor_lost(partial(self.lose, part, shard)))
 
     # ------------------------------------------------------------ inside
 
-    def _spawn(self, part: int) -> Handle:
+    def _spawn(self, part: int) -> ActorHandle:
         node, call = self._start(f"shard-{part}")
         lose = partial(self.lose, part, node)
-        self._inbox.expect(call, partial(self._started, node), if_dead(lose))
+        self._inbox.expect(call, partial(self._started, node), on_actor_lost(lose))
         return node
 
-    def _started(self, node: Handle, about: Mapping[str, Any]) -> None:
+    def _started(self, node: ActorHandle, about: Mapping[str, Any]) -> None:
         node.pid, node.host = about["pid"], about["host"]
         self._journal.write("shard/join", node=node.name, pid=node.pid, host=node.host)
 
     def _prepare_step(self, step: int) -> None:
-        prepared = Prepared(step=step)
+        prepared = PreparedStep(step=step)
         self._prepared.append(prepared)
         losses = self.losses.pop(step - self._lag, {})
         for part, shard in enumerate(self.shards):
@@ -151,16 +151,20 @@ class Feed:
                 within_s=self._patience_s,
             )
 
-    def _made(self, prepared: Prepared, part: int, call: Call, manifest: Mapping[str, Any]) -> None:
+    def _made(
+        self, prepared: PreparedStep, part: int, call: ActorFuture, manifest: Mapping[str, Any]
+    ) -> None:
         prepared.manifests[part] = manifest
         if manifest["rows"]:
             prepared.batches[part] = call.payloads[0]
 
-    def _not_made(self, prepared: Prepared, part: int, node: Handle, error: BillowError) -> None:
+    def _not_made(
+        self, prepared: PreparedStep, part: int, node: ActorHandle, error: BillowError
+    ) -> None:
         prepared.manifests[part] = {"rows": ()}
         self.lose(part, node, error)
 
-    def _insert(self, ready: deque[Iteration]) -> None:
+    def _insert(self, ready: deque[InFlightIteration]) -> None:
         """Insert iterations, oldest first, in one call up to where a batch comes in between."""
         packs: list[tuple[Any, ...]] = []
         while ready and self.pacing.owed <= self._batches_made:
@@ -171,26 +175,26 @@ class Feed:
         for part, shard in enumerate(self.shards if packs else ()):
             self._give(part, shard, [pack[part] for pack in packs])
 
-    def _give(self, part: int, shard: Handle, samples: Sequence[Any]) -> None:
+    def _give(self, part: int, shard: ActorHandle, samples: Sequence[Any]) -> None:
         self._inbox.expect(
-            self._host.call(shard, "insert", Joined(samples)),
+            self._host.call(shard, "insert", ConcatRefs(samples)),
             partial(self._inserted, part),
             partial(self._not_inserted, part, shard, samples),
             within_s=self._patience_s,
         )
 
     def _not_inserted(
-        self, part: int, shard: Handle, samples: Sequence[Any], error: BillowError
+        self, part: int, shard: ActorHandle, samples: Sequence[Any], error: BillowError
     ) -> None:
         """The shard is gone; or some of the samples are, with the machine that made them."""
         if not isinstance(error, PayloadLost):
             self.lose(part, shard, error)
             return
         self._journal.write("sample/lost", node=shard.name, why=str(error))
-        if left := [payload for payload in samples if has(self._host, payload)]:
+        if left := [payload for payload in samples if object_exists(self._host, payload)]:
             self._give(part, shard, left)
 
-    def _note_pace(self, iteration: Iteration, *, waiting: int) -> None:
+    def _note_pace(self, iteration: InFlightIteration, *, waiting: int) -> None:
         """Where the pace follows the queue, the sequence can be read in the journal."""
         if self.pacing.most:
             self._journal.write(
@@ -202,12 +206,12 @@ class Feed:
             )
             self._batches_before = self._batches_made
 
-    def _enter(self, iteration: Iteration) -> None:
+    def _enter(self, iteration: InFlightIteration) -> None:
         """Count it, and what is known of its samples before they are inserted."""
         if iteration.held_out:
             self.held_out.append([samples for pack in iteration.packs for samples in pack])
             for key in iteration.made:
-                self._ledger.end(key, Fate.HELD_OUT)
+                self._ledger.end(key, BoxOutcome.HELD_OUT)
             return
         if self._normaliser is not None:
             for key in sorted(iteration.moments):

@@ -17,12 +17,12 @@ import numpy as np
 
 from workflow.errors import CheckpointError
 from workflow.protocols import Normaliser
-from workflow.runtime.executor import Host, has
+from workflow.runtime.executor import Executor, object_exists
 from workflow.types import Array, Box, Sample
 
 
 @dataclass(frozen=True)
-class Window:
+class HeldOutWindow:
     """Samples of one iteration, in order of box."""
 
     samples: tuple[Sample, ...]
@@ -38,7 +38,7 @@ class HeldOutWindows:
 
     def __init__(self, *, windows: int, keep: int, normaliser: Normaliser | None) -> None:
         self._limit, self._keep, self._normaliser = windows, keep, normaliser
-        self._windows: list[Window] = []  # oldest first
+        self._windows: list[HeldOutWindow] = []  # oldest first
         self._stride, self._offered = 1, 0
 
     def __len__(self) -> int:
@@ -51,16 +51,16 @@ class HeldOutWindows:
         if self._offered % self._stride == 0:
             ordered = sorted(samples, key=lambda s: s.key)
             kept = _spread(ordered, self._keep // self._limit)
-            self._windows.append(Window(tuple(_own(sample) for sample in kept)))
+            self._windows.append(HeldOutWindow(tuple(_copy_sample(sample) for sample in kept)))
         self._offered += 1
         if len(self._windows) > self._limit:
             self._windows = self._windows[::2]
             self._stride *= 2
 
-    def collect(self, host: Host, iterations: list[list[Any]]) -> None:
+    def collect(self, host: Executor, iterations: list[list[Any]]) -> None:
         """Bring the held-out samples of new iterations to the driver."""
         while iterations:
-            packs = [host.fetch(p) for p in iterations.pop(0) if has(host, p)]
+            packs = [host.fetch(p) for p in iterations.pop(0) if object_exists(host, p)]
             self.add([sample for pack in packs for sample in pack])
 
     def arrays(self, moments: Mapping[str, Array], *, rows: int) -> dict[str, dict[str, Array]]:
@@ -92,7 +92,9 @@ class HeldOutWindows:
         samples = [sample for window in self._windows for sample in window.samples]
         names = list(samples[0].arrays) if samples else []
         sizes = [len(window.samples) for window in self._windows]
-        about = json.dumps([names, sizes, [_about(sample) for sample in samples]]).encode()
+        about = json.dumps(
+            [names, sizes, [_sample_metadata(sample) for sample in samples]]
+        ).encode()
         return {
             **{f"data/{name}": np.stack([s.arrays[name] for s in samples]) for name in names},
             "about": np.frombuffer(about, dtype=np.uint8),
@@ -113,7 +115,8 @@ class HeldOutWindows:
             ) from e
         ends = np.cumsum(sizes, dtype=int)
         self._windows = [
-            Window(tuple(samples[end - size : end])) for size, end in zip(sizes, ends, strict=True)
+            HeldOutWindow(tuple(samples[end - size : end]))
+            for size, end in zip(sizes, ends, strict=True)
         ]
         self._stride, self._offered = stride, offered
 
@@ -125,12 +128,12 @@ def _spread(samples: Sequence[Sample], most: int) -> tuple[Sample, ...]:
     return tuple(samples[(2 * i + 1) * len(samples) // (2 * most)] for i in range(most))
 
 
-def _own(sample: Sample) -> Sample:
+def _copy_sample(sample: Sample) -> Sample:
     """With arrays of its own: else all that came with them would stay in memory."""
     return replace(sample, arrays={name: a.copy() for name, a in sample.arrays.items()})
 
 
-def _about(sample: Sample) -> list[Any]:
+def _sample_metadata(sample: Sample) -> list[Any]:
     """What a sample is besides its arrays, as plain values."""
     box = sample.box
     where = [box.index, box.offset, box.extent, box.host, box.particles]

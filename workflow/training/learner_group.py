@@ -15,49 +15,50 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-from workflow.aggregation.base import Sent, Weights
+from workflow.aggregation.base import UpdateBroadcast, WeightShards
 from workflow.digests import digest_of_weights
 from workflow.errors import BillowError, PayloadLost, QuorumError
-from workflow.runtime.dispatcher import Driver, if_dead
-from workflow.runtime.executor import Call, Handle
+from workflow.runtime.dispatcher import DriverContext, on_actor_lost
+from workflow.runtime.executor import ActorFuture, ActorHandle
 
 log = logging.getLogger(__name__)
 
 
 @dataclass
-class Member:
+class LearnerMember:
     """A learner as the driver knows it."""
 
     name: str
-    node: Handle
+    node: ActorHandle
     starting: bool = True
     active: bool = False  # updates are sent to it
-    behind: Call | None = None  # it gets no part until this is answered: it missed a deadline,
+    # it gets no part until this is answered: it missed a deadline,
+    behind: ActorFuture | None = None
     # or takes over a peer's state
 
 
-class Team:
+class LearnerGroup:
     """Starts, heals and replaces learners."""
 
     def __init__(
         self,
-        driver: Driver,
+        driver: DriverContext,
         *,
-        start: Callable[[str], tuple[Handle, Call]],
+        start: Callable[[str], tuple[ActorHandle, ActorFuture]],
         names: list[str],
         silent_s: float,
         compare_weights: bool = True,
     ) -> None:
         """Start the learners. Turn `compare_weights` off where voting already compares them."""
         self._compare_weights = compare_weights
-        self.diverged: set[Handle] = set()  # their gradients must not be used
+        self.diverged: set[ActorHandle] = set()  # their gradients must not be used
         self._host, self._inbox, self._journal = driver.host, driver.inbox, driver.journal
         self._restarts, self._start, self._silent_s = driver.restarts, start, silent_s
         self.initial_state: Any = None  # payload: the state before the first step
         self._saved: tuple[int, Any] = (0, None)  # (step, payload) of the newest checkpoint
         self._resumed: Any = None  # payload: the state that all begin with, in place of the first
-        self._newest: Weights | None = None  # where reducers send them
-        self.members: dict[str, Member] = {}
+        self._newest: WeightShards | None = None  # where reducers send them
+        self.members: dict[str, LearnerMember] = {}
         self._doubted: set[str] = set()  # names of learners whose state is not asked for any more
         self._said: dict[str, tuple[int, str]] = {}  # by learner, also of those that are gone: the
         # last update that it applied, and the digest of its weights then
@@ -66,7 +67,7 @@ class Team:
         for name in names:
             self._spawn(name)
 
-    def able(self) -> list[Member]:
+    def able(self) -> list[LearnerMember]:
         """Learners that take part, those in step with the run first."""
         active = [m for m in self.members.values() if m.active]
         return sorted(active, key=lambda m: (m.behind is not None, m.name))
@@ -93,7 +94,7 @@ class Team:
         if self._resumed:
             self.rewind()
 
-    def _not_begun(self, node: Handle, error: BillowError) -> None:
+    def _not_begun(self, node: ActorHandle, error: BillowError) -> None:
         self._asked = False
         self.lose(node, error)
 
@@ -107,7 +108,7 @@ class Team:
         for member in self.able():
             call = self._host.call(member.node, "load_state", self._saved[1])
             lose = partial(self.lose, member.node)
-            self._inbox.expect(call, partial(self._healed, member), if_dead(lose))
+            self._inbox.expect(call, partial(self._healed, member), on_actor_lost(lose))
 
     def keep(self, step: int, state: Any) -> None:
         """The newest checkpoint's state (a payload of ours), for when all learners die."""
@@ -117,20 +118,22 @@ class Team:
         """Begin with the state (a payload) of a checkpoint; for a team that has not begun."""
         self.steps, self._resumed = step, state
 
-    def call(self, name: str, method: str, *arguments: Any, payloads: int = 0) -> Call:
+    def call(self, name: str, method: str, *arguments: Any, payloads: int = 0) -> ActorFuture:
         return self._host.call(self.members[name].node, method, *arguments, payloads=payloads)
 
     def apply(self, update: Any) -> None:
-        """Send an update (a payload, or Sealed), or the Weights that it gave, to everybody."""
+        """Send an update (a payload, ReplicatedUpdate or WeightShards) to every learner."""
         self.steps += 1
-        if isinstance(update, Weights):
+        if isinstance(update, WeightShards):
             self._newest = update
-        sent = Sent(update=update, step=self.steps, waiting={m.name for m in self.able()})
+        sent = UpdateBroadcast(
+            update=update, step=self.steps, waiting={m.name for m in self.able()}
+        )
         sent.in_sync = set(self.in_step())
         for member in self.able():
             self._send(member, sent)
 
-    def _send(self, member: Member, sent: Sent) -> None:
+    def _send(self, member: LearnerMember, sent: UpdateBroadcast) -> None:
         call = self._host.call(member.node, *sent.order())
         self._inbox.expect(
             call,
@@ -146,7 +149,7 @@ class Team:
             call = self._host.call(member.node, method, windows)
             self._inbox.expect(call, take, partial(self.lose, member.node))
 
-    def source(self, but: Member | None = None) -> Member | None:
+    def source(self, but: LearnerMember | None = None) -> LearnerMember | None:
         """Whose state is asked for: of a learner in step, if there is one."""
         return next((m for m in self.able() if m is not but and m.name not in self._doubted), None)
 
@@ -176,7 +179,7 @@ class Team:
             if waiting and (len(told) == len(asked) or agreed):
                 waiting.pop()(agreed)
 
-        def lost(name: str, node: Handle, error: BillowError) -> None:
+        def lost(name: str, node: ActorHandle, error: BillowError) -> None:
             self.lose(node, error)
             tell(name, said.get(name, ""))
 
@@ -247,7 +250,7 @@ class Team:
                 why = QuorumError(f"silent for more than {self._silent_s:g} s")
                 self.lose(member.node, why)
 
-    def lose(self, node: Handle, error: BillowError) -> None:
+    def lose(self, node: ActorHandle, error: BillowError) -> None:
         """A learner is gone: it is replaced."""
         member = self.members.get(node.name)
         if member is None or member.node is not node:
@@ -264,10 +267,10 @@ class Team:
 
     def _spawn(self, name: str) -> None:
         node, call = self._start(name)
-        member = self.members[name] = Member(name=name, node=node)
+        member = self.members[name] = LearnerMember(name=name, node=node)
         self._inbox.expect(call, partial(self._started, member), partial(self.lose, node))
 
-    def _started(self, member: Member, about: Mapping[str, Any]) -> None:
+    def _started(self, member: LearnerMember, about: Mapping[str, Any]) -> None:
         member.starting = False
         member.node.pid, member.node.host = about["pid"], about["host"]
         if self.initial_state is None:
@@ -275,7 +278,7 @@ class Team:
             return
         self._heal(member)
 
-    def _heal(self, member: Member) -> None:
+    def _heal(self, member: LearnerMember) -> None:
         """Give a newcomer a peer's state; if most have other weights, that of another peer."""
         told: dict[str, str] = {}
         source = self.source(but=member)
@@ -291,14 +294,14 @@ class Team:
             partial(self.lose, member.node),
         )
         if source is None and self._newest is not None:
-            newest = Sent(update=self._newest)
+            newest = UpdateBroadcast(update=self._newest)
             self._inbox.expect(
                 self._host.call(member.node, *newest.order()),
                 partial(self._applied, newest, member),
                 partial(self._not_there, member),
             )
 
-    def _not_there(self, member: Member, error: BillowError) -> None:
+    def _not_there(self, member: LearnerMember, error: BillowError) -> None:
         """The newest weights are gone with a machine: what came after the checkpoint is lost."""
         if isinstance(error, PayloadLost):
             self._newest = None
@@ -306,11 +309,11 @@ class Team:
         else:
             self.lose(member.node, error)
 
-    def _tell_rewound(self, member: Member) -> None:
+    def _tell_rewound(self, member: LearnerMember) -> None:
         step, _ = self._saved
         self._journal.write("learner/rewound", learner=member.name, step=step, was=self.steps)
 
-    def _of_nobody(self, member: Member) -> Any:
+    def _of_nobody(self, member: LearnerMember) -> Any:
         """The state for a newcomer where nobody holds the weights any more.
 
         That of the checkpoint. What came after it is gone, too, unless reducers still have it.
@@ -323,7 +326,12 @@ class Team:
         return self._saved[1]
 
     def _told(
-        self, member: Member, source: Member | None, told: dict[str, str], what: str, digest: str
+        self,
+        member: LearnerMember,
+        source: LearnerMember | None,
+        told: dict[str, str],
+        what: str,
+        digest: str,
     ) -> None:
         told[what] = digest
         if len(told) < 2 or self.members.get(member.name) is not member:
@@ -334,11 +342,11 @@ class Team:
             return
         self._healed(member, told["loaded"])
 
-    def _healed(self, member: Member, digest: str) -> None:
+    def _healed(self, member: LearnerMember, digest: str) -> None:
         member.behind = None
         self._join(member, digest)
 
-    def _join(self, member: Member, digest: str) -> None:
+    def _join(self, member: LearnerMember, digest: str) -> None:
         member.active = True
         self._journal.write(
             "learner/join",
@@ -349,10 +357,12 @@ class Team:
             digest=digest,
         )
 
-    def _caught_up(self, member: Member, digest: str) -> None:
+    def _caught_up(self, member: LearnerMember, digest: str) -> None:
         member.behind = None
 
-    def _applied(self, sent: Sent, member: Member, receipt: Mapping[str, Any]) -> None:
+    def _applied(
+        self, sent: UpdateBroadcast, member: LearnerMember, receipt: Mapping[str, Any]
+    ) -> None:
         self._journal.write(
             "weights/digest", step=receipt["step"], learner=member.name, value=receipt["digest"]
         )
@@ -365,7 +375,7 @@ class Team:
             sent.digests[member.node] = receipt["digest"]
         self._settle(sent, member)
 
-    def _check_divergence(self, sent: Sent) -> None:
+    def _check_divergence(self, sent: UpdateBroadcast) -> None:
         """Replace learners whose weights differ from the majority's after an update.
 
         Raises:
@@ -392,7 +402,9 @@ class Team:
                 "the optimizer step. On mixed hardware, set reducer.sends=weights."
             )
 
-    def _not_applied(self, sent: Sent, member: Member, call: Call, error: BillowError) -> None:
+    def _not_applied(
+        self, sent: UpdateBroadcast, member: LearnerMember, call: ActorFuture, error: BillowError
+    ) -> None:
         """It is lost; or it lives, and the update is gone with a machine before it came here."""
         if not isinstance(error, PayloadLost):
             self.lose(member.node, error)
@@ -405,14 +417,14 @@ class Team:
             sent.missed.append(member)
         self._settle(sent, member)
 
-    def _settle(self, sent: Sent, member: Member) -> None:
+    def _settle(self, sent: UpdateBroadcast, member: LearnerMember) -> None:
         """Once all have answered, those who missed the update take over the weights of the others.
 
         If nobody got it, all still have the same weights: it is as if there had been none.
         """
         sent.waiting.discard(member.name)
         self._check_divergence(sent)
-        missed: list[Member] = [m for m in sent.missed if m in self.members.values()]
+        missed: list[LearnerMember] = [m for m in sent.missed if m in self.members.values()]
         if sent.waiting or not missed:
             return
         if not sent.applied:

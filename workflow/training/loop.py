@@ -16,30 +16,30 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
-from workflow.aggregation.base import Offered, Reducers
+from workflow.aggregation.base import Aggregator, StepGradients
 from workflow.errors import BillowError, PayloadLost, QuorumError
 from workflow.ingest import partition
-from workflow.runtime.dispatcher import Driver
-from workflow.runtime.executor import Call
-from workflow.state.step_log import Past
-from workflow.training.batch_scheduler import Feed, Prepared
-from workflow.training.learner_group import Team
-from workflow.training.voting import Chosen, Voting
+from workflow.runtime.dispatcher import DriverContext
+from workflow.runtime.executor import ActorFuture
+from workflow.state.step_log import StepLog
+from workflow.training.batch_scheduler import BatchScheduler, PreparedStep
+from workflow.training.learner_group import LearnerGroup
+from workflow.training.voting import VoteCoordinator, VoteResult
 from workflow.types import Key
 
 TRIES = 3  # learners that are asked for the same part: it may be what they die of
 
 
 @dataclass
-class Step:
+class TrainingStep:
     """One training step under way."""
 
-    prepared: Prepared
+    prepared: PreparedStep
     parts: dict[str, int]  # learner -> the part dealt to it
-    waiting: dict[str, Call] = field(default_factory=dict)  # gradients that have not come
+    waiting: dict[str, ActorFuture] = field(default_factory=dict)  # gradients that have not come
     owed: set[str] = field(default_factory=set)  # whose part nobody computes
     asked: Counter[str] = field(default_factory=Counter)  # for the part of each, how many learners
-    offers: dict[str, Call] = field(default_factory=dict)
+    offers: dict[str, ActorFuture] = field(default_factory=dict)
     losses: dict[str, float] = field(default_factory=dict)  # by learner
     digests: Mapping[str, str] = field(default_factory=dict)  # with votes: of each part
     unverified: frozenset[str] = frozenset()  # parts that no majority made
@@ -50,22 +50,22 @@ class Step:
         return self.prepared.step
 
 
-class Training:
+class TrainingLoop:
     """Takes steps, one at a time."""
 
     def __init__(
         self,
-        driver: Driver,
+        driver: DriverContext,
         *,
-        feed: Feed,
-        team: Team,
-        reducers: Reducers,
+        feed: BatchScheduler,
+        team: LearnerGroup,
+        reducers: Aggregator,
         quorum: int,
         deadline_s: float,
         max_skipped: int,
         stand_in: bool,
-        past: Past | None = None,
-        voting: Callable[[dict[str, str]], Voting] | None = None,
+        past: StepLog | None = None,
+        voting: Callable[[dict[str, str]], VoteCoordinator] | None = None,
     ) -> None:
         self._inbox = driver.inbox
         self._ledger, self._journal = driver.ledger, driver.journal
@@ -80,7 +80,7 @@ class Training:
         self._voting = voting(self.suspects) if voting else None
         self.waited_s = 0.0  # with nothing to train on, since the first step
         self.first_step_at: float | None = None  # time.time()
-        self._current: Step | None = None
+        self._current: TrainingStep | None = None
         self._skipped_in_row = 0
         self._short_since: float | None = None  # of learners
         self._idle_since = time.monotonic()
@@ -170,25 +170,25 @@ class Training:
 
     # ------------------------------------------------------------ offers
 
-    def _ask_learners(self, prepared: Prepared) -> None:
+    def _ask_learners(self, prepared: PreparedStep) -> None:
         self._short_since = None
         if self._voting and prepared.batches:
             voted = {f"part-{part}": part for part in sorted(prepared.batches)}
-            self._current = Step(prepared=prepared, parts=voted)
+            self._current = TrainingStep(prepared=prepared, parts=voted)
             self._voting.begin(prepared, partial(self._chosen, self._current))
             return
         parts = self._deal(prepared.step)
         parts = {name: part for name, part in parts.items() if part in prepared.batches}
-        self._current = Step(prepared=prepared, parts=parts, owed=set(parts))
+        self._current = TrainingStep(prepared=prepared, parts=parts, owed=set(parts))
         self._go_on(self._current)
 
     def _deal(self, step: int) -> dict[str, int]:
         if self._past is not None:
             return self._past.dealt(step)
         names = sorted(self.team.members) if self._stand_in else self.team.in_step()
-        return partition.parts_to_learners(step, names, self.feed.pacing.parts)
+        return partition.assign_micro_batches(step, names, self.feed.pacing.parts)
 
-    def _go_on(self, step: Step) -> None:
+    def _go_on(self, step: TrainingStep) -> None:
         """Have what is owed computed, as far as somebody is there; reduce once all has come."""
         for name in [n for n, call in step.offers.items() if call.node in self.team.diverged]:
             del step.offers[name]
@@ -206,7 +206,7 @@ class Training:
         if not (step.waiting or step.owed):
             self._reduce(step)
 
-    def _ask(self, step: Step, name: str, *, by: str) -> None:
+    def _ask(self, step: TrainingStep, name: str, *, by: str) -> None:
         """Have the part of a learner computed, by itself or by another one in its name."""
         batch = step.prepared.batches[step.parts[name]]
         call = self.team.call(by, "gradient", batch, *([] if by == name else [name]), payloads=1)
@@ -216,7 +216,7 @@ class Training:
             call, partial(self._offered, step, name, call), partial(self._no_offer, step, name)
         )
 
-    def _chosen(self, step: Step, chosen: Chosen) -> None:
+    def _chosen(self, step: TrainingStep, chosen: VoteResult) -> None:
         """What learners agreed on; the offers go by the names of parts."""
         step.offers, step.losses = dict(chosen.offers), dict(chosen.losses)
         step.digests, step.unverified = chosen.digests, chosen.unverified
@@ -227,7 +227,9 @@ class Training:
             step.unverified = frozenset(update.get("unverified", ()))
         self._reduce(step)
 
-    def _offered(self, step: Step, name: str, call: Call, receipt: Mapping[str, Any]) -> None:
+    def _offered(
+        self, step: TrainingStep, name: str, call: ActorFuture, receipt: Mapping[str, Any]
+    ) -> None:
         step.waiting.pop(name)
         by = call.node.name
         member = self.team.members.get(by)
@@ -250,7 +252,7 @@ class Training:
         if not (step.waiting or step.owed):
             self._go_on(step)
 
-    def _no_offer(self, step: Step, name: str, error: BillowError) -> None:
+    def _no_offer(self, step: TrainingStep, name: str, error: BillowError) -> None:
         call = step.waiting.pop(name)
         step.owed.add(name)
         if isinstance(error, PayloadLost):  # of its batch, whoever computes it
@@ -259,7 +261,7 @@ class Training:
             self.team.lose(call.node, error)
         self._go_on(step)
 
-    def _leave_late(self, step: Step, name: str) -> None:
+    def _leave_late(self, step: TrainingStep, name: str) -> None:
         """Nobody waits for it in this step any longer."""
         why = f"over {self._deadline_s:g} s"
         self._journal.write("learner/late", step=step.number, learner=name, why=why)
@@ -267,9 +269,9 @@ class Training:
 
     # ------------------------------------------------------------ the update
 
-    def _reduce(self, step: Step) -> None:
+    def _reduce(self, step: TrainingStep) -> None:
         self.reducers.reduce(
-            Offered(
+            StepGradients(
                 step=step.number,
                 payloads={name: call.payloads[0] for name, call in step.offers.items()},
                 expected=self._expected(step),
@@ -278,12 +280,12 @@ class Training:
             )
         )
 
-    def _expected(self, step: Step) -> Mapping[str, str] | Sequence[str]:
+    def _expected(self, step: TrainingStep) -> Mapping[str, str] | Sequence[str]:
         if self._voting:
             return step.digests
         return sorted(step.parts) if self._past is None else self._past.expected(step.number)
 
-    def _reduced(self, step: Step, receipt: Mapping[str, Any], update: Any) -> None:
+    def _reduced(self, step: TrainingStep, receipt: Mapping[str, Any], update: Any) -> None:
         if self._voting and step.digests and not self._voting.accepts(receipt):
             return
         self.team.apply(update)
@@ -304,7 +306,7 @@ class Training:
         self.first_step_at = self.first_step_at or time.time()
         self._current, self._idle_since = None, time.monotonic()
 
-    def _makers(self, step: Step, receipt: Mapping[str, Any]) -> dict[str, str]:
+    def _makers(self, step: TrainingStep, receipt: Mapping[str, Any]) -> dict[str, str]:
         """Suspects, with the maker of an offer that was set aside in place of its name."""
         made = {} if self._voting else {name: c.node.name for name, c in step.offers.items()}
         usable = receipt.get("norms", {})  # who is suspected none the less is so for its past
@@ -313,7 +315,7 @@ class Training:
             for name, why in receipt["suspects"].items()
         }
 
-    def _skip(self, step: Step, why: str) -> None:
+    def _skip(self, step: TrainingStep, why: str) -> None:
         self.skipped += 1
         self._skipped_in_row += 1
         self._journal.write("reduce/skipped", step=step.number, why=why)

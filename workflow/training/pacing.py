@@ -18,7 +18,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from workflow.config.loader import Config
-from workflow.config.schema import Between
+from workflow.config.schema import ReplayRatioRange
 from workflow.errors import ConfigError
 
 
@@ -101,7 +101,7 @@ class Pacing:
 def make_pacing(config: Config) -> Pacing:
     """Create the pacing for a config."""
     replay, asked = config.replay, config.replay.batches_per_sample
-    least, most = (asked.least, asked.most) if isinstance(asked, Between) else (asked, 0.0)
+    least, most = (asked.least, asked.most) if isinstance(asked, ReplayRatioRange) else (asked, 0.0)
     return Pacing(
         parts=config.parts,
         batches_per_sample=least,

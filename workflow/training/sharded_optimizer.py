@@ -15,46 +15,47 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any
 
-from workflow.aggregation.base import Offered, Reducers, Weights
-from workflow.aggregation.sharded import REMEMBERED, patience
+from workflow.aggregation.base import Aggregator, StepGradients, WeightShards
+from workflow.aggregation.sharded import REMEMBERED, straggler_timeout
 from workflow.errors import BillowError, PayloadLost
-from workflow.runtime.dispatcher import Driver
-from workflow.runtime.executor import Handle, Many, has
-from workflow.training.learner_group import Team
+from workflow.runtime.dispatcher import DriverContext
+from workflow.runtime.executor import ActorHandle, RefList, object_exists
+from workflow.training.learner_group import LearnerGroup
 from workflow.types import Array
 
 
 @dataclass(eq=False, kw_only=True)
-class Step:
+class PendingUpdate:
     """An update that the weights are yet to get."""
 
-    offered: Offered
+    offered: StepGradients
     receipt: Mapping[str, Any]
     update: Any
     of: Sequence[tuple[Sequence[Any], tuple[int, int] | None]] = ()  # what each steps from
-    asked: dict[int, list[Handle]] = field(default_factory=lambda: defaultdict(list))  # by share
+    # by share
+    asked: dict[int, list[ActorHandle]] = field(default_factory=lambda: defaultdict(list))
     made: dict[int, tuple[Any, ...]] = field(default_factory=dict)  # payloads, by share
     began: float = field(default_factory=time.monotonic)  # [s]
 
 
-class SteppingReducers(Reducers):
+class ShardedOptimizer(Aggregator):
     """`reducers`, and the optimizer's step."""
 
-    def __init__(self, driver: Driver, reducers: Reducers, team: Team) -> None:
+    def __init__(self, driver: DriverContext, reducers: Aggregator, team: LearnerGroup) -> None:
         self.driver, self._reducers, self._team = driver, reducers, team
         self.nodes, self._count = reducers.nodes, len(reducers.nodes)
         self._shares: Sequence[tuple[Any, ...]] = ()  # payloads: (weights, moments) of each
-        self._step: Step | None = None
+        self._step: PendingUpdate | None = None
         self._took_s: deque[float] = deque(maxlen=REMEMBERED)
 
-    def reduce(self, offered: Offered) -> None:
+    def reduce(self, offered: StepGradients) -> None:
         self._reducers.reduce(replace(offered, decided=partial(self._decided, offered)))
 
-    def _decided(self, offered: Offered, receipt: Mapping[str, Any], update: Any) -> None:
+    def _decided(self, offered: StepGradients, receipt: Mapping[str, Any], update: Any) -> None:
         if receipt.get("forged") or receipt.get("reason"):
             offered.decided(receipt, update)
             return
-        self._step = Step(offered=offered, receipt=receipt, update=update)
+        self._step = PendingUpdate(offered=offered, receipt=receipt, update=update)
         if self._shares:
             self._ask_all(self._step, [(share, None) for share in self._shares])
         else:  # they are cut of what learners hold
@@ -65,24 +66,24 @@ class SteppingReducers(Reducers):
         self._reducers.watch()
         step = self._step
         if step is not None and len(self.nodes) > 1:
-            passed = (time.monotonic() - step.began) / patience(self._took_s)
+            passed = (time.monotonic() - step.began) / straggler_timeout(self._took_s)
             for share in range(len(step.of)):
                 if share not in step.made and passed > len(step.asked[share]):
                     self._ask(step, share)
 
     # ------------------------------------------------------------ inside
 
-    def _cut(self, step: Step, state: Any) -> None:
+    def _cut(self, step: PendingUpdate, state: Any) -> None:
         self._ask_all(step, [((state,), (i, self._count)) for i in range(self._count)])
 
     def _ask_all(
-        self, step: Step, of: Sequence[tuple[Sequence[Any], tuple[int, int] | None]]
+        self, step: PendingUpdate, of: Sequence[tuple[Sequence[Any], tuple[int, int] | None]]
     ) -> None:
         step.of = of
         for share in range(len(of)):
             self._ask(step, share)
 
-    def _ask(self, step: Step, share: int) -> None:
+    def _ask(self, step: PendingUpdate, share: int) -> None:
         """Of the reducer with this number, if it is there, then of one that was not asked yet."""
         own, ready = self.nodes[share % len(self.nodes)], self._reducers.ready() or self.nodes
         asked = step.asked[share]
@@ -90,7 +91,7 @@ class SteppingReducers(Reducers):
         node = own if own in ready and not asked else others[(share + len(asked)) % len(others)]
         asked.append(node)
         states, cut = step.of[share]
-        call = self.driver.host.call(node, "advance", Many(states), step.update, cut, payloads=2)
+        call = self.driver.host.call(node, "advance", RefList(states), step.update, cut, payloads=2)
         self.driver.inbox.expect(
             call,
             lambda _: self._made(step, share, call.payloads),
@@ -98,7 +99,9 @@ class SteppingReducers(Reducers):
             within_s=self.driver.patience_s,
         )
 
-    def _failed(self, step: Step, share: int, node: Handle, error: BillowError) -> None:
+    def _failed(
+        self, step: PendingUpdate, share: int, node: ActorHandle, error: BillowError
+    ) -> None:
         if isinstance(error, PayloadLost):
             self._lost(step, error)
             return
@@ -106,16 +109,18 @@ class SteppingReducers(Reducers):
         if step is self._step and share not in step.made:
             self._ask(step, share)
 
-    def _lost(self, step: Step, error: BillowError) -> None:
+    def _lost(self, step: PendingUpdate, error: BillowError) -> None:
         """The update is gone with a machine, or what to step from: learners have no moments."""
         if step is self._step:
-            if not all(has(self.driver.host, one) for share in self._shares for one in share):
+            if not all(
+                object_exists(self.driver.host, one) for share in self._shares for one in share
+            ):
                 self.driver.journal.write("optimizer/lost", step=step.offered.step, why=str(error))
                 self._shares = ()
             self._step = None
             self.reduce(step.offered)
 
-    def _made(self, step: Step, share: int, state: tuple[Any, ...]) -> None:
+    def _made(self, step: PendingUpdate, share: int, state: tuple[Any, ...]) -> None:
         if step is not self._step:
             return  # another one had made it before
         step.made.setdefault(share, state)
@@ -123,12 +128,14 @@ class SteppingReducers(Reducers):
             self._step, self._shares = None, [step.made[i] for i in range(len(step.of))]
             took_s = time.monotonic() - step.began
             self._took_s.append(took_s)
-            weights = Weights(step=step.offered.step, shares=[made for made, _ in self._shares])
+            weights = WeightShards(
+                step=step.offered.step, shares=[made for made, _ in self._shares]
+            )
             step.offered.decided({**step.receipt, "step_s": took_s}, weights)
 
     # ------------------------------------------------------------ as the reducers do
 
-    def lose(self, node: Handle, error: BillowError) -> None:
+    def lose(self, node: ActorHandle, error: BillowError) -> None:
         self._reducers.lose(node, error)
 
     def shares(self) -> Sequence[Any]:

@@ -13,14 +13,14 @@ from typing import Any
 
 import numpy as np
 
-from workflow.config.schema import HeldOut
-from workflow.monitor.thumbnails import LEARNT, MISSING, momenta
+from workflow.config.schema import HeldOutConfig
+from workflow.monitor.thumbnails import LEARNT, MISSING, momentum_thumbnails
 from workflow.protocols import Normaliser
-from workflow.runtime.executor import Handle, Host, answers
+from workflow.runtime.executor import ActorHandle, Executor, gather_results
 from workflow.state.forgetting import ForgettingMatrix
 from workflow.state.journal import Journal
 from workflow.training.held_out import HeldOutWindows
-from workflow.training.learner_group import Team
+from workflow.training.learner_group import LearnerGroup
 from workflow.types import Array
 
 Terms = dict[str, float]
@@ -28,11 +28,16 @@ Terms = dict[str, float]
 PICTURES_S = 5.0  # between two pictures of what the model makes, at least
 
 
-class Exam:
+class Validator:
     """The held-out windows of a run, and what its learners know of them."""
 
     def __init__(
-        self, config: HeldOut, learner: object, *, normaliser: Normaliser | None, journal: Journal
+        self,
+        config: HeldOutConfig,
+        learner: object,
+        *,
+        normaliser: Normaliser | None,
+        journal: Journal,
     ) -> None:
         self._config, self._journal, self._normaliser = config, journal, normaliser
         self._imagines = hasattr(learner, "imagine")
@@ -44,7 +49,9 @@ class Exam:
         self.busy_s = 0.0  # that a learner spent on it
         self._held = self._taken = 0  # how many exams are due so far; of which the answers came
 
-    def watch(self, host: Host, team: Team, step: int, moments: Mapping[str, Array]) -> None:
+    def watch(
+        self, host: Executor, team: LearnerGroup, step: int, moments: Mapping[str, Array]
+    ) -> None:
         """Hold an exam if it is time for one, and learners have the weights of the run."""
         due = step // self._config.evaluate_every
         if due > self._held and len(self.windows) and team.initial_state is not None:
@@ -57,7 +64,7 @@ class Exam:
                 team.evaluate(host.keep(ready), take, method="imagine")
 
     def conclude(
-        self, host: Host, node: Handle, step: int, moments: Mapping[str, Array], first: Any
+        self, host: Executor, node: ActorHandle, step: int, moments: Mapping[str, Array], first: Any
     ) -> dict[str, Terms]:
         """The last exam, and the loss of the `first` and of the last weights on all samples."""
         if not len(self.windows):
@@ -72,15 +79,15 @@ class Exam:
         if self._imagines:
             ready, show = self._newest(step, moments)
             calls["imagined"] = host.call(node, "imagine", host.keep(ready))
-        told = answers(host, calls)
+        told = gather_results(host, calls)
         if "imagined" in told:
             show(told.pop("imagined"))
         if "exam" in told:
             self._take(step, told.pop("exam"))
-        return {name: mean(answer) for name, answer in told.items()}
+        return {name: mean_losses(answer) for name, answer in told.items()}
 
     def _take(self, step: int, told: Mapping[str, Any]) -> None:
-        terms = mean(told)
+        terms = mean_losses(told)
         self._journal.write("learner/heldout_loss", step=step, value=terms["total"], terms=terms)
         losses = {window: terms["total"] for window, terms in told["losses"].items()}
         self.matrix.add(step, losses)
@@ -112,7 +119,7 @@ class Exam:
         try:
             if self._normaliser is not None:
                 clouds = self._normaliser.denormalise(name, clouds, moments)
-            pictures = momenta(raw[name], clouds, window=window, way=told["way"])
+            pictures = momentum_thumbnails(raw[name], clouds, window=window, way=told["way"])
         except (ValueError, LookupError, ArithmeticError) as e:  # clouds of another kind
             self._journal.write(MISSING, value="model", why=str(e))
             return
@@ -133,7 +140,7 @@ class Exam:
         self.matrix.load_state(state)
 
 
-def mean(told: Mapping[str, Any]) -> Terms:
+def mean_losses(told: Mapping[str, Any]) -> Terms:
     """Loss terms over the samples of all windows together."""
     rows, losses = told["rows"], told["losses"]
     total = sum(rows.values())

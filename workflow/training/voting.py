@@ -17,34 +17,34 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
-from workflow.aggregation.sharded import REMEMBERED, patience
+from workflow.aggregation.sharded import REMEMBERED, straggler_timeout
 from workflow.errors import BillowError, ConfigError, PayloadLost, QuorumError
-from workflow.runtime.dispatcher import Driver
-from workflow.runtime.executor import Call, Handle
-from workflow.training.batch_scheduler import Prepared
-from workflow.training.learner_group import Team
+from workflow.runtime.dispatcher import DriverContext
+from workflow.runtime.executor import ActorFuture, ActorHandle
+from workflow.training.batch_scheduler import PreparedStep
+from workflow.training.learner_group import LearnerGroup
 from workflow.types import Array
-from workflow.votes.ballots import Ballot, Fault
+from workflow.votes.ballots import Ballot, BallotFault
 from workflow.votes.evidence import Evidence
-from workflow.votes.manifest import Part, deal_step, key_of
+from workflow.votes.manifest import MicroBatchSpec, assign_step, step_key
 from workflow.votes.placements import Placement, Redrawn
-from workflow.votes.poll import Standing, majority
+from workflow.votes.poll import PollStatus, majority
 from workflow.votes.redundancy import Redundancy
-from workflow.votes.rounds import Round, Task
+from workflow.votes.rounds import Task, VotingRound
 from workflow.votes.tolerance import nearest_majority
 
 FEW = 10  # ballots that say too little of how long one takes
 LEAST_S = 2.0  # for a ballot, however fast the last ones were
 HEALED = 2  # times that a learner gets the right weights again before it is taken for a liar
 
-Compare = Callable[[Sequence[Any], Callable[[Array], None]], None]  # see Reducers.compare
+Compare = Callable[[Sequence[Any], Callable[[Array], None]], None]  # see Aggregator.compare
 
 
 @dataclass(frozen=True, kw_only=True)
-class Chosen:
+class VoteResult:
     """What the votes of a step came to, by the name of each part ("part-0")."""
 
-    offers: Mapping[str, Call]
+    offers: Mapping[str, ActorFuture]
     losses: Mapping[str, float]
     digests: Mapping[str, str]  # "": learners disagree on its gradient, or nobody made one
     unverified: frozenset[str]  # parts that too few made; nobody contradicts them
@@ -58,17 +58,17 @@ class Chosen:
 
 
 @dataclass
-class Vote:
+class StepVote:
     """The votes of one step."""
 
-    prepared: Prepared
-    decided: Callable[[Chosen], None]
+    prepared: PreparedStep
+    decided: Callable[[VoteResult], None]
     parts: list[int]  # of the batch, in order; rounds count from 0 without gaps
     basis: dict[str, Mapping[str, str]] = field(default_factory=dict)  # by learner: what it votes
     # with, nothing until it is told
-    round: Round | None = None
-    open: dict[Task, Call] = field(default_factory=dict)
-    answers: dict[Task, tuple[Call, Mapping[str, Any]]] = field(default_factory=dict)
+    round: VotingRound | None = None
+    open: dict[Task, ActorFuture] = field(default_factory=dict)
+    answers: dict[Task, tuple[ActorFuture, Mapping[str, Any]]] = field(default_factory=dict)
     began: float = field(default_factory=time.monotonic)  # [s], the first time
     since: float = field(default_factory=time.monotonic)  # [s]
     told: bool = False
@@ -77,7 +77,9 @@ class Vote:
     over: bool = False
 
 
-def equal_machines(vote: Vote, used: Sequence[str], *, least: int) -> tuple[str, list[str]]:
+def majority_environment(
+    vote: StepVote, used: Sequence[str], *, least: int
+) -> tuple[str, list[str]]:
     """The environment that most learners have, and who votes: those, if they are enough."""
     environments = {n: vote.basis[n]["environment"] for n in used if vote.basis.get(n)}
     counted = Counter(environments[name] for name in sorted(environments))
@@ -87,50 +89,52 @@ def equal_machines(vote: Vote, used: Sequence[str], *, least: int) -> tuple[str,
     return environment, [n for n in used if environments.get(n, environment) == environment]
 
 
-def name_of(part: int) -> str:
+def micro_batch_name(part: int) -> str:
     """As it goes by in offers and receipts."""
     return f"part-{part}"
 
 
-def part_of(manifest: Mapping[str, Any]) -> Part:
+def micro_batch_spec(manifest: Mapping[str, Any]) -> MicroBatchSpec:
     """Of the batch, from what its shard says of it."""
-    return Part(data=manifest["digest"], rows=tuple(tuple(row) for row in manifest["rows"]))
+    return MicroBatchSpec(
+        data=manifest["digest"], rows=tuple(tuple(row) for row in manifest["rows"])
+    )
 
 
-def chosen_of(vote: Vote) -> Chosen:
+def vote_result(vote: StepVote) -> VoteResult:
     """What there is by now. A part without a gradient is missing in this step."""
     tasks: dict[str, Task] = {}
     unverified, spoilt = set(), set()
     for verdict, poll in (
         zip(vote.round.verdicts(), vote.round.polls, strict=True) if vote.round else ()
     ):
-        name, near = name_of(vote.parts[verdict.part]), vote.near.get(verdict.part)
-        if near is None and verdict.standing is Standing.LOST:
-            not_finite = [*poll.faults.values()].count(Fault.NOT_FINITE)
+        name, near = micro_batch_name(vote.parts[verdict.part]), vote.near.get(verdict.part)
+        if near is None and verdict.standing is PollStatus.LOST:
+            not_finite = [*poll.faults.values()].count(BallotFault.NOT_FINITE)
             spoilt |= {name} if not_finite >= majority(poll.copies) else set()
             continue
         tasks[name] = near or (verdict.source, verdict.part)
-        if near is None and verdict.standing is Standing.UNVERIFIED and poll.copies > 1:
+        if near is None and verdict.standing is PollStatus.UNVERIFIED and poll.copies > 1:
             unverified.add(name)
     told = {name: vote.answers[task][1] for name, task in tasks.items()}
     digests = {name: receipt["digest"] for name, receipt in told.items()}
-    return Chosen(
+    return VoteResult(
         offers={name: vote.answers[task][0] for name, task in tasks.items()},
         losses={name: receipt["loss"]["total"] for name, receipt in told.items()},
-        digests={**dict.fromkeys(map(name_of, vote.parts), ""), **digests},
+        digests={**dict.fromkeys(map(micro_batch_name, vote.parts), ""), **digests},
         unverified=frozenset(unverified),
         spoilt=frozenset(spoilt),
     )
 
 
-class Voting:
+class VoteCoordinator:
     """Deals each part to r learners, counts, and keeps the evidence."""
 
     def __init__(
         self,
-        driver: Driver,
+        driver: DriverContext,
         *,
-        team: Team,
+        team: LearnerGroup,
         redundancy: Redundancy,
         placement: Placement,
         tolerance: float | None,
@@ -149,7 +153,7 @@ class Voting:
         self._unlike: Counter[str] = Counter()  # how often a learner had other weights
         self._took_s: deque[float] = deque(maxlen=REMEMBERED)  # the last ballots
         self._busy: Counter[str] = Counter()  # gradients under way, also of earlier steps
-        self._vote: Vote | None = None
+        self._vote: StepVote | None = None
         self._alone: Set[str] = set()  # learners to whom others were waited for in vain
 
     def ready(self) -> bool:
@@ -164,11 +168,11 @@ class Voting:
             )
         return len(self._used()) >= wanted
 
-    def begin(self, prepared: Prepared, decided: Callable[[Chosen], None]) -> None:
+    def begin(self, prepared: PreparedStep, decided: Callable[[VoteResult], None]) -> None:
         """Have the gradients of a step computed and voted on; `decided` gets what was chosen."""
-        self._begin(Vote(prepared, decided, sorted(prepared.batches)))
+        self._begin(StepVote(prepared, decided, sorted(prepared.batches)))
 
-    def _begin(self, vote: Vote) -> None:
+    def _begin(self, vote: StepVote) -> None:
         self._vote = vote
         vote.basis = {name: {} for name in self._used()}
         for name in vote.basis:
@@ -190,12 +194,12 @@ class Voting:
             return True
         assert vote.round is not None
         for place, part in enumerate(vote.parts):
-            if name_of(part) in receipt["forged"]:
+            if micro_batch_name(part) in receipt["forged"]:
                 source, near = vote.round.polls[place].source, vote.near.pop(place, None)
                 if near is None or near[0] == source:
                     vote.round.delivered(source, place, right=False)
                 else:
-                    vote.round.polls[place].drop(near[0], Fault.PAYLOAD)
+                    vote.round.polls[place].drop(near[0], BallotFault.PAYLOAD)
         vote.told, vote.since = False, time.monotonic()
         self._go_on(vote)
         return False
@@ -230,34 +234,34 @@ class Voting:
         """For a ballot: by how long the last ones took, since others make the same gradient."""
         if len(self._took_s) < FEW:
             return self._deadline_s
-        return min(self._deadline_s, max(LEAST_S, patience(self._took_s)))
+        return min(self._deadline_s, max(LEAST_S, straggler_timeout(self._took_s)))
 
-    def _try_again(self, vote: Vote, before: set[str]) -> None:
+    def _try_again(self, vote: StepVote, before: set[str]) -> None:
         if time.monotonic() - vote.began > self._patience_s:
             vote.short_with = None
             if vote.round is None and not before <= self._alone:
                 self._alone = before  # nobody comes: those who are there have the word
                 self._agree(vote)
             else:
-                vote.decided(chosen_of(vote))
+                vote.decided(vote_result(vote))
         elif self.ready() and set(self._used()) - before:
             vote.over = True
             self._close(vote)
-            self._begin(Vote(vote.prepared, vote.decided, vote.parts, began=vote.began))
+            self._begin(StepVote(vote.prepared, vote.decided, vote.parts, began=vote.began))
 
     # ------------------------------------------------------------ the deal
 
     def _used(self) -> list[str]:
         return [name for name in self._team.in_step() if name not in self.evidence.excluded]
 
-    def _holds(self, vote: Vote, name: str, basis: Mapping[str, str]) -> None:
+    def _holds(self, vote: StepVote, name: str, basis: Mapping[str, str]) -> None:
         """A learner says which weights it has: those of the majority are the step's."""
         vote.basis[name] = basis
         if self._tolerance is None:
             self._refuse_unlike(vote)
         self._agree(vote)
 
-    def _agree(self, vote: Vote) -> None:
+    def _agree(self, vote: StepVote) -> None:
         if vote.round is not None:
             return
         told = {name: basis["weights"] for name, basis in vote.basis.items() if basis}
@@ -275,20 +279,20 @@ class Voting:
                 f"{vote.prepared.step}. Start again from the newest checkpoint."
             )
 
-    def _deal(self, vote: Vote, weights: str) -> None:
+    def _deal(self, vote: StepVote, weights: str) -> None:
         step, used, parts = vote.prepared.step, self._used(), vote.parts
         there = self._team.in_step()
-        environment, alike = equal_machines(vote, used, least=self._redundancy.least())
+        environment, alike = majority_environment(vote, used, least=self._redundancy.least())
         free = [name for name in alike if not self._busy[name]]
-        key = key_of(self._seed, step, weights)
+        key = step_key(self._seed, step, weights)
         among = free if len(free) >= self._redundancy.least() else alike
         deal = partial(
-            deal_step,
+            assign_step,
             step,
             seed=self._seed,
             weights=weights,
             environment=environment,
-            parts=[part_of(vote.prepared.manifests[part]) for part in parts],
+            parts=[micro_batch_spec(vote.prepared.manifests[part]) for part in parts],
             copies=self._redundancy.copies(len(parts), self.evidence, step=step, key=key),
             learners=among,
             probation=[
@@ -314,11 +318,11 @@ class Voting:
             placement=str(placement),
             unlike=sorted(set(used) - set(alike)),
         )
-        vote.round = Round(manifest, alike, liars=self.evidence.left())
+        vote.round = VotingRound(manifest, alike, liars=self.evidence.left())
         vote.since = time.monotonic()
         self._go_on(vote)
 
-    def _refuse_unlike(self, vote: Vote) -> None:
+    def _refuse_unlike(self, vote: StepVote) -> None:
         """QuorumError if no two or three machines are equal, once all learners are there."""
         environments = {n: basis["environment"] for n, basis in vote.basis.items() if basis}
         wanted = self._redundancy.least()
@@ -333,7 +337,7 @@ class Voting:
 
     # ------------------------------------------------------------ ballots
 
-    def _go_on(self, vote: Vote) -> None:
+    def _go_on(self, vote: StepVote) -> None:
         """Ask for what the round wants; once all parts are decided, say so."""
         assert vote.round is not None
         while tasks := vote.round.tasks():
@@ -351,8 +355,8 @@ class Voting:
             if not self._look_nearer(vote):
                 self._conclude(vote)
 
-    def _conclude(self, vote: Vote) -> None:
-        chosen = chosen_of(vote)
+    def _conclude(self, vote: StepVote) -> None:
+        chosen = vote_result(vote)
         if chosen.whole():
             vote.decided(chosen)
         else:
@@ -360,18 +364,18 @@ class Voting:
 
     # ------------------------------------------------------------ unlike machines
 
-    def _look_nearer(self, vote: Vote) -> bool:
+    def _look_nearer(self, vote: StepVote) -> bool:
         """Have gradients of unlike machines compared, of parts that too few equal ones made."""
         assert vote.round is not None
         asked = {}
         for poll in vote.round.polls if self._tolerance is not None else ():
-            if poll.standing is Standing.VERIFIED or poll.copies == 1 or poll.part in vote.near:
+            if poll.standing is PollStatus.VERIFIED or poll.copies == 1 or poll.part in vote.near:
                 continue
             right = [
                 (name, poll.part)
                 for name in sorted(poll.dealt)  # and nobody on probation
                 if (name, poll.part) in vote.answers
-                and poll.faults.get(name) in (None, Fault.ENVIRONMENT)
+                and poll.faults.get(name) in (None, BallotFault.ENVIRONMENT)
             ]
             if len(right) >= majority(poll.copies):
                 asked[poll.part] = right
@@ -383,7 +387,7 @@ class Voting:
         return bool(asked)
 
     def _compared(
-        self, vote: Vote, waiting: set[int], place: int, tasks: list[Task], distances: Array
+        self, vote: StepVote, waiting: set[int], place: int, tasks: list[Task], distances: Array
     ) -> None:
         assert vote.round is not None
         assert self._tolerance is not None
@@ -405,7 +409,7 @@ class Voting:
         if not waiting:
             self._conclude(vote)
 
-    def _ask(self, vote: Vote, name: str, place: int) -> None:
+    def _ask(self, vote: StepVote, name: str, place: int) -> None:
         assert vote.round is not None
         batch = vote.prepared.batches[vote.parts[place]]
         call = self._team.call(name, "vote", batch, payloads=1)
@@ -418,7 +422,7 @@ class Voting:
             within_s=self._patience_s if name in vote.round.manifest.shadows else math.inf,
         )
 
-    def _voted(self, vote: Vote, task: Task, receipt: Mapping[str, Any]) -> None:
+    def _voted(self, vote: StepVote, task: Task, receipt: Mapping[str, Any]) -> None:
         assert vote.round is not None
         name, place = task
         self._busy[name] -= 1
@@ -438,7 +442,7 @@ class Voting:
         vote.round.hear(Ballot(learner=name, step=step, part=place, **told))
         self._next(vote)
 
-    def _no_vote(self, vote: Vote, task: Task, error: BillowError) -> None:
+    def _no_vote(self, vote: StepVote, task: Task, error: BillowError) -> None:
         self._busy[task[0]] -= 1
         call = vote.open.pop(task)
         if not isinstance(error, PayloadLost):
@@ -449,9 +453,9 @@ class Voting:
             vote.over = True
             self._close(vote)
             left = [part for part in vote.parts if part != vote.parts[task[1]]]
-            self._begin(Vote(vote.prepared, vote.decided, left, began=vote.began))
+            self._begin(StepVote(vote.prepared, vote.decided, left, began=vote.began))
 
-    def _gone(self, vote: Vote, name: str, node: Handle, error: BillowError) -> None:
+    def _gone(self, vote: StepVote, name: str, node: ActorHandle, error: BillowError) -> None:
         """A learner is lost; the team replaces it."""
         self._team.lose(node, error)
         if vote.round is None:
@@ -464,7 +468,7 @@ class Voting:
         vote.round.lose(name)
         self._next(vote)
 
-    def _next(self, vote: Vote) -> None:
+    def _next(self, vote: StepVote) -> None:
         if vote.over:
             self._close(vote)
         elif not vote.told:
@@ -472,14 +476,14 @@ class Voting:
 
     # ------------------------------------------------------------ evidence
 
-    def _close(self, vote: Vote) -> None:
+    def _close(self, vote: StepVote) -> None:
         """All ballots are there, also those that the update did not wait for."""
         if vote.open or vote.round is None:
             return
         manifest, verdicts = vote.round.manifest, vote.round.verdicts()
         excluded = self.evidence.take(manifest, verdicts, vote.round.heard.values())
         for verdict in verdicts:
-            verified = verdict.standing is Standing.VERIFIED or manifest.copies[verdict.part] == 1
+            verified = verdict.standing is PollStatus.VERIFIED or manifest.copies[verdict.part] == 1
             if verdict.faults or not verified:
                 self._journal.write(
                     "vote/fault",
@@ -489,11 +493,13 @@ class Voting:
                     votes=dict(verdict.votes),
                     faults={name: fault.value for name, fault in verdict.faults.items()},
                 )
-        impure = {n: v.part for v in verdicts for n, f in v.faults.items() if f is Fault.WEIGHTS}
+        impure = {
+            n: v.part for v in verdicts for n, f in v.faults.items() if f is BallotFault.WEIGHTS
+        }
         for name, place in impure.items():
             self._unlike[name] += 1
             if self._unlike[name] > HEALED:
-                excluded |= self.evidence.exclude(name, manifest.step, Fault.WEIGHTS.value)
+                excluded |= self.evidence.exclude(name, manifest.step, BallotFault.WEIGHTS.value)
             other = QuorumError("other weights than the majority has")
             self._team.lose(vote.answers[name, place][0].node, other)
         for name, why in excluded.items():

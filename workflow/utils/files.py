@@ -12,7 +12,7 @@ from workflow.errors import ConfigError
 from workflow.types import Array
 
 
-def new_place(path: Path, option: str = "--out") -> Path:
+def check_new_path(path: Path, option: str = "--out") -> Path:
     """The path; ConfigError if it is taken or cannot be made: before the work for it begins."""
     if os.path.exists(path):  # of Path, it raises where a folder is closed
         raise ConfigError(f"{option} {path}: wanted a new path, this one is taken. Give another.")

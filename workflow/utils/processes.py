@@ -29,13 +29,18 @@ def python_environment() -> dict[str, str]:
     return {**os.environ, "PYTHONPATH": os.pathsep.join(p or os.getcwd() for p in sys.path)}
 
 
-def own_process() -> dict[str, Any]:
+def process_identity() -> dict[str, Any]:
     """By what this process is known again, here and elsewhere; plain values."""
     pid = os.getpid()
-    return {"pid": pid, "born": birth_of(pid), "host": socket.gethostname(), "machine": machine()}
+    return {
+        "pid": pid,
+        "born": start_time(pid),
+        "host": socket.gethostname(),
+        "machine": machine_id(),
+    }
 
 
-def machine() -> str:
+def machine_id() -> str:
     """This machine and, where there are such, this container's process table."""
     try:
         return f"{socket.gethostname()} {os.readlink('/proc/self/ns/pid')}"
@@ -43,12 +48,12 @@ def machine() -> str:
         return socket.gethostname()
 
 
-def stat_of(pid: int) -> Path:
+def stat_path(pid: int) -> Path:
     """Where Linux tells of a process."""
     return Path(f"/proc/{pid}/stat")
 
 
-def letter_of(pid: int) -> str:
+def state_code(pid: int) -> str:
     """Return a process's state as the letter that `ps` shows, or "" if it is gone."""
     try:
         return LETTERS.get(psutil.Process(int(pid)).status(), "S")
@@ -56,7 +61,7 @@ def letter_of(pid: int) -> str:
         return ""
 
 
-def birth_of(pid: int) -> str | None:
+def start_time(pid: int) -> str | None:
     """Return a process's start time in clock ticks since boot, or None if it is gone or exiting.
 
     Process ids are reused; together with this value they identify a process.
@@ -75,8 +80,8 @@ def _start_ticks(process: psutil.Process) -> str:
     return str(round((process.create_time() - booted) * os.sysconf("SC_CLK_TCK")))
 
 
-def birth_in(stat: str) -> str | None:
-    """Return `birth_of` from the text of `stat_of(pid)`.
+def parse_start_time(stat: str) -> str | None:
+    """Return `start_time` from the text of `stat_path(pid)`.
 
     A stream's writer checks each reader twice per iteration, and keeps that file open to do so.
     """
@@ -84,12 +89,12 @@ def birth_in(stat: str) -> str | None:
     return None if not facts or facts[0] in "ZX" or int(facts[6]) & EXITING else facts[19]
 
 
-def lives(pid: int, born: str | None = None) -> bool:
+def is_alive(pid: int, born: str | None = None) -> bool:
     """Return whether a local process is running and, if `born` is given, started at that time."""
-    birth = birth_of(pid)
+    birth = start_time(pid)
     return birth is not None and born in (None, birth)
 
 
-def stands_still(pid: int) -> bool:
+def is_suspended(pid: int) -> bool:
     """Whether a process is suspended, or stuck in a file system at this moment."""
-    return letter_of(pid) in ("T", "D")
+    return state_code(pid) in ("T", "D")

@@ -82,7 +82,7 @@ def stop_requests() -> Iterator[StopRequests]:
 
 
 @contextmanager
-def at_once() -> Iterator[None]:
+def exit_on_signal() -> Iterator[None]:
     """Let signals end the process while the body blocks in ADIOS2, where no handler can run."""
     with handling(signal.SIG_DFL):
         yield

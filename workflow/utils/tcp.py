@@ -43,7 +43,7 @@ _CHALLENGE = 32  # bytes
 Idle = Callable[[], None]
 
 
-class Kind(enum.IntEnum):
+class MessageKind(enum.IntEnum):
     """What a message is."""
 
     HELLO = 1
@@ -61,11 +61,11 @@ class Kind(enum.IntEnum):
     FAILED = 13
 
 
-def wait_for_ever() -> None:
+def wait_forever() -> None:
     """An `idle` that never gives up."""
 
 
-def until(seconds: float, late: str) -> Idle:
+def timeout_after(seconds: float, late: str) -> Idle:
     """An `idle` that raises StreamTimeout with these words when the time is over."""
     end = time.monotonic() + seconds
 
@@ -76,7 +76,7 @@ def until(seconds: float, late: str) -> Idle:
     return check
 
 
-class Wire:
+class Connection:
     """One connection and the name of who is at its other end. Errors: StreamBroken, DataError."""
 
     def __init__(self, sock: socket.socket, peer: str) -> None:
@@ -115,7 +115,7 @@ class Wire:
         """Whether there is a message, or an end."""
         return self._ready(select.POLLIN, seconds)
 
-    def send(self, kind: Kind, *parts: bytes | Array, idle: Idle = wait_for_ever) -> None:
+    def send(self, kind: MessageKind, *parts: bytes | Array, idle: Idle = wait_forever) -> None:
         """Send one message: all bytes, then all arrays, which must be contiguous."""
         length = sum(len(p) if isinstance(p, bytes) else p.nbytes for p in parts)
         words = [p for p in parts if isinstance(p, bytes)]
@@ -128,8 +128,8 @@ class Wire:
                     idle()
 
     def receive(
-        self, *kinds: Kind, limit: int = TEXT, idle: Idle = wait_for_ever
-    ) -> tuple[Kind, bytearray]:
+        self, *kinds: MessageKind, limit: int = TEXT, idle: Idle = wait_forever
+    ) -> tuple[MessageKind, bytearray]:
         """Receive one message of one of these kinds, of `limit` bytes at most."""
         kind, length = self.head(*kinds, idle=idle)
         self._limit(length, limit)
@@ -137,13 +137,13 @@ class Wire:
         self._fill(memoryview(payload), idle)
         return kind, payload
 
-    def head(self, *kinds: Kind, idle: Idle = wait_for_ever) -> tuple[Kind, int]:
+    def head(self, *kinds: MessageKind, idle: Idle = wait_forever) -> tuple[MessageKind, int]:
         """Receive a message's header: its kind, one of these, and the bytes that follow."""
         head = bytearray(HEADER.size)
         self._fill(memoryview(head), idle)
         return self._parsed(head, *kinds)
 
-    def fill(self, array: Array, idle: Idle = wait_for_ever) -> None:
+    def fill(self, array: Array, idle: Idle = wait_forever) -> None:
         """Receive the next bytes of a message into a contiguous array."""
         self._fill(_octets(array), idle)
 
@@ -180,15 +180,19 @@ class Wire:
         poll.register(self._sock, event)
         return bool(poll.poll(1000 * seconds))
 
-    def _parsed(self, head: bytearray, *kinds: Kind) -> tuple[Kind, int]:
+    def _parsed(self, head: bytearray, *kinds: MessageKind) -> tuple[MessageKind, int]:
         number, length = HEADER.unpack(head)
         if number not in kinds:
-            got = Kind(number).name if number in list(Kind) else f"the unknown kind {number}"
+            got = (
+                MessageKind(number).name
+                if number in list(MessageKind)
+                else f"the unknown kind {number}"
+            )
             wanted = " or ".join(kind.name for kind in kinds)
             raise DataError(
                 f"{self.peer}: wanted a message {wanted}, got {got}. Is it the same Billow?"
             )
-        return Kind(number), length
+        return MessageKind(number), length
 
     def _limit(self, length: int, limit: int) -> None:
         if length > limit:
@@ -204,12 +208,12 @@ def _octets(array: Array) -> memoryview:
 
 
 def exchange(
-    wires: Sequence[Wire],
-    kind: Kind,
+    wires: Sequence[Connection],
+    kind: MessageKind,
     payloads: Sequence[bytes],
     *,
     limits: Sequence[int],
-    idle: Idle = wait_for_ever,
+    idle: Idle = wait_forever,
 ) -> list[bytearray]:
     """Send a message on every wire and receive one from each, all at the same time.
 
@@ -218,7 +222,9 @@ def exchange(
     leaving = [
         memoryview(HEADER.pack(kind, len(p)) + p) for p in payloads
     ]  # one piece: one packet, where it fits
-    coming = [_Coming(wire, kind, limit) for wire, limit in zip(wires, limits, strict=True)]
+    coming = [
+        _IncomingMessage(wire, kind, limit) for wire, limit in zip(wires, limits, strict=True)
+    ]
     while True:
         moved = 0
         for n, wire in enumerate(wires):
@@ -239,10 +245,10 @@ def exchange(
             idle()
 
 
-class _Coming:
+class _IncomingMessage:
     """A message that comes in piece by piece."""
 
-    def __init__(self, wire: Wire, kind: Kind, limit: int) -> None:
+    def __init__(self, wire: Connection, kind: MessageKind, limit: int) -> None:
         self._wire, self._kind, self._limit = wire, kind, limit
         self._head = bytearray(HEADER.size)
         self._rest = memoryview(self._head)
@@ -276,7 +282,7 @@ class _Coming:
 
 def listen(address: str) -> socket.socket:
     """A socket that listens at HOST:PORT; port 0: any that is free."""
-    host, port = parse(address)
+    host, port = parse_address(address)
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     try:
         listener = socket.create_server((host, port), family=family)
@@ -289,7 +295,7 @@ def listen(address: str) -> socket.socket:
     return listener
 
 
-def parse(address: str) -> tuple[str, int]:
+def parse_address(address: str) -> tuple[str, int]:
     """Host and port of HOST:PORT."""
     host, colon, port = address.rpartition(":")
     host = host.removeprefix("[").removesuffix("]")
@@ -298,21 +304,21 @@ def parse(address: str) -> tuple[str, int]:
     return host, int(port)
 
 
-def accept(listener: socket.socket, token: str, *, idle: Idle) -> Wire:
+def accept(listener: socket.socket, token: str, *, idle: Idle) -> Connection:
     """The next caller that knows the token; raises ConfigError about one that does not."""
     poll = select.poll()
     poll.register(listener, select.POLLIN)
     while not poll.poll(1000 * CHECK_S):
         idle()
     sock, place = listener.accept()
-    wire = Wire(sock, f"{place[0]}:{place[1]}")
+    wire = Connection(sock, f"{place[0]}:{place[1]}")
     with closed_on_error(wire):
         _examine(wire, token)
     return wire
 
 
 @contextlib.contextmanager
-def closed_on_error(wire: Wire) -> Iterator[None]:
+def closed_on_error(wire: Connection) -> Iterator[None]:
     """Close a connection that something went wrong with, and let the error pass."""
     try:
         yield
@@ -321,56 +327,58 @@ def closed_on_error(wire: Wire) -> Iterator[None]:
         raise
 
 
-def _examine(wire: Wire, token: str) -> None:
+def _examine(wire: Connection, token: str) -> None:
     """The listener's part of the handshake."""
-    patience = until(HANDSHAKE_S, f"{wire.peer} called and did not say the token in time")
+    patience = timeout_after(HANDSHAKE_S, f"{wire.peer} called and did not say the token in time")
     mine = secrets.token_bytes(_CHALLENGE)
-    wire.send(Kind.HELLO, mine, idle=patience)
-    _, answer = wire.receive(Kind.ANSWER, limit=2 * _CHALLENGE, idle=patience)
+    wire.send(MessageKind.HELLO, mine, idle=patience)
+    _, answer = wire.receive(MessageKind.ANSWER, limit=2 * _CHALLENGE, idle=patience)
     theirs, proof = bytes(answer[:_CHALLENGE]), bytes(answer[_CHALLENGE:])
     if not hmac.compare_digest(proof, _proof(token, b"caller", mine, theirs)):
         refuse(wire, "the token is wrong. Give the one that the producer printed.")
         raise ConfigError(f"{wire.peer} was refused: its token is wrong")
-    wire.send(Kind.WELCOME, _proof(token, b"listener", mine, theirs), idle=patience)
+    wire.send(MessageKind.WELCOME, _proof(token, b"listener", mine, theirs), idle=patience)
 
 
-def call(address: str, token: str) -> Wire:
+def connect(address: str, token: str) -> Connection:
     """Connect to a listener that knows the token, too. ConfigError: refused; StreamError: else."""
-    host, port = parse(address)
+    host, port = parse_address(address)
     try:
         sock = socket.create_connection((host, port), timeout=HANDSHAKE_S)
     except OSError as e:
         raise StreamTimeout(f"nobody answers at {address}: {e.strerror or e}") from e
-    wire = Wire(sock, address)
+    wire = Connection(sock, address)
     with closed_on_error(wire):
         _introduce(wire, token)
     return wire
 
 
-def _introduce(wire: Wire, token: str) -> None:
+def _introduce(wire: Connection, token: str) -> None:
     """The caller's part of the handshake."""
-    patience = until(HANDSHAKE_S, f"{wire.peer} took the call and did not answer in time")
-    kind, theirs = wire.receive(Kind.HELLO, Kind.REFUSED, idle=patience)
-    if kind is Kind.HELLO:
+    patience = timeout_after(HANDSHAKE_S, f"{wire.peer} took the call and did not answer in time")
+    kind, theirs = wire.receive(MessageKind.HELLO, MessageKind.REFUSED, idle=patience)
+    if kind is MessageKind.HELLO:
         mine = secrets.token_bytes(_CHALLENGE)
-        wire.send(Kind.ANSWER, mine, _proof(token, b"caller", bytes(theirs), mine), idle=patience)
-        kind, proof = wire.receive(Kind.WELCOME, Kind.REFUSED, idle=patience)
-        if kind is Kind.WELCOME:
+        wire.send(
+            MessageKind.ANSWER, mine, _proof(token, b"caller", bytes(theirs), mine), idle=patience
+        )
+        kind, proof = wire.receive(MessageKind.WELCOME, MessageKind.REFUSED, idle=patience)
+        if kind is MessageKind.WELCOME:
             if not hmac.compare_digest(proof, _proof(token, b"listener", bytes(theirs), mine)):
                 raise ConfigError(f"{wire.peer} does not know the token: it is not our producer.")
             return
         theirs = proof
-    raise ConfigError(f"{wire.peer} refused: {words(theirs)}")
+    raise ConfigError(f"{wire.peer} refused: {decode_text(theirs)}")
 
 
-def refuse(wire: Wire, why: str) -> None:
+def refuse(wire: Connection, why: str) -> None:
     """Tell a caller why it is not wanted, and let go of it."""
     with contextlib.suppress(StreamBroken, StreamTimeout):
-        wire.send(Kind.REFUSED, why.encode(), idle=until(HANDSHAKE_S, "refused"))
+        wire.send(MessageKind.REFUSED, why.encode(), idle=timeout_after(HANDSHAKE_S, "refused"))
     wire.close()
 
 
-def words(payload: bytes | bytearray) -> str:
+def decode_text(payload: bytes | bytearray) -> str:
     """The text of a message, in one line."""
     return " ".join(bytes(payload).decode(errors="replace").split())
 

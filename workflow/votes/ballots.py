@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from workflow.votes.manifest import Manifest
 
 
-class Fault(enum.Enum):
+class BallotFault(enum.Enum):
     """Why a learner has no vote on a part, or lost it."""
 
     LOST = "did not answer"
@@ -21,7 +21,7 @@ class Fault(enum.Enum):
     TWO_BALLOTS = "lie: two unlike ballots for one part"
 
 
-PROVEN = frozenset({Fault.PAYLOAD, Fault.TWO_BALLOTS})  # no honest learner can do these
+PROVEN = frozenset({BallotFault.PAYLOAD, BallotFault.TWO_BALLOTS})  # no honest learner can do these
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -38,16 +38,16 @@ class Ballot:
     finite: bool = True
 
 
-def problem(ballot: Ballot, manifest: Manifest) -> Fault | None:
+def ballot_problem(ballot: Ballot, manifest: Manifest) -> BallotFault | None:
     """Why a ballot is no vote: it is about something else than what was dealt.
 
     What was dealt stands in the manifest and not in other ballots, so that a lying majority cannot
     make an honest learner look as if it had the wrong data.
     """
     if ballot.weights != manifest.weights:
-        return Fault.WEIGHTS
+        return BallotFault.WEIGHTS
     if ballot.data != manifest.parts[ballot.part].data:
-        return Fault.DATA
+        return BallotFault.DATA
     if manifest.environment not in ("", ballot.environment):
-        return Fault.ENVIRONMENT
-    return None if ballot.finite else Fault.NOT_FINITE
+        return BallotFault.ENVIRONMENT
+    return None if ballot.finite else BallotFault.NOT_FINITE

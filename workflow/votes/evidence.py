@@ -15,9 +15,9 @@ from dataclasses import dataclass
 from typing import Any
 
 from workflow.errors import ConfigError
-from workflow.votes.ballots import PROVEN, Ballot, Fault, problem
+from workflow.votes.ballots import PROVEN, Ballot, BallotFault, ballot_problem
 from workflow.votes.manifest import Manifest
-from workflow.votes.poll import Standing, Verdict, disagreements
+from workflow.votes.poll import PollStatus, Verdict, disagreements
 
 
 @dataclass
@@ -126,7 +126,7 @@ class Evidence:
             if 0 < left < agreed:
                 for name, digest in counted.items():
                     if digest != verdict.digest:
-                        self._exclude(name, step, f"{Fault.OUTVOTED.value}, against {agreed}")
+                        self._exclude(name, step, f"{BallotFault.OUTVOTED.value}, against {agreed}")
 
     def _judge(self, step: int) -> None:
         if step - min(self.pairs.values(), default=step) > self._memory:
@@ -147,9 +147,9 @@ class Evidence:
     def _watch(self, ballot: Ballot, manifest: Manifest, verdict: Verdict) -> None:
         """What somebody on probation did, beside what is known to be right."""
         exclusion = self.excluded.get(ballot.learner)
-        if exclusion is None or verdict.standing is not Standing.VERIFIED:
+        if exclusion is None or verdict.standing is not PollStatus.VERIFIED:
             return
-        if problem(ballot, manifest) is not None or ballot.digest != verdict.digest:
+        if ballot_problem(ballot, manifest) is not None or ballot.digest != verdict.digest:
             exclusion.times += 1
             exclusion.agreed = 0
             exclusion.until = manifest.step + 1 + self._away * 2 ** (exclusion.times - 1)

@@ -20,7 +20,7 @@ from workflow.votes.placements import Placement
 
 
 @dataclass(frozen=True, kw_only=True)
-class Part:
+class MicroBatchSpec:
     """A part of a step's batch: its ordered rows, and the digest of rows and data."""
 
     data: str
@@ -37,7 +37,7 @@ class Manifest:
     environment: str  # fingerprint that all voters share, "" when not known yet; unlike ones need
     # not agree bit for bit
     key: str  # hex: all chance of the deal comes from it
-    parts: tuple[Part, ...]
+    parts: tuple[MicroBatchSpec, ...]
     copies: tuple[int, ...]  # r of each part: a majority is one of r, whoever is there
     groups: tuple[tuple[str, ...], ...]  # learners of each part; fewer than r where r are not there
     shadows: Mapping[str, int] = field(default_factory=dict)  # on probation: heard, not counted
@@ -49,19 +49,19 @@ class Manifest:
         return hashlib.blake2b(text.encode(), digest_size=DIGEST_BYTES).hexdigest()
 
 
-def key_of(seed: int, step: int, weights: str) -> str:
+def step_key(seed: int, step: int, weights: str) -> str:
     """The public key of a step's draws."""
     text = f"{seed}/{step}/{weights}"
     return hashlib.blake2b(text.encode(), digest_size=DIGEST_BYTES).hexdigest()
 
 
-def deal_step(
+def assign_step(
     step: int,
     *,
     seed: int,
     weights: str,
     environment: str,
-    parts: Sequence[Part],
+    parts: Sequence[MicroBatchSpec],
     copies: Sequence[int],
     learners: Sequence[str],
     placement: Placement,
@@ -73,7 +73,7 @@ def deal_step(
             f"deal of step {step}: wanted copies > 0 for each of {len(parts)} parts, got "
             f"{list(copies)}."
         )
-    key = key_of(seed, step, weights)
+    key = step_key(seed, step, weights)
     names = sorted(set(learners) - set(probation))
     return Manifest(
         step=step,
@@ -84,7 +84,7 @@ def deal_step(
         copies=tuple(copies),
         groups=placement.groups(names, copies, key=key),
         shadows={
-            name: int(key_of(0, i, key), 16) % len(parts)
+            name: int(step_key(0, i, key), 16) % len(parts)
             for i, name in enumerate(sorted(set(probation)))
             if parts
         },
@@ -93,7 +93,7 @@ def deal_step(
 
 def audit(deal: Mapping[str, Any], *, seed: int, placement: Placement) -> bool:
     """Whether the groups of a deal in the journal (`vote/deal`) are those that its seed gives."""
-    key = key_of(seed, deal["step"], deal["weights"])
+    key = step_key(seed, deal["step"], deal["weights"])
     names = sorted({*deal["among"]} - {*deal["shadows"]})
     groups = placement.groups(names, deal["copies"], key=key)
     return bool(key == deal["key"] and [list(group) for group in groups] == deal["groups"])

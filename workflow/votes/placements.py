@@ -38,7 +38,7 @@ class Redrawn:
     """Groups drawn anew every step."""
 
     def groups(self, names: Sequence[str], copies: Sequence[int], *, key: str) -> Groups:
-        return _dealt(names, copies, key=key)
+        return _split_into_groups(names, copies, key=key)
 
 
 @dataclass(frozen=True)
@@ -46,7 +46,7 @@ class Fixed:
     """Neighbours in the order of names, the same in every step."""
 
     def groups(self, names: Sequence[str], copies: Sequence[int], *, key: str) -> Groups:
-        return _dealt(names, copies, key=None)
+        return _split_into_groups(names, copies, key=None)
 
 
 @dataclass(frozen=True)
@@ -75,7 +75,7 @@ class Latin:
         )
 
 
-def _dealt(names: Sequence[str], copies: Sequence[int], *, key: str | None) -> Groups:
+def _split_into_groups(names: Sequence[str], copies: Sequence[int], *, key: str | None) -> Groups:
     """Groups cut from one long row: all names in some order, again and again."""
     groups = []
     row: list[str] = []

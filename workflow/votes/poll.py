@@ -16,12 +16,12 @@ import itertools
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 
-from workflow.votes.ballots import PROVEN, Ballot, Fault
+from workflow.votes.ballots import PROVEN, Ballot, BallotFault
 
 NOBODY = ("", 0)  # no digest, no votes
 
 
-class Standing(enum.Enum):
+class PollStatus(enum.Enum):
     """What is known of a part's gradient."""
 
     VERIFIED = "verified"  # a majority of r made it, bit for bit
@@ -34,11 +34,11 @@ class Verdict:
     """The end of a poll."""
 
     part: int
-    standing: Standing
+    standing: PollStatus
     digest: str  # of the gradient; empty when lost
     source: str  # who sent it
     votes: Mapping[str, str]  # learner -> digest
-    faults: Mapping[str, Fault]  # of those without a vote, and of the outvoted
+    faults: Mapping[str, BallotFault]  # of those without a vote, and of the outvoted
 
 
 @dataclass
@@ -50,27 +50,27 @@ class Poll:
     dealt: list[str]
     liars: int = 0  # q; 0: contested parts are not settled, the majority of r is enough
     votes: dict[str, str] = field(default_factory=dict)  # learner -> digest
-    faults: dict[str, Fault] = field(default_factory=dict)  # who has no vote
+    faults: dict[str, BallotFault] = field(default_factory=dict)  # who has no vote
     dumb: set[str] = field(default_factory=set)  # voted, but cannot send what it voted for
     closing: bool = False  # nobody else will be asked
     source: str = ""  # who sent it
     digest: str = ""  # of what was sent
-    standing: Standing = Standing.LOST
+    standing: PollStatus = PollStatus.LOST
 
-    def hear(self, ballot: Ballot, why: Fault | None) -> None:
+    def hear(self, ballot: Ballot, why: BallotFault | None) -> None:
         """Count a ballot; `why` it is no vote, if it is none. A late one counts like any other."""
         name = ballot.learner
         if name not in self.dealt or self.faults.get(name) in PROVEN:
             return
         if self.votes.get(name, ballot.digest) != ballot.digest:
-            self.drop(name, Fault.TWO_BALLOTS)
+            self.drop(name, BallotFault.TWO_BALLOTS)
         elif why is not None:
             self.drop(name, why)
         else:
             self.faults.pop(name, None)
             self.votes[name] = ballot.digest
 
-    def drop(self, name: str, why: Fault) -> None:
+    def drop(self, name: str, why: BallotFault) -> None:
         """It has no vote here (any more)."""
         if name in self.dealt and self.faults.get(name) not in PROVEN:
             self.votes.pop(name, None)
@@ -81,12 +81,12 @@ class Poll:
         if name in self.votes:
             self.dumb.add(name)
         else:
-            self.drop(name, Fault.LOST)
+            self.drop(name, BallotFault.LOST)
 
     def settle(self, source: str) -> None:
         """It was sent. Ballots that come now are evidence, and change the part no more."""
         verified = self.copies > 1 and self.winner() != ""
-        self.standing = Standing.VERIFIED if verified else Standing.UNVERIFIED
+        self.standing = PollStatus.VERIFIED if verified else PollStatus.UNVERIFIED
         self.source, self.digest = source, self.votes[source]
 
     # ------------------------------------------------------------ counting
@@ -125,7 +125,7 @@ class Poll:
 
     def verdict(self) -> Verdict:
         """What stands at the end."""
-        against = {n: Fault.OUTVOTED for n, d in self.votes.items() if d != self.digest}
+        against = {n: BallotFault.OUTVOTED for n, d in self.votes.items() if d != self.digest}
         return Verdict(
             part=self.part,
             standing=self.standing,
@@ -133,8 +133,8 @@ class Poll:
             source=self.source,
             votes=dict(self.votes),
             faults=self.faults
-            | dict.fromkeys(self.pending(), Fault.LOST)
-            | (against if self.standing is Standing.VERIFIED else {}),
+            | dict.fromkeys(self.pending(), BallotFault.LOST)
+            | (against if self.standing is PollStatus.VERIFIED else {}),
         )
 
     def _needed(self, more: int) -> int:
@@ -150,7 +150,7 @@ class Poll:
 
         Without votes nobody can; and when nobody else is there, those that came are enough.
         """
-        lost = [*self.faults.values()].count(Fault.LOST)
+        lost = [*self.faults.values()].count(BallotFault.LOST)
         asked = len(self.dealt) - lost
         return max(0, self.copies - asked) if self.copies > 1 and not self.closing else 0
 

@@ -8,7 +8,7 @@ from typing import Protocol, runtime_checkable
 
 from workflow.errors import ConfigError
 from workflow.votes.evidence import Evidence
-from workflow.votes.manifest import key_of
+from workflow.votes.manifest import step_key
 from workflow.votes.poll import majority
 
 
@@ -69,7 +69,7 @@ class Adaptive:
             return [5 if evidence.at_least() > 1 else 3] * parts
         limit = self.audits * 2**128
         return [
-            2 if int(key_of(0, part, f"{key}/audit"), 16) < limit else 1 for part in range(parts)
+            2 if int(step_key(0, part, f"{key}/audit"), 16) < limit else 1 for part in range(parts)
         ]
 
     def least(self) -> int:

@@ -14,15 +14,15 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Sequence
 
-from workflow.votes.ballots import Ballot, Fault, problem
+from workflow.votes.ballots import Ballot, BallotFault, ballot_problem
 from workflow.votes.manifest import Manifest
 from workflow.votes.placements import shuffled
-from workflow.votes.poll import Poll, Standing, Verdict
+from workflow.votes.poll import Poll, PollStatus, Verdict
 
 Task = tuple[str, int]  # learner, part
 
 
-class Round:
+class VotingRound:
     """One step. `learners` are all that may be asked, those of the deal and others.
 
     With `liars`, contested parts are settled among more learners; see workflow/votes/poll.py.
@@ -86,7 +86,7 @@ class Round:
         if self.manifest.shadows.get(ballot.learner) == ballot.part:
             self.heard[ballot.learner] = ballot
         else:
-            self.polls[ballot.part].hear(ballot, problem(ballot, self.manifest))
+            self.polls[ballot.part].hear(ballot, ballot_problem(ballot, self.manifest))
             self._changed.add(ballot.part)
 
     def lose(self, name: str) -> None:
@@ -122,8 +122,8 @@ class Round:
             poll.settle(name)
         else:
             poll.source = poll.digest = ""
-            poll.standing = Standing.LOST
-            poll.drop(name, Fault.PAYLOAD)
+            poll.standing = PollStatus.LOST
+            poll.drop(name, BallotFault.PAYLOAD)
 
     # ------------------------------------------------------------ inside
 

@@ -13,7 +13,7 @@ from workflow.types import Array
 
 
 @dataclass(frozen=True, kw_only=True)
-class Near:
+class ApproximateMajority:
     """The gradient that is in the middle of those that agree, by its place."""
 
     chosen: int
@@ -21,7 +21,9 @@ class Near:
     farthest: float  # distance of one of these from it
 
 
-def nearest_majority(distances: Array, *, tolerance: float, needed: int) -> Near | None:
+def nearest_majority(
+    distances: Array, *, tolerance: float, needed: int
+) -> ApproximateMajority | None:
     """The one with most others within the tolerance, if with it they are as many as needed.
 
     `distances` (k, k) are shares of the gradients' length.
@@ -35,6 +37,6 @@ def nearest_majority(distances: Array, *, tolerance: float, needed: int) -> Near
     agreed: Sequence[int] = (distances[chosen] <= tolerance).nonzero()[0].tolist()
     if len(agreed) < needed:
         return None
-    return Near(
+    return ApproximateMajority(
         chosen=chosen, agreed=tuple(agreed), farthest=float(distances[chosen][agreed].max())
     )

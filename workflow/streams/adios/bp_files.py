@@ -40,7 +40,7 @@ def checksums(folder: Path) -> dict[str, int]:
     return {file.name: zlib.crc32(file.read_bytes()) for file in files}
 
 
-def check_whole(folder: Path, *, known: Mapping[str, int]) -> None:
+def check_integrity(folder: Path, *, known: Mapping[str, int]) -> None:
     """Raise DataError if the files of a BP5 folder are damaged or cut off.
 
     `known`: the checksums that its writer left, if it did.
@@ -66,7 +66,7 @@ def _damaged(file: Path, why: str) -> DataError:
     return DataError(f"{file}: wanted a whole file, got a damaged one: {why}. Copy it again.")
 
 
-def _cut(file: Path, *, wanted: int, got: int) -> DataError:
+def _truncated_error(file: Path, *, wanted: int, got: int) -> DataError:
     return DataError(
         f"{file}: wanted at least {wanted} bytes, as the index says, got {got}. The copy or the "
         "write was cut off: copy it again."
@@ -107,7 +107,7 @@ class _Folder:
             file = self.path / f"data.{number}"
             got = file.stat().st_size if file.exists() else 0
             if got < wanted:
-                raise _cut(file, wanted=wanted, got=got)
+                raise _truncated_error(file, wanted=wanted, got=got)
 
     def _records(self, index: bytes, *, closed: bool) -> Iterator[tuple[str, list[int]]]:
         at = HEADER
@@ -115,7 +115,9 @@ class _Folder:
             size = int.from_bytes(index[at + 1 : at + 9], "little")
             if at + 9 + size > len(index):
                 if closed:
-                    raise _cut(self.path / "md.idx", wanted=at + 9 + size, got=len(index))
+                    raise _truncated_error(
+                        self.path / "md.idx", wanted=at + 9 + size, got=len(index)
+                    )
                 return  # its writer is at it, or was killed while it was
             yield chr(index[at]), _numbers(index[at + 9 : at + 9 + size])
             at += 9 + size
@@ -128,7 +130,7 @@ class _Folder:
             raise _damaged(self.path / "md.idx", f"steps overlap at byte {place} of md.0")
         self.metadata = place + length
         if len(step) < length:
-            raise _cut(file, wanted=place + length, got=place + len(step))
+            raise _truncated_error(file, wanted=place + length, got=place + len(step))
         whole, *sizes = _numbers(step[: 8 + 16 * writers])
         if whole != length - 8 or whole != 16 * writers + sum(sizes):
             raise _damaged(file, f"the sizes of a step at byte {place} do not add up")
@@ -142,7 +144,7 @@ class _Folder:
                 raise _damaged(file, f"a step at byte {place} has a format that mmd.0 has not")
             if i < writers and size:
                 mine = spans.setdefault(self.subfiles[i], [])
-                mine += _places(parts[i * each : (i + 1) * each], block)
+                mine += _byte_ranges(parts[i * each : (i + 1) * each], block)
         for subfile, found in spans.items():
             for begin, end in sorted(found):
                 if begin < self.data.get(subfile, 0):
@@ -150,7 +152,7 @@ class _Folder:
                 self.data[subfile] = end
 
 
-def _places(flushed: list[int], block: bytes) -> list[tuple[int, int]]:
+def _byte_ranges(flushed: list[int], block: bytes) -> list[tuple[int, int]]:
     """Begin and end of what one writer wrote in a step: in each flush, and then the rest."""
     *flushed, last = flushed
     spans = [(p, p + n) for p, n in zip(flushed[::2], flushed[1::2], strict=True) if n]
@@ -166,7 +168,7 @@ def _formats(file: Path) -> set[bytes]:
         name = content[at + 16 : at + 16 + name_size]
         at += 16 + name_size + size
         if at > len(content):
-            raise _cut(file, wanted=at, got=len(content))
+            raise _truncated_error(file, wanted=at, got=len(content))
         about = content[at - size : at][: 4 * int.from_bytes(name[2:4], "big")]
         hashed += len(about)
         if hashed < HASHED and name[0] == 2 and _hash(about) != name[4:]:
@@ -183,12 +185,12 @@ def _hash(content: bytes) -> bytes:
         x, y, z = (int.from_bytes(content[i : i + 4], "little") for i in range(at, at + 12, 4))
         a, b, c = (a + x) & WORD, (b + y) & WORD, (c + z) & WORD
         for turn in (4, 6, 8, 16, 19, 4) if at < last else ():
-            a, b, c = b, (c + b) & WORD, ((a - c) & WORD) ^ _turned(c, turn)
+            a, b, c = b, (c + b) & WORD, ((a - c) & WORD) ^ _rotate_left(c, turn)
     for turn in (14, 11, 25, 16, 4, 14, 24):
-        a, b, c = b, ((c ^ b) - _turned(b, turn)) & WORD, a
+        a, b, c = b, ((c ^ b) - _rotate_left(b, turn)) & WORD, a
     return b.to_bytes(4, "big") + a.to_bytes(4, "big")
 
 
-def _turned(word: int, bits: int) -> int:
+def _rotate_left(word: int, bits: int) -> int:
     """Rotated to the left."""
     return (word << bits | word >> (32 - bits)) & WORD

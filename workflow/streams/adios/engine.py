@@ -28,9 +28,9 @@ from typing import Any, cast
 import numpy as np
 
 from workflow.errors import DataError, StreamBroken
-from workflow.streams.adios.index import CHANGED, INDEX, Recall
+from workflow.streams.adios.index import CHANGED, INDEX, IndexCache
 from workflow.streams.backpressure import queue_limit
-from workflow.streams.openpmd.step import Notices, Span, covered, unwritten
+from workflow.streams.openpmd.step import Span, StreamWarnings, fill_unwritten, is_covered
 from workflow.types import Array
 
 DTYPES = {
@@ -50,7 +50,7 @@ AT_ONCE = (
 ROUTES = ("NetworkInterface", "DataInterface", "ControlInterface")
 
 
-def _without_torch() -> tuple[Any, Any]:
+def _import_without_torch() -> tuple[Any, Any]:
     hidden = "torch" not in sys.modules
     if hidden:
         cast(dict[str, Any], sys.modules)["torch"] = None  # an import of it now fails
@@ -63,7 +63,7 @@ def _without_torch() -> tuple[Any, Any]:
     return adios2, adios2.bindings
 
 
-adios2, engine_room = _without_torch()
+adios2, bindings = _import_without_torch()
 
 
 def loopback() -> str:
@@ -89,19 +89,19 @@ def sst_parameters(parameters: Mapping[str, str], *, writer: bool) -> dict[str, 
     return chosen
 
 
-def message_of(error: Exception) -> str:
+def error_message(error: Exception) -> str:
     """An engine's error in one line without its colours."""
     text = re.sub(r"\x1b\[[0-9;]*m", "", str(error))
     return " ".join(text.split())[:300]
 
 
 class EngineStep:
-    """The step that an open engine is in; see `step.Step`.
+    """The step that an open engine is in; see `step.StreamStep`.
 
     `recall`: what is known from the steps before; one for every stream.
     """
 
-    def __init__(self, io: Any, engine: Any, notices: Notices, recall: Recall) -> None:
+    def __init__(self, io: Any, engine: Any, notices: StreamWarnings, recall: IndexCache) -> None:
         self._io, self._engine, self._notices, self._recall = io, engine, notices, recall
         self.bytes_read = 0
         self._small: dict[str, Array] = {}  # variables whose values are known without a transfer
@@ -185,7 +185,7 @@ class EngineStep:
             except UnicodeDecodeError:  # of bytes the bindings take the extremes for text
                 blocks = []
             except Exception as e:
-                raise DataError(f"{variable}: its blocks are unreadable: {message_of(e)}") from e
+                raise DataError(f"{variable}: its blocks are unreadable: {error_message(e)}") from e
             self._spans[variable] = [(_shape(b["Start"]), _shape(b["Count"])) for b in blocks]
             self._writers[variable] = [int(b["WriterID"]) for b in blocks]
         return self._spans[variable]
@@ -198,9 +198,9 @@ class EngineStep:
         """Memory for a part of a variable. What nobody wrote is not a number, nor any other."""
         if not count or 0 in count or self._is_solid(name):
             return np.empty(count, DTYPES[kind])
-        if covered(start, count, self.spans(name)):
+        if is_covered(start, count, self.spans(name)):
             return np.empty(count, DTYPES[kind])
-        nothing = unwritten(name, count, np.dtype(DTYPES[kind]))
+        nothing = fill_unwritten(name, count, np.dtype(DTYPES[kind]))
         self._notices.say(f"holes {name}", f"{name}: some of it was never written, and is NaN")
         return nothing
 
@@ -210,12 +210,12 @@ class EngineStep:
             return True
         if name not in self._solid:
             shape, blocks = self._variables[name], self.spans(name)
-            self._solid[name] = not blocks or covered((0,) * len(shape), shape, blocks)
+            self._solid[name] = not blocks or is_covered((0,) * len(shape), shape, blocks)
         return self._solid[name]
 
     def fetch(self, wanted: Sequence[tuple[str, Span]]) -> list[Array]:
         if all(name in self._small for name, _ in wanted):
-            return [self._small[name][_cut(span)].copy() for name, span in wanted]
+            return [self._small[name][_slices(span)].copy() for name, span in wanted]
         arrays = []
         try:
             for name, (start, count) in wanted:
@@ -229,7 +229,7 @@ class EngineStep:
                 if array.size:  # a transfer of nothing is an error to the engine
                     if count:
                         variable.SetSelection((start, count))
-                    self._engine.Get(variable, array, engine_room.Mode.Deferred)
+                    self._engine.Get(variable, array, bindings.Mode.Deferred)
                     if len(arrays) % AT_ONCE == 0:
                         self._engine.PerformGets()
             self._engine.PerformGets()
@@ -237,13 +237,15 @@ class EngineStep:
             raise
         except Exception as e:
             if WRITER_GONE in str(e):
-                raise StreamBroken(f"its producer died during a transfer: {message_of(e)}") from e
+                raise StreamBroken(
+                    f"its producer died during a transfer: {error_message(e)}"
+                ) from e
             if packed := re.search(r"didn't compile with (\w+) library", str(e)):
                 raise DataError(
                     f"{wanted[0][0]}: compressed with {packed[1]}, which this ADIOS2 cannot undo. "
                     "Have it written without; a file is copied so by openPMD-api's openpmd-pipe"
                 ) from e
-            raise DataError(message_of(e)) from e
+            raise DataError(error_message(e)) from e
         self.bytes_read += sum(a.nbytes for a in arrays)
         return arrays
 
@@ -253,5 +255,5 @@ def _shape(text: str) -> tuple[int, ...]:
     return tuple(int(n) for n in text.split(",") if n.strip())
 
 
-def _cut(span: Span) -> tuple[slice, ...]:
+def _slices(span: Span) -> tuple[slice, ...]:
     return tuple(slice(start, start + count) for start, count in zip(*span, strict=True))

@@ -22,8 +22,8 @@ import time
 from pathlib import Path
 from typing import Any
 
-from workflow.streams.adios.engine import engine_room, sst_parameters
-from workflow.utils.processes import birth_of, machine
+from workflow.streams.adios.engine import bindings, sst_parameters
+from workflow.utils.processes import machine_id, start_time
 
 log = logging.getLogger(__name__)
 
@@ -32,17 +32,17 @@ NUMBER = 0xC490E7DE  # the engine's attribute CM_CMANAGER_ID
 TRIES = 5  # a process that reads another SST stream, too, cannot let go of its number
 
 
-class Number:
+class ReaderId:
     """The number of this process, which it has as long as it uses SST: so it does."""
 
     def __init__(self) -> None:
-        self._adios = engine_room.ADIOS()
+        self._adios = bindings.ADIOS()
         self._io = self._adios.DeclareIO("number")
         self._io.SetEngine("SST")
         self._io.SetParameters(sst_parameters({"RendezvousReaderCount": "0"}, writer=True))
         with tempfile.TemporaryDirectory(prefix="billow-number-") as folder:
-            self._engine = self._io.Open(f"{folder}/number", engine_room.Mode.Write)
-            value = number_in(Path(folder, "number.sst").read_text())
+            self._engine = self._io.Open(f"{folder}/number", bindings.Mode.Write)
+            value = id_in_contact(Path(folder, "number.sst").read_text())
         assert value is not None, "a contact of this engine has a number"
         self.value = value
 
@@ -51,26 +51,27 @@ class Number:
         self._engine.Close()
 
 
-def own_number(stream: str, writer: str) -> Number:
+def unique_reader_id(stream: str, writer: str) -> ReaderId:
     """A number that no other reader of the stream has, nor its writer; open the stream with it.
 
     stream: its base name, beside which notes can be left; writer: the text of its contact.
     """
     for _ in range(TRIES):
-        own = Number()
-        if own.value != number_in(writer) and claim(stream, own.value):
+        own = ReaderId()
+        if own.value != id_in_contact(writer) and claim(stream, own.value):
             return own
         own.let_go()
         time.sleep(1.0 - time.time() % 1.0)
-    own = Number()
+    own = ReaderId()
     log.warning("%s: another reader has SST's number %d, too", stream, own.value)
     return own
 
 
-def number_in(contact: str) -> int | None:
+def id_in_contact(contact: str) -> int | None:
     """The number of the process that wrote a contact; None if it says none.
 
-    For the format see `contact.flaw`: the integers are an attribute and a value of 4 bytes each.
+    For the format see `contact.contact_problem`: the integers are an attribute and a value of 4
+    bytes each.
     """
     data = base64.b64decode(contact.rpartition(":")[2])
     for at in range(4, 4 + 8 * data[1], 8) if len(data) > 4 else ():
@@ -81,13 +82,18 @@ def number_in(contact: str) -> int | None:
 
 def claim(stream: str, number: int) -> bool:
     """Whether no other living reader of the stream has the number; from now on this one has it."""
-    mine = {"number": number, "pid": os.getpid(), "born": birth_of(os.getpid()), "host": machine()}
+    mine = {
+        "number": number,
+        "pid": os.getpid(),
+        "born": start_time(os.getpid()),
+        "host": machine_id(),
+    }
     try:
         with Path(stream + NUMBERS).open("a+") as file:
             fcntl.flock(file, fcntl.LOCK_EX)
             file.seek(0)
             others = [facts for line in file if (facts := json.loads(line)) != mine]
-            if any(facts["number"] == number and _lives(facts) for facts in others):
+            if any(facts["number"] == number and _is_alive(facts) for facts in others):
                 return False
             file.write(json.dumps(mine) + "\n")
     except (OSError, ValueError, KeyError) as e:
@@ -95,6 +101,6 @@ def claim(stream: str, number: int) -> bool:
     return True
 
 
-def _lives(facts: dict[str, Any]) -> bool:
+def _is_alive(facts: dict[str, Any]) -> bool:
     """A reader of another machine counts as living."""
-    return bool(facts["host"] != machine() or birth_of(facts["pid"]) == facts["born"])
+    return bool(facts["host"] != machine_id() or start_time(facts["pid"]) == facts["born"])

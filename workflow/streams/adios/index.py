@@ -33,7 +33,7 @@ def is_small(name: str, dtype: np.dtype[Any]) -> bool:
     return dtype.kind in "iu" and (f"/{PATCHES}/" in name or name == RANK_TABLE)
 
 
-def changed_text(names: Iterable[str]) -> str:
+def encode_changed(names: Iterable[str]) -> str:
     """Names of attributes as one text."""
     return "\n".join(sorted(names))
 
@@ -43,7 +43,7 @@ def has_holes(array: GlobalArray) -> bool:
     return sum(block.size for _, block in array.blocks) < math.prod(array.shape)
 
 
-def index_of(step: int, variables: Mapping[str, GlobalArray]) -> Array:
+def build_index(step: int, variables: Mapping[str, GlobalArray]) -> Array:
     """The index of a step, int64 (n,)."""
     names = sorted(variables)
     shapes = [n for name in names for n in variables[name].shape]
@@ -55,15 +55,15 @@ def index_of(step: int, variables: Mapping[str, GlobalArray]) -> Array:
     size = sum(values.size for values in small)
     if size > MOST:
         small, size = [], 0
-    return np.concatenate([np.array([step, mark_of(names), size, *shapes], np.int64), *small])
+    return np.concatenate([np.array([step, hash_names(names), size, *shapes], np.int64), *small])
 
 
-def mark_of(names: Collection[str]) -> int:
+def hash_names(names: Collection[str]) -> int:
     """Of sorted names: others have another one."""
     return zlib.crc32("\n".join(names).encode())
 
 
-class Recall:
+class IndexCache:
     """What a reader still knows of a stream from the step before."""
 
     def __init__(self) -> None:
@@ -98,7 +98,7 @@ class Recall:
         """The variables of a step, as the engine knows them."""
         self._types = {name: types[name] for name in sorted(types)}
         self._axes = {name: len(shapes[name]) for name in self._types}
-        self.mark = mark_of(self._types)
+        self.mark = hash_names(self._types)
 
     def itemsize(self, variable: str) -> int:
         """Bytes of one number of a variable of the last step."""

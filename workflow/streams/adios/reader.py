@@ -25,29 +25,37 @@ from typing import Any
 import numpy as np
 
 from workflow.errors import ConfigError, DataError, StreamBroken, StreamError, StreamTimeout
-from workflow.streams.adios.bp_files import check_whole
+from workflow.streams.adios.bp_files import check_integrity
 from workflow.streams.adios.engine import (
     EngineStep,
     adios2,
-    engine_room,
-    message_of,
+    bindings,
+    error_message,
     sst_parameters,
 )
-from workflow.streams.adios.identity import Number, own_number
-from workflow.streams.adios.index import CHANGED, Recall
-from workflow.streams.contact import GRACE_S, Contact, contact_name, hanging, look, note_of, private
-from workflow.streams.ipc.watchdog import killed_after
+from workflow.streams.adios.identity import ReaderId, unique_reader_id
+from workflow.streams.adios.index import CHANGED, IndexCache
+from workflow.streams.contact import (
+    GRACE_S,
+    Contact,
+    contact_name,
+    explain_hang,
+    private_contact_file,
+    read_contact,
+    writer_note_path,
+)
+from workflow.streams.ipc.watchdog import kill_on_timeout
 from workflow.streams.openpmd.contents import Contents
 from workflow.streams.openpmd.iteration import Iteration
-from workflow.streams.openpmd.schema import GROUPS, RANK_TABLE, hosts_of
-from workflow.streams.openpmd.step import Notices, iterations_of, software_of
-from workflow.streams.presence import Life, ReaderNote, Seat, WriterNote
-from workflow.streams.series_files import files_of
-from workflow.streams.tuning import PromptSockets, keep_freed_memory
+from workflow.streams.openpmd.schema import GROUPS, RANK_TABLE, parse_rank_table
+from workflow.streams.openpmd.step import StreamWarnings, list_iterations, read_software
+from workflow.streams.presence import ReaderPhase, ReaderStatusFile, WriterState, WriterStatusFile
+from workflow.streams.series_files import list_series_files
+from workflow.streams.tuning import NoDelaySockets, keep_freed_memory
 from workflow.types import StreamState
 
 log = logging.getLogger(__name__)
-Status = engine_room.StepStatus
+Status = bindings.StepStatus
 PER_STEP = 2**16  # positions reserved for the iterations of one engine step
 
 PAUSE_S = 0.02  # between looks at a contact file or a folder
@@ -74,7 +82,7 @@ class AdiosReader:
         lost_s: float = 300.0,
         follow: bool = True,
         waits: bool = False,
-        seat: ReaderNote | None = None,
+        seat: ReaderStatusFile | None = None,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self.name = name
@@ -89,7 +97,7 @@ class AdiosReader:
         self._step: EngineStep | None = None
         self._is_first = False  # of the engine's steps
         self._inside = False  # between the engine's BeginStep and EndStep
-        self._notices, self._recall = Notices(name), Recall()
+        self._notices, self._recall = StreamWarnings(name), IndexCache()
         self._last: tuple[int, Contents | None] = -1, None  # mark of its names, what it had
         self._hosts: list[str] = []
         self._last_step: int | None = None
@@ -97,19 +105,19 @@ class AdiosReader:
         self._stats = dict.fromkeys(("iterations", "bytes_read", "gaps", "missed_before_join"), 0.0)
         self._stats["last_iteration"] = -1.0
         self._wait_s = -1.0 if waits else 0.0  # of a begin_step: for ever, or not at all
-        self._seat = seat or ReaderNote.of(contact_name(path), name)
+        self._seat = seat or ReaderStatusFile.of(contact_name(path), name)
         if self._live:
             keep_freed_memory()
-            self._opened: Opened | None = self._join(path, contact)
+            self._opened: OpenEngine | None = self._join(path, contact)
         else:
-            self._path, series = Path(path), files_of(Path(path))
+            self._path, series = Path(path), list_series_files(Path(path))
             self._files = [Path(path)] if series is None else series
             self._known = {*self._files}
             self._opened = self._open_file()
 
-    def _join(self, path: Path | str, contact: Contact | None) -> Opened:
+    def _join(self, path: Path | str, contact: Contact | None) -> OpenEngine:
         """Open a live stream; its writer finds our note beside it."""
-        self._seat.write(Seat.COMING)
+        self._seat.write(ReaderPhase.COMING)
         try:
             opened = open_sst(
                 path,
@@ -122,12 +130,12 @@ class AdiosReader:
         except BaseException:
             self._seat.remove()
             raise
-        self._seat.write(Seat.INSIDE)
+        self._seat.write(ReaderPhase.INSIDE)
         if opened.number is not None:
             opened.number.let_go()
         return opened
 
-    def _open_file(self) -> Opened:
+    def _open_file(self) -> OpenEngine:
         return open_bp(
             self._files.pop(0),
             parameters=self._parameters,
@@ -173,7 +181,7 @@ class AdiosReader:
                 self._released()
                 raise DataError(
                     f"{self.name}: iteration {number} is not laid out as openPMD asks: "
-                    f"{message_of(e)}. Leave it out, or check that its file is whole."
+                    f"{error_message(e)}. Leave it out, or check that its file is whole."
                 ) from e
             self._stats["iterations"] += 1
             self._stats["last_iteration"] = float(number)
@@ -198,13 +206,13 @@ class AdiosReader:
         same = self._recall.alike and self._recall.mark == mark and not self._waiting
         return last if same and last is not None and last.base == base else None
 
-    def _begin(self, opened: Opened) -> bool:
+    def _begin(self, opened: OpenEngine) -> bool:
         """Ask the engine for a step. True if there is one, or the next file was opened."""
         why = "the connection to its producer broke"
         try:
-            status = opened.engine.BeginStep(engine_room.StepMode.Read, self._wait_s)
+            status = opened.engine.BeginStep(bindings.StepMode.Read, self._wait_s)
         except Exception as e:
-            status, why = Status.OtherError, f"the engine reads no further: {message_of(e)}"
+            status, why = Status.OtherError, f"the engine reads no further: {error_message(e)}"
         if status == Status.OK:
             self._quiet_since, self._state, self._inside = None, StreamState.RUNNING, True
             if self._live:
@@ -220,7 +228,8 @@ class AdiosReader:
                 if isinstance(e, DataError):
                     raise
                 raise DataError(
-                    f"{self.name}: a step cannot be read: {message_of(e)}. Check that its file is "
+                    f"{self.name}: a step cannot be read: {error_message(e)}. Check that its "
+                    "file is "
                     "whole, and that all its texts are UTF-8."
                 ) from e
             return True
@@ -232,22 +241,22 @@ class AdiosReader:
             self._lose(why)
         return False
 
-    def _look_into(self, opened: Opened) -> None:
+    def _look_into(self, opened: OpenEngine) -> None:
         number = opened.engine.CurrentStep()
         self._is_first = number == 0
         self._note_gap(number)
         self._step = EngineStep(opened.io, opened.engine, self._notices, self._recall)
-        self._waiting = iterations_of(self._step, name=self.name)
+        self._waiting = list_iterations(self._step, name=self.name)
         self._read_hosts()
 
-    def _at_end(self, opened: Opened) -> bool:
+    def _at_end(self, opened: OpenEngine) -> bool:
         """The engine says the end: believe it, unless the writer's note says otherwise."""
-        if opened.note.life() is Life.LOST:
+        if opened.note.life() is WriterState.LOST:
             self._lose("its writer ended without a goodbye")
             return False
         if self._files or self._written_meanwhile():
             opened.engine.Close()
-            self._opened, self._recall = self._open_file(), Recall()
+            self._opened, self._recall = self._open_file(), IndexCache()
             return True
         self._state = StreamState.ENDED
         return False
@@ -257,14 +266,14 @@ class AdiosReader:
         if self._live:
             return False
         try:
-            series = files_of(self._path) or []
+            series = list_series_files(self._path) or []
         except (ConfigError, DataError):  # those that were read are gone
             return False
         self._files = [file for file in series if file not in self._known]
         self._known.update(self._files)
         return bool(self._files)
 
-    def _be_quiet(self, opened: Opened) -> None:
+    def _be_quiet(self, opened: OpenEngine) -> None:
         now = self._clock()
         if self._quiet_since is None:
             self._quiet_since = now
@@ -274,12 +283,12 @@ class AdiosReader:
         if self._live:
             return  # the engine tells when an SST writer is gone
         life = opened.note.life()
-        if life is Life.LOST:
+        if life is WriterState.LOST:
             self._lose("its writer is gone and did not close it")
         elif not self._follow:
             self._lose("the file is truncated: its writer did not close it")
         elif (
-            life is Life.UNKNOWN
+            life is WriterState.UNKNOWN
             and self._state is StreamState.STALLED
             and (silent_s := opened.note.silent_s()) > self._lost_s
         ):
@@ -287,7 +296,11 @@ class AdiosReader:
 
     def _lose(self, why: str) -> None:
         """The stream is over: broken, unless its writer had said goodbye before the line went."""
-        if self._live and self._opened is not None and self._opened.note.life() is Life.CLOSED:
+        if (
+            self._live
+            and self._opened is not None
+            and self._opened.note.life() is WriterState.CLOSED
+        ):
             self._state = StreamState.ENDED
             return
         self._state = StreamState.PRODUCER_LOST
@@ -319,7 +332,7 @@ class AdiosReader:
             shape = self._step.shape(RANK_TABLE)
             if len(shape) == 2:
                 table = self._step.fetch([(RANK_TABLE, ((0, 0), shape))])[0]
-                self._hosts = hosts_of(table.astype(np.int8, copy=False))
+                self._hosts = parse_rank_table(table.astype(np.int8, copy=False))
 
     def _released(self) -> None:
         self._held = None
@@ -334,13 +347,13 @@ class AdiosReader:
         try:
             self._opened.engine.EndStep()
         except Exception as e:
-            self._lose(f"it broke at the end of a step ({message_of(e)})")
+            self._lose(f"it broke at the end of a step ({error_message(e)})")
 
     # ------------------------------------------------------------ the rest
 
     def software(self) -> tuple[str, str]:
         """Name and version of what wrote the iteration that is held."""
-        return software_of(self._step, self.name)
+        return read_software(self._step, self.name)
 
     def state(self) -> StreamState:
         """After the last poll."""
@@ -358,7 +371,7 @@ class AdiosReader:
             try:
                 opened.engine.Close()
             except Exception as e:
-                log.warning("%s: closing failed: %s", self.name, message_of(e))
+                log.warning("%s: closing failed: %s", self.name, error_message(e))
 
     def stats(self) -> Mapping[str, float]:
         """iterations, bytes_read, gaps, missed_before_join, last_iteration (-1: none), quiet_s.
@@ -372,15 +385,15 @@ class AdiosReader:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Opened:
+class OpenEngine:
     """An open engine and what keeps it alive."""
 
     adios: Any
     io: Any
     engine: Any
-    note: WriterNote
-    sockets: PromptSockets
-    number: Number | None = None  # to let go of once the writer knows that somebody is inside
+    note: WriterStatusFile
+    sockets: NoDelaySockets
+    number: ReaderId | None = None  # to let go of once the writer knows that somebody is inside
 
 
 def open_sst(
@@ -391,7 +404,7 @@ def open_sst(
     name: str,
     deadline_s: float,
     watched: bool = True,
-) -> Opened:
+) -> OpenEngine:
     """Join a stream; a missing or stale contact file is tried again until the deadline.
 
     With a contact, the file is not looked for here; StreamBroken if nobody answers there. Open
@@ -401,18 +414,17 @@ def open_sst(
     """
     chosen = {**sst_parameters(parameters, writer=False), "OpenTimeoutSecs": "1"}
     ends = time.monotonic() + (deadline_s if contact is None else REFUSED_S)
-    words = (
-        f"stream '{name}' ({path}): {hanging(deadline_s, adios2.__version__)} Ending this process."
-    )
-    with killed_after(deadline_s + GRACE_S, words=words) if watched else nullcontext():
+    hint = explain_hang(deadline_s, adios2.__version__)
+    words = f"stream '{name}' ({path}): {hint} Ending this process."
+    with kill_on_timeout(deadline_s + GRACE_S, words=words) if watched else nullcontext():
         while True:
-            found, why = look(path) if contact is None else (contact, "")
+            found, why = read_contact(path) if contact is None else (contact, "")
             if found is not None:
                 try:
-                    with private(found) as file:
-                        return _open_apart(file, chosen, path, found.text)
+                    with private_contact_file(found) as file:
+                        return _open_with_unique_id(file, chosen, path, found.text)
                 except RuntimeError as e:
-                    why = f"nobody answers at its contact: {message_of(e)}"
+                    why = f"nobody answers at its contact: {error_message(e)}"
             if time.monotonic() > ends:
                 break
             time.sleep(PAUSE_S)
@@ -429,17 +441,21 @@ def open_sst(
     )
 
 
-def _open_apart(file: str, parameters: Mapping[str, str], path: Path | str, contact: str) -> Opened:
+def _open_with_unique_id(
+    file: str, parameters: Mapping[str, str], path: Path | str, contact: str
+) -> OpenEngine:
     """Open an SST stream as a process that the engine can tell from its other readers."""
-    number = own_number(contact_name(path), contact)
+    number = unique_reader_id(contact_name(path), contact)
     try:
-        return replace(_open("SST", file, parameters, note_of(path)), number=number)
+        return replace(_open("SST", file, parameters, writer_note_path(path)), number=number)
     except BaseException:
         number.let_go()
         raise
 
 
-def open_bp(path: Path, *, parameters: Mapping[str, str], name: str, deadline_s: float) -> Opened:
+def open_bp(
+    path: Path, *, parameters: Mapping[str, str], name: str, deadline_s: float
+) -> OpenEngine:
     """Open a BP5 or BP4 folder, finished or growing; waits for it until the deadline."""
     ends = time.monotonic() + deadline_s
     while True:
@@ -452,13 +468,13 @@ def open_bp(path: Path, *, parameters: Mapping[str, str], name: str, deadline_s:
             )
         if index.exists() and index.stat().st_size:
             kind = "BP5" if (path / "mmd.0").exists() else "BP4"
-            note = WriterNote(file=path / "billow.writer")
-            if note.life() is not Life.ALIVE:
-                check_whole(path, known=note.checksums())
+            note = WriterStatusFile(file=path / "billow.writer")
+            if note.life() is not WriterState.ALIVE:
+                check_integrity(path, known=note.checksums())
             try:
                 return _open(kind, str(path), {**parameters, "OpenTimeoutSecs": "0"}, note)
             except RuntimeError as e:
-                why = message_of(e)
+                why = error_message(e)
         if time.monotonic() > ends:
             if why:
                 raise DataError(
@@ -471,12 +487,14 @@ def open_bp(path: Path, *, parameters: Mapping[str, str], name: str, deadline_s:
         time.sleep(PAUSE_S)
 
 
-def _open(engine: str, path: str, parameters: Mapping[str, str], note: WriterNote) -> Opened:
-    sockets = PromptSockets()
-    adios = engine_room.ADIOS()
+def _open(
+    engine: str, path: str, parameters: Mapping[str, str], note: WriterStatusFile
+) -> OpenEngine:
+    sockets = NoDelaySockets()
+    adios = bindings.ADIOS()
     io = adios.DeclareIO("reader")
     io.SetEngine(engine)
     quiet = {} if engine == "SST" else {"Profile": "Off"}  # it leaves files in the temporary folder
     io.SetParameters({**quiet, **{k: str(v) for k, v in parameters.items()}})
-    opened = io.Open(path, engine_room.Mode.Read)
-    return Opened(adios=adios, io=io, engine=opened, note=note, sockets=sockets)
+    opened = io.Open(path, bindings.Mode.Read)
+    return OpenEngine(adios=adios, io=io, engine=opened, note=note, sockets=sockets)

@@ -18,35 +18,35 @@ import numpy as np
 
 from workflow.errors import ConfigError, DataError, StreamError
 from workflow.streams.adios.bp_files import checksums
-from workflow.streams.adios.engine import engine_room, message_of, sst_parameters
-from workflow.streams.adios.index import CHANGED, INDEX, changed_text, has_holes, index_of
+from workflow.streams.adios.engine import bindings, error_message, sst_parameters
+from workflow.streams.adios.index import CHANGED, INDEX, build_index, encode_changed, has_holes
 from workflow.streams.backpressure import NOBODY
-from workflow.streams.contact import contact_name, note_of
-from workflow.streams.openpmd.layout import lay_out, rank_table
+from workflow.streams.contact import contact_name, writer_note_path
+from workflow.streams.openpmd.layout import build_layout, rank_table
 from workflow.streams.openpmd.schema import (
     GROUPS,
     JSON_SUFFIX,
     RANK_TABLE,
+    AttributeSet,
     Encoding,
     GlobalArray,
     Layout,
-    Said,
     list_as_json,
 )
 from workflow.streams.openpmd.step import DOOR
-from workflow.streams.presence import Audience, WriterNote
-from workflow.streams.tuning import PromptSockets, keep_freed_memory
-from workflow.streams.writer_context import Goodbye
+from workflow.streams.presence import ReaderRegistry, WriterStatusFile
+from workflow.streams.tuning import NoDelaySockets, keep_freed_memory
+from workflow.streams.writer_context import WriterContext
 from workflow.types import Array, Frame, Missed, Series
 
 log = logging.getLogger(__name__)
-OK = engine_room.StepStatus.OK
+OK = bindings.StepStatus.OK
 LOOK_S = 0.02  # between two looks for a reader
 DOOR_S = 0.2  # between two steps that only let readers in
 NOTHING = GlobalArray(dtype=np.dtype(np.uint8), shape=(1,), blocks=(((0,), np.zeros(1, np.uint8)),))
 
 
-class AdiosWriter(Goodbye):
+class AdiosWriter(WriterContext):
     """Puts whole iterations; see `StreamWriter`.
 
     Opening an SST stream waits until `RendezvousReaderCount` readers have come, and holds the
@@ -67,31 +67,31 @@ class AdiosWriter(Goodbye):
         self._series, self._encoding = series, encoding
         self._host = socket.gethostname()
         self._date = time.strftime("%Y-%m-%d %H:%M:%S %z")
-        self._adios: Any = engine_room.ADIOS()
+        self._adios: Any = bindings.ADIOS()
         self._io: Any = self._adios.DeclareIO("writer")
         self._io.SetEngine(engine)
         name = str(path)
         if engine == "SST":
             name = contact_name(path)
             self._io.SetParameters(sst_parameters(parameters, writer=True))
-            self._note = note_of(path)
+            self._note = writer_note_path(path)
         else:
             self._io.SetParameters({k: str(v) for k, v in parameters.items()})
-            self._note = WriterNote(file=Path(name) / "billow.writer")
+            self._note = WriterStatusFile(file=Path(name) / "billow.writer")
         self._is_file = engine != "SST"
         try:
             Path(name).parent.mkdir(parents=True, exist_ok=True)
             self._note.file.unlink(missing_ok=True)
-            self._audience = Audience(name)
+            self._audience = ReaderRegistry(name)
             if not self._is_file:
                 self._note.write("open")
         except OSError as e:
             raise StreamError(f"{path}: cannot be opened for writing: {e}") from e
         if not self._is_file:
             keep_freed_memory()
-        self._sockets = PromptSockets()
+        self._sockets = NoDelaySockets()
         self._waits, self._missed = waits_for_reader, list[Missed]()
-        self._attributes = Attributes(self._io)
+        self._attributes = AttributeWriter(self._io)
         self._variables: dict[str, tuple[Any, np.dtype[Any], int]] = {}  # the engine's, type, axes
         self._last: Layout | None = None
         self._step = self._puts = 0  # the engine counts steps that only let readers in, too
@@ -99,9 +99,9 @@ class AdiosWriter(Goodbye):
         self._stats = dict.fromkeys(("iterations", "bytes", "blocked_s", "no_reader_s"), 0.0)
         self._stats["last_iteration"] = -1.0
         try:
-            self._engine: Any = self._io.Open(name, engine_room.Mode.Write)
+            self._engine: Any = self._io.Open(name, bindings.Mode.Write)
         except Exception as e:
-            raise StreamError(f"{path}: cannot be opened for writing: {message_of(e)}") from e
+            raise StreamError(f"{path}: cannot be opened for writing: {error_message(e)}") from e
         if self._is_file:  # the engine makes the folder
             self._note.write("open")
         else:
@@ -114,7 +114,7 @@ class AdiosWriter(Goodbye):
         A box whose host is "" says nothing of it; with None it is this machine.
         """
         assert self._series is not None, "frames are put with a series"
-        self._last = lay_out(self._series, frames, self._encoding, last=self._last)
+        self._last = build_layout(self._series, frames, self._encoding, last=self._last)
         self.put_layout(self._last, date=self._date)
 
     def put_layout(self, layout: Layout, *, date: str | None = None) -> None:
@@ -133,9 +133,9 @@ class AdiosWriter(Goodbye):
         self._check(variables)  # from here on nothing of ours can fail inside a step
         self._await_reader()
         if not self._is_file:
-            news[CHANGED] = changed_text(news)
+            news[CHANGED] = encode_changed(news)
             if not any(map(has_holes, variables.values())):
-                news[INDEX] = index_of(self._step, variables)
+                news[INDEX] = build_index(self._step, variables)
         heard = self._audience.inside()
         self._begin_step()
         self._attributes.define(news, layout.said)
@@ -155,7 +155,7 @@ class AdiosWriter(Goodbye):
         )
 
     def _begin_step(self) -> None:
-        self._wait(self._engine.BeginStep, engine_room.StepMode.Append, -1.0)
+        self._wait(self._engine.BeginStep, bindings.StepMode.Append, -1.0)
         self._step += 1
         self._sockets.turn()  # readers are let in when a step begins
 
@@ -164,7 +164,7 @@ class AdiosWriter(Goodbye):
         try:
             status = call(*arguments)
         except Exception as e:
-            raise StreamError(f"the stream broke while it was written: {message_of(e)}") from e
+            raise StreamError(f"the stream broke while it was written: {error_message(e)}") from e
         finally:
             self._stats["blocked_s"] += time.monotonic() - began
         if status not in (None, OK):
@@ -227,7 +227,7 @@ class AdiosWriter(Goodbye):
                 variable.SetSelection((start, content.shape))
             # by address: frames are read-only, and the bindings take only arrays they could change
             address = content.__array_interface__["data"][0]
-            self._engine.Put(variable, address, engine_room.Mode.Deferred)
+            self._engine.Put(variable, address, bindings.Mode.Deferred)
             alive.append(content)
         return alive
 
@@ -266,13 +266,13 @@ class AdiosWriter(Goodbye):
         return {**self._stats, "wall_s": time.monotonic() - self._began}
 
 
-class Attributes:
+class AttributeWriter:
     """What was said so far. `prepare` may refuse a value; `define` does not fail."""
 
     def __init__(self, io: Any) -> None:
         self._io = io
         self._known: dict[str, bytes] = {}
-        self._said: Said | None = None  # nothing of it has changed since
+        self._said: AttributeSet | None = None  # nothing of it has changed since
 
     def prepare(self, layout: Layout, *, step: int, more: Mapping[str, Any]) -> dict[str, Any]:
         """What this iteration has to define; `more` where the layout says nothing else."""
@@ -285,7 +285,7 @@ class Attributes:
         contents |= {GROUPS + group: mark for group in ("/", *layout.groups)}
         return {n: c for n, c in contents.items() if self._known.get(n) != _key(c)}
 
-    def define(self, contents: Mapping[str, Any], said: Said | None) -> None:
+    def define(self, contents: Mapping[str, Any], said: AttributeSet | None) -> None:
         """Say what was prepared, within a step."""
         for name, content in contents.items():
             if name in self._known:

@@ -48,7 +48,7 @@ SLAB = 2**18  # elements of a chunk of a mesh, at most, where a plane is not lar
 
 
 @dataclass(frozen=True, kw_only=True)
-class Compression:
+class ChunkCompression:
     """How chunks are compressed: Blosc with `name` ("lz4", "zstd"), or not at all ("none")."""
 
     name: str = "lz4"
@@ -99,7 +99,7 @@ class GrowingArray:
         dtype: np.dtype[Any],
         row: tuple[int, ...] | None,
         expect: int,
-        compression: Compression,
+        compression: ChunkCompression,
         attributes: Mapping[str, Any],
     ) -> None:
         self._folder, self._dtype, self._compression = root / name, dtype, compression
@@ -189,7 +189,10 @@ class GrowingArray:
 
 @functools.cache
 def _metadata(
-    dtype: np.dtype[Any], chunk: tuple[int, ...], shard: tuple[int, ...], compression: Compression
+    dtype: np.dtype[Any],
+    chunk: tuple[int, ...],
+    shard: tuple[int, ...],
+    compression: ChunkCompression,
 ) -> str:
     """What zarr itself writes into the zarr.json of such an array; asked once for each kind."""
     is_mesh = len(chunk) > 1

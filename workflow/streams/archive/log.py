@@ -37,24 +37,24 @@ READ_BYTES = 1 << 20
 
 
 @dataclass(frozen=True, kw_only=True)
-class Part:
+class VariableExtent:
     """Where one variable of one iteration lies: elements from `at` on of an array."""
 
     array: str
     at: int
     shape: tuple[int, ...]
-    spans: int  # index into Row.spans
+    spans: int  # index into LogEntry.spans
 
 
 @dataclass(frozen=True, kw_only=True)
-class Row:
+class LogEntry:
     """One iteration."""
 
     iteration: int
     written_s: float  # [s] since 1970, by the clock of the writer; NaN (null): nobody knows
     attributes: Mapping[str, Any]  # all of them
     tables: Mapping[str, Array]
-    arrays: Mapping[str, Part]
+    arrays: Mapping[str, VariableExtent]
     spans: tuple[tuple[Span, ...], ...]
 
 
@@ -81,15 +81,15 @@ class LogWriter:
         self._descriptor = os.open(root / LOG, flags, 0o644)
         self._said: dict[str, Any] = {}
 
-    def append(self, row: Row) -> int:
+    def append(self, row: LogEntry) -> int:
         """The line of one iteration, in one write; returns its length."""
-        now = {name: plain(value) for name, value in row.attributes.items()}
+        now = {name: to_json_value(value) for name, value in row.attributes.items()}
         line = {
             "iteration": row.iteration,
             "written_s": None if math.isnan(row.written_s) else row.written_s,
             "attributes": {n: v for n, v in now.items() if self._said.get(n) != v},
             "gone": [n for n in self._said if n not in now],
-            "tables": {name: plain(value) for name, value in row.tables.items()},
+            "tables": {name: to_json_value(value) for name, value in row.tables.items()},
             "spans": row.spans,
             "arrays": {name: vars(part) for name, part in row.arrays.items()},
         }
@@ -103,7 +103,7 @@ class LogWriter:
         os.close(self._descriptor)
 
 
-def plain(value: Any) -> Any:
+def to_json_value(value: Any) -> Any:
     """Text, a list of texts, or numbers, as JSON."""
     if isinstance(value, str):
         return value
@@ -138,7 +138,7 @@ class LogReader:
         """Bytes after the last whole line."""
         return len(self._rest)
 
-    def next(self) -> Row | None:
+    def next(self) -> LogEntry | None:
         """The next row, if it is there. Raises DataError on a line that is not one."""
         line = next(self._whole, None)
         while line is None:
@@ -161,14 +161,15 @@ class LogReader:
         ) as e:
             raise DataError(f"{self._path}, line {self.lines}: damaged: {e!r}") from e
 
-    def _row(self, line: dict[str, Any]) -> Row:
+    def _row(self, line: dict[str, Any]) -> LogEntry:
         gone = set(line["gone"])
         self._attributes = {n: v for n, v in self._attributes.items() if n not in gone}
         self._attributes |= {n: _value(v) for n, v in line["attributes"].items()}
         spans = tuple(
-            tuple((_whole(start), _whole(count)) for start, count in span) for span in line["spans"]
+            tuple((_as_ints(start), _as_ints(count)) for start, count in span)
+            for span in line["spans"]
         )
-        return Row(
+        return LogEntry(
             iteration=int(line["iteration"]),
             written_s=math.nan if line["written_s"] is None else float(line["written_s"]),
             attributes=self._attributes,
@@ -181,14 +182,16 @@ class LogReader:
         self._file.close()
 
 
-def _part(told: Mapping[str, Any], spans: int) -> Part:
+def _part(told: Mapping[str, Any], spans: int) -> VariableExtent:
     at, span = int(told["at"]), int(told["spans"])
     if at < 0 or not 0 <= span < spans:
         raise ValueError(f"a part at {at} with spans {span} of {spans}")
-    return Part(array=safe_path(told["array"]), at=at, shape=_whole(told["shape"]), spans=span)
+    return VariableExtent(
+        array=safe_path(told["array"]), at=at, shape=_as_ints(told["shape"]), spans=span
+    )
 
 
-def _whole(numbers: Any) -> tuple[int, ...]:
+def _as_ints(numbers: Any) -> tuple[int, ...]:
     found = tuple(int(n) for n in numbers)
     if any(n < 0 for n in found):
         raise ValueError(f"negative: {found}")
@@ -196,12 +199,12 @@ def _whole(numbers: Any) -> tuple[int, ...]:
 
 
 def _value(told: Any) -> Any:
-    """The way back from `plain`."""
+    """The way back from `to_json_value`."""
     if isinstance(told, str):
         return told
     if isinstance(told, list):
         return [str(text) for text in told]
-    dtype, shape = checked_type(told["type"], "attribute"), _whole(told["shape"])
+    dtype, shape = checked_type(told["type"], "attribute"), _as_ints(told["shape"])
     if "hex" in told:
         array = np.frombuffer(bytes.fromhex(told["hex"]), dtype)
     else:

@@ -14,19 +14,19 @@ import numpy as np
 
 from workflow.errors import DataError, StreamError, StreamTimeout
 from workflow.streams.archive.array import StoredArray
-from workflow.streams.archive.log import LOG, NOTE, LogReader, Row
+from workflow.streams.archive.log import LOG, NOTE, LogEntry, LogReader
 from workflow.streams.openpmd.iteration import Iteration
-from workflow.streams.openpmd.schema import RANK_TABLE, hosts_of
+from workflow.streams.openpmd.schema import RANK_TABLE, parse_rank_table
 from workflow.streams.openpmd.step import (
-    Notices,
     Span,
-    covered,
-    iterations_of,
-    put_blocks,
-    software_of,
-    unwritten,
+    StreamWarnings,
+    copy_blocks,
+    fill_unwritten,
+    is_covered,
+    list_iterations,
+    read_software,
 )
-from workflow.streams.presence import Life, WriterNote
+from workflow.streams.presence import WriterState, WriterStatusFile
 from workflow.types import Array, StreamState
 
 log = logging.getLogger(__name__)
@@ -35,9 +35,9 @@ PAUSE_S = 0.02  # between looks for an archive that is not there yet
 
 
 class ArchiveStep:
-    """One iteration; see `step.Step`."""
+    """One iteration; see `step.StreamStep`."""
 
-    def __init__(self, root: Path, row: Row, arrays: dict[str, StoredArray]) -> None:
+    def __init__(self, root: Path, row: LogEntry, arrays: dict[str, StoredArray]) -> None:
         self._root, self._row, self._arrays = root, row, arrays
         self.bytes_read = 0
 
@@ -98,10 +98,10 @@ class ArchiveStep:
         spans = self._row.spans[part.spans]
         if sum(math.prod(size) for _, size in spans) in (0, math.prod(part.shape)):
             return found
-        if covered(start, count, spans):
+        if is_covered(start, count, spans):
             return found
-        whole = unwritten(name, count, found.dtype)  # an archive has zeros there
-        put_blocks(found, whole, start, spans)
+        whole = fill_unwritten(name, count, found.dtype)  # an archive has zeros there
+        copy_blocks(found, whole, start, spans)
         return whole
 
     def _stored(self, name: str) -> StoredArray:
@@ -131,10 +131,10 @@ class ArchiveReader:
         self.name, self._root = name, Path(path)
         self._silence_s, self._lost_s = silence_s, lost_s
         self._follow, self._clock = follow, clock
-        self._note = WriterNote(file=self._root / NOTE)
+        self._note = WriterStatusFile(file=self._root / NOTE)
         self._log: LogReader | None = _wait_for(self._root, name=name, deadline_s=deadline_s)
         self._arrays: dict[str, StoredArray] = {}
-        self._notices = Notices(name)
+        self._notices = StreamWarnings(name)
         self._state = StreamState.RUNNING
         self._quiet_since: float | None = None
         self._step: ArchiveStep | None = None
@@ -160,7 +160,7 @@ class ArchiveReader:
         self._quiet_since, self._state = None, StreamState.RUNNING
         self._step = ArchiveStep(self._root, row, self._arrays)
         try:
-            number, base = iterations_of(self._step, name=self.name)[0]
+            number, base = list_iterations(self._step, name=self.name)[0]
             self._held = Iteration(
                 self._step,
                 stream=self.name,
@@ -181,22 +181,22 @@ class ArchiveReader:
         self._stats["last_iteration"] = float(number)
         return self._held
 
-    def _be_quiet(self, log_reader: LogReader, life: Life) -> None:
+    def _be_quiet(self, log_reader: LogReader, life: WriterState) -> None:
         """There is nothing new: the end, a lost writer, or just a silence."""
         now = self._clock()
         self._quiet_since = now if self._quiet_since is None else self._quiet_since
         quiet_s = now - self._quiet_since
-        if life is Life.CLOSED and log_reader.lines < (whole := _iterations(self._root)):
+        if life is WriterState.CLOSED and log_reader.lines < (whole := _iterations(self._root)):
             self._lose(f"its log was cut off: {log_reader.lines} of {whole} iterations", log_reader)
-        elif life is Life.CLOSED:
+        elif life is WriterState.CLOSED:
             self._state = StreamState.ENDED
-        elif life is Life.LOST:
+        elif life is WriterState.LOST:
             self._lose("its writer ended without a goodbye", log_reader)
         elif not self._follow:
             self._lose("its writer has not closed it", log_reader)
         elif quiet_s > self._silence_s:
             self._state = StreamState.STALLED
-            if life is Life.UNKNOWN and (silent_s := self._note.silent_s()) > self._lost_s:
+            if life is WriterState.UNKNOWN and (silent_s := self._note.silent_s()) > self._lost_s:
                 self._lose(f"nothing was written to it for {silent_s:.0f} s", log_reader)
 
     def _lose(self, why: str, log_reader: LogReader) -> None:
@@ -212,7 +212,7 @@ class ArchiveReader:
 
     def software(self) -> tuple[str, str]:
         """Name and version of what wrote the iteration that is held."""
-        return software_of(self._step, self.name)
+        return read_software(self._step, self.name)
 
     def state(self) -> StreamState:
         """After the last poll."""
@@ -241,9 +241,13 @@ def _iterations(root: Path) -> int:
         return 0
 
 
-def _hosts(row: Row) -> list[str]:
+def _hosts(row: LogEntry) -> list[str]:
     table = row.tables.get(RANK_TABLE)
-    return [] if table is None or table.ndim != 2 else hosts_of(table.astype(np.int8, copy=False))
+    return (
+        []
+        if table is None or table.ndim != 2
+        else parse_rank_table(table.astype(np.int8, copy=False))
+    )
 
 
 def _wait_for(root: Path, *, name: str, deadline_s: float) -> LogReader:

@@ -13,13 +13,20 @@ from typing import Any
 import numpy as np
 
 from workflow.errors import ConfigError, DataError, StreamError
-from workflow.streams.archive.array import Compression, GrowingArray, checked_type
-from workflow.streams.archive.log import NOTE, LogWriter, Part, Row, plain, safe_path
-from workflow.streams.openpmd.layout import lay_out, rank_table
+from workflow.streams.archive.array import ChunkCompression, GrowingArray, checked_type
+from workflow.streams.archive.log import (
+    NOTE,
+    LogEntry,
+    LogWriter,
+    VariableExtent,
+    safe_path,
+    to_json_value,
+)
+from workflow.streams.openpmd.layout import build_layout, rank_table
 from workflow.streams.openpmd.schema import RANK_TABLE, GlobalArray, Layout
 from workflow.streams.openpmd.step import Span
-from workflow.streams.presence import WriterNote
-from workflow.streams.writer_context import Goodbye
+from workflow.streams.presence import WriterStatusFile
+from workflow.streams.writer_context import WriterContext
 from workflow.types import Array, Frame, Missed, Series
 
 log = logging.getLogger(__name__)
@@ -29,7 +36,7 @@ MARK = {"billow_archive": 1}  # in the root's attributes
 SETTLE_S = 1.0  # so far behind may zarr be in how long arrays are
 
 
-class ArchiveWriter(Goodbye):
+class ArchiveWriter(WriterContext):
     """Puts whole iterations; see `StreamWriter`. The path must be new: an archive has one writer.
 
     Only `close` says goodbye. As a context manager it closes after success and abandons after an
@@ -66,7 +73,7 @@ class ArchiveWriter(Goodbye):
                 compression=self._compression,
                 attributes={},
             )
-            self._note = WriterNote(file=self._root / NOTE)
+            self._note = WriterStatusFile(file=self._root / NOTE)
             self._note.write("open")
             self._log: LogWriter | None = LogWriter(self._root)
         except OSError as e:
@@ -75,7 +82,7 @@ class ArchiveWriter(Goodbye):
     def put(self, frames: Sequence[Frame]) -> None:
         """Keep one iteration; readers see it when this returns, and not before."""
         assert self._series is not None, "frames are put with a series"
-        self.put_layout(lay_out(self._series, frames, "variable_based"))
+        self.put_layout(build_layout(self._series, frames, "variable_based"))
 
     def put_layout(self, layout: Layout, *, written_s: float | None = None) -> None:
         """Keep one iteration as it is laid out, under the names of a variable-based series.
@@ -94,11 +101,11 @@ class ArchiveWriter(Goodbye):
             arrays, spans = self._keep(layout, tables)
             written = self._iterations.extend(np.array([layout.iteration], "<u8"))[1]
             written += self._log.append(
-                Row(
+                LogEntry(
                     iteration=layout.iteration,
                     written_s=time.time() if written_s is None else written_s,
                     attributes=layout.attributes,
-                    tables={n: assembled(a) for n, a in tables.items()},
+                    tables={n: assemble_blocks(a) for n, a in tables.items()},
                     arrays=arrays,
                     spans=spans,
                 )
@@ -118,9 +125,9 @@ class ArchiveWriter(Goodbye):
 
     def _keep(
         self, layout: Layout, tables: Collection[str]
-    ) -> tuple[dict[str, Part], tuple[tuple[Span, ...], ...]]:
+    ) -> tuple[dict[str, VariableExtent], tuple[tuple[Span, ...], ...]]:
         """Append the data of all variables but the tables; where it lies, and in which blocks."""
-        parts: dict[str, Part] = {}
+        parts: dict[str, VariableExtent] = {}
         known: dict[tuple[Span, ...], int] = {}
         ordinal = int(self._stats["iterations"])
         for name, variable in layout.variables.items():
@@ -128,13 +135,13 @@ class ArchiveWriter(Goodbye):
                 continue
             span = tuple((start, block.shape) for start, block in variable.blocks)
             where, array = self._array(name, variable, layout.attributes)
-            content = assembled(variable)
+            content = assemble_blocks(variable)
             if len(variable.shape) == 1:
                 at, written = array.extend(content)
             else:
                 at, written = array.put_row(ordinal, content)
             self._stats["bytes_on_disk"] += written
-            parts[name] = Part(
+            parts[name] = VariableExtent(
                 array=where, at=at, shape=variable.shape, spans=known.setdefault(span, len(known))
             )
         return parts, tuple(known)
@@ -212,7 +219,7 @@ class ArchiveWriter(Goodbye):
         return {**self._stats, "wall_s": time.monotonic() - self._began}
 
 
-def _compression(parameters: Mapping[str, str]) -> Compression:
+def _compression(parameters: Mapping[str, str]) -> ChunkCompression:
     unknown = set(parameters) - {"compression", "level"}
     name, level = parameters.get("compression", "lz4"), parameters.get("level", "1")
     if unknown or name not in COMPRESSIONS or level not in "123456789":
@@ -220,10 +227,10 @@ def _compression(parameters: Mapping[str, str]) -> Compression:
             f"archive: wanted compression of {', '.join(COMPRESSIONS)} and level 1 to 9, got "
             f"{dict(parameters)}."
         )
-    return Compression(name=name, level=int(level))
+    return ChunkCompression(name=name, level=int(level))
 
 
-def leave_out(layout: Layout) -> dict[str, str]:
+def drop_unsupported(layout: Layout) -> dict[str, str]:
     """Take out of a layout what no archive can hold; its names, and why."""
     reasons = {}
     for name, array in list(layout.variables.items()):
@@ -234,7 +241,7 @@ def leave_out(layout: Layout) -> dict[str, str]:
             del layout.variables[name]
     for name, value in list(layout.attributes.items()):
         try:
-            plain(value)
+            to_json_value(value)
         except DataError as e:
             reasons[name] = str(e)
             del layout.attributes[name]
@@ -264,7 +271,7 @@ def _write_group(folder: Path, attributes: Mapping[str, Any]) -> None:
     (folder / "zarr.json").write_text(json.dumps(about))
 
 
-def assembled(variable: GlobalArray) -> Array:
+def assemble_blocks(variable: GlobalArray) -> Array:
     """A variable in one piece; where no block lies it is zero."""
     dtype = variable.dtype.newbyteorder("<")
     if len(variable.blocks) == 1 and variable.blocks[0][1].shape == variable.shape:

@@ -12,7 +12,7 @@ log = logging.getLogger(__name__)
 SET_PARENT_DEATH_SIGNAL = 1  # of prctl, Linux only
 
 
-def end_with_parent() -> None:
+def exit_with_parent() -> None:
     """From now on this process is killed when its parent dies, however that comes about."""
     parent = os.getppid()
     try:

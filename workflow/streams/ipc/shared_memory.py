@@ -39,7 +39,7 @@ class _Pickler(pickle.Pickler):
         return NotImplemented
 
 
-class Parcel:
+class SharedMemoryBuffer:
     """Memory for one object after another; grows when it must. Used by one thread at a time."""
 
     def __init__(self) -> None:
@@ -109,17 +109,17 @@ def receive(line: socket.socket) -> tuple[bytes, Any]:
     return kind, pickle.loads(text, buffers=[room[start : start + n] for start, n in spans])
 
 
-def order(line: socket.socket, kind: bytes) -> None:
+def send_command(line: socket.socket, kind: bytes) -> None:
     """Ask for something that needs no object."""
     line.send(HEAD.pack(kind, 0, 0))
 
 
-class Mail:
+class SharedMemoryChannel:
     """One end of a line of kind SOCK_SEQPACKET. Used by one thread."""
 
     def __init__(self, line: socket.socket) -> None:
         self._line = line
-        self._parcels: dict[int, Parcel] = {}
+        self._parcels: dict[int, SharedMemoryBuffer] = {}
         self._free: list[int] = []  # of the parcels
         self._maps: dict[int, mmap.mmap] = {}  # the other side's parcels
         self._done: list[int] = []  # of those, what nothing refers to any more
@@ -129,7 +129,7 @@ class Mail:
         if self._free:
             packed = self._parcels[self._free.pop()]
         else:
-            packed = Parcel()
+            packed = SharedMemoryBuffer()
             self._parcels[packed.number] = packed
         done = [self._done.pop() for _ in range(len(self._done))]
         packed.pack((done, value))

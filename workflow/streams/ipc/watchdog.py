@@ -26,7 +26,7 @@ if not ready and os.getppid() == pid:
 
 
 @contextmanager
-def killed_after(seconds: float, *, words: str) -> Iterator[None]:
+def kill_on_timeout(seconds: float, *, words: str) -> Iterator[None]:
     """Run the body; if it is not done after so many seconds, print words and die of SIGKILL."""
     child = subprocess.Popen(
         [sys.executable, "-I", "-S", "-c", CHILD, str(os.getpid()), str(seconds), words],

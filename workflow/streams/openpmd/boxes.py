@@ -24,7 +24,7 @@ Part = tuple[int, int]  # first particle, how many
 
 
 @dataclass(frozen=True, kw_only=True)
-class Boxes:
+class BoxLayout:
     """`parts`: of a species, the particles of each box; `axes`: of offsets, None if not known."""
 
     boxes: tuple[Box, ...]
@@ -50,10 +50,10 @@ class Patches:
     parts: list[Part]
 
 
-def find_boxes(meshes: Meshes, hosts: Sequence[str]) -> Boxes:
+def find_boxes(meshes: Meshes, hosts: Sequence[str]) -> BoxLayout:
     """The boxes of an iteration; `hosts` are those of the ranks, if the stream says so."""
     contents = meshes.contents
-    patches = {k: p for k in sorted(contents.patched) if (p := patches_of(contents, k))}
+    patches = {k: p for k in sorted(contents.patched) if (p := read_patches(contents, k))}
     first = next(iter(patches.values()), None)
     axes: tuple[str, ...] | None
     if first is not None:
@@ -96,7 +96,7 @@ def find_boxes(meshes: Meshes, hosts: Sequence[str]) -> Boxes:
         )
         for i, (offset, extent) in enumerate(spans)
     )
-    return Boxes(boxes=boxes, axes=axes, parts=parts)
+    return BoxLayout(boxes=boxes, axes=axes, parts=parts)
 
 
 def _in_order(own: Patches, spans: list[Span], axes: tuple[str, ...]) -> list[Part] | None:
@@ -107,10 +107,10 @@ def _in_order(own: Patches, spans: list[Span], axes: tuple[str, ...]) -> list[Pa
     return [own.parts[place[span]] for span in spans]
 
 
-def patches_of(contents: Contents, species: str) -> Patches | None:
+def read_patches(contents: Contents, species: str) -> Patches | None:
     """Boxes and particle ranges that the patches of a species tell, if they are right."""
     try:
-        return _right(contents, species)
+        return _valid_patches(contents, species)
     except (DataError, ValueError) as e:
         contents.notice(
             f"patches {species}",
@@ -120,7 +120,7 @@ def patches_of(contents: Contents, species: str) -> Patches | None:
         return None
 
 
-def _right(contents: Contents, species: str) -> Patches | None:
+def _valid_patches(contents: Contents, species: str) -> Patches | None:
     folder = f"{contents.base}{contents.particles_path}{species}/{PATCHES}/"
     axes = tuple(a for a in AXES if f"{folder}offset/{a}" in contents.step.variables())
     if not axes:

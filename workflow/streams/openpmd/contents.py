@@ -1,4 +1,4 @@
-"""What one openPMD iteration has: its records, their shapes and units. Pure; see `Step`.
+"""What one openPMD iteration has: its records, their shapes and units. Pure; see `StreamStep`.
 
 Nothing is remembered from earlier iterations, because shapes, counts, records and species may
 change in every one. What does not fit is named and left out, and the rest is read.
@@ -15,13 +15,13 @@ import numpy as np
 from workflow.errors import DataError
 from workflow.streams.openpmd.schema import JSON_SUFFIX, PATCHES
 from workflow.streams.openpmd.step import (
-    Notices,
-    Step,
-    attribute_of,
+    StreamStep,
+    StreamWarnings,
+    as_number,
+    as_vector,
     is_marked,
-    number_of,
     path_of,
-    vector_of,
+    read_attribute,
 )
 from workflow.types import DIMENSIONLESS, Array, Unit
 
@@ -33,7 +33,7 @@ class Contents:
     """
 
     def __init__(
-        self, step: Step, *, base: str, iteration: int, notices: Notices, fresh: bool
+        self, step: StreamStep, *, base: str, iteration: int, notices: StreamWarnings, fresh: bool
     ) -> None:
         self.step, self.base, self.iteration = step, base, iteration
         self._notices, self._fresh = notices, fresh
@@ -51,7 +51,7 @@ class Contents:
         self._species = {kind: self._variables_of(kind) for kind in self._kinds()}
         self._counts = {kind: self._count(kind) for kind in self._species}
 
-    def again(self, step: Step, *, iteration: int) -> Contents:
+    def again(self, step: StreamStep, *, iteration: int) -> Contents:
         """What the next iteration has, if only sizes and times are other ones: step.alike()."""
         new = copy(self)
         new.step, new.iteration = step, iteration
@@ -64,9 +64,9 @@ class Contents:
         new._counts = {kind: new._count(kind) for kind in self._species}
         return new
 
-    def _constant_shape(self, step: Step, component: str) -> tuple[int, ...]:
+    def _constant_shape(self, step: StreamStep, component: str) -> tuple[int, ...]:
         name = f"{self.full(component)}/shape"
-        return tuple(int(n) for n in vector_of(step.attribute(name), name=name))
+        return tuple(int(n) for n in as_vector(step.attribute(name), name=name))
 
     # ------------------------------------------------------------ what is there
 
@@ -124,7 +124,7 @@ class Contents:
                 )
                 continue
             self.constants[path] = value.reshape(())
-            lengths = vector_of(shape, name=f"{full}/shape")
+            lengths = as_vector(shape, name=f"{full}/shape")
             self._add(path, tuple(int(n) for n in lengths), mesh=mesh)
 
     def _is_current(self, full: str, path: str, mesh: bool, species: set[str]) -> bool:
@@ -220,11 +220,11 @@ class Contents:
 
     def vector(self, name: str) -> Array:
         """An attribute by its whole path as numbers (n,)."""
-        return vector_of(self.step.attribute(name), name=name)
+        return as_vector(self.step.attribute(name), name=name)
 
     def number(self, name: str, otherwise: float) -> float:
         """An attribute by its whole path as a number."""
-        return number_of(self.step.attribute(name), otherwise, name=name)
+        return as_number(self.step.attribute(name), otherwise, name=name)
 
     def unit(self, component: str) -> Unit:
         """Of one component, from the attributes of this iteration."""
@@ -247,7 +247,9 @@ class Contents:
         """All attributes of this iteration by name without base path, lists restored."""
         start = len(self.base)
         names = sorted(n for n in self.step.attributes() if n.startswith(self.base))
-        return {n[start:]: attribute_of(self.step, n) for n in names if not n.endswith(JSON_SUFFIX)}
+        return {
+            n[start:]: read_attribute(self.step, n) for n in names if not n.endswith(JSON_SUFFIX)
+        }
 
     def notice(self, about: str, words: str) -> None:
         """Warn once in a stream."""

@@ -1,7 +1,7 @@
 """One openPMD iteration as a reader sees it: boxes, records, units, and what to transfer.
 
-Pure: the engine stands behind `Step`. What the iteration has is in `Contents`, where its boxes
-lie in `find_boxes`, and how meshes are cut in `meshes`.
+Pure: the engine stands behind `StreamStep`. What the iteration has is in `Contents`, where its
+boxes lie in `find_boxes`, and how meshes are cut in `meshes`.
 
 An iteration as it stands, laid out to be written again: what recordings keep and replays put.
 
@@ -23,7 +23,7 @@ from workflow.errors import DataError, StreamError
 from workflow.ranges import Draw, Ranges
 from workflow.streams.openpmd.boxes import find_boxes
 from workflow.streams.openpmd.contents import Contents
-from workflow.streams.openpmd.meshes import Lattice, Meshes, check_places
+from workflow.streams.openpmd.meshes import Lattice, Meshes, check_positions
 from workflow.streams.openpmd.schema import (
     JSON_SUFFIX,
     PATCHES,
@@ -35,8 +35,8 @@ from workflow.streams.openpmd.schema import (
     encoding_attributes,
     record_of,
 )
-from workflow.streams.openpmd.series import series_of
-from workflow.streams.openpmd.step import Notices, Span, Step, attribute_of
+from workflow.streams.openpmd.series import read_series
+from workflow.streams.openpmd.step import Span, StreamStep, StreamWarnings, read_attribute
 from workflow.types import Array, Box, Dropped, Frame, Key, Series, Unit
 
 BOOLEAN = "__is_boolean__"  # before an attribute's name: openPMD-api's mark of one that is a truth
@@ -45,7 +45,7 @@ BASE = base_path("variable_based", 0)
 
 
 @dataclass(frozen=True, kw_only=True)
-class Piece:
+class ComponentSelection:
     """What of a component is read for a box, and how to hand it on; see `Meshes.part`."""
 
     spans: Sequence[Span]  # several only of particles
@@ -70,14 +70,14 @@ class Iteration:
 
     def __init__(
         self,
-        step: Step,
+        step: StreamStep,
         *,
         stream: str,
         number: int,
         base: str,
         hosts: Sequence[str],
         on_release: Callable[[], None],
-        notices: Notices,
+        notices: StreamWarnings,
         fresh: bool,
         like: Contents | None = None,  # those of the last iteration, if only sizes are other ones
     ) -> None:
@@ -102,7 +102,7 @@ class Iteration:
 
     def series(self) -> Series:
         """What holds for all iterations, as far as this one tells."""
-        return series_of(self, "", "")
+        return read_series(self, "", "")
 
     def size(self) -> int:
         """Bytes of all records; constant components take none."""
@@ -123,7 +123,7 @@ class Iteration:
         components, missing = self._choose(records)
         if missing:
             return [self._dropped(box, f"missing: {missing}") for box in boxes]
-        plans: list[dict[str, Piece] | Dropped] = []
+        plans: list[dict[str, ComponentSelection] | Dropped] = []
         try:
             units = {c: self.contents.unit(c) for c in components}
             plans = [self._plan(components, box, draw) for box in boxes]
@@ -150,7 +150,7 @@ class Iteration:
 
     def _plan(
         self, components: Sequence[str], box: Box, draw: Draw | None
-    ) -> dict[str, Piece] | Dropped:
+    ) -> dict[str, ComponentSelection] | Dropped:
         drawn: dict[str, Ranges | None] = {}
         try:
             if draw is not None:
@@ -170,13 +170,13 @@ class Iteration:
             for kind in [c.split("/")[0]]
         }
 
-    def _piece(self, component: str, box: Box, ranges: Ranges | None) -> Piece:
+    def _piece(self, component: str, box: Box, ranges: Ranges | None) -> ComponentSelection:
         """Starts and counts, in this component's global shape, of what is read for a box."""
         contents = self.contents
         constant = contents.constants.get(component)
         if contents.is_mesh(component):
             span, how = self.meshes.part(component, box, self.boxes, self._found.axes)
-            return Piece(spans=[span], how=how, constant=constant)
+            return ComponentSelection(spans=[span], how=how, constant=constant)
         kind = component.split("/")[0]
         shape, count = contents.shape(component), contents.count(kind)
         if constant is None and shape != (count,):
@@ -190,9 +190,11 @@ class Iteration:
         if constant is not None:
             parts = [(0, sum(length for _, length in parts))]
         spans = [((start + first,), (length,)) for first, length in parts]
-        return Piece(spans=spans, constant=constant)
+        return ComponentSelection(spans=spans, constant=constant)
 
-    def _wanted(self, plans: Sequence[dict[str, Piece] | Dropped]) -> Iterator[tuple[str, Span]]:
+    def _wanted(
+        self, plans: Sequence[dict[str, ComponentSelection] | Dropped]
+    ) -> Iterator[tuple[str, Span]]:
         for plan in plans:
             if not isinstance(plan, Dropped):
                 for c, piece in plan.items():
@@ -200,10 +202,14 @@ class Iteration:
                         yield from ((self.contents.full(c), span) for span in piece.spans)
 
     def _frame(
-        self, box: Box, plan: dict[str, Piece], arrays: Iterator[Array], units: dict[str, Unit]
+        self,
+        box: Box,
+        plan: dict[str, ComponentSelection],
+        arrays: Iterator[Array],
+        units: dict[str, Unit],
     ) -> Frame:
         got = {c: piece.hand_on(arrays) for c, piece in plan.items()}
-        check_places(self.meshes, got, units)
+        check_positions(self.meshes, got, units)
         return Frame(
             stream=self._stream,
             iteration=self.iteration,
@@ -224,7 +230,7 @@ class Iteration:
 
     def copy(self, records: Collection[str] | None = None) -> Layout:
         """All that the iteration has, or the chosen records, to be written again as it stands."""
-        return copy_of(self, records)
+        return copy_iteration(self, records)
 
     def release(self) -> None:
         """End the step: the writer may go on. Twice is once."""
@@ -233,7 +239,7 @@ class Iteration:
             on_release()
 
 
-def copy_of(arrival: Iteration, records: Collection[str] | None = None) -> Layout:
+def copy_iteration(arrival: Iteration, records: Collection[str] | None = None) -> Layout:
     """All that an iteration has; or of records the chosen ones, and the constants beside them.
 
     One transfer. Raises DataError if data cannot be read, StreamBroken if the producer dies.
@@ -244,7 +250,7 @@ def copy_of(arrival: Iteration, records: Collection[str] | None = None) -> Layou
         name: place
         for name in sorted(step.variables())
         if name not in (RANK_TABLE, contents.base + "snapshot")  # hosts and an attribute say it
-        and (place := _place(name, arrival))
+        and (place := _target_path(name, arrival))
         and _is_chosen(contents, name, records)
     }
     spans = {name: _spans(contents, name) for name in places}
@@ -257,18 +263,18 @@ def copy_of(arrival: Iteration, records: Collection[str] | None = None) -> Layou
         if place.startswith(BASE):
             copy.group(place.rpartition("/")[0])
     for name in step.attributes():
-        if (place := _place(name, arrival)) and not _is_left_out(contents, name, records):
-            copy.attributes[place] = attribute_of(step, name)
+        if (place := _target_path(name, arrival)) and not _is_left_out(contents, name, records):
+            copy.attributes[place] = read_attribute(step, name)
     for component in contents.constants:
         full = contents.full(component)
         if _is_chosen(contents, full, records):
-            copy.group(_place(full, arrival))
+            copy.group(_target_path(full, arrival))
     copy.attributes.update(encoding_attributes("variable_based"))
     copy.attributes[SNAPSHOT] = np.array([arrival.iteration], np.uint64)
     return copy
 
 
-def _place(name: str, arrival: Iteration) -> str:
+def _target_path(name: str, arrival: Iteration) -> str:
     """Where a name of this iteration goes; nowhere, if it is of another one."""
     mark = BOOLEAN if name.startswith(BOOLEAN) else ""
     path, base = name[len(mark) :], arrival.contents.base

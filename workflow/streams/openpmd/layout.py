@@ -20,20 +20,20 @@ from workflow.streams.openpmd.schema import (
     SNAPSHOT,
     Attribute,
     Encoding,
-    Form,
     GlobalArray,
+    IterationStructure,
     Layout,
     base_path,
+    grid_spacing,
     patch_columns,
-    say,
-    spacing_of,
+    static_attributes,
 )
 from workflow.types import Array, Frame, Series
 
 Blocks = tuple[tuple[tuple[int, ...], Array], ...]
 
 
-def lay_out(
+def build_layout(
     series: Series, frames: Sequence[Frame], encoding: Encoding, *, last: Layout | None = None
 ) -> Layout:
     """One iteration as variables, attributes and groups. Raises DataError on frames that differ.
@@ -45,7 +45,7 @@ def lay_out(
     first = _check(frames)
     base = base_path(encoding, first.iteration)
     units = {**series.units, **{k: u for frame in frames for k, u in frame.units.items()}}
-    form = Form(
+    form = IterationStructure(
         series=series,
         encoding=encoding,
         base=base,
@@ -55,7 +55,7 @@ def lay_out(
     )
     said = None if last is None else last.said
     if said is None or not said.form.same(form):
-        said = say(form)
+        said = static_attributes(form)
     layout = Layout(
         iteration=first.iteration,
         hosts=tuple(frame.box.host for frame in frames),
@@ -126,7 +126,7 @@ def _mesh(name: str, series: Series, frames: Sequence[Frame]) -> GlobalArray:
         shape = first.shape
     elif kind not in OFF_GRID and first.ndim == len(series.grid.shape):
         # A recorded range lies somewhere in the full grid: blocks are relative to its corner.
-        spacing, _ = spacing_of(series)
+        spacing, _ = grid_spacing(series)
         corner = series.attributes.get(f"{MESHES}{kind}/gridGlobalOffset", 0.0 * spacing)
         shift = np.rint(corner / spacing).astype(int)
         blocks, shape = _cut(name, frames, shift), series.grid.shape[::-1]

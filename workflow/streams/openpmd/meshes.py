@@ -21,7 +21,7 @@ import numpy as np
 from workflow.errors import DataError
 from workflow.streams.openpmd.contents import Contents
 from workflow.streams.openpmd.schema import AXES, ID_PROVIDER, OFF_GRID, RANK
-from workflow.streams.openpmd.step import Span, attribute_of
+from workflow.streams.openpmd.step import Span, read_attribute
 from workflow.types import Array, Box, Grid, Unit
 
 WRONG_BEFORE = 2  # major IO version of PIConGPU
@@ -102,12 +102,13 @@ class Meshes:
     ) -> bool:
         """Whether each box has its part of a mesh: a refined one, of a corner, may have as many
         cells."""
-        if not is_cut(lattice, boxes, axes):
+        if not is_partitioned(lattice, boxes, axes):
             return False
         if self._volume is None:
             found = [self.first(mesh)[1] for mesh in self.contents.meshes]
             self._volume = max(
-                (one.volume for one in found if one and is_cut(one, boxes, axes)), default=0.0
+                (one.volume for one in found if one and is_partitioned(one, boxes, axes)),
+                default=0.0,
             )
         return lattice.volume > 0.99 * self._volume or not lattice.volume
 
@@ -161,7 +162,7 @@ def _lattice_of(contents: Contents, component: str) -> Lattice | None:
 
 def _labels(contents: Contents, path: str, dimensions: int) -> list[str] | None:
     """Names of the axes; z, y, x where they were lost on the way; None if they are others."""
-    labels = attribute_of(contents.step, f"{path}/axisLabels")
+    labels = read_attribute(contents.step, f"{path}/axisLabels")
     names = [labels] if isinstance(labels, str) else labels
     is_list = isinstance(names, list) and all(isinstance(n, str) for n in names)
     if is_list and len(names) == dimensions and all(names):
@@ -179,7 +180,7 @@ def _labels(contents: Contents, path: str, dimensions: int) -> list[str] | None:
     return usual[::-1] if order == "F" else usual
 
 
-def is_cut(lattice: Lattice, boxes: Sequence[Box], axes: tuple[str, ...] | None) -> bool:
+def is_partitioned(lattice: Lattice, boxes: Sequence[Box], axes: tuple[str, ...] | None) -> bool:
     """Whether the boxes cover just this mesh, so that each has its part of it."""
     if len(lattice.shape) != len(boxes[0].offset):
         return False
@@ -202,7 +203,7 @@ def is_per_box(contents: Contents, component: str, boxes: Sequence[Box]) -> bool
     return contents.step.spans(contents.full(component)) == rows
 
 
-def check_places(meshes: Meshes, arrays: Mapping[str, Array], units: Mapping[str, Unit]) -> None:
+def check_positions(meshes: Meshes, arrays: Mapping[str, Array], units: Mapping[str, Unit]) -> None:
     """Warn, once for each species, of particles outside the mesh; looks at what was read."""
     for path in arrays:
         kind, _, rest = path.partition("/")

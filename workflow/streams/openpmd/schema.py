@@ -6,9 +6,9 @@ except `position` of a component, which PIConGPU writes as x, y(, z).
 
 What an iteration says of itself, as PIConGPU writes it: its attributes and groups.
 
-Nearly all of them are the same in every iteration: they follow from a `Form`, and are made once as
-long as that stays the same. The others, such as the time, are made by workflow/streams/
-layout.py.
+Nearly all of them are the same in every iteration: they follow from a `IterationStructure`, and are
+made once as long as that stays the same. The others, such as the time, are made by
+workflow/streams/ layout.py.
 """
 
 from __future__ import annotations
@@ -65,7 +65,7 @@ class Layout:
     variables: dict[str, GlobalArray] = field(default_factory=dict)
     attributes: dict[str, Attribute] = field(default_factory=dict)
     groups: set[str] = field(default_factory=set)
-    said: Said | None = None  # those of the attributes that other iterations have, too
+    said: AttributeSet | None = None  # those of the attributes that other iterations have, too
     passing: dict[str, Attribute] = field(default_factory=dict)  # and the others, if so
 
     def group(self, path: str) -> None:
@@ -94,12 +94,12 @@ def record_of(component: str, meshes: frozenset[str] | set[str]) -> str:
     return parts[0] if parts[0] in meshes else "/".join(parts[:2])
 
 
-def number_as_it_is(value: Any) -> Any:
+def preserve_scalar_type(value: Any) -> Any:
     """A NumPy scalar of its own type, which it keeps for ever; any other number as double."""
     return value if isinstance(value, np.generic) else np.float64(value)
 
 
-def hosts_of(table: Array) -> list[str]:
+def parse_rank_table(table: Array) -> list[str]:
     """The way back from a rank table."""
     rows = np.ascontiguousarray(table).view(np.uint8)
     return [bytes(row).split(b"\0")[0].decode(errors="replace") for row in rows]
@@ -111,7 +111,7 @@ def list_as_json(values: Sequence[str]) -> str:
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
-class Form:
+class IterationStructure:
     """All that the standing attributes of an iteration follow from."""
 
     series: Series
@@ -121,7 +121,7 @@ class Form:
     components: Mapping[str, int]  # dimensions of their arrays
     dimensions: int  # of space
 
-    def same(self, other: Form) -> bool:
+    def same(self, other: IterationStructure) -> bool:
         """Whether the other one leads to the same attributes."""
         return (
             self.series is other.series
@@ -142,10 +142,10 @@ class Form:
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
-class Said:
+class AttributeSet:
     """Attributes and groups by their full paths."""
 
-    form: Form
+    form: IterationStructure
     attributes: dict[str, Attribute] = field(default_factory=dict)
     groups: set[str] = field(default_factory=set)
 
@@ -155,9 +155,9 @@ class Said:
         self.groups.update("/" + "/".join(parts[:i]) for i in range(1, len(parts) + 1))
 
 
-def say(form: Form) -> Said:
+def static_attributes(form: IterationStructure) -> AttributeSet:
     """The standing attributes of iterations of this form."""
-    said, series = Said(form=form), form.series
+    said, series = AttributeSet(form=form), form.series
     said.attributes.update(root_attributes(series, form.encoding))
     said.attributes[form.base + "timeUnitSI"] = np.float64(series.dt_s)
     said.group(form.base)
@@ -176,7 +176,7 @@ def say(form: Form) -> Said:
             path = form.base + PARTICLES + name
             _record(said, form, name)
             said.attributes[f"{path}/timeOffset"] = np.float64(form.unit(name).time_offset)
-            said.attributes[f"{path}/value"] = number_as_it_is(value)
+            said.attributes[f"{path}/value"] = preserve_scalar_type(value)
             said.group(path)
     for kind in species:
         _patches(said, f"{form.base}{PARTICLES}{kind}/{PATCHES}", form.dimensions)
@@ -217,7 +217,7 @@ def encoding_attributes(encoding: Encoding) -> dict[str, Attribute]:
     }
 
 
-def spacing_of(series: Series) -> tuple[Array, float]:
+def grid_spacing(series: Series) -> tuple[Array, float]:
     """Of the grid, z, y, x, in the series' unit of length; and that unit [m]."""
     unit_length = float(series.attributes.get("unit_length", 1.0))
     return np.array(series.grid.spacing_m[::-1]) / unit_length, unit_length
@@ -230,7 +230,7 @@ def _single(value: float | tuple[float, ...]) -> Array:
     return single if np.array_equal(single, exact) else exact
 
 
-def _mesh(said: Said, form: Form, name: str, dimensions: int) -> None:
+def _mesh(said: AttributeSet, form: IterationStructure, name: str, dimensions: int) -> None:
     """Of one component of a mesh, and of the mesh."""
     kind, series = name.split("/")[0], form.series
     mesh, path, unit = form.base + MESHES + kind, form.base + MESHES + name, form.unit(name)
@@ -238,7 +238,7 @@ def _mesh(said: Said, form: Form, name: str, dimensions: int) -> None:
     spacing, unit_length = np.ones(len(labels)), 1.0
     if kind not in OFF_GRID and dimensions == len(series.grid.shape):
         labels = list(AXES[:dimensions][::-1])
-        spacing, unit_length = spacing_of(series)
+        spacing, unit_length = grid_spacing(series)
         said.attributes[f"{mesh}/fieldSmoothing"] = "none"
     said.attributes.update(
         {
@@ -257,7 +257,7 @@ def _mesh(said: Said, form: Form, name: str, dimensions: int) -> None:
     said.group(mesh if "/" in name else form.base + MESHES)
 
 
-def _record(said: Said, form: Form, name: str) -> None:
+def _record(said: AttributeSet, form: IterationStructure, name: str) -> None:
     """Of one component of a particle record, and of the record."""
     record, unit = form.base + PARTICLES + "/".join(name.split("/")[:2]), form.unit(name)
     said.attributes.update(
@@ -278,7 +278,7 @@ def patch_columns(dimensions: int) -> Iterable[str]:
         yield from (f"offset/{axis}", f"extent/{axis}")
 
 
-def _patches(said: Said, path: str, dimensions: int) -> None:
+def _patches(said: AttributeSet, path: str, dimensions: int) -> None:
     for name in patch_columns(dimensions):
         said.attributes[f"{path}/{name}/unitSI"] = np.float64(1.0)
         said.attributes[f"{path}/{name.split('/')[0]}/unitDimension"] = np.array(DIMENSIONLESS)
@@ -286,7 +286,7 @@ def _patches(said: Said, path: str, dimensions: int) -> None:
     said.group(f"{path}/extent")
 
 
-def _others(said: Said, form: Form) -> None:
+def _others(said: AttributeSet, form: IterationStructure) -> None:
     """What the series says below an iteration; of a mesh or species only where that is there."""
     meshes = {form.base + MESHES + n for n in form.components if n in form.series.meshes}  # scalar
     there = said.groups | meshes

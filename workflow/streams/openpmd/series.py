@@ -10,7 +10,7 @@ import numpy as np
 from workflow.streams.openpmd.contents import Contents
 from workflow.streams.openpmd.meshes import Meshes
 from workflow.streams.openpmd.schema import JSON_SUFFIX, MESHES, PARTICLES
-from workflow.streams.openpmd.step import attribute_of, number_of
+from workflow.streams.openpmd.step import as_number, read_attribute
 from workflow.types import Array, Box, Grid, Series
 
 # attributes that the writer makes anew from a Series; all others are carried as they are
@@ -37,7 +37,7 @@ class IterationMetadata(Protocol):
     def boxes(self) -> Sequence[Box]: ...
 
 
-def series_of(arrival: IterationMetadata, software: str, version: str) -> Series:
+def read_series(arrival: IterationMetadata, software: str, version: str) -> Series:
     """The Series that one iteration tells."""
     contents, meshes = arrival.contents, arrival.meshes
     below = contents.below()
@@ -84,7 +84,7 @@ def _of_root(contents: Contents) -> dict[str, Any]:
     step = contents.step
     names = {n for n in step.attributes() if n.startswith("/") and "/" not in n[1:]}
     names = {n for n in names if n[1:] not in ROOT_ANEW and not n.endswith(JSON_SUFFIX)}
-    return {n: _plain(attribute_of(step, n)) for n in sorted(names)}
+    return {n: _plain(read_attribute(step, n)) for n in sorted(names)}
 
 
 def _renamed(name: str, contents: Contents) -> str:
@@ -118,7 +118,7 @@ def _grid(arrival: IterationMetadata, below: Mapping[str, Any]) -> Grid:
 
 
 def _scalar(value: Any, otherwise: float) -> float:
-    return number_of(value, otherwise)
+    return as_number(value, otherwise)
 
 
 def _plain(value: Any) -> str | list[str] | float | int | Array:

@@ -26,7 +26,7 @@ DOOR = "/door"  # a step with this variable lets readers in and has no iteration
 Span = tuple[tuple[int, ...], tuple[int, ...]]  # start, count
 
 
-class Step(Protocol):
+class StreamStep(Protocol):
     """What an engine holds open."""
 
     def variables(self) -> Collection[str]:
@@ -56,7 +56,7 @@ class Step(Protocol):
         ...
 
 
-class Notices:
+class StreamWarnings:
     """Warnings about one stream: what is odd in every iteration is said once."""
 
     def __init__(self, stream: str) -> None:
@@ -72,7 +72,7 @@ class Notices:
         log.warning("%s%s: %s (said once)", self._stream, where, words)
 
 
-def iterations_of(step: Step, *, name: str) -> list[tuple[int, str]]:
+def list_iterations(step: StreamStep, *, name: str) -> list[tuple[int, str]]:
     """Number and base path of every iteration in this step: never the engine's step number."""
     if DOOR in step.variables():
         return []
@@ -88,7 +88,7 @@ def iterations_of(step: Step, *, name: str) -> list[tuple[int, str]]:
     return _named_iterations(step, head, tail)
 
 
-def _base_path(step: Step) -> tuple[str, str]:
+def _base_path(step: StreamStep) -> tuple[str, str]:
     """What stands before and after the iteration's number: "/data/", "/"."""
     path = step.attribute("/basePath")
     if not isinstance(path, str) or not path.strip("/"):
@@ -97,7 +97,7 @@ def _base_path(step: Step) -> tuple[str, str]:
     return f"/{head}/" if head else "/", f"/{tail}/" if tail else "/"
 
 
-def _snapshot(step: Step, head: str, name: str) -> int:
+def _snapshot(step: StreamStep, head: str, name: str) -> int:
     """The number of a variable-based iteration."""
     for place in (head + "snapshot", head + "iteration"):
         value = step.attribute(place)
@@ -119,7 +119,7 @@ def _count(value: Array, place: str, name: str) -> int:
     return int(value[0])
 
 
-def _named_iterations(step: Step, head: str, tail: str) -> list[tuple[int, str]]:
+def _named_iterations(step: StreamStep, head: str, tail: str) -> list[tuple[int, str]]:
     """Iterations whose number stands in the path: of variables, else of what else tells."""
     named = re.compile(re.escape(head) + r"(\d+)" + re.escape(tail))
 
@@ -140,7 +140,7 @@ def _named_iterations(step: Step, head: str, tail: str) -> list[tuple[int, str]]
     return sorted(found.items())
 
 
-def is_marked(step: Step, full: str, base: str) -> bool | None:
+def is_marked(step: StreamStep, full: str, base: str) -> bool | None:
     """Whether the group table says that a path is of this step; None: it does not say.
 
     openPMD-api leaves, for every group, the step in which it was last written; a path that has no
@@ -158,7 +158,7 @@ def is_marked(step: Step, full: str, base: str) -> bool | None:
     return None
 
 
-def attribute_of(step: Step, name: str) -> Any:
+def read_attribute(step: StreamStep, name: str) -> Any:
     """An attribute; a list of strings comes from its JSON twin, where there is one."""
     twin = step.attribute(name + JSON_SUFFIX)
     if twin is None:
@@ -169,7 +169,7 @@ def attribute_of(step: Step, name: str) -> Any:
         raise DataError(f"{name}{JSON_SUFFIX}: wanted a list as JSON, got {twin!r}.") from e
 
 
-def number_of(value: Any, otherwise: float, *, name: str = "attribute") -> float:
+def as_number(value: Any, otherwise: float, *, name: str = "attribute") -> float:
     """An attribute as a number, whatever type it was written with. Raises DataError on text."""
     if value is None:
         return otherwise
@@ -181,7 +181,7 @@ def number_of(value: Any, otherwise: float, *, name: str = "attribute") -> float
     return float(flat[0])
 
 
-def vector_of(value: Any, *, name: str = "attribute") -> Array:
+def as_vector(value: Any, *, name: str = "attribute") -> Array:
     """An attribute as numbers (n,), n = 0 if there is none. Raises DataError on text."""
     if value is None:
         return np.zeros(0)
@@ -191,7 +191,7 @@ def vector_of(value: Any, *, name: str = "attribute") -> Array:
     return flat.astype(float)
 
 
-def software_of(step: Step | None, stream: str) -> tuple[str, str]:
+def read_software(step: StreamStep | None, stream: str) -> tuple[str, str]:
     """Name and version of what wrote the iteration that a reader holds."""
     if step is None:
         raise StreamError(f"{stream}: no iteration is held; ask between poll and release.")
@@ -204,7 +204,7 @@ def path_of(value: Any, otherwise: str) -> str:
     return str(value).strip("/") + "/" if isinstance(value, str) and value.strip("/") else otherwise
 
 
-def covered(start: Sequence[int], count: Sequence[int], blocks: Sequence[Span]) -> bool:
+def is_covered(start: Sequence[int], count: Sequence[int], blocks: Sequence[Span]) -> bool:
     """Whether every element from `start` on, `count` along each axis, lies in a block."""
     if (tuple(start), tuple(count)) in blocks:
         return True
@@ -223,14 +223,14 @@ def covered(start: Sequence[int], count: Sequence[int], blocks: Sequence[Span]) 
     return bool(seen.all())
 
 
-def unwritten(name: str, shape: Sequence[int], dtype: np.dtype[Any]) -> Array:
+def fill_unwritten(name: str, shape: Sequence[int], dtype: np.dtype[Any]) -> Array:
     """Numbers that nobody wrote are none; DataError for a type that has no such thing."""
     if dtype.kind not in "fc":
         raise DataError(f"{name}: some of its numbers were never written")
     return np.full(shape, np.nan, dtype)
 
 
-def put_blocks(found: Array, whole: Array, start: Sequence[int], blocks: Sequence[Span]) -> None:
+def copy_blocks(found: Array, whole: Array, start: Sequence[int], blocks: Sequence[Span]) -> None:
     """Copy from one array into another what lies in a block; both begin at `start`."""
     for low, high in _shared(start, found.shape, blocks):
         inside = tuple(map(slice, low, high))
