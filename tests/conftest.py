@@ -78,10 +78,14 @@ def with_numpy_learner(text: str) -> str:
     learners = config["learners"]
     columns = learners["model"]["features"]
     learners |= {
-        "use": "benchmarks.mean:Learner",
-        "model": {"use": "benchmarks.mean:Mean", "of": "particles", "columns": columns},
+        "use": "benchmarks.faults.mean_learner:Learner",
+        "model": {
+            "use": "benchmarks.faults.mean_learner:Mean",
+            "of": "particles",
+            "columns": columns,
+        },
         # With a small rate the final weights still depend on the earliest updates.
-        "optimizer": {"use": "benchmarks.mean:Step", "rate": 0.01},
+        "optimizer": {"use": "benchmarks.faults.mean_learner:Step", "rate": 0.01},
     }
     return yaml.safe_dump(config)
 

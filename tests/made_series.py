@@ -15,7 +15,7 @@ from typing import Any
 import numpy as np
 from hypothesis import strategies as st
 
-from benchmarks.against_openpmd_api import Component, Mesh, Told
+from benchmarks.streaming.against_openpmd_api import Component, Mesh, Told
 from workflow.types import LENGTH
 
 ENCODINGS = ("variable_based", "group_based", "file_based")

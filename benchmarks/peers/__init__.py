@@ -16,8 +16,8 @@ Robust rules, for `billow bench reduce`:
 
 A plain `pip install byzfl` brings torchvision and a torch for CUDA, 5 GB in all.
 
-For `python -m benchmarks.recovery`, after torch as above. torchft 0.2.0 cannot be imported without
-the second line; pip complains of it, but both peers run:
+For `python -m benchmarks.aggregation.recovery`, after torch as above. torchft 0.2.0 cannot be
+imported without the second line; pip complains of it, but both peers run:
 
     P/bin/pip install hivemind torchft
     P/bin/pip install 'opentelemetry-exporter-otlp-proto-http<1.40'

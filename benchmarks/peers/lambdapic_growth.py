@@ -1,4 +1,4 @@
-"""Run lambdapic from given particles and keep B_z: for benchmarks.growth_against_lambdapic.
+"""Run lambdapic from given particles and keep B_z: for benchmarks.physics.growth_against_lambdapic.
 
     P/bin/python benchmarks/peers/lambdapic_growth.py start.npz fields.npz
 

@@ -28,10 +28,10 @@ transforms:
 held_out: {{every: 5, keep: 16}}
 replay: {{now: 2, reservoir: 4, rows: 4, batches_per_sample: 1}}
 learners:
-  use: "benchmarks.mean:Learner"
+  use: "benchmarks.faults.mean_learner:Learner"
   count: 2
-  model: {{use: "benchmarks.mean:Mean", of: particles, columns: 3}}
-  optimizer: {{use: "benchmarks.mean:Step", rate: 0.1}}
+  model: {{use: "benchmarks.faults.mean_learner:Mean", of: particles, columns: 3}}
+  optimizer: {{use: "benchmarks.faults.mean_learner:Step", rate: 0.1}}
 """
 
 

@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from benchmarks import kill_producers, kill_readers
+from benchmarks.faults import kill_producers, kill_readers
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("ray_session")]
 

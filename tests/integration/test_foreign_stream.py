@@ -7,7 +7,7 @@ import pytest
 import stream_kit as kit
 import yaml
 
-from benchmarks import trials
+from benchmarks.faults import trials
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("ray_session")]
 

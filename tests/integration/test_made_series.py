@@ -12,7 +12,7 @@ import pytest
 from hypothesis import HealthCheck, Phase, assume, given, settings
 from hypothesis import strategies as st
 
-from benchmarks.against_openpmd_api import differences, read_by_openpmd_api
+from benchmarks.streaming.against_openpmd_api import differences, read_by_openpmd_api
 from workflow import streams
 
 MANY = int(os.environ.get("BILLOW_EXAMPLES", "0"))

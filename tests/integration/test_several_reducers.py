@@ -4,7 +4,7 @@ import signal
 
 import pytest
 
-from benchmarks.averaging import COUNT, Rounds
+from benchmarks.aggregation.averaging import COUNT, Rounds
 from workflow.aggregation.link_probe import LinkProbe
 from workflow.averaging import Cheapest, Grid
 from workflow.errors import ConfigError

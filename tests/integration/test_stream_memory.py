@@ -2,7 +2,7 @@
 
 import pytest
 
-from benchmarks import stream_memory
+from benchmarks.streaming import stream_memory
 
 pytestmark = pytest.mark.slow
 

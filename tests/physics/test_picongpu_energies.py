@@ -9,7 +9,7 @@ From noise of our own only the rate can be compared. Between 1e-11 J and 1e-10 J
 
 PIConGPU's 32 x 64 run has 0.273 omega_pe. Ours of five seeds have 0.288 to 0.319: how much each of
 the two shear planes contributes differs, and a plane that has all the energy saturates sooner.
-Hence 20 %. (At 128 x 128, with several waves in the box: benchmarks/picongpu_energy.py.)
+Hence 20 %. (At 128 x 128, with several waves in the box: benchmarks/physics/picongpu_energy.py.)
 """
 
 import csv

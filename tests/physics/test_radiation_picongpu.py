@@ -11,16 +11,16 @@ Compared where the energy of E_x is that of PIConGPU's at step 900: 16 medians o
 directions of the stream, four of observation), 0.1 to 1, 1 to 3 and 3 to 10 omega_pe. A box's power
 depends on where in it the wave is: over boxes it varies by a factor of ten.
 
-E_x was chosen after both clocks were tried: by B_z, as benchmarks/radiation_pairs.py aligns runs
-from noise, the ratios of this seeded run are about 0.1. Its B_z is still less than a noise-grown
-plane's when E_x is as much. So this test holds what was measured (a window that is lost, a factor,
-a cut), it is not evidence of its own that the two codes agree.
+E_x was chosen after both clocks were tried: by B_z, as benchmarks/physics/radiation_pairs.py aligns
+runs from noise, the ratios of this seeded run are about 0.1. Its B_z is still less than a
+noise-grown plane's when E_x is as much. So this test holds what was measured (a window that is
+lost, a factor, a cut), it is not evidence of its own that the two codes agree.
 """
 
 import numpy as np
 import pytest
 
-from benchmarks import radiation_pairs as pairs
+from benchmarks.physics import radiation_pairs as pairs
 from producers import simulation
 from producers.khi import KelvinHelmholtz
 from producers.radiation import Window

@@ -3,8 +3,8 @@
 import numpy as np
 import pytest
 
-from benchmarks.attack import ATTACKS, HONEST, RULES, save, trained
-from benchmarks.attack_tasks import Classifier, Task
+from benchmarks.aggregation.attack import ATTACKS, HONEST, RULES, save, trained
+from benchmarks.aggregation.attack_tasks import Classifier, Task
 from learners.optimizers import Adam
 
 pytestmark = pytest.mark.slow

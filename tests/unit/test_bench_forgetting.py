@@ -5,8 +5,8 @@ import json
 import numpy as np
 import pytest
 
-from benchmarks import forgetting
-from benchmarks.forgetting import OFFLINE, STRATEGIES, Learnt
+from benchmarks.learning import forgetting
+from benchmarks.learning.forgetting import OFFLINE, STRATEGIES, Learnt
 
 pytestmark = pytest.mark.slow
 

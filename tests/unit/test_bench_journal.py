@@ -2,7 +2,7 @@
 
 import pytest
 
-from benchmarks import journal
+from benchmarks.pipeline import journal
 
 
 def test_both_ways_to_load_see_the_same_events(tmp_path):

@@ -7,8 +7,9 @@ import time
 import pytest
 from rich.console import Console
 
-from benchmarks import pic, processes, triad
+from benchmarks.common import processes
 from benchmarks.peers import case
+from benchmarks.solver import pic, triad
 
 
 def test_the_ratio_is_the_median_within_rounds_not_the_ratio_of_medians():

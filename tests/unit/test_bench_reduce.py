@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from benchmarks import reduce
+from benchmarks.aggregation import reduce
 
 CASE = reduce.Case(offers=7, liars=1, values=300)
 

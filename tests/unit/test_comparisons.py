@@ -5,7 +5,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from benchmarks import khi_boxes, picongpu_energy, radiation_pairs
+from benchmarks.physics import khi_boxes, picongpu_energy, radiation_pairs
 from producers import radiation
 
 OMEGA_DT = picongpu_energy.CONFIG.plasma.omega_dt

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 import yaml
 
-from benchmarks import stream_case
+from benchmarks.streaming import stream_case
 from workflow.config.loader import Config, read_config, validate
 from workflow.config.template import TEMPLATE
 from workflow.driver.plan import plan

@@ -5,8 +5,8 @@ import dataclasses
 import numpy as np
 import pytest
 
-from benchmarks import inversion_cases as cases
-from benchmarks.inversion_training import Recipe, checkpoints, scale_of, train
+from benchmarks.learning import inversion_cases as cases
+from benchmarks.learning.inversion_training import Recipe, checkpoints, scale_of, train
 from learners.autoencoder import PointCloudVAE
 from transforms.normalise import RunningNormaliser
 from workflow.errors import ConfigError

@@ -131,7 +131,8 @@ def test_two_colluders_win_nothing_by_the_death_of_the_third():
 
 @pytest.mark.parametrize("how", ["always", "sometimes", "when it wins"])
 def test_liars_are_named_and_nobody_else(how):
-    """Two of 9: within 150 steps, for every seed; `python -m benchmarks.votes` has more of them."""
+    """Two of 9: within 150 steps, for every seed; `python -m benchmarks.aggregation.votes` has more
+    of them."""
     for seed in range(20):
         lying = np.random.default_rng(seed).choice(9, 2, replace=False)
         voted = run(9, lying, LIARS[how], parts=3, seed=seed)

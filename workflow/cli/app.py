@@ -388,18 +388,23 @@ def _schema(options: argparse.Namespace) -> int:
     return DONE
 
 
-def _benchmarks() -> list[str]:
-    """Those with a `run`; none where Billow was installed without them."""
+def _benchmarks() -> dict[str, str]:
+    """Map the name of each installed benchmark that defines `run` to its module path."""
     found = importlib.util.find_spec("benchmarks")
-    files = Path(((found and found.submodule_search_locations) or ["."])[0]).glob("[a-z]*.py")
-    return sorted(file.stem for file in files if "\ndef run(" in file.read_text(errors="replace"))
+    folders = (found and found.submodule_search_locations) or []
+    files = [file for folder in folders for file in Path(folder).glob("*/[a-z]*.py")]
+    return {
+        file.stem: f"benchmarks.{file.parent.name}.{file.stem}"
+        for file in sorted(files, key=lambda file: file.stem)
+        if file.parent.name != "peers" and "\ndef run(" in file.read_text(errors="replace")
+    }
 
 
 def _bench(options: argparse.Namespace) -> int:
     name, known = options.name.replace("-", "_"), _benchmarks()
     if name not in known:
         raise ConfigError(f"bench '{options.name}': wanted one of {', '.join(known)}.")
-    module = importlib.import_module(f"benchmarks.{name}")
+    module = importlib.import_module(known[name])
     if options.json and not options.json.absolute().parent.is_dir():
         raise ConfigError(f"--json {options.json}: wanted a folder that is there.")
     if options.peer_python:

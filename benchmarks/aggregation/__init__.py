@@ -1,0 +1,1 @@
+"""Speed and robustness of gradient aggregation and voting."""

@@ -1,0 +1,173 @@
+"""How soon votes name liars, and whether they ever name somebody honest: many runs in virtual time.
+
+    python -m benchmarks.aggregation.votes [--runs 200] [--steps 10000]
+    python -m benchmarks.aggregation.votes --cost [--values 1000000]
+
+Prints two Markdown tables. Runs differ in who lies, in the weights and in the order of arrival. A
+run ends when all liars are excluded, or when too few are left of those that lie only when they win.
+
+    named     runs in which every liar was excluded
+    never     runs in which one was left that had told no lie, and tells none: alone it wins no vote
+    once      runs in which one was left that had lied before, of a part that only liars were dealt
+    honest    honest learners that were excluded, in all runs
+    steps     until then: median and slowest run
+    wrong     parts with a wrong gradient in the update, per run
+    votes     counted for each part until it was decided, on average
+
+With --cost instead what the reducer of a run does with votes in a step, in processor time: it
+checks the gradient of each part against the digest that its three voters told, and makes the median
+of all, with its lengths and angles. Say `OMP_NUM_THREADS=1` before it, as a run does.
+"""
+
+from __future__ import annotations
+
+import argparse
+import time
+from dataclasses import dataclass, field
+
+import numpy as np
+
+from learners.attacks import SignFlip
+from learners.reducers import median
+from learners.reducers.voted import VotedReducer
+from learners.testing.byzantine import (
+    ByzantineWorker,
+    ColludingWorker,
+    HonestWorker,
+    WorkerBehaviour,
+)
+from learners.testing.voting import SimulatedRun, StepFaults
+from workflow.digests import digest_of
+from workflow.types import Gradient
+from workflow.votes.evidence import Evidence
+from workflow.votes.poll import majority
+
+COPIES = 3
+MOST_STEPS = 400
+FOR_EVER = 10**6
+HOW: dict[str, WorkerBehaviour] = {
+    "always": ByzantineWorker(attack=SignFlip()),
+    "20 % of its parts": ByzantineWorker(attack=SignFlip(), share=0.2),
+    "only when it wins": ColludingWorker(attack=SignFlip()),
+}
+
+
+@dataclass
+class Found:
+    """What came out of all runs of one kind."""
+
+    steps: list[int] = field(default_factory=list)
+    named: int = 0
+    never: int = 0
+    once: int = 0
+    honest: int = 0
+    wrong: int = 0
+    votes: list[float] = field(default_factory=list)
+
+
+def trial(count: int, liars: int, how: str, *, settle: bool, seed: int, found: Found) -> None:
+    """One run, until all liars are out."""
+    names = [f"learner-{i:02}" for i in range(count)]
+    lying = set(np.random.default_rng(seed).choice(names, liars, replace=False).tolist())
+    parts = count // COPIES
+    voted = SimulatedRun(
+        {name: HOW[how] if name in lying else HonestWorker() for name in names},
+        seed=seed,
+        parts=parts,
+        evidence=Evidence(liars=liars, away=FOR_EVER),
+        settle=settle,
+    )
+    enough = majority(COPIES) if isinstance(HOW[how], ColludingWorker) else 1
+    left, told_lies = lying, set[str]()
+    while len(left) >= enough and voted.step < MOST_STEPS:
+        told = voted.take()
+        left = lying - set(voted.evidence.excluded)
+        told_lies |= {name for name, _ in told["lied"]}
+        found.wrong += sum(
+            (verdict.source, verdict.part) in told["lied"] for verdict in told["verdicts"]
+        )
+        found.votes.append(sum(len(v.votes) for v in told["verdicts"]) / parts)
+    found.steps.append(voted.step)
+    found.named += not left
+    found.never += bool(left) and not left & told_lies
+    found.once += bool(left & told_lies)
+    found.honest += len(set(voted.evidence.excluded) - lying)
+
+
+def honest_steps(steps: int) -> tuple[int, int]:
+    """Without a liar, a learner lost in every second step: (pairs that disagreed, excluded)."""
+    names = [f"learner-{i}" for i in range(4)]
+    voted = SimulatedRun(
+        dict.fromkeys(names, HonestWorker()), seed=1, parts=1, evidence=Evidence(liars=1)
+    )
+    rng = np.random.default_rng(0)
+    for _ in range(steps):
+        one = str(rng.choice(names))
+        dies = StepFaults(dies_after={one: int(rng.integers(3))})
+        voted.take([StepFaults(), StepFaults(), dies, StepFaults(frozen=[one])][rng.integers(4)])
+    return len(voted.evidence.pairs), len(voted.evidence.excluded)
+
+
+def costs(values: int) -> None:
+    """A line for each number of learners: the fastest of 15 steps."""
+    print("| learners, three for a part | parts | ms | ms a learner |")
+    print("|---|---|---|---|")
+    for learners in (45, 105, 315):
+        parts = learners // COPIES
+        rng = np.random.default_rng(parts)
+        offers = [
+            Gradient(
+                learner=f"learner-{part}",
+                step=0,
+                part=part,
+                rows=(),
+                digest="",
+                values=rng.standard_normal(values, dtype=np.float32),
+            )
+            for part in range(parts)
+        ]
+        voted = {f"part-{o.part:03}": digest_of({"values": o.values}) for o in offers}
+        reducer, taken = VotedReducer(rule=median, quorum=parts), []
+        for _ in range(15):
+            began = time.process_time()
+            receipt, _ = reducer.reduce(0, offers, voted)
+            taken.append(1e3 * (time.process_time() - began))
+            assert len(receipt["used"]) == parts
+        print(f"| {learners} | {parts} | {min(taken):.0f} | {min(taken) / learners:.1f} |")
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__.split("\n")[0])
+    parser.add_argument("--runs", type=int, default=200)
+    parser.add_argument("--steps", type=int, default=10_000)
+    parser.add_argument("--cost", action="store_true", help="of a step, instead")
+    parser.add_argument("--values", type=int, default=1_000_000, help="of a gradient, for --cost")
+    asked = parser.parse_args()
+    if asked.cost:
+        costs(asked.values)
+        return
+    print(
+        "| learners | liars | lie | settled | named | never | once "
+        "| honest | steps | wrong | votes |\n" + "|---" * 11 + "|"
+    )
+    for count, liars in ((9, 2), (15, 2), (15, 4)):
+        for how in HOW:
+            for settle in (False, True):
+                found = Found()
+                for seed in range(asked.runs):
+                    trial(count, liars, how, settle=settle, seed=seed, found=found)
+                print(
+                    f"| {count} | {liars} | {how} | {'yes' if settle else 'no'} "
+                    f"| {found.named} of {asked.runs} | {found.never} | {found.once} "
+                    f"| {found.honest} "
+                    f"| {np.median(found.steps):g}, {max(found.steps)} "
+                    f"| {found.wrong / asked.runs:.2f} | {np.mean(found.votes):.2f} |",
+                    flush=True,
+                )
+    pairs, excluded = honest_steps(asked.steps)
+    print("\n| honest steps, a learner lost in every second | disagreements | excluded |")
+    print(f"|---|---|---|\n| {asked.steps:,} | {pairs} | {excluded} |")
+
+
+if __name__ == "__main__":
+    main()

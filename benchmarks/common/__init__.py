@@ -1,0 +1,1 @@
+"""Helpers shared by the benchmarks: timing, result tables, arguments and subprocesses."""

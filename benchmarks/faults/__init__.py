@@ -1,0 +1,1 @@
+"""Trials that kill producers, ranks and readers at seeded times."""

@@ -1,0 +1,1 @@
+"""Model quality, forgetting, and the cost of replay and of a training step."""

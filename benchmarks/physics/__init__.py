@@ -1,0 +1,1 @@
+"""Comparisons of simulation results with PIConGPU and lambdapic."""

@@ -1,0 +1,1 @@
+"""Speed of the particle-in-cell solver and the radiation sums."""

@@ -1,0 +1,1 @@
+"""Throughput, memory use and correctness of streams and recordings."""

@@ -1,0 +1,108 @@
+"""The memory of a receiver: a process that reads a whole stream as a transform actor does.
+
+    python -m benchmarks.streaming.stream_memory TOTAL_MB STEP_MB
+
+prints by how many bytes its peak rose above that of reading small steps, in one process. It takes
+every record of every iteration, so that nothing is saved by leaving data where they are.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
+
+import numpy as np
+
+from benchmarks.common.processes import ROOT, call
+from benchmarks.streaming.stream_case import Repeated
+from workflow import streams
+from workflow.ingest.transform_actor import TransformActor
+from workflow.streams.contact import Contact
+from workflow.types import Frame, StreamState
+
+SMALL_MB, SMALL_STEPS = 0.1, 20
+
+
+@dataclass(frozen=True)
+class Everything:
+    """A transform that needs all records, and keeps one number."""
+
+    def needs(self) -> tuple[str, ...]:
+        return Repeated(megabytes=SMALL_MB, last=0).offers()
+
+    def makes(self) -> Mapping[str, tuple[int, ...]]:
+        return {"particles": (1,)}
+
+    def apply(self, frame: Frame, rng: np.random.Generator) -> Frame:
+        total = sum(float(array[-1]) for array in frame.arrays.values())
+        return dataclasses.replace(frame, arrays={**frame.arrays, "particles": np.array([total])})
+
+
+def growth(total_mb: float, step_mb: float) -> int:
+    """By how many bytes the peak memory of a fresh receiver rises with steps of this size."""
+    command = [
+        sys.executable,
+        "-m",
+        "benchmarks.streaming.stream_memory",
+        str(total_mb),
+        str(step_mb),
+    ]
+    return int(call(command))
+
+
+def _receive(step_mb: float, steps: int) -> int:
+    """Read a stream to its end; the peak memory of this process until then. [bytes]"""
+    with tempfile.TemporaryDirectory(prefix="billow-bench-") as folder:
+        path = str(Path(folder) / "s")
+        rest = ["produce", path, str(step_mb), str(steps)]
+        command = [sys.executable, "-m", "benchmarks.streaming.stream_baselines", *rest]
+        with subprocess.Popen(command, cwd=ROOT) as writer:
+            try:
+                came = _drain(path)
+            except BaseException:
+                writer.kill()  # it would wait for readers for ever
+                raise
+    if came != steps:
+        raise RuntimeError(f"{came} of {steps} iterations came")
+    return _peak()
+
+
+def _peak() -> int:
+    """Of this process; getrusage(2) would count what its parent had when it was forked."""
+    status = Path("/proc/self/status").read_text()
+    return 1024 * int(status.partition("VmHWM:")[2].split()[0])
+
+
+def _drain(path: str) -> int:
+    """Take every iteration of a stream; how many came."""
+    transit = TransformActor(
+        name="receiver",
+        chain=[Everything()],
+        normaliser=None,
+        seed=1,
+        shards=1,
+        make_reader=lambda name, contact: streams.open_reader("sst", contact.path, name=name),
+    )
+    transit.open("s", Contact(path=path))
+    count, state = 0, StreamState.RUNNING.value
+    while state not in (StreamState.ENDED.value, StreamState.PRODUCER_LOST.value):
+        taken = transit.look_and_take()
+        if taken is None:
+            time.sleep(0.0005)
+            continue
+        state = taken[0]["state"]
+        count += len(taken[0].get("receipt", {}).get("made", ()))
+    transit.close()
+    return count
+
+
+if __name__ == "__main__":
+    total, size = map(float, sys.argv[1:])
+    before = _receive(SMALL_MB, SMALL_STEPS)
+    print(_receive(size, round(total / size)) - before)
