@@ -22,7 +22,7 @@ test-slow: kernels
 	$(PYTEST) -m serial
 
 kernels: .venv/installed-test
-	$(TEST_PYTHON) -m tests.compile_kernels
+	$(TEST_PYTHON) -m tests.support.compile_kernels
 
 lint: .venv/installed-test
 	$(BIN)/ruff check .

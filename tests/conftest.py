@@ -3,24 +3,17 @@
 from __future__ import annotations
 
 import gc
-import json
 import os
 import tarfile
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from functools import cache, partial
 from pathlib import Path
 from typing import Any
 
 import pytest
-import yaml
 from hypothesis import HealthCheck, settings
 
-from workflow.aggregation import sharded
-from workflow.config.loader import Config, read_config
-from workflow.driver.folder import describe_run, make_run_folder
-from workflow.driver.plan import plan
-from workflow.driver.run import Run
-from workflow.state.journal import read_journal
+from tests.support.runs import SMALL, Finished, run_in, with_numpy_learner
 
 # Property tests must not depend on the speed or the load of the machine.
 settings.register_profile("billow", deadline=None, suppress_health_check=[HealthCheck.too_slow])
@@ -31,63 +24,6 @@ os.environ.setdefault("RAY_worker_niceness", "0")
 # Idle OpenMP and OpenBLAS threads spin by default, which takes CPU time from other tests.
 os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")
 os.environ.setdefault("OPENBLAS_THREAD_TIMEOUT", "4")
-
-SMALL = """
-name: small
-seed: 5
-source:
-  name: khi
-  producer:
-    use: producers.khi:KelvinHelmholtz
-    grid: [16, 32]
-    particles_per_cell: 4
-    start: random
-    shape: cic
-    ranks: 2
-    first_step: 10
-    last_step: 68
-    period: 2
-    momentum_prev: true
-transforms:
-  count: 2
-  chain:
-    - {use: "transforms.subsample:Subsample", species: e, particles: 64}
-    - {use: "transforms.phase_space:PhaseSpace", species: e, change: always}
-  normaliser:
-    use: transforms.normalise:RunningNormaliser
-    groups: {particles: [[0, 1, 2], [3, 4, 5]]}
-held_out: {every: 5, evaluate_every: 10}
-replay: {now: 4, reservoir: 20, rows: 4, batches_per_sample: 2}
-learners:
-  count: 2
-  model:
-    use: learners.autoencoder:PointCloudVAE
-    points: 64
-    features: 6
-    encoder: [16, 32]
-    decoder: [32]
-    latent: 8
-  optimizer: {use: "learners.optimizers:Adam", lr: 2.0e-3}
-reducer: {rule: mean, quorum: 0.5, deadline_s: 60}
-"""
-
-
-def with_numpy_learner(text: str) -> str:
-    """Replace the network in a config by a learner that starts without importing PyTorch."""
-    config = yaml.safe_load(text)
-    learners = config["learners"]
-    columns = learners["model"]["features"]
-    learners |= {
-        "use": "benchmarks.faults.mean_learner:Learner",
-        "model": {
-            "use": "benchmarks.faults.mean_learner:Mean",
-            "of": "particles",
-            "columns": columns,
-        },
-        # With a small rate the final weights still depend on the earliest updates.
-        "optimizer": {"use": "benchmarks.faults.mean_learner:Step", "rate": 0.01},
-    }
-    return yaml.safe_dump(config)
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -127,49 +63,6 @@ def picongpu(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def small_yaml() -> str:
     """The config of the small workflow."""
     return SMALL
-
-
-class Finished:
-    """A run that is over."""
-
-    def __init__(self, folder: Path, summary: Mapping[str, Any], run: Run) -> None:
-        self.folder, self.summary, self.run = folder, summary, run
-
-    def events(self, name: str) -> list[dict[str, Any]]:
-        """Events of one kind from the whole journal."""
-        return [e for e in read_journal(self.folder) if e["event"] == name]
-
-    def explain(self) -> str:
-        """What a failed assertion should show."""
-        logs = sorted((self.folder / "logs").glob("*.log"))
-        words = [log.read_text()[-2000:] for log in logs]
-        return json.dumps(self.summary, indent=1)[:4000] + "\n".join(words)
-
-
-def small_config(tmp_path: Path, *overrides: str, text: str = SMALL) -> Config:
-    path = tmp_path / "small.yaml"
-    path.write_text(text)
-    yaml.safe_load(text)
-    return read_config(path, list(overrides))
-
-
-def run_in(
-    place: Path,
-    *overrides: str,
-    inline: bool,
-    text: str = SMALL,
-    name: str = "run",
-    on_turn: Callable[[Run], None] = lambda run: None,
-) -> Finished:
-    """Run the small workflow to its end, in a folder of that name."""
-    built = plan(small_config(place, *overrides, text=text))
-    folder = make_run_folder(place / name, "small")
-    describe_run(folder, built, inline=inline, command=["test"])
-    run = Run(built, folder, inline=inline, on_turn=lambda: on_turn(run))
-    with pytest.MonkeyPatch.context() as patch:
-        if inline:  # an inline reducer cannot freeze, but on a busy machine it can appear late
-            patch.setattr(sharded, "LEAST_S", sharded.FIRST_S)
-        return Finished(folder, run.go(), run)
 
 
 @pytest.fixture

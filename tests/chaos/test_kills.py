@@ -9,9 +9,9 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from conftest import with_numpy_learner
 
 from learners.learner import TorchLearner
+from tests.support.runs import with_numpy_learner
 from workflow.state.journal import read_journal
 from workflow.state.liveness import run_status
 

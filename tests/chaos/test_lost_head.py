@@ -11,9 +11,9 @@ import time
 from pathlib import Path
 
 import pytest
-from conftest import SMALL, with_numpy_learner
 
 import workflow
+from tests.support.runs import SMALL, with_numpy_learner
 from workflow.driver import resume
 from workflow.state.journal import read_journal
 

@@ -9,10 +9,10 @@ import time
 from pathlib import Path
 
 import pytest
-from conftest import SMALL
 from ray.cluster_utils import Cluster
 
 import workflow
+from tests.support.runs import SMALL
 from workflow.runtime.ray_start import without_api_server
 from workflow.state.journal import read_journal
 

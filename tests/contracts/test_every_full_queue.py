@@ -1,9 +1,9 @@
 """Every choice for a full queue, with a real slow reader over SST: exactly what is delivered."""
 
-import pressure_kit
 import pytest
-import stream_kit as kit
 
+from tests.support import backpressure_kit
+from tests.support import stream_kit as kit
 from workflow import streams
 from workflow.types import StreamState
 
@@ -16,7 +16,7 @@ def produce(tmp_path):
     made = []
 
     def _produce(*, parameters=(), **pressure):
-        producer = pressure_kit.Producer(tmp_path / "s", parameters=parameters, **pressure)
+        producer = backpressure_kit.Producer(tmp_path / "s", parameters=parameters, **pressure)
         made.append(producer.end)
         reader = streams.open_reader("sst", tmp_path / "s", name="a")
         made.append(reader.close)
@@ -64,7 +64,7 @@ def test_a_reader_that_stands_still_holds_up_no_simulation_that_has_a_queue(
     assert stats["high_water"] == (18 if on_full == "spill" else stats["waiting"])
     held.release()
     producer.begin("close")
-    assert pressure_kit.drain(reader) == delivered[1:]
+    assert backpressure_kit.drain(reader) == delivered[1:]
     assert reader.state() is StreamState.ENDED
     end = producer.answer()
     assert end["error"] == ""
@@ -77,8 +77,8 @@ def test_block_delivers_all_and_the_simulation_waits(produce):
     producer.begin("put 0 20")
     arrival = kit.wait_for(reader.poll, "iteration")
     arrival.release()
-    assert pressure_kit.drain_until(reader, 19) == list(range(1, 20))
+    assert backpressure_kit.drain_until(reader, 19) == list(range(1, 20))
     assert producer.answer()["missed"] == []
     producer.begin("close")
-    assert pressure_kit.drain(reader) == []
+    assert backpressure_kit.drain(reader) == []
     assert reader.state() is StreamState.ENDED

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-import stream_kit as kit
 
+from tests.support import stream_kit as kit
 from transforms.subsample import Subsample
 from workflow import streams
 from workflow.errors import StreamError

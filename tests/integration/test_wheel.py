@@ -13,8 +13,8 @@ from pathlib import Path
 import pytest
 
 import billow
-from tests.command_line import started, wait_for_event
-from tests.integration.test_page_browser import chromium as chromium
+from tests.integration.page.test_browser import chromium as chromium
+from tests.support.command_line import started, wait_for_event
 
 pytestmark = pytest.mark.slow
 

@@ -11,11 +11,11 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from plasma import field, lattice, put
 
 from producers.khi import KelvinHelmholtz
 from producers.solver import pic
 from producers.units import EPS0, C
+from tests.support.plasma import field, lattice, put
 
 DATA = Path(__file__).parents[1] / "data" / "picongpu_khi2d_32x64.npz"
 

@@ -10,9 +10,9 @@ import math
 
 import numpy as np
 import pytest
-from plasma import charge_density, current, divergence, field, make, particles, put
 
 from producers.solver import pic
+from tests.support.plasma import charge_density, current, divergence, field, make, particles, put
 
 SPECIES = (
     pic.Species(name="e", charge=-1.0, mass=1.0),

@@ -2,10 +2,10 @@
 
 import numpy as np
 import pytest
-from plasma import field, lattice, make, particles, put
 
 from producers.solver import pic
 from producers.solver.layout import LANES
+from tests.support.plasma import field, lattice, make, particles, put
 
 pytestmark = pytest.mark.slow
 

@@ -5,9 +5,9 @@ v_th = 0.1 c, cells of 0.1 c/omega_p, so that a cell is one Debye length; 64 par
 
 import numpy as np
 import pytest
-from plasma import energy, make, put
 
 from producers.solver import pic
+from tests.support.plasma import energy, make, put
 
 pytestmark = pytest.mark.slow
 

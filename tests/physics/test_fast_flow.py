@@ -13,12 +13,12 @@ import math
 
 import numpy as np
 import pytest
-from plasma import field, lattice, make, put
-from shear_wave import FASTEST, PROTONS, ratio, wavenumber
 
 from producers import shear
 from producers.solver import pic
 from producers.solver.pic import Shape
+from tests.support.plasma import field, lattice, make, put
+from tests.support.shear_wave import FASTEST, PROTONS, ratio, wavenumber
 
 pytestmark = pytest.mark.slow
 

@@ -2,9 +2,9 @@
 
 import numpy as np
 import pytest
-from plasma import make, particles, put
 
 from producers.solver import pic
+from tests.support.plasma import make, particles, put
 
 pytestmark = pytest.mark.slow
 

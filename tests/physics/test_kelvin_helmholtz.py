@@ -11,10 +11,10 @@ import math
 
 import numpy as np
 import pytest
-from shear_wave import FASTEST, GAMMA, PAIRS, PROTONS, amplitudes, ratio, wavenumber
 
 from producers import shear
 from producers.solver.pic import Pusher, Shape
+from tests.support.shear_wave import FASTEST, GAMMA, PAIRS, PROTONS, amplitudes, ratio, wavenumber
 
 pytestmark = pytest.mark.slow
 

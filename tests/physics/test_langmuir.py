@@ -13,9 +13,9 @@ from statistics import NormalDist
 
 import numpy as np
 import pytest
-from plasma import field, frequency, lattice, make, mode, put
 
 from producers.solver import pic
+from tests.support.plasma import field, frequency, lattice, make, mode, put
 
 ELECTRONS = pic.Species(name="e", charge=-1.0, mass=1.0)
 

@@ -9,10 +9,10 @@ So does a wave of B that starts with E = 0.
 
 import numpy as np
 import pytest
-from plasma import field, make
 
 from producers import units
 from producers.solver import pic
+from tests.support.plasma import field, make
 
 PLACES = np.array(list(units.YEE_POSITION.values()))  # of the six components, x, y, z [cells]
 STEP = 0.57

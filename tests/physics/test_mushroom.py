@@ -19,10 +19,10 @@ import math
 
 import numpy as np
 import pytest
-from plasma import field, lattice, make, mode, put
 
 from producers import shear
 from producers.solver import pic
+from tests.support.plasma import field, lattice, make, mode, put
 
 pytestmark = pytest.mark.slow
 

@@ -17,13 +17,13 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from plasma import put
 
 from producers import diagnostics
 from producers.khi import KelvinHelmholtz
 from producers.recording import Recording
 from producers.solver import pic
 from producers.units import EPS0, C
+from tests.support.plasma import put
 from workflow.types import Hosting
 
 pytestmark = pytest.mark.slow

@@ -11,9 +11,9 @@ rounding; Boris drifts off by a second-order error in dt.
 
 import numpy as np
 import pytest
-from plasma import make, particles, put
 
 from producers.solver import pic
+from tests.support.plasma import make, particles, put
 
 POSITRON = pic.Species(name="p", charge=1.0, mass=1.0)
 

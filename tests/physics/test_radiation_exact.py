@@ -14,9 +14,9 @@ Kick from b1 to b2 within a step, w -> 0:
 
 import numpy as np
 import pytest
-from charges import BACKWARD, TOTAL, bessel, circle, field_of, intensity, radiated
 
 from producers.radiation import Acceleration, Method
+from tests.support.charges import BACKWARD, TOTAL, bessel, circle, field_of, intensity, radiated
 
 ORDERS = np.arange(1, 5)
 

@@ -15,7 +15,6 @@ import math
 
 import numpy as np
 import pytest
-from charges import TOTAL, crowd, expected, field_of, intensity
 
 from producers.farfield.sums import BinnedSum, Detector
 from producers.radiation import (
@@ -27,6 +26,7 @@ from producers.radiation import (
     Window,
     coherence,
 )
+from tests.support.charges import TOTAL, crowd, expected, field_of, intensity
 from workflow.errors import DataError
 
 pytestmark = pytest.mark.slow

@@ -16,9 +16,9 @@ import math
 
 import numpy as np
 import pytest
-from plasma import field, make, particles, put
 
 from producers.solver import pic
+from tests.support.plasma import field, make, particles, put
 
 pytestmark = pytest.mark.slow
 

@@ -9,11 +9,11 @@ import math
 
 import numpy as np
 import pytest
-from plasma import field, make, put
 
 from producers.khi import KelvinHelmholtz
 from producers.settings import Start
 from producers.solver import pic
+from tests.support.plasma import field, make, put
 from workflow.types import Hosting
 
 pytestmark = pytest.mark.slow

@@ -7,13 +7,13 @@ two-dimensional run, whose macro-particles stand for the same charge; particles 
 
 import numpy as np
 import pytest
-from plasma import field
 
 from producers import simulation
 from producers.khi import KelvinHelmholtz
 from producers.shear import Perturbation
 from producers.solver import pic
 from producers.solver.pic import Shape
+from tests.support.plasma import field
 
 pytestmark = pytest.mark.slow
 

@@ -7,10 +7,10 @@ grows with at most W/sqrt(8), at k v0 = sqrt(3/8) W; stable for k v0 > W.
 
 import numpy as np
 import pytest
-from plasma import field, lattice, make, mode, put, shifted
 
 from producers import shear
 from producers.solver import pic
+from tests.support.plasma import field, lattice, make, mode, put, shifted
 
 BEAMS = (
     pic.Species(name="right", charge=-1.0, mass=1.0),

@@ -19,9 +19,9 @@ from statistics import NormalDist
 
 import numpy as np
 import pytest
-from plasma import field, lattice, make, mode, put
 
 from producers.solver import pic
+from tests.support.plasma import field, lattice, make, mode, put
 
 pytestmark = pytest.mark.slow
 

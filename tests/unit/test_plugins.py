@@ -9,8 +9,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 import pytest
-from conftest import SMALL
 
+from tests.support.runs import SMALL
 from workflow import plugins
 from workflow.errors import ConfigError
 from workflow.protocols import Transform

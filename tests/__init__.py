@@ -1,0 +1,1 @@
+"""The test suite, grouped by kind and then like the source."""

@@ -1,0 +1,1 @@
+"""Tests that kill processes and nodes during a run."""

@@ -1,0 +1,112 @@
+"""`billow evaluate`, as a user types it, on a small run and on what PIConGPU wrote."""
+
+import csv
+from pathlib import Path
+
+import pytest
+import yaml
+
+from learners.evaluation.regions import regions
+from workflow import plugins, streams
+from workflow.cli.app import main
+from workflow.config.loader import read_config
+from workflow.driver.evaluate import TrainedRun, make_samples
+from workflow.types import Hosting
+from workflow.utils.progress import Progress
+
+ROOT = Path(__file__).parents[3]
+GROWTH = ROOT / "configs" / "data" / "picongpu_khi2d_growth.bp5"
+INVERSION = {
+    "use": "learners.inversion:SpectrumInversion",
+    "spectra": {"ahead": 8},
+    "autoencoder": {"points": 32, "encoder": [8], "decoder": [8], "latent": 4},
+}
+
+
+@pytest.fixture
+def light(small_yaml):
+    """The small workflow, whose boxes radiate, and the inversion of that."""
+    config = yaml.safe_load(small_yaml)
+    config["source"]["producer"] |= {
+        "ranks": 4,
+        "grid": [8, 32],
+        "radiation": {"frequencies": 8, "directions": [[1, 0, 0]]},
+    }
+    stage = {"use": "transforms.spectrum:LogSpectrum", "frequencies": 8, "name": "ahead"}
+    config["transforms"]["chain"].append(stage)
+    config["learners"]["model"] = INVERSION
+    return yaml.safe_dump(config)
+
+
+def series(text, path, seed, *, last=40):
+    """What the workflow's producer writes with a seed."""
+    spec = yaml.safe_load(text)["source"]["producer"] | {"last_step": last}
+    producer = plugins.build(spec, "producer")
+    with streams.open_writer("bp5", path, producer.series()) as writer:
+        for frames in producer.iterations(seed, hosting=Hosting.INLINE):
+            writer.put(frames)
+    return path
+
+
+def table(path):
+    with path.open() as file:
+        return list(csv.DictReader(file))
+
+
+def test_a_run_is_judged_on_a_simulation_that_it_has_not_seen(run_small, light, tmp_path, capsys):
+    folder = run_small(inline=True, text=light).folder
+    seen, unseen = (series(light, tmp_path / f"{seed}.bp5", seed) for seed in (5, 1001))
+    out = tmp_path / "judged"
+    command = ["evaluate", str(folder), "--on", str(unseen), "--trained-on", str(seen)]
+    assert main([*command, "--out", str(out), "--draws", "9", "--plot", "--plain"]) == 0
+    said = capsys.readouterr().out
+    assert "By region:" in said
+    assert "| nearest training sample" in said
+    assert (out / "evaluation.md").read_text() in said
+    boxes = table(out / "boxes.csv")
+    assert len(boxes) == 16 * 4 * 6  # iterations, boxes, guesses
+    assert {row["region"] for row in boxes} == {"vortex layer 1", "vortex layer 2"}
+    best = min(table(out / "regions.csv"), key=lambda row: float(row["w1_x"] or "inf"))
+    assert best["of"] == "the box itself, drawn again"
+    assert all(
+        (out / f"{name}.png").stat().st_size > 9000 for name in ("clouds", "latents", "errors")
+    )
+    checkpoint = max((folder / "checkpoints").glob("step-*"))
+    assert main(["evaluate", str(checkpoint), "--on", str(unseen), "--draws", "1", "--plain"]) == 0
+    assert "No baselines" in capsys.readouterr().out
+
+
+def test_regions_are_found_in_what_picongpu_wrote():
+    """Two boxes; every one has a shear plane in it."""
+    config = read_config(ROOT / "configs" / "picongpu-recording.yaml")
+    trained = TrainedRun(checkpoint=ROOT, config=config)
+    samples = make_samples([GROWTH], trained, Progress(plain=True), seeds=[1])[0]
+    found = regions(samples, "particles")
+    assert {s.box.offset[1]: found[s.key] for s in samples} == {
+        0: "vortex layer 1",
+        24: "vortex layer 2",
+    }
+    assert len(found) == 2 * 26
+
+
+@pytest.mark.parametrize(
+    ("arguments", "says"),
+    [
+        (["nowhere", "--on", "x"], "wanted a run folder with a whole checkpoint"),
+        (["RUN", "--on", "nothing.bp5"], "there is no such recording"),
+        (["RUN", "--on", "RUN"], "source.record=true"),
+        (["RUN", "--on", str(GROWTH)], "wanted e/momentum"),
+        (["RUN", "--on", str(GROWTH), "--draws", "0"], "--draws"),
+        (["RUN", "--on", str(GROWTH), "--out", "RUN"], "taken"),
+    ],
+)
+def test_what_cannot_be_judged_is_said_in_words(made, capsys, arguments, says):
+    given = [str(made) if a == "RUN" else a for a in arguments]
+    assert main(["evaluate", *given, "--plain"]) == 2
+    assert says in capsys.readouterr().err
+
+
+@pytest.fixture
+def made(run_small):
+    """A run of a few steps."""
+    return run_small("limits.max_steps=2", inline=True).folder

@@ -1,0 +1,176 @@
+"""The page of real runs in a real browser: Debian's chromium, driven by playwright."""
+
+import os
+import shutil
+import subprocess
+import sys
+import time
+from itertools import combinations
+
+import pytest
+from playwright.sync_api import sync_playwright
+
+from tests.support.pages import page
+from tests.support.runs import run_in
+from workflow.state.journal import Journal, read_journal
+
+pytestmark = pytest.mark.slow
+
+CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser")
+MARKUP = "<img src=x onerror=alert(1)>"
+PANELS = ("learning", "physics", "forgetting", "stream", "replay", "learners", "reducer", "events")
+EMPTY = {"Queue"}  # charts of what the small run does without
+
+
+@pytest.fixture(scope="module")
+def chromium():
+    if CHROMIUM is None:
+        message = "Chromium is not installed. Install it with `apt-get install chromium`."
+        if os.environ.get("BILLOW_REQUIRE_BROWSER"):  # set by .ci/run
+            pytest.fail(message)
+        pytest.skip(message)
+    with sync_playwright() as driver:
+        browser = driver.chromium.launch(
+            executable_path=CHROMIUM,
+            args=[
+                "--disable-background-networking",
+                "--disable-component-update",
+                "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1, EXCLUDE localhost",
+            ],
+        )
+        yield browser
+        browser.close()
+
+
+@pytest.fixture
+def tab(chromium):
+    """A window like a laptop's. `asked` and `said`: what it asks for, and complains of."""
+    context = chromium.new_context(viewport={"width": 1366, "height": 768}, accept_downloads=True)
+    opened = context.new_page()
+    opened.asked, opened.said = [], []
+    opened.on("request", lambda request: opened.asked.append(request.url))
+    opened.on("console", lambda message: opened.said.append(message.text))
+    opened.on("pageerror", lambda error: opened.said.append(str(error)))
+    yield opened
+    context.close()
+
+
+@pytest.fixture(scope="module")
+def finished(tmp_path_factory):
+    """A real run that is over, with an event of an odd name."""
+    run = run_in(tmp_path_factory.mktemp("page"), inline=True)
+    with Journal(run.folder / "journal" / "odd.jsonl", "odd") as journal:
+        journal.write("fault/inject", node=MARKUP)
+    return run.folder
+
+
+def test_every_panel_has_data_and_nothing_leaves_this_machine(finished, tab):
+    with page(finished) as url:
+        tab.goto(url)
+        for panel in PANELS:
+            tab.wait_for_selector(f"#{panel} figure[data-points]:not([data-points='0'])")
+        empty = tab.locator("figure[data-points='0'] h3")
+        until(lambda: set(empty.all_inner_texts()) == EMPTY)
+        assert MARKUP in tab.inner_text("#notes")
+        assert tab.locator("img").count() == 0
+    assert url + "page.js" in tab.asked
+    assert [address for address in tab.asked if not address.startswith((url, "data:"))] == []
+    assert tab.said == []
+
+
+def test_curves_that_cannot_be_drawn_say_why(tab, tmp_path):
+    with Journal(tmp_path / "journal" / "run.jsonl", "run") as journal, page(tmp_path) as url:
+        journal.heartbeat()
+        for step in range(50):
+            terms = {"total": -1.0 - step, "odd": float("nan")}
+            journal.write("learner/heldout_loss", step=step, value=terms["total"], terms=terms)
+        tab.goto(url)
+        tab.select_option("#scale", "log")
+        tab.wait_for_selector("#learning canvas")
+        tab.get_by_text("No value so far was a finite number.").wait_for()
+        assert "No training step was taken yet." not in tab.inner_text("#learning")
+    assert tab.said == []
+
+
+@pytest.mark.parametrize("scheme", ["light", "dark"])
+@pytest.mark.parametrize("width", [1024, 1366, 2560])
+def test_nothing_lies_on_anything_else(finished, tab, width, scheme):
+    tab.set_viewport_size({"width": width, "height": 768})
+    tab.emulate_media(color_scheme=scheme)
+    with page(finished) as url:
+        tab.goto(url)
+        for panel in PANELS:
+            tab.wait_for_selector(f"#{panel} figure[data-points]:not([data-points='0'])")
+        boxes = [one.bounding_box() for one in tab.locator("figure, header, h2, dl").all()]
+        wide = tab.evaluate("document.documentElement.scrollWidth")
+    assert wide <= width
+    shown = [box for box in boxes if box and box["height"] > 0]
+    assert len(shown) > 20
+    for a, b in combinations(shown, 2):
+        beside = a["x"] + a["width"] <= b["x"] + 1 or b["x"] + b["width"] <= a["x"] + 1
+        above = a["y"] + a["height"] <= b["y"] + 1 or b["y"] + b["height"] <= a["y"] + 1
+        assert beside or above, (a, b)
+
+
+def test_by_keyboard_a_chart_is_zoomed_and_saved(finished, tab):
+    with page(finished) as url:
+        tab.goto(url)
+        chart = tab.locator("#learning figure").first
+        chart.locator("canvas").wait_for()
+        whole = points(chart)
+        chart.focus()
+        tab.keyboard.press("+")
+        until(lambda: points(chart) < whole)
+        tab.keyboard.press("0")
+        until(lambda: points(chart) == whole)
+        for kind, begins in (("PNG", b"\x89PNG"), ("CSV", b"curve")):
+            with tab.expect_download() as saving:
+                chart.get_by_role("button", name=kind).click()
+            assert saving.value.path().read_bytes().startswith(begins)
+
+
+@pytest.mark.serial
+def test_a_run_is_followed_within_two_seconds_and_lost_within_five_of_its_death(
+    tab, tmp_path, small_yaml
+):
+    (tmp_path / "small.yaml").write_text(small_yaml)
+    command = ["run", "small.yaml", "source.producer.last_step=100000"]
+    with subprocess.Popen(
+        [sys.executable, "-m", "workflow.cli", *command, "--inline", "--page", "--out", "run"],
+        cwd=tmp_path,
+        env={**os.environ, "PYTHONPATH": os.getcwd()},
+        stdout=subprocess.PIPE,
+        text=True,
+    ) as run:
+        try:
+            assert run.stdout is not None
+            tab.goto(next(line for line in run.stdout if line.startswith("page: ")).split()[1])
+            tab.wait_for_selector("#learning figure[data-points]:not([data-points='0'])")
+            assert tab.inner_text("#state") == "running"
+            waited = [seconds_behind(tab, tmp_path / "run") for _ in range(5)]
+        finally:
+            run.kill()
+        run.wait()
+        died = time.monotonic()
+        until(lambda: tab.inner_text("#state") == "lost")
+        assert time.monotonic() - died < 5
+        assert str(run.pid) in tab.inner_text("#why")
+    assert sorted(waited)[2] < 2, waited
+
+
+def seconds_behind(tab, folder):
+    """How long it takes until the page has every step that is in the journal now."""
+    written = {e["step"] for e in read_journal(folder) if e["event"] == "learner/loss"}
+    began = time.monotonic()
+    until(lambda: points(tab.locator("#learning figure").first) >= len(written))
+    return time.monotonic() - began
+
+
+def points(chart):
+    return int(chart.get_attribute("data-points"))
+
+
+def until(true):
+    """The test's time limit ends a vain wait."""
+    while not true():
+        time.sleep(0.02)

@@ -1,0 +1,110 @@
+"""Readers that die while a writer is to let them in, or freeze inside, harm no simulation."""
+
+import os
+import signal
+import subprocess
+import sys
+import time
+
+import pytest
+
+from tests.integration.streams import test_sst
+from tests.integration.streams.test_sst import ROOT, arrival_of
+from tests.support import stream_kit as kit
+from workflow import streams
+from workflow.errors import NodeLost, StreamTimeout
+from workflow.streams.contact import read_contact
+from workflow.types import StreamState
+
+start = test_sst.start  # a fixture
+AT_THE_DOOR = """
+import sys
+from workflow import streams
+streams.open_reader("sst", sys.argv[1], name="late", apart=True)
+"""
+
+
+def seats(path):
+    """How many notes there are of readers at the door, and of those inside."""
+    notes = [file.read_text() for file in (path.parent / f"{path.name}.readers").iterdir()]
+    return [sum(f'"{seat}"' in note for note in notes) for seat in ("coming", "inside")]
+
+
+def go_on(writer, reader, iterations):
+    """The writer puts these, and the reader gets them."""
+    for iteration in iterations:
+        writer.next()
+        arrival = arrival_of(reader)
+        assert arrival.iteration == iteration
+        arrival.release()
+
+
+def test_a_reader_killed_while_it_waits_to_be_let_in_does_not_take_the_writer_with_it(
+    tmp_path, start
+):
+    path = tmp_path / "s"
+    writer = start("endless", "sst", path)
+    first = streams.open_reader("sst", path, name="first")
+    go_on(writer, first, [0])
+    late = subprocess.Popen([sys.executable, "-c", AT_THE_DOOR, str(path)], cwd=ROOT)
+    kit.wait_for(lambda: seats(path) == [1, 1], "reader at the door")
+    time.sleep(0.5)  # the writer knows of it by now; if not, the test is weaker, not wrong
+    late.kill()
+    late.wait()
+    go_on(writer, first, [10, 20, 30])
+    kit.wait_for(lambda: seats(path) == [0, 1], "goodbye of its receiver")
+    assert writer.process.poll() is None
+    first.close()
+
+
+def test_a_reader_that_is_not_let_in_in_time_says_so_and_leaves_the_writer_in_peace(
+    tmp_path, start
+):
+    path = tmp_path / "s"
+    writer = start("endless", "sst", path)
+    first = streams.open_reader("sst", path, name="first")
+    go_on(writer, first, [0])
+    contact, _ = read_contact(path)
+    with pytest.raises(StreamTimeout, match="lets readers in at a step"):
+        streams.open_reader("sst", path, contact=contact, name="late", deadline_s=-4.0, apart=True)
+    go_on(writer, first, [10, 20, 30])
+    assert writer.process.poll() is None
+    first.close()
+
+
+def test_a_frozen_receiver_ends_when_its_reader_leaves_and_the_simulation_goes_on(tmp_path, start):
+    path = tmp_path / "s"
+    writer = start("endless", "sst", path, "variable_based", "1", "QueueLimit=1")
+    reader = streams.open_reader("sst", path, name="a", silence_s=0.1, apart=True)
+    go_on(writer, reader, [0])
+    os.kill(reader.receiver_pid, signal.SIGSTOP)
+    kit.wait_for(
+        lambda: reader.poll() is None and reader.state() is StreamState.STALLED, "stalled state"
+    )
+    for _ in range(4):
+        writer.next()
+    reader.close()
+    assert [writer.process.stdout.readline() for _ in range(6)][-1] == "40\n"
+
+
+def test_a_dead_receiver_is_a_lost_node_and_not_a_lost_producer(tmp_path, start):
+    path = tmp_path / "s"
+    writer = start("endless", "sst", path)
+    reader = streams.open_reader("sst", path, name="a", apart=True)
+    go_on(writer, reader, [0])
+    os.kill(reader.receiver_pid, signal.SIGKILL)
+    with pytest.raises(NodeLost, match="receives its stream is gone"):
+        kit.wait_for(reader.poll, "error")
+    reader.close()
+
+
+def test_a_killed_writer_is_lost_and_not_an_end_to_a_receiver_too(tmp_path, start):
+    path = tmp_path / "s"
+    writer = start("endless", "sst", path)
+    reader = streams.open_reader("sst", path, name="a", apart=True)
+    go_on(writer, reader, [0])
+    writer.kill()
+    kit.wait_for(lambda: reader.poll() is None and reader.state() is not StreamState.RUNNING, "end")
+    assert reader.state() is StreamState.PRODUCER_LOST
+    assert reader.stats()["last_iteration"] == 0
+    reader.close()

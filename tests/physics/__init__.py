@@ -1,0 +1,1 @@
+"""Tests of the simulation against theory and other codes."""

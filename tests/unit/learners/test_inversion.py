@@ -1,0 +1,321 @@
+"""The inversion of spectra: exact way back, every term alive on every learner, the paper's size."""
+
+from __future__ import annotations
+
+import itertools
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+
+from learners.autoencoder import PointCloudVAE
+from learners.coupling import CouplingNetwork
+from learners.flows import Conditional, Joint
+from learners.inversion import SpectrumInversion
+from learners.learner import TorchLearner
+from learners.losses import mmd
+from learners.optimizers import Adam
+from workflow import plugins
+from workflow.config.loader import read_config
+from workflow.errors import ConfigError
+from workflow.types import Batch, Key
+
+CONFIGS = Path(__file__).parents[3] / "configs"
+SMALL = PointCloudVAE(encoder=(8, 16), latent=10, decoder=(8,), points=16, device="cpu")
+EVERY_TERM = {
+    "latent_mmd_weight": 0.1,
+    "reverse_mmd_weight": 0.1,
+    "cycle_weight": 0.1,
+}
+MODELS = [
+    SpectrumInversion(spectra={"spectrum": 7}, autoencoder=SMALL, flow=flow, **EVERY_TERM)
+    for flow in (Joint(hidden=16), Conditional(hidden=16, summary=5, layers=()))
+]
+
+
+@pytest.fixture(autouse=True)
+def one_thread():
+    """The tensors here are too small to share, and cores may be busy."""
+    threads = torch.get_num_threads()
+    torch.set_num_threads(1)
+    yield
+    torch.set_num_threads(threads)
+
+
+@pytest.fixture(params=MODELS, ids=lambda model: type(model.flow).__name__)
+def model(request):
+    return request.param
+
+
+def built(model, seed=0):
+    with torch.random.fork_rng(devices=[]):
+        torch.manual_seed(seed)
+        return model.build()
+
+
+def normal(*shape, seed=0):
+    return torch.randn(*shape, generator=torch.Generator().manual_seed(seed))
+
+
+def arrays(rows, seed=0):
+    return {"particles": normal(rows, 30, 6, seed=seed), "spectrum": normal(rows, 7, seed=seed + 1)}
+
+
+# ---------------------------------------------------------------- the invertible network
+
+
+@pytest.mark.parametrize("size", [2, 9, 544])
+@pytest.mark.parametrize("condition", [0, 3])
+def test_the_way_back_ends_where_it_began(size, condition):
+    torch.manual_seed(0)
+    network = CouplingNetwork(size, blocks=4, hidden=64, clamp=2.0, condition=condition)
+    given = normal(100, condition, seed=1) if condition else None
+    x = normal(100, size)
+    image, _ = network(x, given)
+    assert (image - x).abs().max() > 0.1
+    assert (network.inverse(image, given) - x).abs().max() < 1e-5
+    assert (network(network.inverse(x, given), given)[0] - x).abs().max() < 1e-5
+
+
+def test_the_volume_is_the_determinant_of_the_jacobian():
+    torch.manual_seed(0)
+    network = CouplingNetwork(5, blocks=3, hidden=16, clamp=2.0).double()
+    x = normal(1, 5).double()
+    jacobian = torch.autograd.functional.jacobian(lambda x: network(x)[0], x)[0, :, 0]
+    assert torch.isclose(network(x)[1][0], torch.linalg.slogdet(jacobian).logabsdet)
+
+
+def test_every_number_reaches_every_other():
+    torch.manual_seed(0)
+    network = CouplingNetwork(12, blocks=2, hidden=32, clamp=2.0)
+    jacobian = torch.autograd.functional.jacobian(lambda x: network(x)[0], normal(1, 12))
+    assert (jacobian[0, :, 0] != 0).all()
+
+
+def test_noise_and_spectrum_make_the_latent_they_came_from(model):
+    flow, latent, spectrum = built(model).flow, normal(50, 10), normal(50, 7, seed=1)
+    out = flow.outward(latent, spectrum)
+    assert (flow.inward(out.noise, spectrum) - latent).abs().max() < 1e-5
+    assert torch.equal(out.spectrum, flow.predict(latent))
+
+
+def test_the_posterior_is_a_density(model):
+    """Its mean over draws from elsewhere, each divided by the density there, is 1."""
+    one = SpectrumInversion(
+        spectra={"spectrum": 1},
+        autoencoder=PointCloudVAE(latent=2, device="cpu"),
+        flow=plugins.build(plugins.spec(model.flow) | {"blocks": 2, "hidden": 8}, "flow"),
+    )
+    flow, latent = built(one).flow, 4 * normal(100_000, 2)
+    with torch.no_grad():
+        out = flow.outward(latent, torch.full((len(latent), 1), 0.3))
+    density = out.volume - 0.5 * out.noise.square().sum(dim=1)
+    there = -0.5 * (latent / 4).square().sum(dim=1) - 2 * np.log(4)
+    assert (density - there).exp().mean() == pytest.approx(1, rel=0.05)
+
+
+# ---------------------------------------------------------------- terms, on more than one learner
+
+
+def offers(model, term, weights=None):
+    """Gradients of one term alone on two learners, each with a batch of its own."""
+    found = []
+    for part in range(2):
+        network = built(model)
+        terms = model.losses(
+            network, arrays(4, seed=10 * part), torch.Generator().manual_seed(part)
+        )
+        parameters = list(network.parameters())
+        slopes = torch.autograd.grad(terms[term], parameters, allow_unused=True)
+        found.append(torch.cat([s.reshape(-1) for s in slopes if s is not None]))
+    return found
+
+
+TERMS = ["distance", "kl", "spectrum", "posterior", "latent_mmd", "reverse_mmd", "cycle"]
+
+
+@pytest.mark.parametrize("term", TERMS)
+def test_every_term_has_a_gradient_on_every_learner(model, term):
+    one, other = offers(model, term)
+    for offer in (one, other, (one + other) / 2):
+        assert torch.isfinite(offer).all()
+        assert offer.norm() > 1e-6
+    assert not torch.equal(one, other)
+
+
+def test_the_mean_of_learners_mmd_is_that_of_all_rows_over_all_ways_to_deal_them():
+    """So no learner needs another's latents: value and gradient are right without, on average."""
+    x, y = normal(6, 3).requires_grad_(), 0.5 * normal(6, 3, seed=1)
+    together = mmd(x, y)
+    ways = list(itertools.combinations(range(6), 3))
+    dealt = [mmd(x[list(rows)], y[list(rows)]) for rows in ways]  # the rest is dealt, too: a way
+    apart = torch.stack(dealt).mean()
+    assert torch.isclose(apart, together, rtol=1e-5)
+    slopes = [torch.autograd.grad(value, x)[0] for value in (apart, together)]
+    assert torch.allclose(*slopes, rtol=1e-4, atol=1e-7)
+    assert slopes[0].norm() > 1e-3
+
+
+def test_mmd_tells_distributions_apart_and_not_draws_of_one():
+    x, same, wide = normal(400, 4), normal(400, 4, seed=1), 2 * normal(400, 4, seed=2)
+    assert abs(mmd(x, same)) < 0.005
+    assert mmd(x, wide) > 0.05
+    assert mmd(x[:1], wide[:1]) == 0
+
+
+def test_mmd_by_hand():
+    x, y = torch.tensor([[0.0], [1.0]]), torch.tensor([[2.0], [4.0]])
+
+    def kernel(square):
+        return sum(width / (width + square) for width in (0.05, 0.2, 0.9))
+
+    wanted = kernel(1) + kernel(4) - kernel(16) - kernel(1)  # pairs (0, 1), (2, 4), (0, 4), (1, 2)
+    assert mmd(x, y).item() == pytest.approx(wanted)
+
+
+def test_total_is_the_weighted_sum(model):
+    terms = model.losses(built(model), arrays(4), torch.Generator().manual_seed(0))
+    assert set(terms) == {"total", *TERMS}
+    weights = [1, 1e-3, 0.3, 1e-3, 0.1, 0.1, 0.1]
+    wanted = sum(w * terms[name] for w, name in zip(weights, TERMS, strict=True))
+    assert torch.isclose(terms["total"], wanted)
+
+
+def test_learners_agree_bit_for_bit(model):
+    batch = Batch(
+        step=0,
+        part=0,
+        arrays={name: array.numpy() for name, array in arrays(4).items()},
+        rows=tuple(Key("s", i, 0) for i in range(4)),
+        from_now=4,
+        seed=3,
+        digest="",
+    )
+    made = [
+        TorchLearner(name=f"learner-{i}", model=model, optimizer=Adam(lr=1e-3), seed=1)
+        for i in range(2)
+    ]
+    assert made[0].gradient(batch)[1].digest == made[1].gradient(batch)[1].digest
+
+
+# ---------------------------------------------------------------- what it is for
+
+
+def two_streams(rows, seed):
+    """Clouds that drift along +x or -x at some speed, and a spectrum that tells which and how."""
+    rng = np.random.default_rng(seed)
+    drift = rng.choice([-1, 1], rows) * rng.uniform(0.5, 1.5, rows)
+    clouds = 0.2 * rng.standard_normal((rows, 32, 2))
+    clouds[:, :, 0] += drift[:, None]
+    spectrum = np.stack([drift, drift**2, 0.3 * rng.standard_normal(rows)], axis=1)
+    both = {"particles": clouds, "spectrum": spectrum}
+    return {name: torch.tensor(a, dtype=torch.float32) for name, a in both.items()}, drift
+
+
+def trained(model, samples, *, steps):
+    """The network after so many steps on 16 new samples each, and the generator of its draws."""
+    network = built(model)
+    optimizer = torch.optim.Adam(network.parameters(), 5e-3)
+    generator = torch.Generator().manual_seed(0)
+    for step in range(steps):
+        optimizer.zero_grad()
+        model.losses(network, samples(16, seed=step)[0], generator)["total"].backward()
+        optimizer.step()
+    return network, generator
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("flow", "more", "off"),
+    [
+        (Conditional(), {}, 0.3),
+        (Joint(blur=0.2), {"cycle_weight": 0.3, "reverse_mmd_weight": 1.0}, 0.6),
+    ],
+    ids=["Conditional", "Joint"],
+)
+def test_it_learns_the_way_there_and_the_way_back(flow, more, off):
+    """Drifts have a root mean square of 1.04; a third of the spectrum is chance."""
+    model = SpectrumInversion(
+        spectra={"spectrum": 3},
+        autoencoder=PointCloudVAE(features=2, encoder=(16, 32), latent=4, points=32, device="cpu"),
+        flow=flow,
+        **more,
+    )
+    network, generator = trained(model, two_streams, steps=250)
+    unseen, drift = two_streams(64, seed=9999)
+    with torch.no_grad():
+        spectrum = model.predict(network, unseen)["spectrum"]
+        clouds = model.draw(network, unseen, clouds=5, generator=generator)
+    assert clouds.shape == (64, 5, 32, 2)
+    found = clouds[..., 0].mean(dim=2).numpy()  # (rows, draws)
+    assert np.sqrt(np.mean((found - drift[:, None]) ** 2)) < off
+    assert np.mean(np.sign(found) == np.sign(drift)[:, None]) > 0.9
+    assert (spectrum - unseen["spectrum"])[:, :2].square().mean().sqrt() < off
+
+
+@pytest.mark.slow
+def test_what_only_a_hint_tells_is_learnt_and_not_predicted():
+    """The spectrum has the square of the drift, and so no direction."""
+    model = SpectrumInversion(
+        spectra={"spectrum": 1},
+        hints={"side": 1},
+        autoencoder=PointCloudVAE(features=2, encoder=(16,), latent=2, points=16, device="cpu"),
+        flow=Conditional(summary=2, layers=()),
+        spectrum_noise=1.0,
+        spectrum_slope=1.0,
+    )
+
+    def told(rows, seed):
+        arrays, drift = two_streams(rows, seed)
+        side = torch.tensor(np.sign(drift), dtype=torch.float32)[:, None]
+        return {**arrays, "spectrum": arrays["spectrum"][:, 1:2], "side": side}, drift
+
+    network, generator = trained(model, told, steps=200)
+    unseen, drift = told(64, seed=9999)
+    with torch.no_grad():
+        clouds = model.draw(network, unseen, clouds=5, generator=generator)
+        assert set(model.predict(network, unseen)) == {"spectrum"}
+    found = clouds[..., 0].mean(dim=2).numpy()
+    assert np.mean(np.sign(found) == np.sign(drift)[:, None]) > 0.9
+
+
+# ---------------------------------------------------------------- sizes
+
+
+def test_the_papers_size_is_the_papers():
+    """3,699,520 as published, less 4,354 constants that its framework counts as parameters."""
+    model = plugins.build(read_config(CONFIGS / "paper-size.yaml").learners.model, "model")
+    network = model.build()
+    assert sum(p.numel() for p in network.parameters()) == 3_695_166
+    constants = sum(b.numel() for b in network.buffers())
+    assert constants == 2 * 4 * 544  # the permutations and their inverses
+    assert sum(p.numel() for p in network.cloud.parameters()) == 2_017_598
+
+
+def test_spectra_are_joined_and_parted_by_name():
+    model = SpectrumInversion(spectra={"there": 3, "back": 4}, autoencoder=SMALL)
+    given = arrays(2) | {"there": normal(2, 3), "back": normal(2, 4)}
+    predicted = model.predict(built(model), given)
+    assert {name: tuple(s.shape) for name, s in predicted.items()} == {
+        "there": (2, 3),
+        "back": (2, 4),
+    }
+    assert model.needs() == {"particles": (None, 6), "there": (3,), "back": (4,)}
+
+
+def test_what_cannot_be_is_refused():
+    with pytest.raises(ConfigError, match="at least 64 numbers"):
+        SpectrumInversion(flow=Joint()).build()
+    with pytest.raises(ConfigError, match="hints"):
+        SpectrumInversion(spectra={"s": 3}, hints={"edge": 2}, flow=Joint()).build()
+    with pytest.raises(ConfigError, match="hints"):
+        SpectrumInversion(spectra={"s": 3}, hints={"s": 3})
+    with pytest.raises(ConfigError, match="spectrum_slope"):
+        SpectrumInversion(spectrum_slope=-1.0)
+    with pytest.raises(ConfigError, match="cycle_weight"):
+        SpectrumInversion(cycle_weight=-1.0)
+    with pytest.raises(ConfigError, match="spectra"):
+        SpectrumInversion(spectra={})
+    with pytest.raises(ConfigError, match="clamp"):
+        Conditional(clamp=0.0)

@@ -1,0 +1,106 @@
+"""Module paths and names of earlier releases resolve to the current objects."""
+
+import json
+import pickle
+import subprocess
+import sys
+from importlib import import_module
+from pathlib import Path
+from pkgutil import resolve_name
+from types import SimpleNamespace
+
+import pytest
+
+from tests.support.runs import small_config
+from workflow import _compat, plugins
+from workflow.driver import resume
+from workflow.driver.plan import plan
+from workflow.errors import ConfigError
+from workflow.training.validation import Validator
+
+ROOT = Path(__file__).parents[2]
+
+
+def python(*arguments):
+    done = subprocess.run([sys.executable, *arguments], cwd=ROOT, capture_output=True, text=True)
+    assert done.returncode == 0, done.stderr
+    return done.stdout
+
+
+def test_module_aliases_point_to_files_and_hide_none():
+    for old in _compat.MODULES:
+        assert (ROOT / f"{_compat.canonical(old).replace('.', '/')}.py").is_file(), old
+        assert not (ROOT / f"{old.replace('.', '/')}.py").exists(), old
+
+
+def test_every_old_name_is_the_current_object():
+    # In a subprocess, because openPMD-api brings its own copy of the ADIOS2 library.
+    python(
+        "-c",
+        "from pkgutil import resolve_name\n"
+        "from workflow._compat import NAMES, canonical\n"
+        "for old in NAMES: assert resolve_name(old) is resolve_name(canonical(old)), old",
+    )
+
+
+def test_old_and_new_paths_share_one_module():
+    module = import_module("workflow.exam")
+    assert module is import_module("workflow.training.validation")
+    assert module.__spec__.name == "workflow.training.validation"
+    assert not hasattr(module, "Missing")
+
+
+@pytest.mark.parametrize("module", ["workflow.exam", "workflow.training.validation"])
+def test_old_names_work_in_configs_and_pickles(module):
+    assert plugins.load(f"{module}:Exam", "test") is Validator
+    assert pickle.loads(f"c{module}\nExam\n.".encode()) is Validator
+
+
+@pytest.mark.parametrize(
+    "code",
+    [
+        "import workflow; workflow.journal.read_journal",
+        "import workflow.graph; workflow.graph.InlineHost",
+        "from producers import layout",
+        "from learners.liars import Liar",
+        "from workflow.streams import Pressure, goodbye",
+        "from workflow.training import Training",
+        "from workflow.finish import ANSWER_S",
+        "from workflow.cli import main",
+        "import sys; from workflow.config import template; assert 'yaml' not in sys.modules",
+    ],
+)
+def test_imports_in_a_fresh_interpreter(code):
+    python("-c", code)
+
+
+@pytest.mark.parametrize("module", ["workflow.cli", "workflow.produce", "benchmarks.triad"])
+def test_old_modules_run_as_scripts(module):
+    assert "usage:" in python("-m", module, "--help")
+
+
+def test_a_package_that_replaced_a_module_suggests_its_names():
+    assert resolve_name("workflow.config:Config") is resolve_name("workflow.config.loader:Config")
+    with pytest.raises(ConfigError, match="Did you mean 'read_config'"):
+        plugins.load("workflow.config:read_confg", "test")
+
+
+def test_only_known_use_paths_are_canonicalised():
+    old, new = "learners.choices:ByLoss", "learners.replay_policies:ByLoss"
+    given = {"use": "mine:Exam", "label": old, "inner": [{"use": old}]}
+    assert _compat.canonical_specs(given) == {**given, "inner": [{"use": new}]}
+
+
+@pytest.mark.parametrize(
+    ("saved_as", "resumed_as"), [("choices", "replay_policies"), ("replay_policies", "choices")]
+)
+def test_resume_accepts_either_spelling(tmp_path, saved_as, resumed_as):
+    def planned(use):
+        return plan(small_config(tmp_path, f"replay.keep={{use: 'learners.{use}'}}"))
+
+    settings = json.loads(json.dumps(resume.fixed_settings(planned(f"{saved_as}:Uniform"))))
+    settings["replay"]["keep"] = {"use": f"learners.{saved_as}:Uniform"}
+    saved = SimpleNamespace(facts={"step": 1, "kept": settings}, path=tmp_path, home=tmp_path)
+    resume.check_compatible(planned(f"{resumed_as}:Uniform"), saved)
+    with pytest.raises(ConfigError, match=r"replay\.keep\.use"):
+        resume.check_compatible(planned(f"{resumed_as}:Everyone"), saved)
