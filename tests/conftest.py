@@ -42,7 +42,7 @@ def ray_session() -> Iterator[None]:
     """Ray, started once; runs join it."""
     import ray
 
-    from workflow.runtime.ray_executor import start_ray
+    from workflow.runtime.ray_start import start_ray
 
     start_ray(None, 256)
     yield

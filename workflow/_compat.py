@@ -375,6 +375,7 @@ MODULES: dict[str, str] = {
 # "module:Old" -> "New", or "other.module:New" if the name also moved. Any spelling of a module
 # path works; the alias is served under all of them.
 NAMES: dict[str, str] = {
+    "workflow.cluster:start_ray": "workflow.runtime.ray_start:start_ray",
     "learners.autoencoder:drawn": "sample_latent",
     "learners.autoencoder:placed": "resolve_device",
     "learners.collusion:Away": "AttackDirection",

@@ -24,7 +24,7 @@ from workflow.config.loader import read_config
 from workflow.driver.folder import describe_run, make_run_folder
 from workflow.driver.plan import plan
 from workflow.driver.run import Run
-from workflow.runtime.ray_executor import start_ray
+from workflow.runtime.ray_start import start_ray
 from workflow.state.journal import read_journal
 
 READERS = 3

@@ -20,14 +20,13 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-import yaml
 from rich.console import Console
 from rich.markup import escape
 from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn, TimeRemainingColumn
 from rich.table import Table
 
 from workflow import plugins, streams
-from workflow.config.loader import Config
+from workflow.config.loader import Config, dump_config
 from workflow.errors import BillowError, ConfigError
 from workflow.protocols import Producer, StreamWriter
 from workflow.streams.split import SplitWriter, is_not_radiation, is_radiation
@@ -118,8 +117,8 @@ def simulate(config: Config, where: OutputPaths, *, plain: bool) -> bool:
     )
     where.energies.parent.mkdir(parents=True, exist_ok=True)
     if where.series is None:
-        resolved = yaml.safe_dump(config.model_dump(mode="json"), sort_keys=False)
-        (where.energies.parent / "config.yaml").write_text(resolved)
+        resolved = dump_config(config)
+        (where.energies.parent / "config.yaml").write_text(resolved, encoding="utf-8")
     screen = SimulationDisplay(config.name, getattr(producer, "outputs", None), plain=plain)
     began = time.monotonic()
     try:

@@ -19,6 +19,8 @@ from workflow.state.ledger import Ledger
 
 log = logging.getLogger(__name__)
 
+STARTUP_S = 120.0  # this much of an actor's start-up does not count against a call's timeout
+
 Take = Callable[[Any], None]
 Fail = Callable[[BillowError], None]
 
@@ -86,6 +88,9 @@ class Dispatcher:
     def _take_down_the_frozen(self) -> None:
         now = time.monotonic()
         for call, (due, within_s) in list(self._due.items()):
+            if call in self._due and call.node.host is None and now - call.made_at < STARTUP_S:
+                self._due[call] = now + within_s, within_s  # the actor is still starting
+                continue
             if now <= due or call not in self._due:
                 continue
             del self._due[call]

@@ -14,19 +14,20 @@ import signal
 import socket
 import time
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import ray
 import ray.exceptions
 from ray.util.metrics import Counter
 
-from workflow.config.loader import Config
 from workflow.errors import ClusterLost, ConfigError, NodeLost, PayloadLost
 from workflow.runtime import ray_start
 from workflow.runtime.executor import ActorFuture, ActorHandle, flatten, process_info, unflatten
 from workflow.runtime.head_monitor import HeadMonitor
-from workflow.runtime.ray_start import start_ray as start_ray
-from workflow.state.journal import Journal
+
+if TYPE_CHECKING:  # every actor imports this module, and most need neither
+    from workflow.config.loader import Config
+    from workflow.state.journal import Journal
 
 log = logging.getLogger(__name__)
 

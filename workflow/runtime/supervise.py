@@ -6,11 +6,13 @@ Each epoch has a new process and a new path, so that nobody ever finds the one b
 from __future__ import annotations
 
 import contextlib
+import os
 import signal
 import subprocess
 from collections.abc import Sequence
 from pathlib import Path
 
+from workflow.streams.ipc.parent_death import PARENT_PID
 from workflow.utils.processes import PYTHON, python_environment
 
 STOP_S = 10.0  # a process that was asked to stop and is not gone by then is killed
@@ -44,7 +46,7 @@ class _EpochProcess:
                 stdout=log,
                 stderr=subprocess.STDOUT,
                 start_new_session=True,  # Ctrl-C is for the run, which then stops it in order
-                env=python_environment(),
+                env=python_environment() | {PARENT_PID: str(os.getpid())},
             )
 
     def exit_code(self) -> int | None:

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import json
 import logging
+import os
 import socket
 import subprocess
 import threading
@@ -22,6 +23,7 @@ from typing import Any
 from workflow.errors import DataError, StreamBroken, StreamError, StreamTimeout
 from workflow.streams.backpressure import BROKE, Backlog, BacklogEntry, Backpressure, Destination
 from workflow.streams.ipc import shared_memory
+from workflow.streams.ipc.parent_death import PARENT_PID
 from workflow.streams.ipc.shared_memory import SharedMemoryBuffer
 from workflow.streams.openpmd.layout import build_layout
 from workflow.streams.openpmd.schema import Encoding
@@ -376,6 +378,6 @@ def _start_writer_process() -> tuple[socket.socket, subprocess.Popen[bytes]]:
             [*PYTHON, "-m", "workflow.streams.writer_main", str(there.fileno())],
             stdin=subprocess.DEVNULL,
             pass_fds=[there.fileno()],
-            env=python_environment(),
+            env=python_environment() | {PARENT_PID: str(os.getpid())},
         )
     return here, process
