@@ -1,14 +1,12 @@
-"""Keeper: takes the checkpoints of a run while it goes on.
+"""Take checkpoints while a run continues.
 
-A checkpoint is one cut through the run, between two training steps:
+A checkpoint is a consistent snapshot between two training steps. The driver copies its counters,
+ledger, stream position and validation samples at once, and requests the state of the replay shards,
+the reducers and one learner. Actors execute calls in order, so their states refer to the same
+moment although the run continues. A background thread writes the files.
 
-    driver   counts, ledger, position in the stream, held-out samples: copied at once
-    nodes    shards, reducer and a learner are asked for their state; they carry out calls in order,
-             so it is that of the same moment, though the run goes on meanwhile
-    disk     written by a thread
-
-When a checkpoint is due, nothing new is asked of the shards until they have answered all that they
-were asked: some ms, in which the simulation and its readers go on.
+When a checkpoint is due, the shards receive no new calls until their pending ones complete. This
+takes a few milliseconds and pauses neither the simulation nor its readers.
 """
 
 from __future__ import annotations
@@ -32,29 +30,29 @@ from workflow.types import Array, Batch
 
 log = logging.getLogger(__name__)
 
-ANSWER_S = 60.0  # for the nodes' states, at the end of a run
+ANSWER_S = 60.0  # timeout for the actors' states at the end of a run
 
 
 @dataclass(eq=False, kw_only=True)
 class RunSnapshot:
-    """All of a run at one moment; payloads are on their way."""
+    """The state of a run at one moment. Its object references may still be pending."""
 
     step: int
-    weights: Any  # payload: of a learner
-    nodes: Mapping[str, Any]  # payloads: the states of shards and reducers
-    batches: Mapping[str, Any]  # payloads: made ahead, by "step/part"
+    weights: Any  # reference to a learner's state
+    nodes: Mapping[str, Any]  # references to the states of shards and reducers
+    batches: Mapping[str, Any]  # references to prefetched batches, by "step/micro-batch"
     moments: Mapping[str, Array]
     ledger: Mapping[str, Array]
     held_out: Mapping[str, Array]
     plain: Mapping[str, Any]
-    wait_s: float = 0.0  # for which nothing new was begun
-    source: str = ""  # the learner
-    digest: str = ""  # of the weights that most learners had; "" if none told it
+    wait_s: float = 0.0  # how long training paused
+    source: str = ""  # the learner that supplies the weights
+    digest: str = ""  # of the majority's weights; "" if no learner reported one
     waiting: set[ActorFuture | str] = field(default_factory=set)
 
 
 class Checkpointer:
-    """Looks after the checkpoints of one run."""
+    """Schedules and writes the checkpoints of one run."""
 
     def __init__(self, run: RunContext) -> None:
         self._run = run
@@ -62,19 +60,19 @@ class Checkpointer:
         self._taken = run.training.steps // self._every
         self._ledger = LedgerTable()
         self._due_at: float | None = None  # time.monotonic()
-        self._cut: RunSnapshot | None = None  # its nodes have yet to answer
+        self._snapshot: RunSnapshot | None = None  # snapshot that is waiting for actor states
         self._thread = ThreadPoolExecutor(max_workers=1)
         self._writing: Future[None] | None = None
-        self._refused = False  # the last one
+        self._refused = False  # the last checkpoint was rejected
         self.error = ""  # why the last checkpoint was not written
 
     def due(self) -> bool:
-        """Whether nothing new may be begun: a checkpoint is due, and the last one is written."""
-        busy = self._cut is not None or self._writing is not None
+        """Return whether a checkpoint is due and none is in progress; new work must then wait."""
+        busy = self._snapshot is not None or self._writing is not None
         return not busy and self._run.training.steps // self._every > self._taken
 
     def turn(self) -> None:
-        """Take a checkpoint that is due, once no step is under way and all shards have answered."""
+        """Take a due checkpoint once no training step or shard call is pending."""
         run = self._run
         if self._writing is not None and self._writing.done():
             self.wait()
@@ -85,11 +83,11 @@ class Checkpointer:
             self._take()
 
     def finish(self) -> None:
-        """The last checkpoint, of a run that has stopped."""
-        self._until_answered()  # the one before
+        """Write the final checkpoint of a stopped run. On failure, `error` holds the reason."""
+        self._until_answered()  # finish the previous checkpoint
         self.wait()
         self.error = "no learner or replay shard delivered its state"
-        for _ in range(3):  # again, if a learner's weights are wrong, or a node died unnoticed
+        for _ in range(3):  # retry if a learner's weights are wrong or an actor died unnoticed
             if not self._run.team.able():
                 break
             self._refused = False
@@ -101,21 +99,21 @@ class Checkpointer:
         self.close()
 
     def wait(self) -> None:
-        """Until nothing is being written."""
+        """Block until the current write has finished."""
         if self._writing is not None:
             self._writing.result()
             self._writing = None
 
     def close(self) -> None:
-        """Wait for what is being written; nothing more is."""
+        """Finish the current write and stop the writer thread."""
         self.wait()
         self._thread.shutdown()
 
-    # ------------------------------------------------------------ inside
+    # ------------------------------------------------------------ internals
 
     def _until_answered(self) -> None:
         until = time.monotonic() + ANSWER_S
-        while self._cut is not None and time.monotonic() < until:
+        while self._snapshot is not None and time.monotonic() < until:
             self._run.inbox.turn(0.2)
 
     def _take(self) -> None:
@@ -129,7 +127,7 @@ class Checkpointer:
         }
         shares = run.training.reducers.shares()
         told = (RefList(shares),) if shares else ()
-        cut = self._cut = RunSnapshot(
+        snapshot = self._snapshot = RunSnapshot(
             step=run.training.steps,
             weights=run.host.call(source.node, "state", *told).receipt,
             nodes=shards | run.training.reducers.state(),
@@ -150,58 +148,62 @@ class Checkpointer:
                 "journal": run.journal.size(),
             },
         )
-        cut.wait_s, self._due_at = time.monotonic() - (self._due_at or now), None
-        cut.source = source.name
-        cut.waiting.add("digest")
-        run.team.agreed(partial(self._answered, cut, "digest"))
-        self._expect(cut, run.host.about(source.node))
+        snapshot.wait_s, self._due_at = time.monotonic() - (self._due_at or now), None
+        snapshot.source = source.name
+        snapshot.waiting.add("digest")
+        run.team.agreed(partial(self._answered, snapshot, "digest"))
+        self._expect(snapshot, run.host.about(source.node))
         for node in [*run.feed.shards, *run.training.reducers.nodes]:
-            self._expect(cut, run.host.about(node))  # answered once its state is there
+            self._expect(snapshot, run.host.about(node))  # completes after its state call
 
-    def _expect(self, cut: RunSnapshot, call: ActorFuture) -> None:
-        cut.waiting.add(call)
+    def _expect(self, snapshot: RunSnapshot, call: ActorFuture) -> None:
+        snapshot.waiting.add(call)
         self._run.inbox.expect(
-            call, partial(self._answered, cut, call), partial(self._failed, cut, call.node)
+            call,
+            partial(self._answered, snapshot, call),
+            partial(self._failed, snapshot, call.node),
         )
 
-    def _answered(self, cut: RunSnapshot, call: ActorFuture | str, answer: Any) -> None:
-        cut.waiting.discard(call)
-        cut.digest = answer if call == "digest" else cut.digest
-        if cut is not self._cut or cut.waiting:
+    def _answered(self, snapshot: RunSnapshot, call: ActorFuture | str, answer: Any) -> None:
+        snapshot.waiting.discard(call)
+        snapshot.digest = answer if call == "digest" else snapshot.digest
+        if snapshot is not self._snapshot or snapshot.waiting:
             return
-        self._cut = None
-        self._writing = self._thread.submit(self._write, cut)
+        self._snapshot = None
+        self._writing = self._thread.submit(self._write, snapshot)
 
-    def _failed(self, cut: RunSnapshot, node: ActorHandle, error: BillowError) -> None:
-        """A node died meanwhile: this checkpoint is given up, and the next one due at once."""
+    def _failed(self, snapshot: RunSnapshot, node: ActorHandle, error: BillowError) -> None:
+        """Abandon a checkpoint after an actor failed, and make the next one due at once."""
         run = self._run
-        if cut is self._cut:
-            self._cut, self._taken, self._refused = None, self._taken - 1, True
-            run.journal.write("checkpoint/refused", step=cut.step, why=str(error))
+        if snapshot is self._snapshot:
+            self._snapshot, self._taken, self._refused = None, self._taken - 1, True
+            run.journal.write("checkpoint/refused", step=snapshot.step, why=str(error))
         run.team.lose(node, error)
         run.training.reducers.lose(node, error)
         if node in run.feed.shards:
             run.feed.lose(run.feed.shards.index(node), node, error)
 
-    def _write(self, cut: RunSnapshot) -> None:
-        """In the thread."""
+    def _write(self, snapshot: RunSnapshot) -> None:
+        """Fetch, verify and write a snapshot. Runs in the writer thread."""
         run, began = self._run, time.monotonic()
         self._refused = True
         try:
-            state = run.host.fetch(cut.weights)
+            state = run.host.fetch(snapshot.weights)
             digest = digest_of_weights(state)
-            if digest != (cut.digest or digest):
-                run.team.doubt(cut.source)
-                raise CheckpointError(f"{cut.source} gave weights that most learners do not have")
-            run.team.keep(cut.step, run.host.keep(state))
+            if digest != (snapshot.digest or digest):
+                run.team.doubt(snapshot.source)
+                raise CheckpointError(
+                    f"The weights of {snapshot.source} differ from those of most learners."
+                )
+            run.team.keep(snapshot.step, run.host.keep(state))
             path = write_checkpoint(
                 run.folder / "checkpoints",
-                step=cut.step,
+                step=snapshot.step,
                 state=state,
-                moments=cut.moments,
+                moments=snapshot.moments,
                 facts=summary.checkpoint_metadata(run.plan, digest),
                 keep=run.config.learners.keep_checkpoints,
-                rest=self._rest(cut),
+                rest=self._rest(snapshot),
             )
         except BillowError as e:
             run.journal.write("checkpoint/refused", why=str(e))
@@ -212,28 +214,28 @@ class Checkpointer:
         run.journal.write(
             "checkpoint/written",
             value=path.name,
-            step=cut.step,
-            wait_s=cut.wait_s,
+            step=snapshot.step,
+            wait_s=snapshot.wait_s,
             busy_s=time.monotonic() - began,
         )
 
-    def _rest(self, cut: RunSnapshot) -> ResumeState:
+    def _rest(self, snapshot: RunSnapshot) -> ResumeState:
         fetch = self._run.host.fetch
         parts = {
-            **{name: fetch(state) for name, state in cut.nodes.items()},
+            **{name: fetch(state) for name, state in snapshot.nodes.items()},
             **{
                 f"batches/{name}": batch_to_arrays(fetch(batch))
-                for name, batch in cut.batches.items()
+                for name, batch in snapshot.batches.items()
             },
-            "held_out": cut.held_out,
-            "ledger": cut.ledger,
+            "held_out": snapshot.held_out,
+            "ledger": snapshot.ledger,
         }
         arrays = {f"{part}/{name}": a for part, held in parts.items() for name, a in held.items()}
-        return ResumeState(arrays=arrays, plain=cut.plain)
+        return ResumeState(arrays=arrays, plain=snapshot.plain)
 
 
 def batch_to_arrays(batch: Batch) -> dict[str, Array]:
-    """A batch as arrays; workflow/driver/resume.py has the way back."""
+    """Serialise a batch. The inverse is `workflow.driver.resume.batch_from_arrays`."""
     names = ("step", "part", "rows", "from_now", "seed")
     about = {name: getattr(batch, name) for name in names}
     return {**{f"data/{name}": a for name, a in batch.arrays.items()}, "of": encode_json(about)}

@@ -15,7 +15,7 @@ from workflow.ingest import chain as chains
 from workflow.streams.backpressure import IN_AN_ARCHIVE, queue_limit
 
 MIB = 2**20
-AT_A_READER = 2  # iterations: one that is read, one on its way
+AT_A_READER = 2  # iterations: one being read, one in transit
 IN_A_PUMP = 2  # iterations: QueueLimit 1, plus the one that is being put
 
 
@@ -58,7 +58,7 @@ def _writer(plan: Plan, size: int | None) -> list[EstimateRow]:
     """Estimate the writer's memory. A queue of n iterations holds up to n + 1."""
     stream = plan.config.source.stream
     if plan.producer is None and stream.engine != "sst":
-        return []  # a file is there already
+        return []  # the file already exists
     if plan.producer is None:
         what = "the external writer controls the queue"
         return [EstimateRow(where="external producer", what=what, size=None)]

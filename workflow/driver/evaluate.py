@@ -1,9 +1,9 @@
-"""`billow evaluate`: what a run has learnt, on data that it has not seen.
+"""`billow evaluate`: evaluate a trained model on unseen data.
 
     data ──the run's own transforms──▶ samples ──▶ model and baselines ──▶ tables, pictures
 
-Runs in the process of the command. The judging is done by learners/evaluation, found by its dotted
-path, as a config's plug-ins are.
+Everything runs in the calling process. The metrics come from `learners.evaluation`, which is loaded
+by dotted path like a plug-in.
 """
 
 from __future__ import annotations
@@ -48,13 +48,13 @@ class TrainedRun:
 
 
 def find_trained_run(path: Path) -> TrainedRun:
-    """The newest whole checkpoint of a run folder, or the checkpoint that the path is."""
+    """Load the given checkpoint, or the newest complete one of a run folder, with its config."""
     checkpoint = read_newest_valid(path, lambda found: (found, read_checkpoint(found)))[0]
     config = checkpoint.resolve().parents[1] / "config.yaml"
     if not config.is_file():
         raise ConfigError(
-            f"{checkpoint}: wanted the run's config.yaml two folders above, got none. "
-            "Leave checkpoints in their run folder, or copy config.yaml with them."
+            f"{checkpoint}: the run's config.yaml is missing two folders above. Leave checkpoints "
+            "in their run folder, or copy config.yaml with them."
         )
     return TrainedRun(checkpoint=checkpoint, config=read_config(config))
 
@@ -63,26 +63,26 @@ def find_trained_run(path: Path) -> TrainedRun:
 
 
 def find_recordings(path: Path) -> list[list[Path]]:
-    """A series, or what a run kept: an archive per epoch, and those of its partners with it."""
+    """Return the series at a path, as [main stream, *secondary streams] per restart generation."""
     if not (path / "journal").is_dir():
         if not series_exists(path, detect_engine(path)):
             raise ConfigError(
-                f"{path}: there is no such recording. Give an archive of `billow record`, an "
-                "openPMD series, or the folder of a run that kept its stream."
+                f"{path}: there is no such recording. Pass an archive from `billow record`, an "
+                "openPMD series, or the folder of a run that recorded its stream."
             )
         return [[path]]
     there = sorted((path / "recording").glob("*.zarr"))
     kept = [file for file in there if re.fullmatch(r"epoch-\d+", file.stem)]
     if not kept:
         raise ConfigError(
-            f"{path}: wanted a run that kept its stream, got none of it. Run it with "
-            "source.record=true, or have `billow simulate CONFIG --out new.bp5 seed=...` write one."
+            f"{path}: this run did not record its stream. Run it with source.record=true, or "
+            "generate data with `billow simulate CONFIG --out new.bp5 seed=...`."
         )
     return [[one, *sorted(one.parent.glob(f"{one.stem}-*.zarr"))] for one in kept]
 
 
 def read_frames(paths: Sequence[Path], chain: Sequence[Transform]) -> Iterator[Frame | Dropped]:
-    """Boxes of the first series, with what further ones (radiation, say) have of them then."""
+    """Yield the frames of the first series, joined by iteration with the other series."""
     readers = [streams.open_reader(detect_engine(p), p, name=p.stem, follow=False) for p in paths]
     try:
         beside: dict[int, tuple[int, list[Frame | Dropped]]] = {}
@@ -98,7 +98,7 @@ def read_frames(paths: Sequence[Path], chain: Sequence[Transform]) -> Iterator[F
 
 
 def _next(reader: Any, chain: Sequence[Transform]) -> tuple[int, list[Frame | Dropped]] | None:
-    """The next iteration and what the chain needs of it; None at the end."""
+    """Read the records that the chain needs from the next iteration; return None at the end."""
     while (arrival := reader.poll()) is None:
         if reader.state() in OVER:
             return None
@@ -114,10 +114,10 @@ def _next(reader: Any, chain: Sequence[Transform]) -> tuple[int, list[Frame | Dr
 def make_samples(
     paths: Sequence[Path], trained: TrainedRun, screen: Progress, *, seeds: Sequence[int]
 ) -> list[list[Sample]]:
-    """All boxes as samples, once for each seed of the transforms' draws."""
+    """Transform every box into a sample, and return one list of samples per seed."""
     found: list[list[Sample]] = [[] for _ in seeds]
     chain, dropped = trained.chain, []
-    each = [trained.chain for _ in seeds]  # a stage may remember what it has seen
+    each = [trained.chain for _ in seeds]  # transforms may be stateful
     series = find_recordings(paths[0])
     for one in series:
         for frame in read_frames([*one, *paths[1:]], chain):
@@ -126,16 +126,16 @@ def make_samples(
                 into.append(made) if isinstance(made, Sample) else dropped.append(made)
             screen.turn(lambda: f"reading {paths[0]}: {len(found[0])} boxes")
     if not found[0]:
-        why = f" The first: {dropped[0].reason} ({dropped[0].by})." if dropped else ""
+        why = f" First drop reason: {dropped[0].reason} ({dropped[0].by})." if dropped else ""
         offers = streams.describe(series[0][0], detect_engine(series[0][0])).offers
         raise DataError(
-            f"{paths[0]}: wanted {', '.join(chains.required_records(chain))} for the run's "
-            "transforms, got "
-            f"{', '.join(offers)}: no box makes a sample.{why} If the records are in several "
-            "series, name them one after the other."
+            f"{paths[0]}: no box produced a sample. The run's transforms need "
+            f"{', '.join(chains.required_records(chain))}; the series contains "
+            f"{', '.join(offers)}.{why} If the records are spread over several series, list them "
+            "all."
         )
     if dropped:
-        screen.say(f"{len(dropped) // len(seeds)} boxes set aside; the first: {dropped[0].reason}")
+        screen.say(f"{len(dropped) // len(seeds)} boxes dropped; first reason: {dropped[0].reason}")
     return found
 
 
@@ -152,9 +152,24 @@ def evaluate(
     plot: bool,
     plain: bool,
 ) -> None:
-    """Judge a checkpoint on data, print and write tables."""
+    """Evaluate a checkpoint, then print and save the result tables.
+
+    Args:
+        source: A run folder or one of its checkpoints.
+        data: The test series or a recorded run, followed by any secondary streams.
+        trained_on: Training data for the baselines. If empty, the run's recording is used.
+        out: A new output folder. The default is evaluation-<time> in the run folder.
+        draws: Number of draws from the model per sample.
+        plot: Also save figures, which requires matplotlib.
+        plain: Print progress as plain lines.
+
+    Raises:
+        CheckpointError: There is no complete checkpoint.
+        ConfigError: An option or path is invalid.
+        DataError: No box produces a sample.
+    """
     if draws < 1:
-        raise ConfigError(f"--draws: wanted 1 or more, got {draws}.")
+        raise ConfigError(f"--draws must be at least 1, got {draws}.")
     if plot and importlib.util.find_spec("matplotlib") is None:
         raise ConfigError(f"--plot: matplotlib is not installed. Run: {install_command('plot')}")
     trained = find_trained_run(source)
@@ -171,7 +186,7 @@ def evaluate(
         if trained_on:
             training = make_samples(trained_on, trained, screen, seeds=[config.seed])[0]
         normaliser = config.transforms.normaliser
-        judgement = plugins.load(JUDGEMENT, "evaluate")(
+        evaluation = plugins.load(JUDGEMENT, "evaluate")(
             samples,
             model=plugins.build(config.learners.model, "learners.model"),
             state=state,
@@ -182,15 +197,15 @@ def evaluate(
             again=again,
             training=training,
         )
-        judgement.go(lambda done: screen.turn(lambda: f"{done} of {len(samples)} boxes judged"))
-    screen.say(judgement.text())
+        evaluation.go(lambda done: screen.turn(lambda: f"{done} of {len(samples)} boxes evaluated"))
+    screen.say(evaluation.text())
     folder.mkdir(parents=True)
-    judgement.write(folder)
+    evaluation.write(folder)
     if not training:
         screen.say(
-            "No baselines: the run did not keep what it learnt from. Give it by --trained-on, or "
-            "run with source.record=true."
+            "No baselines: the run did not record its training data. Pass it with --trained-on, "
+            "or run with source.record=true."
         )
     if plot:
-        judgement.draw(folder, config.name)
+        evaluation.draw(folder, config.name)
     screen.say(f"written: {', '.join(str(file) for file in sorted(folder.iterdir()))}")

@@ -1,8 +1,7 @@
-"""How each kind of node is made, from the plan: its class and its arguments.
+"""Create the actors and the gradient aggregator of a run from its plan.
 
-A name ends in an index.
-
-Which reducers a run has, by its config.
+Actor names end in their index, as in "learner-2". Secondary stream readers are named after their
+stream.
 """
 
 from __future__ import annotations
@@ -29,20 +28,20 @@ from workflow.runtime.executor import ActorFuture, ActorHandle, Executor
 from workflow.training.learner_group import LearnerGroup
 from workflow.training.sharded_optimizer import ShardedOptimizer
 
-SURVEY = "producers.survey:PlasmaSurvey"  # looked up by name, as a config's plug-ins are
+SURVEY = "producers.survey:PlasmaSurvey"  # loaded by name, like a plug-in
 CHECKED = "learners.reducers.replica:ReplicaReducer"
 STEPPING = "learners.reducers.optimizer_shard:OptimizerShardReducer"
 
 
 class ActorFactory:
-    """Starts the nodes of one run on its host."""
+    """Starts the actors of one run on its executor."""
 
     def __init__(
         self, host: Executor, plan: Plan, make_reader: MakeReader, folder: Path | None = None
     ) -> None:
         self._host, self._plan, self._config = host, plan, plan.config
         self._make_reader = make_reader
-        self._folder = folder  # of the run
+        self._folder = folder  # the run folder
 
     def transform(self, name: str) -> tuple[ActorHandle, ActorFuture]:
         arguments = {
@@ -57,11 +56,11 @@ class ActorFactory:
             species = [
                 r.split("/")[0] for r in chains.required_records(self._plan.chain) if "/" in r
             ]
-            arguments["survey"] = plugins.load(SURVEY, "transforms.look_at_plasma")(species)
+            arguments["survey"] = plugins.load(SURVEY, "transforms.plasma_preview")(species)
         return self._host.start(name, "transform", TransformActor, arguments)
 
     def partners(self) -> list[SecondaryStream]:
-        """The partners of the source; their readers are started by who drives them."""
+        """Describe the secondary streams. `StreamJoin` starts their readers."""
         found = []
         for name, wanted in self._config.source.partners.items():
             way, make_reader = secondary_reader(self._config.source, name)
@@ -120,16 +119,16 @@ class ActorFactory:
         return self._host.start(name, "reducer", kind, arguments)
 
     def _reducer(self, name: str) -> tuple[Callable[..., Any], dict[str, Any]]:
-        """Its class and arguments."""
+        """Return a reducer's class and constructor arguments."""
         plan, wanted = self._plan, self._config.reducer
         arguments = {"rule": plan.rule, "quorum": wanted.wanted(self._config.offers)}
         if wanted.count > 1:
             sums = getattr(plan.rule, "of_sums", False)
             arguments = {"rule": None if sums else plan.rule, "compression": plan.compression}
         if wanted.copies > 1:
-            liar = plan.reducer_attacks.get(_index(name))
-            arguments |= {"use": plan.reducer, "attack": liar}
-            return plugins.load(CHECKED, "reducer.copies"), arguments
+            attack = plan.reducer_attacks.get(_index(name))
+            arguments |= {"use": plan.reducer, "attack": attack}
+            return plugins.load(CHECKED, "reducer.replicas"), arguments
         return plan.reducer, arguments
 
 
@@ -143,7 +142,7 @@ def make_aggregator(
     start: Callable[[str], tuple[ActorHandle, ActorFuture]],
     team: LearnerGroup,
 ) -> Aggregator:
-    """One, several that share the work or check each other; and who takes the optimizer's step."""
+    """Build a single, sharded or replicated aggregator, with a sharded optimizer if configured."""
     wanted = plan.config.reducer
     reducers: Aggregator
     if wanted.count == 1 and wanted.copies > 1:

@@ -341,8 +341,7 @@ def _choice(config: Config, key: str) -> Any:
     if not callable(getattr(choice, method, None)) or isinstance(choice, type):
         raise ConfigError(
             f"{where}: {choice!r} has no method '{method}'. See learners/replay_policies.py for "
-            "the "
-            "available policies."
+            "the available policies."
         )
     lag, prepare = getattr(choice, "lag", None), config.replay.prepare
     if lag is not None and lag <= prepare:
@@ -358,7 +357,7 @@ def _check_training(config: Config, coming: SourceSchema) -> None:
     if coming.iterations is None or coming.boxes is None:
         return
     every = config.held_out.every
-    held_out = len(range(every // 2, coming.iterations, every))  # as in deal.is_held_out
+    held_out = len(range(every // 2, coming.iterations, every))  # as in partition.is_held_out
     trained_on = coming.iterations - held_out
     check_pacing(config, trained_on * coming.boxes)
 

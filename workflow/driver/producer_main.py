@@ -1,10 +1,9 @@
-"""The process that a producer lives in.
+"""Entry point of the producer process.
 
     python -m workflow.driver.producer_main RUNFOLDER --epoch N --stream PATH --readers COUNT
 
-Publishes every iteration on the stream and writes each to its journal once the stream has it. Ends
-the stream only when the simulation is done: after any failure the process is gone without a
-goodbye, so that readers see a broken stream and never an end.
+Publishes each iteration on the stream, then logs it in the journal. After a failure the process
+exits without closing the stream, so that readers see a broken stream rather than a normal end.
 """
 
 from __future__ import annotations
@@ -33,7 +32,7 @@ log = logging.getLogger(__name__)
 
 
 def main(argv: Sequence[str] | None = None) -> None:
-    """Run a producer to its end; never returns."""
+    """Run the producer and exit the process."""
     parser = argparse.ArgumentParser(prog="workflow.driver.producer_main", description=__doc__)
     parser.add_argument("folder", type=Path)
     parser.add_argument("--epoch", type=int, required=True)
@@ -51,12 +50,12 @@ def main(argv: Sequence[str] | None = None) -> None:
             code = _produce(options, journal)
     except BillowError as e:
         log.error("%s: %s", type(e).__name__, e)
-    except Exception:  # of a plug-in, whatever it is: told whole, and never a success
+    except Exception:  # a plug-in may raise anything: log the traceback and fail
         log.exception("the producer failed")
     logging.shutdown()
     sys.stdout.flush()
     sys.stderr.flush()
-    os._exit(code)  # no destructor may say goodbye on the stream in our place
+    os._exit(code)  # skip destructors, which would close the stream normally
 
 
 def _produce(options: argparse.Namespace, journal: Journal) -> int:
@@ -100,7 +99,7 @@ def _produce(options: argparse.Namespace, journal: Journal) -> int:
         raise
     finally:
         write_missed(journal, writer)
-    getattr(iterations, "close", lambda: None)()  # ranks on other hosts are told
+    getattr(iterations, "close", lambda: None)()  # notifies ranks on other hosts
     journal.write(
         "producer/end",
         value="stopped" if stop.asked else "ended",
@@ -113,7 +112,7 @@ def _produce(options: argparse.Namespace, journal: Journal) -> int:
 
 
 def write_missed(journal: Journal, writer: StreamWriter) -> None:
-    """Tell the journal of iterations that no reader gets."""
+    """Log the iterations that no reader will receive."""
     for missed in writer.missed():
         event = "producer/dropped" if missed.fate == "dropped" else "producer/unread"
         journal.write(
@@ -130,7 +129,7 @@ def _counters(writer: StreamWriter) -> dict[str, float]:
 
 
 class _StopRequest:
-    """SIGTERM and SIGINT ask for a clean end after the iteration that is under way."""
+    """Turns SIGTERM and SIGINT into a clean stop after the current iteration."""
 
     def __init__(self, writer: StreamWriter) -> None:
         self.asked = False

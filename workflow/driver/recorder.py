@@ -1,8 +1,8 @@
-"""`billow record`: a stream, or a series of files, kept as a zarr archive.
+"""`billow record`: save a stream or file series as a Zarr archive.
 
-    stream ──one more reader──▶ iterations as they stand ──▶ archive ──▶ `billow replay`, a config
-
-A simulation waits for the copy of an iteration, and not for the disk.
+The recorder is an additional reader that stores iterations unchanged. The archive can be used with
+`billow replay` or as the source of a run. The simulation waits only while an iteration is copied,
+not while it is written to disk.
 """
 
 from __future__ import annotations
@@ -24,15 +24,19 @@ from workflow.utils.signals import exit_on_signal, stop_requests
 MIB = 2**20
 ENDINGS = {
     StreamState.ENDED: "the stream ended",
-    StreamState.PRODUCER_LOST: "the producer was lost, and the archive says so",
-    None: "interrupted, and the archive is closed",
+    StreamState.PRODUCER_LOST: "the producer was lost; the archive is marked incomplete",
+    None: "interrupted; the archive was closed",
 }
 
 
 class Recorder:
-    """Keeps what a reader gets in a new archive, which begins with the first iteration.
+    """Copies a stream into a new archive, which is created at the first iteration.
 
-    live: an iteration is recorded when it comes, so that a replay can keep the pace.
+    Args:
+        reader: An open stream reader.
+        out: Path of the archive.
+        live: Timestamp iterations on arrival, so that a replay can reproduce the pace.
+        records: Records to save, or None for all.
     """
 
     def __init__(
@@ -41,10 +45,14 @@ class Recorder:
         self._reader, self._out, self._live = reader, out, live
         self.copies = StreamCopier(reader, records=records)
         self._writer: ArchiveWriter | None = None
-        self.first = -1  # iteration
+        self.first = -1  # number of the first iteration
 
     def turn(self) -> bool:
-        """Keep the next iteration, if there is one. Raises StreamError if it cannot be written."""
+        """Record the next iteration, and return whether there was one.
+
+        Raises:
+            StreamError: The iteration cannot be written.
+        """
         copy = self.copies.next()
         if copy is None:
             return False
@@ -58,20 +66,20 @@ class Recorder:
         return True
 
     def close(self) -> None:
-        """Leave the stream; only if its producer was lost the archive has no end, either."""
+        """Close the stream and the archive, which stays incomplete if the producer was lost."""
         self._reader.close()
         if self._writer is not None:
             lost = self.copies.state is StreamState.PRODUCER_LOST
             self._writer.abandon() if lost else self._writer.close()
 
     def abandon(self) -> None:
-        """Leave after an error: the archive has no end."""
+        """Disconnect after an error, leaving the archive incomplete."""
         self._reader.close()
         if self._writer is not None:
             self._writer.abandon()
 
     def stats(self) -> Mapping[str, float]:
-        """iterations, last_iteration, bytes, bytes_on_disk, and those of `MISSING`."""
+        """Return iterations, last_iteration, bytes, bytes_on_disk and the `MISSING` counters."""
         written = {} if self._writer is None else self._writer.stats()
         read = {**self._reader.stats(), "unreadable": self.copies.unreadable}
         return {
@@ -84,11 +92,22 @@ class Recorder:
 def record(
     source: Path, out: Path, *, records: Collection[str] | None, wait_s: float, plain: bool
 ) -> StreamState | None:
-    """Record a stream to its end and say what came; how it ended, None if a user ended it."""
+    """Record a stream until it ends, printing progress.
+
+    Args:
+        source: Path of the stream or file series.
+        out: Path of the new archive.
+        records: Records to save, or None for all.
+        wait_s: Timeout for opening the stream, in seconds.
+        plain: Print progress as plain lines.
+
+    Returns:
+        The final state of the stream, or None if the user interrupted the recording.
+    """
     check_new_path(out)
     engine = detect_engine(source, otherwise="sst")
     screen = Progress(plain=plain)
-    screen.say(f"recording {source} ({engine}) into {out}; Ctrl-C ends it")
+    screen.say(f"recording {source} ({engine}) into {out}; press Ctrl-C to stop")
     with stop_requests() as stop:
         with exit_on_signal():
             reader = streams.open_reader(
@@ -112,10 +131,10 @@ def record(
 
 
 def _format_summary(recorder: Recorder, began: float) -> str:
-    """What has been recorded so far."""
+    """Describe what has been recorded so far."""
     stats = recorder.stats()
     if not stats["iterations"]:
-        return "no iteration yet, and no archive"
+        return "no iterations received, no archive created"
     size, took_s = stats["bytes"] / MIB, time.monotonic() - began
     words = [
         f"{stats['iterations']:.0f} iterations, {recorder.first} to {stats['last_iteration']:.0f}",
@@ -123,4 +142,4 @@ def _format_summary(recorder: Recorder, began: float) -> str:
         *(f"{stats[name]:.0f} {what}" for name, what in MISSING.items() if stats[name]),
     ]
     stalls = recorder.copies.state is StreamState.STALLED
-    return "; ".join([*words, "nothing new comes"] if stalls else words)
+    return "; ".join([*words, "the stream is stalled"] if stalls else words)

@@ -1,9 +1,9 @@
-"""The process that keeps a run's stream as an archive.
+"""Entry point of the process that records a run's stream.
 
     python -m workflow.driver.recorder_main RUNFOLDER --epoch N --stream PATH [--partner NAME]
 
-One more reader, and nothing else: whatever happens to it, the run goes on. It writes each iteration
-to its journal once the archive has it.
+The recorder is an ordinary additional reader, and the run continues if it fails. It logs each
+iteration in its journal after writing it to the archive.
 """
 
 from __future__ import annotations
@@ -27,12 +27,12 @@ log = logging.getLogger(__name__)
 
 
 def main(argv: Sequence[str] | None = None) -> None:
-    """Record one epoch of a run's stream to its end; never returns."""
+    """Record one restart generation of a stream and exit the process."""
     parser = argparse.ArgumentParser(prog="workflow.driver.recorder_main", description=__doc__)
     parser.add_argument("folder", type=Path)
     parser.add_argument("--epoch", type=int, required=True)
     parser.add_argument("--stream", type=Path, required=True)
-    parser.add_argument("--partner", default="", help="whose stream it is, if not the main one")
+    parser.add_argument("--partner", default="", help="name of the secondary stream to record")
     options = parser.parse_args(argv)
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(name)s: %(message)s")
     exit_with_parent()
@@ -44,7 +44,7 @@ def main(argv: Sequence[str] | None = None) -> None:
             code = 0
     except BillowError as e:
         log.error("%s: %s", type(e).__name__, e)
-    except Exception:  # told whole: the exit below, past Python's own, would not
+    except Exception:  # log the traceback, which os._exit would not print
         log.exception("the recorder failed")
     logging.shutdown()
     sys.stdout.flush()
@@ -67,7 +67,7 @@ def _record(options: argparse.Namespace, journal: Journal) -> None:
             apart=True,
         )
     journal.write("recorder/join", pid=os.getpid(), epoch=options.epoch)
-    # Only now: the producer waits for its readers, and not for what writes archives to be loaded.
+    # Import after connecting, so that the producer does not wait for the archive code to load.
     from workflow.driver.recorder import Recorder
     from workflow.streams.copier import POLL_S
 
@@ -90,7 +90,7 @@ def _record(options: argparse.Namespace, journal: Journal) -> None:
 
 
 def archive_path(folder: Path, epoch: int, partner: str) -> Path:
-    """Where a run keeps an epoch of its main stream (partner ""), or of a partner's."""
+    """Return the archive of a restart generation; `partner` is "" for the main stream."""
     return folder / "recording" / f"epoch-{epoch}{'-' * bool(partner)}{partner}.zarr"
 
 

@@ -1,11 +1,11 @@
-"""What keeps a run's stream as archives, seen from the run: `source.record: true`.
+"""Manage the recorders of a run with `source.record: true`.
 
-    RUNFOLDER/recording/epoch-1.zarr             one for every epoch of the source
-    RUNFOLDER/recording/epoch-1-radiation.zarr   and of each live partner
+    RUNFOLDER/recording/epoch-1.zarr             one per restart generation of the source
+    RUNFOLDER/recording/epoch-1-radiation.zarr   and one per live secondary stream
 
-A recorder is one more reader of the stream. A run in one thread does its work itself; else it is a
-process of its own (workflow/driver/recorder_main.py). In both cases a recorder that fails is told,
-in the journal and in the summary, and the run goes on.
+A recorder is an additional reader of the stream. It runs in the driver if the producer does, and
+otherwise in a subprocess (`recorder_main`). If it fails, the run continues and reports the failure
+in the journal and the summary.
 """
 
 from __future__ import annotations
@@ -33,37 +33,43 @@ from workflow.utils.processes import is_suspended
 
 log = logging.getLogger(__name__)
 
-AGAIN_S = 1.0  # between two starts of a recorder that dies before the stream begins
-LOOK_S = 0.05  # between two looks how far it is
-LINE_BYTES = 4096  # more than a line of its journal has
-LOST = "recorder_lost"  # an end of a recording, beside those of streams and "stopped"
+AGAIN_S = 1.0  # restart interval for a recorder that dies before the stream begins
+LOOK_S = 0.05  # polling interval for a recorder's progress
+LINE_BYTES = 4096  # upper bound on the length of a recorder's journal line
+LOST = "recorder_lost"  # final state of a recording, besides the stream states and "stopped"
 
 
 class Recorders(Protocol):
-    """The recorders of one stream, in all epochs of a run."""
+    """The recorders of one stream, across all restart generations of a run."""
 
     @property
     def pid(self) -> int | None:
-        """Of the newest, where it is a process."""
+        """Process ID of the newest recorder, or None if there is no process."""
         ...
 
     def watch(self, source: Source, contact: Contact | None, *, begun: bool) -> None:
-        """Called in every turn; `begun`: somebody has seen an iteration of this epoch."""
+        """Start or supervise the recorder. Called on every pass of the main loop.
+
+        Args:
+            source: The source of the run.
+            contact: Connection details of the stream, or None while they are unknown.
+            begun: Whether a reader has seen an iteration of this restart generation.
+        """
         ...
 
     def finish(self, seen: int | None) -> None:
-        """Record up to the iteration `seen`, None: to the stream's end; then leave it."""
+        """Record up to iteration `seen`, or to the end if it is None, then disconnect."""
         ...
 
     def summary(self) -> list[dict[str, Any]]:
-        """Of every epoch: archive, iterations, bytes_on_disk, gaps, ..., end, why."""
+        """Return the `archive_stats` of each restart generation."""
         ...
 
 
 def make_recorders(
     plan: Plan, folder: Path, journal: Journal, *, inline: bool
 ) -> dict[str, Recorders]:
-    """What the config asks for: of the main stream (""), and of partners that are no files."""
+    """Create the configured recorders for the main stream (key "") and live secondary streams."""
     source = plan.config.source
     if not source.record:
         return {}
@@ -77,10 +83,11 @@ def make_recorders(
 
 
 class SubprocessRecorders:
-    """A process for each epoch, started when its stream can be reached.
+    """Starts one recorder process per restart generation, once its stream is reachable.
 
-    The producer waits for it as for the transforms: so it gets the first iteration, and is replaced
-    when it dies before that. Later it is not, for an archive has one writer.
+    The producer waits for the recorder as it does for transform actors, so the first iteration is
+    recorded. A recorder that dies before then is replaced. After that it is not, because an archive
+    can have only one writer.
     """
 
     def __init__(self, folder: Path, journal: Journal, partner: str, *, silent_s: float) -> None:
@@ -88,7 +95,7 @@ class SubprocessRecorders:
         self._partner = partner
         self._processes: dict[int, RecorderProcess] = {}
         self._contact: Contact | None = None
-        self._lost: dict[int, str] = {}  # epoch -> why
+        self._lost: dict[int, str] = {}  # restart generation -> reason
         self._moved_at = self._started_at = 0.0  # time.monotonic()
 
     @property
@@ -96,7 +103,7 @@ class SubprocessRecorders:
         return self._processes[max(self._processes)].pid if self._processes else None
 
     def watch(self, source: Source, contact: Contact | None, *, begun: bool) -> None:
-        """Start the recorder of a new epoch; look after the one that there is."""
+        """Start a recorder for a new restart generation, or supervise the current one."""
         epoch, now = source.epoch, time.monotonic()
         if contact is None:
             return
@@ -105,8 +112,8 @@ class SubprocessRecorders:
         process = self._processes[epoch]
         if process.pid is None or not is_suspended(process.pid):
             self._moved_at = now
-        elif now - self._moved_at > self._silent_s:  # it holds up the simulation
-            log.warning("the recorder stood still for %g s and is taken down", self._silent_s)
+        elif now - self._moved_at > self._silent_s:  # it blocks the simulation
+            log.warning("Killing the recorder, which has been suspended for %g s.", self._silent_s)
             process.kill()
             process.wait_gone(1.0)
         if why := process.how_it_ended():
@@ -127,7 +134,7 @@ class SubprocessRecorders:
         if epoch not in self._lost:
             self._lost[epoch] = why
             self._journal.write("recorder/lost", epoch=epoch, partner=self._partner, why=why)
-            log.warning("the recorder is lost, and the run goes on: %s", why)
+            log.warning("The recorder failed; the run continues: %s", why)
 
     def finish(self, seen: int | None) -> None:
         for epoch, process in self._processes.items():
@@ -152,7 +159,7 @@ class SubprocessRecorders:
 
 
 class InlineRecorders:
-    """For a run in one thread: a reader of its stream in memory, served in every turn."""
+    """Records the in-memory stream of an inline run from the main loop."""
 
     pid = None
 
@@ -166,7 +173,7 @@ class InlineRecorders:
         self._end = ""
 
     def watch(self, source: Source, contact: Contact | None, *, begun: bool) -> None:
-        """Join the stream, then keep all that has come."""
+        """Connect to the stream if necessary, then record all available iterations."""
         if self._reader is None and contact is not None:
             self._reader = source.make_reader()("recorder", contact)
         if self._reader is not None and not self._end:
@@ -178,12 +185,12 @@ class InlineRecorders:
                 frames = arrival.read(arrival.boxes, arrival.offers())
                 arrival.release()
                 if not all(isinstance(frame, Frame) for frame in frames):
-                    raise DataError(f"iteration {arrival.iteration} cannot be read whole")
+                    raise DataError(f"iteration {arrival.iteration} cannot be read completely")
                 self._writer.put(frames)
                 stats = self._writer.stats()
                 self._journal.write("recorder/iteration", step=arrival.iteration, **stats)
         except BillowError as e:
-            log.warning("the recorder is lost, and the run goes on: %s", e)
+            log.warning("The recorder failed; the run continues: %s", e)
             self._close(LOST, str(e))
 
     def finish(self, seen: int | None) -> None:
@@ -206,7 +213,7 @@ class InlineRecorders:
 
 
 def last_recorded(journal: Path) -> int:
-    """The newest iteration that a recorder tells of; -1 without one."""
+    """Return the last iteration in a recorder's journal, or -1 if there is none."""
     try:
         with journal.open("rb") as file:
             file.seek(max(0, file.seek(0, os.SEEK_END) - LINE_BYTES))
@@ -217,7 +224,7 @@ def last_recorded(journal: Path) -> int:
 
 
 def archive_stats(folder: Path, epoch: int, partner: str) -> dict[str, Any]:
-    """What the recorder of an epoch says of its archive."""
+    """Return an archive's path, counters and final state from its recorder's journal."""
     last: Mapping[str, Any] = {}
     journal = journal_path(folder, epoch, partner)
     if journal.exists():

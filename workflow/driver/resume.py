@@ -1,10 +1,8 @@
-"""Resuming: from a checkpoint back to a run that goes on as if it had never stopped.
+"""Resume a run from a checkpoint: `find`, then `check_compatible`, then `restore`.
 
-    find ──▶ fits ──▶ restore ──▶ the stream goes on behind the last iteration that was taken
-
-A producer that the run starts computes from its seed again, and a file is read from its beginning;
-of both, what is in the checkpoint already is passed over. A live stream of somebody else goes on
-with what comes: it is a new epoch, and what had come after the checkpoint is counted lost.
+A producer started by the run recomputes from its seed, and a file is read from the beginning. In
+both cases the iterations that the checkpoint covers are skipped. An external live stream continues
+as a new restart generation, and what it sent after the checkpoint is counted as lost.
 """
 
 from __future__ import annotations
@@ -21,6 +19,7 @@ from typing import Any
 
 from workflow import plugins
 from workflow._compat import canonical_specs
+from workflow.config.aliases import Spellings
 from workflow.driver.context import RunContext
 from workflow.driver.folder import make_run_folder
 from workflow.driver.plan import Plan
@@ -43,13 +42,21 @@ from workflow.types import Array, Batch, Key
 FREE = (  # keys of `replay` that may change
     "rows", "replayed", "draw", "batches_per_sample", "memory_mb", "prepare",
 )  # fmt: skip
-FORGOTTEN = "came after the last checkpoint, and the run was stopped"
-WENT_BY = "went by while no run read the stream"
+FORGOTTEN = "arrived after the last checkpoint of the interrupted run"
+WENT_BY = "sent while no run was reading the stream"
 
 
 @dataclass(frozen=True, kw_only=True)
 class LoadedCheckpoint:
-    """A whole checkpoint."""
+    """A complete checkpoint in memory.
+
+    Attributes:
+        path: The checkpoint folder.
+        state: Model weights and optimizer state.
+        moments: Normalisation statistics.
+        facts: Metadata, including the training step and the settings that must not change.
+        rest: Replay buffers, ledger, stream position and the other state needed to resume.
+    """
 
     path: Path
     state: Mapping[str, Array]
@@ -64,7 +71,7 @@ class LoadedCheckpoint:
 
     @property
     def position(self) -> tuple[int, int]:
-        """Epoch and iteration up to which the stream is in the checkpoint."""
+        """The last (restart generation, iteration) that the checkpoint covers."""
         position = self.rest.plain["position"]
         return stream_generation(position["stream"]), position["after"]
 
@@ -77,12 +84,12 @@ class LoadedCheckpoint:
 
 
 def find(place: Path) -> LoadedCheckpoint:
-    """The newest whole checkpoint of a run folder; torn ones are passed over with a warning."""
+    """Load the newest complete checkpoint of a run, skipping damaged ones with a warning."""
     return read_newest_valid(place, read)
 
 
 def read(path: Path) -> LoadedCheckpoint:
-    """All of a checkpoint."""
+    """Load a checkpoint with its resume state."""
     state, moments, facts = read_checkpoint(path)
     return LoadedCheckpoint(
         path=path, state=state, moments=moments, facts=facts, rest=read_resume_state(path)
@@ -90,15 +97,18 @@ def read(path: Path) -> LoadedCheckpoint:
 
 
 def prepare_folder(saved: LoadedCheckpoint, out: Path | None) -> Path:
-    """The folder in which a run goes on: its own, or a new one that begins with what it had.
+    """Prepare and return the folder of a resumed run: the original, or a copy at `out`.
 
-    What belonged to processes of before is removed or, if it is data, set aside.
+    Temporary files of earlier processes are removed, and their recordings are renamed.
+
+    Raises:
+        ConfigError: The run is still running and `out` is None, or `out` is unusable.
     """
     state = confirmed_status(saved.home) if out is None else None
     if state is not None and not state.over:
         raise ConfigError(
-            f"--resume {saved.home}: wanted a run that is over, got one that runs ({state.why}). "
-            "Stop it first, or give --out a new folder."
+            f"--resume {saved.home}: the run is still running ({state.why}). Stop it first, or "
+            "pass a new folder with --out."
         )
     folder = saved.home
     if out is not None:
@@ -108,18 +118,18 @@ def prepare_folder(saved: LoadedCheckpoint, out: Path | None) -> Path:
                 shutil.copy(journal, folder / "journal")
         shutil.copytree(saved.path, folder / FOLDER / saved.path.name)
     retire_checkpoints(folder / FOLDER, after=saved.facts["step"])
-    for old in ("stream", "replay", "tensorboard"):  # of the dead; a mirror of the journal
+    for old in ("stream", "replay", "tensorboard"):  # stale, or rebuilt from the journal
         shutil.rmtree(folder / old, ignore_errors=True)
-    (folder / SUMMARY).unlink(missing_ok=True)  # of an end that was none
+    (folder / SUMMARY).unlink(missing_ok=True)  # the run is no longer finished
     _set_recordings_aside(folder)
     for journal in (folder / "journal").glob("producer-*.jsonl"):
         if int(journal.stem.removeprefix("producer-")) > saved.position[0]:
-            journal.rename(journal.with_suffix(".undone"))  # of an epoch that there will be again
+            journal.rename(journal.with_suffix(".undone"))  # this generation will be repeated
     return folder
 
 
 def _set_recordings_aside(folder: Path) -> None:
-    """An archive has one writer: the run that goes on makes new ones."""
+    """Rename existing recordings. An archive has one writer, so a resumed run needs new ones."""
     if not (folder / "recording").exists():
         return
     lives = len([*folder.glob("recording-*")]) + 1
@@ -128,11 +138,11 @@ def _set_recordings_aside(folder: Path) -> None:
         journal.rename(aside / journal.name)
 
 
-# ---------------------------------------------------------------- what must be as it was
+# ---------------------------------------------------------------- compatibility
 
 
 def fixed_settings(plan: Plan) -> dict[str, Any]:
-    """What a run that goes on must have as it was, by config key: plain values, fit for JSON."""
+    """Return the settings that must not change on resume, as JSON values by stored config key."""
     config = plan.config
     replay = config.replay.model_dump(mode="json")
     sums = {
@@ -140,7 +150,7 @@ def fixed_settings(plan: Plan) -> dict[str, Any]:
         "reducer.count": config.reducer.count,
     }
     return {
-        **(sums if plan.compression is not None else {}),  # each keeps what it has left out
+        **(sums if plan.compression is not None else {}),  # reducers hold residuals
         "seed": config.seed,
         "source.name": config.source.name,
         "transforms.chain": [describe_plugin(stage) for stage in plan.chain],
@@ -152,51 +162,52 @@ def fixed_settings(plan: Plan) -> dict[str, Any]:
 
 
 def describe_plugin(plugin: Any) -> Any:
-    """A plug-in as `workflow.plugins.build` takes it."""
+    """Return the specification of a plug-in in the format of `workflow.plugins.build`."""
     if plugin is None:
         return None
     if dataclasses.is_dataclass(plugin) and not isinstance(plugin, type):
         try:
             return plugins.spec(plugin)
-        except ConfigError:  # a field that no config could have: its text tells changes, too
+        except ConfigError:  # a field has no config form; the repr still reveals changes
             return {"use": plugins.path_of(type(plugin)), "repr": repr(plugin)}
     return {"use": plugins.path_of(plugin)}
 
 
 def check_compatible(plan: Plan, saved: LoadedCheckpoint) -> None:
-    """ConfigError that names every key that may not change in a resumed run, and did.
+    """Check that a plan can resume from a checkpoint.
 
-    Or if there is nothing left to do.
+    Raises:
+        ConfigError: The step limit has been reached, or fixed settings have changed. The
+            message lists every changed key.
     """
     limit, step = plan.config.limits.max_steps, saved.facts["step"]
     if limit is not None and step >= limit:
         raise ConfigError(
-            f"limits.max_steps: wanted more than the {step} training steps of {saved.path}, got "
-            f"{limit}. Give a larger one: billow run --resume {saved.home} "
-            f"limits.max_steps={2 * step}"
+            f"limits.max_steps is {limit}, but {saved.path} already has {step} training steps. "
+            f"Raise the limit: billow run --resume {saved.home} limits.max_steps={2 * step}"
         )
     was = dict(flatten_settings(canonical_specs(saved.facts["kept"])))
     now = dict(flatten_settings(canonical_specs(json.loads(json.dumps(fixed_settings(plan))))))
-    free = {key for key in now if key.startswith("reducer.")} - was.keys()  # it may begin now
+    free = {key for key in now if key.startswith("reducer.")} - was.keys()  # may be added
     free |= {"reducer.count"} - now.keys()
-    missing = "nothing"
+    missing = "<not set>"
     wrong = [
-        f"{key}: wanted {was.get(key, missing)!r} as in the checkpoint, got "
-        f"{now.get(key, missing)!r}."
+        f"{Spellings().as_typed(key)} is {now.get(key, missing)!r}, but the checkpoint has "
+        f"{was.get(key, missing)!r}."
         for key in {**was, **now}
         if not (key in free or key.endswith(".device"))
         and was.get(key, missing) != now.get(key, missing)
     ]
     if wrong:
         raise ConfigError(
-            f"{saved.path} does not fit:\n  " + "\n  ".join(wrong) + "\n"
-            "What was learnt and what replay holds depend on these: leave them as they were, or "
+            f"{saved.path} does not match the config:\n  " + "\n  ".join(wrong) + "\n"
+            "The weights and replay buffers depend on these settings. Restore them, or "
             "start a new run."
         )
 
 
 def flatten_settings(value: Any, key: str = "") -> Iterator[tuple[str, Any]]:
-    """Every plain value in nested ones, by its dotted key."""
+    """Yield (dotted key, value) for every leaf of nested dicts and lists."""
     inner = value.items() if isinstance(value, dict) else enumerate(value)
     for name, item in inner:
         here = f"{key}.{name}" if key else str(name)
@@ -206,16 +217,16 @@ def flatten_settings(value: Any, key: str = "") -> Iterator[tuple[str, Any]]:
             yield here, item
 
 
-# ---------------------------------------------------------------- back to a run
+# ---------------------------------------------------------------- restoring
 
 
 def stream_generation(stream: str) -> int:
-    """The epoch in a stream's name: "khi" is the first, "khi#2" the second."""
+    """Return the restart generation in a stream name: 1 for "khi", 2 for "khi#2"."""
     return int(stream.partition("#")[2] or 1)
 
 
 def first_generation(plan: Plan, saved: LoadedCheckpoint | None, journal: Path) -> int:
-    """The epoch that a run begins with: that of the checkpoint, or of a live stream a new one."""
+    """Return the initial generation: the checkpoint's, or a new one for an external live stream."""
     if saved is None or not is_external_live_stream(plan):
         return 1 if saved is None else saved.position[0]
     events = read_journal(journal, undone=True)
@@ -223,12 +234,12 @@ def first_generation(plan: Plan, saved: LoadedCheckpoint | None, journal: Path) 
 
 
 def is_external_live_stream(plan: Plan) -> bool:
-    """Whether the stream went on while no run read it: it cannot be had again."""
+    """Return whether the stream continues without the run and cannot be read again."""
     return plan.producer is None and plan.config.source.stream.engine == "sst"
 
 
 def restore(run: RunContext, saved: LoadedCheckpoint) -> None:
-    """Bring a run that was just built to where the checkpoint was taken."""
+    """Load the state of a checkpoint into a newly built run."""
     plain, position = saved.rest.plain, saved.rest.plain["position"]
     restore_ledger(run.ledger, arrays_with_prefix(saved, "ledger"), until=saved.includes)
     for stream, fate, why, boxes in plain.get("unnumbered", ()):
@@ -254,7 +265,7 @@ def restore(run: RunContext, saved: LoadedCheckpoint) -> None:
 
 
 def resume_event_fields(saved: LoadedCheckpoint) -> dict[str, Any]:
-    """What the journal has to know of it, to leave out what is done again."""
+    """Return the fields that journal readers need to skip events which the run will repeat."""
     position = saved.rest.plain["position"]
     return {
         "value": saved.path.name,
@@ -267,11 +278,11 @@ def resume_event_fields(saved: LoadedCheckpoint) -> dict[str, Any]:
 
 
 def drop_unfinished_boxes(run: RunContext, saved: LoadedCheckpoint) -> None:
-    """Boxes that a stopped run had seen of a live stream, and that no checkpoint has."""
+    """Count as lost the boxes of a live stream that were seen but are not in the checkpoint."""
     for event in read_journal(run.journal.path, undone=True):
         if event["event"] == "stream/iteration":
             boxes = [box for boxes in event["deal"].values() for box in boxes]
-        elif event["event"] == "frame/dropped":  # some are, before the others are dealt
+        elif event["event"] == "frame/dropped":  # may be logged before the assignment
             boxes = event["boxes"]
         else:
             continue
@@ -282,15 +293,17 @@ def drop_unfinished_boxes(run: RunContext, saved: LoadedCheckpoint) -> None:
 
 
 def count_gap(run: RunContext) -> None:
-    """Iterations of a live stream between the last one before the stop and the first one since.
+    """Count as lost the iterations that a live stream sent while the run was stopped.
 
-    Nobody saw them: they are counted if the simulation writes at a steady pace, as it did before.
+    No reader saw them, so they are inferred from the earlier output period. None are counted if the
+    gap is not a multiple of that period.
     """
     if not is_external_live_stream(run.plan):
         return
     under_way = run.intake.under_way
     keys = [key for key in run.ledger.entries if key.stream != under_way.stream]
-    dealt = {it.number for it in (*under_way.ready, *under_way.pending())}  # or set aside already
+    dealt = {it.number for it in (*under_way.ready, *under_way.pending())}
+    # Include iterations that were already dropped.
     dealt |= {key.iteration for key in run.ledger.entries if key.stream == under_way.stream}
     first = min(dealt)
     numbers = sorted({key.iteration for key in keys})
@@ -307,12 +320,12 @@ def count_gap(run: RunContext) -> None:
 
 
 def stream_position(key: Key) -> tuple[int, int]:
-    """Where in the stream's epochs a box is."""
+    """Return the (restart generation, iteration) of a box."""
     return stream_generation(key.stream), key.iteration
 
 
 def arrays_with_prefix(saved: LoadedCheckpoint, name: str) -> dict[str, Array]:
-    """Arrays of one part of the run."""
+    """Return the checkpoint's arrays under `name/`, with that prefix removed."""
     prefix = f"{name}/"
     arrays = saved.rest.arrays
     return {n.removeprefix(prefix): a for n, a in arrays.items() if n.startswith(prefix)}
@@ -324,7 +337,7 @@ def _batches(saved: LoadedCheckpoint) -> set[str]:
 
 
 def batch_from_arrays(arrays: Mapping[str, Array]) -> Batch:
-    """The way back of workflow.driver.checkpointer.batch_to_arrays."""
+    """Rebuild a batch from the output of `workflow.driver.checkpointer.batch_to_arrays`."""
     about = decode_json(arrays["of"])
     rows = tuple(Key(*row) for row in about.pop("rows"))
     data = {n.removeprefix("data/"): a for n, a in arrays.items() if n.startswith("data/")}

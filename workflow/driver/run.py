@@ -1,8 +1,8 @@
-"""A run: the graph built from a plan, driven to its end, and what came of it.
+"""Build the components of a run from its plan and drive the main loop.
 
-    producer ─▶ intake (transform actors) ─▶ training (shards, learners, reducer) ─▶ summary
+    producer ─▶ ingest (transform actors) ─▶ training (shards, learners, reducer) ─▶ summary
 
-`Run.go` is the straight path; the same loop drives nodes in this thread (inline) and Ray actors.
+`Run.go` is the entry point. The same loop drives inline actors and Ray actors.
 """
 
 from __future__ import annotations
@@ -44,16 +44,23 @@ from workflow.utils.signals import StopRequests, StopWaiting, handling
 
 log = logging.getLogger(__name__)
 
-TURN_S = 0.2  # longest wait for an answer before the run looks after deadlines
-DROPS_FROM = 20  # boxes received before the share of dropped ones is judged
-LEAVE_S = 5.0  # for transform actors to leave the stream
-DRAIN_S = 60.0  # for the last answers, at the end
+TURN_S = 0.2  # longest wait for a result before timeouts are checked
+DROPS_FROM = 20  # boxes to receive before limits.max_dropped applies
+LEAVE_S = 5.0  # timeout for transform actors to disconnect
+DRAIN_S = 60.0  # timeout for pending calls at the end of a run
 
 
 class Run:
-    """One run, from its plan, or from a checkpoint (`saved`), to its summary.
+    """One execution of a plan.
 
-    With a `past` its updates are made of the same offers as those.
+    Args:
+        plan: The components to run.
+        folder: An existing run folder.
+        inline: Run every actor in the calling thread, without Ray.
+        on_turn: Called on every pass of the main loop.
+        saved: The checkpoint to resume from.
+        past: Step log of an earlier run. Each update then uses the same gradients as it did.
+        signals: Stop with a checkpoint on SIGINT, SIGTERM and SIGUSR1.
     """
 
     def __init__(
@@ -85,10 +92,10 @@ class Run:
         self._faults = FaultInjector(self.config.faults, self.journal, self._pid)
         self.keeper: Checkpointer | None = None
 
-    # ------------------------------------------------------------ the straight path
+    # ------------------------------------------------------------ life cycle
 
     def go(self) -> dict[str, Any]:
-        """Run to the end; the summary is returned and written whatever happens."""
+        """Execute the run and return its summary, which is written even if the run fails."""
         with handling(self._stop.ask) if self._signals else nullcontext():
             return self._execute()
 
@@ -120,7 +127,7 @@ class Run:
             self._loop()
             if self.team.initial_state is None and self.stop_asked:
                 raise StopWaiting  # the learners may never get their resources
-            self._last_answers()
+            self._drain_calls()
             self._measure()
             if self.status == "ended":
                 self.reason = self.epochs.after_the_end()
@@ -129,7 +136,7 @@ class Run:
         except BillowError as e:
             self.status, self.reason = "failed", f"{type(e).__name__}: {e}"
             log.error("%s", self.reason)
-        except BaseException as e:  # the summary says so, then it goes on its way
+        except BaseException as e:  # record it in the summary, then propagate
             self.status, self.reason = "failed", repr(e)
             raise
         finally:
@@ -144,7 +151,7 @@ class Run:
         return summary
 
     def _close(self, host: Executor | None) -> dict[str, Any]:
-        """End all that the run has started; returns the summary, which is written meanwhile."""
+        """Stop everything that the run started, then write and return the summary."""
         self._faults.close()
         self._leave_stream(host)
         self.source.stop()
@@ -229,7 +236,7 @@ class Run:
         )
         transforms = config.transforms
         if self.inline and self.source.live and self.plan.producer is None:
-            # a writer lets the second in at its next step, for which it waits for the first
+            # A writer admits a second reader at its next step, which waits for the first reader.
             transforms = transforms.model_copy(update={"count": 1})
         self.intake = IngestCoordinator(
             driver,
@@ -257,7 +264,7 @@ class Run:
     def _voting(
         self, driver: DriverContext, reducers: Aggregator
     ) -> Callable[[dict[str, str]], VoteCoordinator]:
-        """For training, which has the suspects."""
+        """Return a factory for the vote coordinator; the training loop supplies the suspects."""
         config = self.plan.config
         return lambda suspects: VoteCoordinator(
             driver,
@@ -289,11 +296,11 @@ class Run:
             self._stop.waiting = False
             self.inbox.turn(TURN_S)
             self.keeper.turn()
-            self._look_after()
+            self._supervise()
         self._heartbeat.by_itself = True
 
-    def _look_after(self) -> None:
-        """What has to be done now and then: deadlines, faults, held-out loss."""
+    def _supervise(self) -> None:
+        """Do the periodic work: timeouts, recorders, fault injection and validation."""
         self.intake.watch()
         self.team.watch()
         self.training.watch()
@@ -304,7 +311,7 @@ class Run:
             recorder.watch(self.source, ways[name], begun=begun)
         if begun and self._saved is not None:
             resume.count_gap(self)
-            self._saved = None  # it holds all that replay had
+            self._saved = None  # free its copy of the replay buffers
         self._watch_drops()
         self.exam.windows.collect(self.host, self.feed.held_out)
         self._faults.turn(self.training.steps)
@@ -313,13 +320,13 @@ class Run:
         self._on_turn()
 
     def _finished(self) -> bool:
-        """Whether the run is over, and why."""
+        """Return whether the run is over, and set its status and reason."""
         limit = self.config.limits.max_steps
         if self.stop_asked:
             self.status, self.reason = "stopped", f"by {self.stop_asked}"
             return self.training.between_steps()
         if not self.team.prepared():
-            return False  # what it ends with would not be what was learnt
+            return False  # the learners do not hold the trained weights yet
         if limit is not None and self.training.steps >= limit:
             self.status, self.reason = "stopped", f"limits.max_steps: {limit} reached"
             return True
@@ -339,16 +346,16 @@ class Run:
         return True
 
     def _watch_drops(self) -> None:
-        """A run that throws nearly everything away stops and says so."""
+        """Raise DataError if the fraction of dropped boxes exceeds limits.max_dropped."""
         received, spoilt = self.intake.under_way.received, self.intake.under_way.spoilt
         limit = self.config.limits.max_dropped
         if received >= DROPS_FROM and spoilt > limit * received:
             reasons = self.ledger.balance().reasons
             worst = max((r for r in reasons if r.startswith("dropped")), key=reasons.__getitem__)
             raise DataError(
-                f"limits.max_dropped: {spoilt} of {received} boxes were dropped, wanted at most "
-                f"{limit:.0%}; most often {worst}. The stream has "
-                f"{', '.join(self.intake.under_way.offers)}: mend it, or the transforms."
+                f"limits.max_dropped: {spoilt} of {received} boxes were dropped, above the limit "
+                f"of {limit:.0%}. Most common reason: {worst}. The stream contains "
+                f"{', '.join(self.intake.under_way.offers)}. Fix the stream or the transforms."
             )
 
     def _pid(self, name: str) -> int | None:
@@ -360,13 +367,13 @@ class Run:
         handles += [r.node for r in self.intake.readers.values()]
         handles += [p.node for p in self.intake.matching.partners if p.node is not None]
         handles += [*self.feed.shards, *self.training.reducers.nodes]
-        here = socket.gethostname()  # a pid of another machine is anybody's here
+        here = socket.gethostname()  # a remote pid would name an unrelated local process
         return next((h.pid for h in handles if h.name == name and h.host == here), None)
 
     # ------------------------------------------------------------ measuring
 
-    def _last_answers(self) -> None:
-        """Wait for every call that is under way; nothing new is begun."""
+    def _drain_calls(self) -> None:
+        """Wait for all pending calls without starting new work."""
         self._leave_stream(self.host)
         self.team.close()
         until = time.monotonic() + DRAIN_S
@@ -380,7 +387,7 @@ class Run:
         self.exam.windows.collect(self.host, self.feed.held_out)
 
     def _leave_stream(self, host: Executor | None) -> None:
-        """A writer that waits for readers goes on when they have left."""
+        """Disconnect all readers, which unblocks a writer that is waiting for them."""
         if host is not None and hasattr(self, "intake"):
             newest = max((r.seen for r in self.intake.readers.values()), default=-1)
             seen = {"": None if self.intake.standing.over() else newest}
@@ -390,7 +397,7 @@ class Run:
             gather_results(host, self.intake.leave(), within_s=LEAVE_S)
 
     def _measure(self) -> None:
-        """Digests of all learners, the last exam, checkpoint."""
+        """Collect weight digests, write the final checkpoint and run the final validation."""
         learners = self.team.able()
         if not self.team.prepared():
             return
@@ -398,7 +405,7 @@ class Run:
         if self.team.initial_state is None:
             return
         assert self.keeper is not None
-        self.keeper.finish()  # first: whoever goes on from it knows of no last exam
+        self.keeper.finish()  # first, so that a resumed run does not see the final validation
         if self.keeper.error:
             self.fail(f"The final weights were not saved: {self.keeper.error}")
         if not learners:
@@ -413,7 +420,7 @@ class Run:
         self.peaks = summary.peak_memory(self.host, self._nodes())
 
     def replaced(self) -> int:
-        """How often nodes and producers were, since the run first began."""
+        """Return the number of actor and producer restarts, including those before a resume."""
         comebacks = self.epochs.comebacks if hasattr(self, "epochs") else 0
         return self.restarts.earlier + self.restarts.count + comebacks
 

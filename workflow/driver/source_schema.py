@@ -53,7 +53,9 @@ def infer_source_schema(config: Config, producer: Producer | None) -> SourceSche
             beside = secondary_engine(engine, partner)
             if beside == "sst":
                 return known
-            offers.update(_describe(partner.contact, beside, f"source.partners.{name}").offers)
+            offers.update(
+                _describe(partner.contact, beside, f"source.secondary_streams.{name}").offers
+            )
         return replace(known, offers=tuple(sorted(offers)))
     except ConfigError:
         raise

@@ -1,9 +1,4 @@
-"""Where a run's stream comes from: a producer's process, this thread, or somebody else.
-
-All three look the same to the run: `start`, `turn` (something to do in this thread), `look` (how
-the stream of this epoch is reached, once it can be), `lost` (why the producer is gone, or ""),
-`again` (go on to the next epoch), `sign_of_life` (in words), `stop`.
-"""
+"""Sources of a run's stream: a producer subprocess, an inline producer or an external writer."""
 
 from __future__ import annotations
 
@@ -32,14 +27,21 @@ from workflow.types import Frame, Hosting, StreamState
 
 log = logging.getLogger(__name__)
 
-KILLED_S = 3.0  # at most, for a process to be gone after SIGKILL
+KILLED_S = 3.0  # timeout for a process to exit after SIGKILL
 
 
 class Source(Protocol):
-    first: int  # epoch of this life of the run
+    """The origin of a run's stream.
+
+    The run calls `start`, polls `look` until the stream is reachable, and calls `turn` on every
+    pass of its loop. `lost` returns why the producer is gone, or "", and `sign_of_life` describes
+    its status. `again` advances to the next restart generation, and `stop` shuts the source down.
+    """
+
+    first: int  # restart generation at which the run started or resumed
     epoch: int
-    patience_s: float  # for the writer of a further epoch to be there, after a loss
-    live: bool  # nothing is left of the stream when its producer is gone
+    patience_s: float  # timeout for the next writer to appear after a loss
+    live: bool  # unread data disappears with the producer
 
     @property
     def name(self) -> str: ...
@@ -47,7 +49,7 @@ class Source(Protocol):
     def start(self) -> None: ...
     def turn(self) -> None: ...
     def make_reader(self) -> MakeReader: ...
-    def look(self) -> tuple[Contact | None, str]: ...  # None and why, if it is not there yet
+    def look(self) -> tuple[Contact | None, str]: ...  # (None, reason) if not reachable yet
     def lost(self) -> str: ...
     def final_state(self) -> StreamState | None: ...
     def sign_of_life(self) -> str: ...
@@ -61,7 +63,7 @@ class Source(Protocol):
 
 
 def secondary_reader(source: SourceConfig, name: str) -> tuple[StreamEndpoint, MakeReader]:
-    """How a partner of the source is reached and opened."""
+    """Return the endpoint and the reader factory of a secondary stream."""
     partner, stream = source.partners[name], source.stream
     engine = secondary_engine(stream.engine, partner)
     inherited = dict(stream.parameters) if engine == stream.engine else {}
@@ -78,14 +80,14 @@ def secondary_reader(source: SourceConfig, name: str) -> tuple[StreamEndpoint, M
 
 
 def make_source(plan: Plan, folder: Path, *, inline: bool, first: int = 1) -> Source:
-    """The source that the config asks for; a resumed run begins with a later epoch."""
+    """Create the configured source, starting at restart generation `first`."""
     source = plan.config.source
     ways = [secondary_reader(source, name)[0] for name in source.partners]
     live = sum(way.live for way in ways) + (source.stream.engine == "sst")
     if inline and source.partners and live > 1:
         raise ConfigError(
-            f"source.partners: wanted a process for each of {live} SST streams, got one thread for "
-            "all (--inline): an open that waits would hold up the others. Run without --inline."
+            f"source.secondary_streams: a separate process is needed for each of {live} SST "
+            "streams, because opening one would block the others. Run without --inline."
         )
     if plan.producer is None:
         return ExternalSource(plan, first)
@@ -95,7 +97,7 @@ def make_source(plan: Plan, folder: Path, *, inline: bool, first: int = 1) -> So
 
 
 class _Named:
-    """A stream's name, per epoch: a restarted producer is another stream to the ledger."""
+    """Base class of sources. Gives each restart generation its own stream name in the ledger."""
 
     def __init__(self, plan: Plan, first: int) -> None:
         self._source = plan.config.source
@@ -111,28 +113,28 @@ class _Named:
         return self.name_of(self.epoch)
 
     def turn(self) -> None:
-        """Nothing to do in this thread."""
+        """Do the source's work in the driver's thread, if it has any."""
 
     def wait_gone(self, at_most_s: float) -> None:
-        """Nothing to wait for."""
+        """Wait for the producer process to exit, if there is one."""
 
     def may_come_again(self) -> bool:
-        """Whether a lost stream may have a further epoch."""
+        """Return whether a lost stream may continue as a new restart generation."""
         return False
 
     def may_start_anew(self) -> bool:
-        """Whether what has not begun may be started again, whatever the config says of losses."""
+        """Return whether a producer that sent nothing may be restarted, regardless of on_lost."""
         return False
 
     def again(self) -> str:
-        """Go on to the next epoch: "restart" or "await", what was done for it."""
-        raise ConfigError(f"source '{self.name}' has no further epoch")
+        """Advance to the next restart generation; return the action, "restart" or "await"."""
+        raise ConfigError(f"Source '{self.name}' cannot be restarted.")
 
     def give_up(self) -> None:
-        """Nothing to take down."""
+        """Kill the producer process, if there is one."""
 
     def stop(self) -> None:
-        """Nothing to stop."""
+        """Stop the producer, if the run started one."""
 
     def pid(self, name: str) -> int | None:
         return None
@@ -141,12 +143,12 @@ class _Named:
         return ""
 
     def final_state(self) -> StreamState | None:
-        """ENDED or PRODUCER_LOST once the producer is known to be gone; else None."""
+        """Return ENDED or PRODUCER_LOST once the producer is known to be gone, else None."""
         return None
 
     def sign_of_life(self) -> str:
-        """The last one of the producer, in words."""
-        return "it runs in this thread"
+        """Describe the producer's last known activity, for error messages."""
+        return "running inline"
 
     def make_reader(self) -> MakeReader:
         stream = self._source.stream
@@ -172,10 +174,11 @@ def open_stream(
     lost_s: float,
     foreign: bool,
 ) -> StreamReader:
-    """Open a stream as a reader, in the process that will read it.
+    """Open a stream in the process that will read it.
 
-    A producer of ours waits for its first readers, and lets them in at once. Any other writer may
-    take long, and a reader that is killed meanwhile must not harm it: its end is held apart.
+    Billow's producers wait for their initial readers and admit them at once. External writers and
+    late connections may take long, and killing a reader meanwhile must not harm the writer, so
+    those connections are held in a subprocess.
     """
     return streams.open_reader(
         engine,
@@ -191,15 +194,15 @@ def open_stream(
 
 
 def final_state(note: WriterStatusFile) -> StreamState | None:
-    """How a stream ended, as far as its writer's note tells."""
+    """Return how a stream ended according to its writer's status file, or None."""
     states = {WriterState.CLOSED: StreamState.ENDED, WriterState.LOST: StreamState.PRODUCER_LOST}
     return states.get(note.life())
 
 
 class ExternalSource(_Named):
-    """Somebody else's stream: a real simulation, known by its contact file, or a BP series.
+    """A stream that the run does not produce: a live simulation or a file series.
 
-    Under `on_lost: wait` a writer that comes back under the same contact path is the next epoch.
+    With `on_lost: wait`, a new writer at the same contact path starts the next restart generation.
     """
 
     def __init__(self, plan: Plan, first: int) -> None:
@@ -207,7 +210,7 @@ class ExternalSource(_Named):
         assert self._source.contact is not None
         self._path = self._source.contact
         self._way = StreamEndpoint(self._path, self._source.stream.engine)
-        self._end: StreamState | None = None  # of this epoch's stream, by its writer's note
+        self._end: StreamState | None = None  # of this generation, from the status file
         if self._source.on_lost == "wait":
             self.patience_s = self._source.stream.lost_deadline_s
 
@@ -215,15 +218,15 @@ class ExternalSource(_Named):
         self.epoch = self.first
 
     def look(self) -> tuple[Contact | None, str]:
-        """The driver reads the contact, for actors that may not see its file."""
+        """Read the contact file in the driver, because actors may not have access to it."""
         return self._way.look()
 
     def lost(self) -> str:
         lost = self.final_state() is StreamState.PRODUCER_LOST
-        return "its writer is gone and did not close the stream" if lost else ""
+        return "its writer exited without closing the stream" if lost else ""
 
     def final_state(self) -> StreamState | None:
-        """Once known it stays: the next writer takes the note over."""
+        """Return the final state, cached because the next writer overwrites the status file."""
         if self._end is None and self.live and self._way.found is not None:
             self._end = final_state(writer_note_path(self._path))
         return self._end
@@ -247,18 +250,18 @@ class ExternalSource(_Named):
 
 
 def describe_age(files: Sequence[Path]) -> str:
-    """When the first of these files that is there was written, in words."""
+    """Describe the age of the first of these files that exists."""
     for file in files:
         try:
             written = file.stat().st_mtime
         except OSError:
             continue
         return f"was written {max(0.0, time.time() - written):.0f} s ago"
-    return "is not there"
+    return "does not exist"
 
 
 class SubprocessSource(_Named):
-    """A producer that the run starts in a process of its own."""
+    """A producer that the run starts in a subprocess."""
 
     def __init__(self, plan: Plan, first: int, folder: Path) -> None:
         super().__init__(plan, first)
@@ -281,7 +284,7 @@ class SubprocessSource(_Named):
         return self._process.how_it_ended()
 
     def final_state(self) -> StreamState | None:
-        """As its note tells; as its process ended, if it never wrote one."""
+        """Return the final state from the status file or, failing that, from the exit code."""
         said = final_state(writer_note_path(self._process.path))
         code = self._process.exit_code()
         if said is not None or code is None:
@@ -290,9 +293,11 @@ class SubprocessSource(_Named):
 
     def sign_of_life(self) -> str:
         code = self._process.exit_code()
-        state = f"process {self._process.pid} " + ("runs" if code is None else f"ended with {code}")
+        state = f"process {self._process.pid} " + (
+            "is running" if code is None else f"exited with code {code}"
+        )
         last = self._process.last_words()
-        said = f", and said '{last}'" if last else ""
+        said = f" and ends with '{last}'" if last else ""
         return f"{state}; its log {describe_age([self._process.log])}{said}"
 
     def wait_gone(self, at_most_s: float) -> None:
@@ -317,7 +322,7 @@ class SubprocessSource(_Named):
         self._process.stop()
 
     def pid(self, name: str) -> int | None:
-        """Of the producer, or of one of its ranks, which it writes into its journal."""
+        """Return the pid of the producer, or that of a rank as logged in its journal."""
         if name == "producer":
             return self._process.pid
         file = self._folder / "journal" / f"producer-{self.epoch}.jsonl"
@@ -330,7 +335,7 @@ class SubprocessSource(_Named):
 
 
 class InlineSource(_Named):
-    """A producer stepped by the run itself, over a stream in memory; seeded runs repeat."""
+    """A producer that the driver steps over an in-memory stream. Seeded runs are reproducible."""
 
     def __init__(self, plan: Plan, first: int, producer: Producer, folder: Path) -> None:
         super().__init__(plan, first)
@@ -343,7 +348,7 @@ class InlineSource(_Named):
             series=producer.series(),
         )
         self._iterations: Iterator[tuple[Frame, ...]] | None = None
-        self._why = ""  # it failed
+        self._why = ""  # why the producer failed
         self._began = time.monotonic()
         self._journal = Journal(folder / "journal" / f"producer-{first}.jsonl", source="producer")
 
@@ -359,12 +364,12 @@ class InlineSource(_Named):
         return lambda name, contact: self._stream.reader()
 
     def turn(self) -> None:
-        """Produce one iteration, if there is room for it."""
+        """Produce one iteration unless the queue is full."""
         if self._iterations is None or self._stream.full():
             return
         try:
             frames = next(self._iterations, None)
-        except Exception as e:  # the producer's own code failed: its stream breaks, as a process's
+        except Exception as e:  # break the stream, as a crashed producer process would
             log.exception("the producer failed")
             self._why = repr(e)
             self._stream.abandon()

@@ -1,4 +1,4 @@
-"""The end of a run: digests, peak memory, and the summary."""
+"""Collect the results of a run and write summary.json."""
 
 from __future__ import annotations
 
@@ -20,23 +20,23 @@ from workflow.state.ledger import PASSED_OVER, Balance, BoxOutcome
 from workflow.training.learner_group import LearnerMember
 from workflow.types import Key, StreamState
 
-OF_BOXES = {  # events of a producer's journal -> what they say of the boxes they name
-    "producer/iteration": None,  # that they were produced
+OF_BOXES = {  # producer journal event -> outcome of the boxes that it lists
+    "producer/iteration": None,  # produced, no outcome yet
     "producer/dropped": BoxOutcome.DROPPED,
     "producer/unread": BoxOutcome.LOST,
 }
-QUEUE = (  # counters of a writer, in the summary
+QUEUE = (  # writer counters that the summary includes
     "queued", "dropped", "spilled", "drained", "waiting", "high_water", "blocked_s", "no_reader_s",
 )  # fmt: skip
 
 
 def collect_digests(host: Executor, learners: Sequence[LearnerMember]) -> dict[str, str]:
-    """The weights' digest of every learner that answers."""
+    """Return the weight digest of every learner that responds."""
     return gather_results(host, {m.name: host.call(m.node, "digest") for m in learners})
 
 
 def peak_memory(host: Executor, nodes: Sequence[ActorHandle]) -> dict[str, int]:
-    """Peak resident memory per kind of process, of the biggest of its kind. [bytes]"""
+    """Return the largest peak resident memory of each kind of process, in bytes."""
     calls = {node.name: host.about(node) for node in nodes}
     kinds = {node.name: node.kind for node in nodes}
     peaks: dict[str, int] = {}
@@ -48,7 +48,7 @@ def peak_memory(host: Executor, nodes: Sequence[ActorHandle]) -> dict[str, int]:
 
 
 def checkpoint_metadata(plan: Plan, digest: str) -> dict[str, Any]:
-    """What has to be known to use the weights."""
+    """Return the metadata needed to use a checkpoint's weights."""
     return {
         "weights_digest": digest,
         "model": repr(plan.model),
@@ -61,7 +61,7 @@ def checkpoint_metadata(plan: Plan, digest: str) -> dict[str, Any]:
 
 
 def write_summary(run: RunContext) -> dict[str, Any]:
-    """Settle the ledger with the producer's own journal, and write summary.json."""
+    """Reconcile the ledger with the producer's journal, and write summary.json."""
     summary = summarise(run)
     try:
         write_json(run.folder / "summary.json", summary)
@@ -72,7 +72,7 @@ def write_summary(run: RunContext) -> dict[str, Any]:
 
 
 def summarise(run: RunContext) -> dict[str, Any]:
-    """The summary of a run; it is whole for a run that failed on its first step, too."""
+    """Return the summary of a run. Every key is present even if the run failed at the start."""
     _enter_unread(run)
     run.ledger.reconcile()
     produced = producer_stats(run)
@@ -182,7 +182,7 @@ def _enter_unread(run: RunContext) -> None:
 def rates(
     run: RunContext, balance: Balance, produced: Mapping[str, Any], wall_s: float, training_s: float
 ) -> dict[str, float | None]:
-    """Per-stage rates, each over the time that its stage was at work. [1/s], [bytes/s]"""
+    """Return each stage's throughput in items or bytes per second of its active time."""
     training, intake = getattr(run, "training", None), getattr(run, "intake", None)
     if training is None or intake is None:
         return {}
@@ -200,7 +200,7 @@ def rates(
 
 
 def producer_stats(run: RunContext) -> dict[str, Any]:
-    """Enter what the producer says it produced into the ledger; its time blocked, its memory."""
+    """Enter the producer's boxes in the ledger; return its timings, memory and queue counters."""
     facts: dict[str, Any] = {"blocked_s": 0.0, "wall_s": 0.0, "peaks": {}, "queue": Counter()}
     for file in sorted((run.folder / "journal").glob("producer-*.jsonl")):
         epoch = int(file.stem.removeprefix("producer-"))
@@ -230,7 +230,7 @@ def producer_stats(run: RunContext) -> dict[str, Any]:
 
 
 def close_ledger(run: RunContext) -> Balance:
-    """Bring every box of the run to its end."""
+    """Give every remaining box an outcome, and return the balance."""
     intake = getattr(run, "intake", None)
     whys = {
         StreamState.PRODUCER_LOST: "the producer died before it was read",
