@@ -1,11 +1,10 @@
-"""Assignments: which reader takes which boxes of an iteration. See `protocols.Assignment`.
+"""Strategies that assign the boxes of an iteration to readers. See `protocols.Assignment`.
 
     transforms: {assignment: Balanced}                    # a bare name is looked up here
     transforms: {assignment: {use: workflow.ingest.assignments:Slabs, axis: y}}
 
-All are pure functions of (boxes, readers, iteration), in whatever order those are given: everybody
-who deals the same boxes to the same readers deals them the same way. A box is dealt whole, so that
-all records of a box go to the same reader.
+Each is a pure function of (boxes, readers, iteration) that does not depend on the order of boxes or
+readers. Boxes are never split, so all records of a box go to the same reader.
 """
 
 from __future__ import annotations
@@ -26,10 +25,10 @@ AXES = "xyz"
 
 @dataclass(frozen=True, kw_only=True)
 class SameHostFirst:
-    """A box stays on the host of its writer; the others go round. The default.
+    """Prefer readers on the host that wrote the box. This is the default.
 
-    A box goes to a reader on its own host, to the one with the fewest boxes so far; a box whose
-    host has no reader, or is not known, goes to the reader with the fewest boxes of all.
+    A box goes to the reader on its host that has the fewest boxes so far. If its host is unknown or
+    has no reader, it goes to the reader with the fewest boxes overall.
     """
 
     def deal(
@@ -59,9 +58,9 @@ class SameHostFirst:
 
 @dataclass(frozen=True, kw_only=True)
 class RoundRobin:
-    """One box for each reader in turn; who begins changes with the iteration.
+    """Assign boxes to readers in rotation.
 
-    So the reader that takes one box more than the others is another one each time.
+    The first reader varies with the iteration, so leftover boxes are spread evenly over time.
     """
 
     def deal(
@@ -77,11 +76,10 @@ class RoundRobin:
 
 @dataclass(frozen=True, kw_only=True)
 class Balanced:
-    """Equal loads: the box with the most particles first, to the reader with the fewest so far.
+    """Balance particle counts by assigning the largest box first, to the least loaded reader.
 
-    Particles are counted from the metadata of the iteration. Where the stream does not tell
-    them for every box, cells count in their place. The fullest reader has at most 4/3 of
-    the load of the best deal there is (Graham 1969).
+    Counts come from the iteration's metadata. If any is missing, cell counts are used instead. The
+    largest load is at most 4/3 of the optimum (Graham 1969).
     """
 
     def deal(
@@ -99,10 +97,12 @@ class Balanced:
 
 @dataclass(frozen=True, kw_only=True)
 class Slabs:
-    """Neighbours together: each reader has one slab of the simulation across `axis`.
+    """Assign each reader a contiguous slab of the simulation.
 
-    Slabs are cut between boxes, so that the shares of cells are as equal as the boxes allow: each
-    differs from its fair share by less than one box.
+    Slabs are cut between boxes. Each differs from an equal share of cells by less than one box.
+
+    Attributes:
+        axis: The axis along which the domain is divided.
     """
 
     axis: Literal["x", "y", "z"]
@@ -124,7 +124,7 @@ class Slabs:
         axis = AXES.index(self.axis)
         if axis >= len(box.offset):
             raise DataError(
-                f"transforms.assignment: Slabs across {self.axis} need the place of a box along "
+                f"transforms.assignment: Slabs across {self.axis} need each box's position along "
                 f"{self.axis}; box {box.index} has the offset {box.offset}. Choose another axis "
                 f"or another assignment."
             )
@@ -133,10 +133,10 @@ class Slabs:
 
 @dataclass(frozen=True, kw_only=True)
 class Broadcast:
-    """Every reader takes every box: of a box, the first answer counts.
+    """Assign every box to every reader, and use the first result.
 
-    No matter whose it is, for what is drawn depends on the run's seed and the box alone. A box is
-    lost only when all its readers are. It costs the transfer of everything to everyone.
+    All readers produce the same sample, because random draws depend only on the seed and the box. A
+    box is lost only if all its readers fail. The cost is that all data is sent to every reader.
     """
 
     def deal(
@@ -146,24 +146,24 @@ class Broadcast:
 
 
 def check_assignment(dealt: Mapping[str, Sequence[Box]], boxes: Sequence[Box], by: object) -> None:
-    """Refuse a deal that is not what `protocols.Assignment` promises; ConfigError says why."""
+    """Raise ConfigError unless each box is assigned exactly once, or all are broadcast."""
     offered = sorted(box.index for box in boxes)
     hands = [[box.index for box in mine] for mine in dealt.values()]
     if hands and all(sorted(hand) == offered for hand in hands):
-        return  # all to all
+        return  # broadcast
     given = sorted(index for hand in hands for index in hand)
     if given != offered:
         raise ConfigError(
-            f"transforms.assignment: {type(by).__name__} was to deal each of the boxes {offered} "
-            f"once, or all of them to everyone, and dealt {given}."
+            f"transforms.assignment: {type(by).__name__} must assign each of the boxes {offered} "
+            f"once, or all of them to every reader, but it assigned {given}."
         )
 
 
 def _empty_assignment(readers: Mapping[str, str | None]) -> Deal:
     if not readers:
         raise DataError(
-            "transforms.assignment: wanted at least one reader to deal boxes to, got none. "
-            "Start a transform actor first."
+            "transforms.assignment: there are no readers to assign boxes to. Start a transform "
+            "actor first."
         )
     return {name: [] for name in sorted(readers)}
 
@@ -177,12 +177,12 @@ def _in_order(dealt: Deal) -> Deal:
 
 
 def _weights(boxes: Sequence[Box]) -> dict[int, int]:
-    """By box index: particles if all boxes tell, else cells."""
+    """Return particle counts by box index, or cell counts if any particle count is unknown."""
     counts = {box.index: box.particles for box in boxes}
     known = {index: n for index, n in counts.items() if n is not None}
     return known if len(known) == len(counts) else {box.index: _cells(box) for box in boxes}
 
 
 def _cells(box: Box) -> int:
-    """Cells of a box, at least 1: an empty one still has to be looked at."""
+    """Return the cell count of a box; at least 1, because an empty box still takes work."""
     return max(1, math.prod(box.extent))

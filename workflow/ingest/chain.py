@@ -1,17 +1,16 @@
-"""Pure functions over a chain of transforms: what it needs and makes, its check, and one run.
+"""Inspect, validate and apply a chain of transforms.
 
-A chain is a sequence of `Transform` stages in the order of the config. Axes that a stage declares
-as -1 ("as many particles as the frame has by then") must be fixed by an earlier stage of the same
-species; a stage that fixes the count of a species says so by an extra method,
-`fixes() -> {species: count}`. Samples are stacked into batches, so no -1 may be left.
+A chain is a sequence of `Transform` stages in config order. A stage declares an axis as -1 if its
+length is the frame's current particle count. Samples are stacked into batches, so an earlier stage
+must fix the count of that species.
 
-A stage that works on what earlier ones made names it by `takes() -> {array: shape}`. One that
-remembers earlier iterations says how many by `history_length() -> int`: a resumed run shows them
-again.
-
-Two more optional methods say what is wanted before any data moves: `selects_box(box)` whether a box
-is, and `partial_reads() -> {species: Spread}` how much of a species (workflow/ranges.py). A stage
-that has only a part read comes before all others that look at the species.
+Stages may define these optional methods:
+    fixes() -> {species: count}: The particle counts that the stage fixes.
+    takes() -> {array: shape}: The outputs of earlier stages that it consumes.
+    remembers() -> int: How many earlier iterations it uses. A resumed run replays them.
+    selects(box) -> bool: Whether a box is needed, decided before any data is transferred.
+    reads() -> {species: RangeSampling}: The subset of particles to read (`workflow.ranges`).
+        Such a stage must precede all others that use the species.
 """
 
 from __future__ import annotations
@@ -31,27 +30,27 @@ from workflow.types import Array, Box, Dropped, Frame, Key, Sample
 
 log = logging.getLogger(__name__)
 
-MAX_REASON = 300  # characters of an error's text that go to the ledger
+MAX_REASON = 300  # characters of an error message that the ledger stores
 
 
 def required_records(chain: Sequence[Transform]) -> tuple[str, ...]:
-    """Records that must be in the stream, in the order of first mention."""
+    """Return the records that the stream must contain, in order of first use."""
     return tuple(dict.fromkeys(record for stage in chain for record in stage.needs()))
 
 
 def partial_reads(chain: Sequence[Transform]) -> dict[str, RangeSampling]:
-    """Species of which only a part is read, and how much."""
+    """Return the sampling of each species that is read only in part."""
     return {species: part for stage in chain for species, part in _reads(stage).items()}
 
 
 def missing_records(chain: Sequence[Transform], offers: Iterable[str]) -> tuple[str, ...]:
-    """Those of the needed records that are not offered; a component is offered by its record."""
+    """Return the required records that are not in `offers`. A record covers its components."""
     there = set(offers)
     return tuple(r for r in required_records(chain) if not {r, r.rpartition("/")[0]} & there)
 
 
 def output_shapes(chain: Sequence[Transform]) -> dict[str, tuple[int, ...]]:
-    """Arrays of a sample and their shapes; -1 only where nothing fixes the length."""
+    """Return the shape of each array of a sample, with -1 where no stage fixes the length."""
     counts: dict[str, int] = {}
     made: dict[str, tuple[int, ...]] = {}
     for stage in chain:
@@ -63,9 +62,14 @@ def output_shapes(chain: Sequence[Transform]) -> dict[str, tuple[int, ...]]:
 
 
 def check(chain: Sequence[Transform], offers: Iterable[str] | None) -> None:
-    """Refuse a chain that cannot work on a stream with these records; ConfigError says why.
+    """Validate a chain against the records of a stream.
 
-    Without `offers` (an external stream: nobody knows yet) only the chain itself is looked at.
+    Args:
+        chain: The transforms, in order.
+        offers: The available records. If None (not yet known), only the chain is checked.
+
+    Raises:
+        ConfigError: A record is missing, stages are misordered, or their outputs are invalid.
     """
     if offers is not None:
         _check_records(chain, sorted(offers))
@@ -79,29 +83,29 @@ def _check_records(chain: Sequence[Transform], offers: Sequence[str]) -> None:
         species = getattr(stage, "species", None)
         if there and isinstance(species, str) and species not in there:
             raise ConfigError(
-                f"transform {_name(stage)}: wanted a species of the stream, got '{species}'."
-                f"{suggest_name(species, there)}"
+                f"transform {_name(stage)}: the stream has no species "
+                f"'{species}'.{suggest_name(species, there)}"
             )
         for record in stage.needs():
             if record not in offers:
                 raise ConfigError(
-                    f"transform {_name(stage)} needs the record '{record}'; the stream offers "
+                    f"transform {_name(stage)} needs the record '{record}'; the stream contains "
                     f"{', '.join(offers) or 'nothing'}. Have the simulation write '{record}', or "
                     f"configure {_name(stage)} without it."
                 )
 
 
 def _check_reads(chain: Sequence[Transform]) -> None:
-    """What a stage leaves unread is missing for those before it, too."""
+    """Check that a stage which reads part of a species precedes all others that use it."""
     for i, stage in enumerate(chain):
         for species in _reads(stage):
             for other in chain[:i]:
                 named = {record.split("/")[0] for record in other.needs()}
                 if species in named | {getattr(other, "species", None)}:
                     raise ConfigError(
-                        f"transform {_name(stage)} has only a part of '{species}' read, wanted "
-                        f"before all others that look at '{species}', got it after {_name(other)}. "
-                        f"Put it first, or have it read all."
+                        f"transform {_name(stage)} reads only a subset of '{species}', so it must "
+                        "precede all other transforms of that species, but it comes after "
+                        f"{_name(other)}. Move it first, or configure it to read all particles."
                     )
 
 
@@ -111,15 +115,15 @@ def _check_arrays(chain: Sequence[Transform]) -> None:
     made = output_shapes(chain)
     if not made:
         raise ConfigError(
-            "the chain of transforms makes no array: a sample would be empty. Add a stage that "
-            "makes one, such as transforms.phase_space:PhaseSpace."
+            "The transform chain produces no array, so samples would be empty. Add a transform "
+            "that produces one, such as transforms.phase_space:PhaseSpace."
         )
     for name, shape in made.items():
         if -1 in shape:
             raise ConfigError(
-                f"'{name}' has no fixed length, got shape {shape}: samples could not be stacked. "
-                "Put transforms.subsample:Subsample of the same species before the stage that "
-                "makes it."
+                f"'{name}' has no fixed length (shape {shape}), so samples cannot be stacked. Put "
+                "a transforms.subsample:Subsample of the same species before the transform that "
+                "produces it."
             )
 
 
@@ -130,25 +134,26 @@ def _check_taken(chain: Sequence[Transform]) -> None:
             if name not in made or not _matches(made[name], shape):
                 got = f"shape {made[name]}" if name in made else f"{', '.join(made) or 'nothing'}"
                 raise ConfigError(
-                    f"transform {_name(stage)} works on '{name}' of shape {shape}, the stages "
-                    f"before it make {got}. Put the stage that makes it first, and match the sizes."
+                    f"transform {_name(stage)} needs '{name}' of shape {shape}, but the preceding "
+                    f"transforms produce {got}. Put the transform that produces it first, and "
+                    "match the sizes."
                 )
 
 
 def history_length(chain: Sequence[Transform]) -> int:
-    """How many earlier iterations a sample may depend on."""
+    """Return the number of earlier iterations that a sample may depend on."""
     return max((stage.remembers() for stage in chain if hasattr(stage, "remembers")), default=0)
 
 
 def selects_box(chain: Sequence[Transform], box: Box) -> bool:
-    """Whether any data of this box is wanted; asked before its data is read."""
+    """Return whether the chain needs a box. Called before its data is read."""
     return all(stage.selects(box) for stage in chain if hasattr(stage, "selects"))
 
 
 def draw_ranges(chain: Sequence[Transform], *, seed: int) -> Draw | None:
-    """Which particles of a species of a box are read; None: all, of every species.
+    """Return a function that chooses the particles to read, or None to read them all.
 
-    The same run seed and box give the same particles, whichever actor reads them.
+    The choice depends on the seed and the box, not on which actor reads it.
     """
     wanted = partial_reads(chain)
     return partial(_draw, wanted, seed) if wanted else None
@@ -163,7 +168,7 @@ def _draw(
 
 
 def frame_rng(seed: int, key: Key, *, before: str = "") -> np.random.Generator:
-    """The generator of one frame's draws; `before` it is read, each species has its own."""
+    """Return a frame's random generator or, with `before`, the one for reading that species."""
     stream = zlib.crc32(key.stream.encode())
     own = (zlib.crc32(before.encode()),) if before else ()
     sequence = np.random.SeedSequence([seed, stream, key.iteration, key.box], spawn_key=own)
@@ -171,15 +176,20 @@ def frame_rng(seed: int, key: Key, *, before: str = "") -> np.random.Generator:
 
 
 def run(chain: Sequence[Transform], frame: Frame, *, seed: int) -> Sample | Dropped:
-    """The sample that the chain makes of a frame, or why the frame was set aside.
+    """Apply a chain to one frame. The result does not depend on which actor computes it.
 
-    The same run seed and frame give the same sample, whichever actor does it, and when.
+    Args:
+        chain: The transforms, in order.
+        frame: One box of one iteration.
+        seed: The seed of the run.
 
-    One bad frame is data, not the end of a run: data and arithmetic errors inside a stage give
-    Dropped by that stage. Anything else that a stage raises is a defect and goes through.
+    Returns:
+        A sample of float32 arrays, or Dropped with the stage and the reason. A bad frame must not
+        end the run, so a ValueError (including DataError) or ArithmeticError in a stage drops the
+        frame. ConfigError and all other exceptions propagate.
     """
     done, rng = frame, frame_rng(seed, frame.key)
-    with np.errstate(all="ignore"):  # what comes out non-finite is dropped by name below
+    with np.errstate(all="ignore"):  # non-finite outputs are detected and dropped below
         for stage in chain:
             outcome = _apply(stage, done, rng)
             if isinstance(outcome, Dropped):
@@ -199,7 +209,7 @@ def _apply(stage: Transform, frame: Frame, rng: np.random.Generator) -> Frame | 
         raise
     except (ValueError, ArithmeticError) as e:  # DataError is a ValueError
         reason = f"{type(e).__name__}: {e}"[:MAX_REASON]
-        log.warning("%s: frame set aside by %s: %s", frame.key, by, reason)
+        log.warning("%s: frame dropped by %s: %s", frame.key, by, reason)
         return Dropped(key=frame.key, by=by, reason=reason)
     if isinstance(outcome, Dropped):
         return outcome
@@ -207,13 +217,13 @@ def _apply(stage: Transform, frame: Frame, rng: np.random.Generator) -> Frame | 
 
 
 def _checked(stage: Transform, frame: Frame) -> Frame | Dropped:
-    """The frame, if the arrays that the stage made are there, finite, and of the stated shape."""
+    """Return the frame, or Dropped if an output is missing, non-finite or of the wrong shape."""
     for name, shape in stage.makes().items():
         array = frame.arrays.get(name)
         if array is None:
-            return Dropped(key=frame.key, by=_name(stage), reason=f"made no '{name}'")
+            return Dropped(key=frame.key, by=_name(stage), reason=f"did not produce '{name}'")
         if not _matches(array.shape, shape):
-            reason = f"'{name}': wanted shape {shape}, got {array.shape}"
+            reason = f"'{name}': expected shape {shape}, got {array.shape}"
             return Dropped(key=frame.key, by=_name(stage), reason=reason)
         bad = array.size - int(np.count_nonzero(np.isfinite(array)))
         if bad:
@@ -223,15 +233,15 @@ def _checked(stage: Transform, frame: Frame) -> Frame | Dropped:
 
 
 def _sample(chain: Sequence[Transform], frame: Frame, done: Frame) -> Sample | Dropped:
-    """Copies of the made arrays, so that a small sample never pins a big frame."""
+    """Copy the output arrays, so that a small sample does not keep a large frame alive."""
     arrays: dict[str, Array] = {}
     for name, shape in output_shapes(chain).items():
         arrays[name] = np.array(done.arrays[name], dtype=np.float32)
         if not _matches(arrays[name].shape, shape):
-            reason = f"'{name}': wanted shape {shape}, got {arrays[name].shape}"
+            reason = f"'{name}': expected shape {shape}, got {arrays[name].shape}"
             return Dropped(key=frame.key, by="chain", reason=reason)
         if not np.isfinite(arrays[name]).all():
-            return Dropped(key=frame.key, by="chain", reason=f"beyond float32: '{name}'")
+            return Dropped(key=frame.key, by="chain", reason=f"float32 overflow: '{name}'")
     return Sample(
         stream=frame.stream,
         iteration=frame.iteration,
@@ -247,8 +257,8 @@ def _check_names(chain: Sequence[Transform]) -> None:
         for name in stage.makes():
             if name in maker:
                 raise ConfigError(
-                    f"'{name}' is made twice, by {maker[name]} and by {_name(stage)}. "
-                    "Give one of them another name."
+                    f"'{name}' is produced twice, by {maker[name]} and by {_name(stage)}. Rename "
+                    "one of the outputs."
                 )
             maker[name] = _name(stage)
 

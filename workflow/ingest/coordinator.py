@@ -1,16 +1,16 @@
-"""Intake: the transform actors of a run, what they are asked, and what becomes of them.
+"""Schedule and supervise the transform actors of a run.
 
-Every actor reads the whole stream's metadata. For each iteration the first actor to see it fixes
-the deal (who is a member at that moment; workflow/ingest/in_flight.py), so all actors agree without
-talking. Actors come, go and die while the stream runs:
+Every actor reads the metadata of the whole stream. The boxes of an iteration are assigned to the
+current members when the first actor reports it (see `in_flight`), so actors never need to
+communicate. They may join, leave or fail while the stream runs:
 
-- The engine lets a newcomer in at a later step than the one that the others are at. It is a member
-  once it is level with them: an iteration that it sees before they do is held until they come to
-  it, and of one that was dealt without it, it takes nothing.
-- When one is gone, what it was dealt and others have yet to come to is dealt to them; the rest of
-  what it was dealt is counted lost. It is replaced.
-- One that does not answer is taken down: a frozen reader stalls the simulation.
-- The only one gets all boxes anyway: it takes them unasked, several iterations to a call.
+- The engine admits a new reader at a later step than the others have reached. It holds that
+  iteration until they catch up, and is then in sync. It reads nothing from iterations that were
+  assigned without it.
+- A failed actor is replaced. Its boxes go to readers that have not reached their iteration yet, or
+  are counted as lost if there are none.
+- An unresponsive actor is killed, because it would stall the simulation.
+- A sole reader takes all boxes without waiting for an assignment, several iterations per call.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ from workflow.types import StreamState
 
 
 class IngestCoordinator:
-    """Drives the transform actors; `ready` fills with finished iterations, in order."""
+    """Drives the transform actors and appends finished iterations to `ready`, in order."""
 
     def __init__(
         self,
@@ -60,8 +60,8 @@ class IngestCoordinator:
         self._ledger = driver.ledger
         self._journal, self._restarts = driver.journal, driver.restarts
         self._start, self._open_deadline_s = start, open_deadline_s
-        self._sign_of_life = sign_of_life  # of the producer, in words
-        self._live = live  # nothing is left of the stream when its producer is gone
+        self._sign_of_life = sign_of_life  # describes the producer's status
+        self._live = live  # unread data disappears with the producer
         self._names = [f"transform-{i}" for i in range(transforms.count)]
         self._silent_s = transforms.silent_s
         self.readers: dict[str, ReaderState] = {}
@@ -77,9 +77,9 @@ class IngestCoordinator:
         deadlines = {"silent_s": transforms.silent_s, "open_deadline_s": open_deadline_s}
         self.matching = StreamJoin(driver, self.under_way, partners, **deadlines)
         self.standing = StreamStatus(driver.journal, silence_s=silence_s)
-        self.contact: Contact | None = None  # how the stream is reached, once that is known
-        self.refused = ""  # why nobody could open it, last
-        self.hurt = ""  # why the writer may hang or be gone, though it had not begun
+        self.contact: Contact | None = None  # connection details, once known
+        self.refused = ""  # why the last attempt to open the stream failed
+        self.hurt = ""  # why the writer may have hung or died before its first iteration
         self._away = False
 
     @property
@@ -97,10 +97,10 @@ class IngestCoordinator:
     # ------------------------------------------------------------ the stream
 
     def join(self, stream: str) -> None:
-        """Leave the old stream for another one; actors that are not there yet are started.
+        """Switch to a new stream, and start any missing actors.
 
-        They open it once `reach` says how. What they still answer about the old one is of no
-        interest: a goodbye that comes late ends nothing.
+        They open it once `reach` supplies the contact. Pending results from the old stream are
+        discarded, so that a late end-of-stream cannot end the new one.
         """
         self.contact, self.refused = None, ""
         self.standing.begin(stream)
@@ -108,7 +108,7 @@ class IngestCoordinator:
         self.under_way.begin(stream)
         self.matching.begin()
         for reader in self.readers.values():
-            reader.reset()  # all, before the loss of one has the new stream judged by the old
+            reader.reset()  # all first, or `lose` would apply old states to the new stream
         for reader in list(self.readers.values()):
             if reader.call is None or reader.node.pid is None:  # idle, or being started
                 continue
@@ -123,55 +123,55 @@ class IngestCoordinator:
         self.hurt = ""
 
     def reach(self, contact: Contact) -> None:
-        """The stream is reached so, from now on."""
+        """Set the connection details of the stream."""
         self.contact = contact
         for reader in self.readers.values():
             reader.try_at = 0.0
 
     def opened(self) -> bool:
-        """Whether an actor is, or was, in this epoch's stream."""
+        """Return whether any actor has opened the current stream."""
         return any(reader.opened for reader in self.readers.values())
 
     def opening(self) -> bool:
-        """Whether actors are being started, or are at it."""
+        """Return whether actors are starting or opening the stream."""
         methods = [r.call.method for r in self.readers.values() if r.call is not None]
         return "open" in methods or (self.contact is not None and "start" in methods)
 
     def away(self) -> bool:
-        """Whether a lost producer has not sent anything again yet."""
+        """Return whether the producer was lost and has sent nothing since."""
         return self._away
 
     def give_up(self, state: StreamState = StreamState.PRODUCER_LOST) -> None:
-        """The stream is over, though its readers have not heard of it."""
+        """Declare the stream over although its readers have not reported that."""
         for reader in self.readers.values():
             self.under_way.passed(reader.name, None)
             reader.state, reader.held = state, None
         self.standing.say(state, self._last())
 
     def leave(self) -> dict[str, ActorFuture]:
-        """Have every actor leave the stream; answers to earlier calls are of no interest."""
+        """Disconnect every actor from the stream, discarding pending results."""
         calls = readers.disconnect_all(self.readers.values(), self._host, self._inbox)
         return calls | self.matching.leave()
 
     def over(self) -> bool:
-        """Whether the stream has come to an end, of either kind, and all of it was handed on."""
+        """Return whether the stream has ended or broken and no iteration is in flight."""
         return self.standing.over() and not len(self.under_way)
 
-    # ------------------------------------------------------------ who reads
+    # ------------------------------------------------------------ membership
 
     def admit(self, name: str) -> None:
-        """One more actor: in a stream that runs, it gets its share as soon as it is level."""
+        """Add an actor. On a running stream it receives boxes once it is in sync."""
         self._spawn(name).newcomer = self.under_way.begun
 
     def dismiss(self, name: str) -> None:
-        """Have an actor leave while the stream runs, when it has taken what it was dealt.
+        """Remove an actor after it has processed its assigned boxes, so that no data is lost.
 
-        It is dealt nothing more, unless nobody else is there. Nothing is lost by it.
+        It receives no further boxes unless it is the only reader.
         """
         self.readers[name].leaving = True
 
     def turn(self) -> None:
-        """Give idle actors something to do, if there is room for what they bring."""
+        """Give work to idle actors, as far as the prefetch limit allows."""
         for reader in self.readers.values():
             if self.contact is not None and reader.may_open():
                 late = self._live and self.under_way.begun
@@ -182,8 +182,8 @@ class IngestCoordinator:
         empty = readers.all_idle(self.readers.values(), live=self._live)
         self.matching.turn(empty=empty, over=self.standing.over())
         if missing and not self.under_way.begun and not self.refused:
-            return  # the first iteration is dealt when all are there
-        self._go_on()
+            return  # assign the first iteration only when all readers have connected
+        self._dispatch_reads()
         for reader in list(self.readers.values()):
             if not reader.opened or reader.call is not None or reader.held is not None:
                 continue
@@ -200,7 +200,7 @@ class IngestCoordinator:
                 self._ask(reader, self._looked, "look", wait_s=self.matching.patience_s())
 
     def watch(self) -> None:
-        """Take down an actor that does not answer: a frozen reader stalls the simulation."""
+        """Kill unresponsive actors, which would otherwise stall the simulation."""
         now = time.monotonic()
         self.matching.watch()
         asked = readers.any_requesting(self.readers.values(), begun=self.under_way.begun)
@@ -209,24 +209,24 @@ class IngestCoordinator:
             if reader.call is None:
                 continue
             if self._nothing_left() and not reader.opened:
-                self._drop(reader)  # it came too late
+                self._drop(reader)  # it started after the stream was gone
                 self._stream_state()
                 continue
             if reader.call.method == "open" and self.under_way.begun:
-                continue  # it is let in at the writer's next step, whenever that is
+                continue  # the writer admits it at its next step, which may take any time
             starting = reader.call.method in ("start", "open")
             limit_s = self._silent_s + (self._open_deadline_s if starting else 0.0)
             if now - reader.call.made_at > limit_s:
-                self.lose(reader, NodeLost(f"silent for more than {limit_s:g} s"))
+                self.lose(reader, NodeLost(f"unresponsive for more than {limit_s:g} s"))
 
     def lose(self, reader: ReaderState, error: BillowError) -> None:
-        """An actor is gone: the others take over what they have yet to come to; it is replaced."""
+        """Replace a failed actor, and reassign the boxes that other readers can still reach."""
         if self.readers.get(reader.name) is not reader:
-            return  # it is replaced already
+            return  # already replaced
         self._drop(reader)
         self._journal.write("transform/lost", node=reader.name, why=str(error))
         if reader.at_door and not self.under_way.begun:
-            self.hurt = f"{reader.name} died while it was let in, which may take the writer with it"
+            self.hurt = f"{reader.name} died while connecting, which can crash the writer"
         heirs = readers.takeover_candidates(self.readers.values())
         self.under_way.hand_over(
             reader.name,
@@ -237,13 +237,13 @@ class IngestCoordinator:
         self._restarts.note(reader.name, str(error))
         if not (self.standing.over() or self._nothing_left()) and not reader.leaving:
             self.admit(reader.name)
-        self._go_on()  # what others hold may have waited for it
+        self._dispatch_reads()  # iterations that others hold may have been waiting for it
         self._stream_state()
 
-    # ------------------------------------------------------------ inside
+    # ------------------------------------------------------------ internals
 
     def _nothing_left(self) -> bool:
-        """Whether the producer's process is gone, and with it all that its stream still had."""
+        """Return whether the producer has exited and its unread data is gone with it."""
         return self._live and self.standing.producer_state in OVER
 
     def _drop(self, reader: ReaderState) -> None:
@@ -252,7 +252,7 @@ class IngestCoordinator:
         self._host.kill(reader.node)
 
     def _depart(self, reader: ReaderState) -> None:
-        """It has taken all that it was dealt: it closes the stream, and then it is taken down."""
+        """Disconnect and stop a dismissed actor that has finished its boxes."""
         del self.readers[reader.name]
         self._journal.write("transform/leave", node=reader.name)
         readers.retire_reader(reader, self._host, self._inbox, within_s=self._silent_s)
@@ -295,11 +295,11 @@ class IngestCoordinator:
         reader.call, reader.opened, reader.refused_at, reader.at_door = None, True, None, False
 
     def _failed(self, reader: ReaderState, call: ActorFuture, error: BillowError) -> None:
-        """A call failed: the actor died, or it says in words why the stream cannot be read."""
+        """Handle a failed call: either the actor died or it could not read the stream."""
         reader.call = None
         over = self.standing.producer_state or self.standing.state
         if call.method == "open" and over in OVER and self.opened():
-            reader.state, reader.opened = over, True  # it came back to a stream that is over
+            reader.state, reader.opened = over, True  # it reconnected after the stream was over
             self._stream_state()
             return
         if call.method == "open" and isinstance(error, StreamBroken):
@@ -309,9 +309,8 @@ class IngestCoordinator:
         hung = isinstance(error, StreamTimeout) or hung_s > self._open_deadline_s
         if self._live and not self.iterations and call.method == "open" and hung:
             raise StreamTimeout(  # it would hang again
-                f"stream '{self.stream}': {reader.name} asked to be let in, and "
-                f"{explain_hang(hung_s, adios_version())} The producer's last sign of life: "
-                f"{self._sign_of_life()}."
+                f"Stream '{self.stream}': {reader.name} tried to connect, but "
+                f"{explain_hang(hung_s, adios_version())} Producer status: {self._sign_of_life()}."
             )
         if not self.iterations and not isinstance(error, NodeLost):
             raise error
@@ -324,7 +323,7 @@ class IngestCoordinator:
         self.lose(reader, error)
 
     def _refuse(self, reader: ReaderState, error: StreamBroken) -> None:
-        """Nobody answers there: the contact is stale, or the writer was just lost. Try again."""
+        """Retry a refused connection: the contact is stale, or the writer was just lost."""
         self.refused, refused_s = str(error), reader.turned_away()
         if self.opened() and refused_s > self._open_deadline_s:
             if not self.iterations:
@@ -351,7 +350,7 @@ class IngestCoordinator:
                 self.under_way.took_all(reader.name, reader.host, answer, packs)
                 return
             reader.held, reader.held_at = answer, time.monotonic()
-            self._go_on()
+            self._dispatch_reads()
             return
         state = StreamState(answer["state"])
         if state is StreamState.STALLED:
@@ -359,17 +358,17 @@ class IngestCoordinator:
         elif state is not StreamState.RUNNING:
             reader.state = state
             self.under_way.passed(reader.name, None)
-            self._go_on()
+            self._dispatch_reads()
             self._stream_state()
 
     def _ran_on(self, reader: ReaderState, answers: Sequence[Mapping[str, Any]] | None) -> None:
-        """What the only reader took of its own accord, in order."""
+        """Handle, in order, the iterations that the sole reader processed in one call."""
         assert reader.call is not None
         for answer, packs in zip(answers or (None,), reader.call.payloads, strict=False):
             self._looked(reader, answer, packs)
 
-    def _go_on(self) -> None:
-        """Have the actors that hold an iteration take of it what they are dealt."""
+    def _dispatch_reads(self) -> None:
+        """Tell the actors that hold an iteration to read their assigned boxes."""
         holding = [r for r in self.readers.values() if r.held is not None]
         for reader in sorted(holding, key=lambda r: r.position):
             assert reader.held is not None
@@ -379,7 +378,7 @@ class IngestCoordinator:
                     continue
                 members = readers.members(reader.position, self.readers.values())
                 self.under_way.deal(reader.held, members)
-                self.matching.settle()  # of what has no partner nothing is read
+                self.matching.settle()  # drop unmatched iterations before reading them
                 self._away = False
             hosts = {r.name: r.host for r in self.readers.values()}
             boxes, shards, held_out = self.under_way.share(reader.held, reader.name, hosts)
@@ -419,9 +418,9 @@ class IngestCoordinator:
     def _stream_state(self) -> None:
         states = {r.state for r in self.readers.values() if r.opened}
         if not self.readers and self._nothing_left():
-            states = {self.standing.producer_state}  # nobody was left to see it
+            states = {self.standing.producer_state}  # no reader was left to observe it
         self.standing.judge(states, self._last())
 
     def _last(self) -> int:
-        """The newest iteration that a reader has seen; -1 without one."""
+        """Return the newest iteration that any reader has seen, or -1."""
         return max(((r.position, r.seen) for r in self.readers.values()), default=(-1, -1))[1]

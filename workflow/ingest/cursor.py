@@ -1,4 +1,4 @@
-"""A node's place at a stream: opened where the node runs, looked into, one iteration held open."""
+"""An actor's position in a stream, with at most one iteration held open."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ MakeReader = Callable[[str, Contact], StreamReader]
 
 
 class StreamCursor:
-    """`make_reader` opens the stream. What `look` finds is held until it is read."""
+    """Opens a stream with `make_reader`, and holds each iteration from `look` until `read`."""
 
     def __init__(self, name: str, make_reader: MakeReader) -> None:
         self._name, self._make_reader = name, make_reader
@@ -36,7 +36,12 @@ class StreamCursor:
         return self._reader
 
     def open(self, stream: str, contact: Contact) -> dict[str, Any]:
-        """Join a stream; StreamBroken if its writer is gone, StreamTimeout if it does not come."""
+        """Connect to a stream.
+
+        Raises:
+            StreamBroken: The writer is gone.
+            StreamTimeout: The writer did not respond in time.
+        """
         self.close()
         began = time.monotonic()
         self._reader = self._make_reader(stream, contact)
@@ -44,7 +49,7 @@ class StreamCursor:
         return {"name": self._name, "opened_s": time.monotonic() - began}
 
     def look(self) -> dict[str, Any] | None:
-        """The next iteration's metadata, a change of the stream's state, or None: nothing new."""
+        """Return the next iteration's metadata, a stream state change, or None if neither."""
         if self.arrival is None:
             self.arrival = self.reader.poll()
             if self.arrival is not None:
@@ -75,9 +80,10 @@ class StreamCursor:
     def read(
         self, boxes: Sequence[Box], records: Sequence[str], draw: Draw | None = None
     ) -> tuple[list[Frame | Dropped], str]:
-        """Boxes of the iteration that is held, and why they are lost, if they are.
+        """Read boxes of the held iteration, then release it even if reading failed.
 
-        It is closed when this returns, whatever happened; without a box no data moves.
+        Returns:
+            (frames, ""), or ([], reason) on failure. No data is transferred if `boxes` is empty.
         """
         arrival, self.arrival = self.arrival, None
         assert arrival is not None, "read before look"
@@ -91,13 +97,13 @@ class StreamCursor:
             return [], str(e)
 
     def close(self) -> None:
-        """Leave the stream."""
+        """Disconnect from the stream."""
         if self._reader is not None:
             self._reader.close()
         self._reader = self.arrival = None
 
 
 def transferred_bytes(frames: Sequence[Frame | Dropped]) -> int:
-    """What was transferred; a constant component (no strides) is an attribute. [bytes]"""
+    """Return the bytes transferred. Constant components (zero strides) are only attributes."""
     arrays = [a for f in frames if isinstance(f, Frame) for a in f.arrays.values()]
     return sum(a.nbytes for a in arrays if any(a.strides))

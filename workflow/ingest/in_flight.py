@@ -1,12 +1,11 @@
-"""Iterations under way: dealt to readers, answered for, handed on in order.
+"""Track iterations from their assignment to readers until their samples are ready.
 
-Every box of an iteration is waited for from the readers that it was dealt to, until one of them
-has made something of it or none is left that could: then it is counted lost, with the reason. An
-iteration is handed on when nobody is waited for, oldest first. So the order of samples does not
-depend on which reader was faster.
+A box is pending until one of its readers returns a result. If no such reader is left, it is counted
+as lost, with the reason. Iterations without pending boxes are released oldest first, so the order
+of samples does not depend on the speed of the readers.
 
-Where the simulation writes further streams (partners), readers copy their boxes out first, and make
-samples once the records of all streams are there; see workflow/ingest/stream_join.py.
+With secondary streams, readers first copy their boxes, and compute samples once the records of all
+streams are available. See `stream_join`.
 """
 
 from __future__ import annotations
@@ -32,43 +31,43 @@ log = logging.getLogger(__name__)
 
 MAX_WARNINGS = 5  # distinct drop reasons that are logged; the summary has all of them
 BEYOND = "beyond transforms.boxes_per_actor"
-NO_PARTNER = "partner"  # who drops boxes that another stream of the simulation has nothing of
-TWICE = "came a second time, together with others that others had made"
+NO_PARTNER = "partner"  # `Dropped.by` for boxes that a secondary stream lacks
+TWICE = "discarded with a result that duplicated another reader's boxes"
 
 Hosts = Mapping[str, str | None]  # reader -> host
-Rows = tuple[frozenset[int], Any]  # box indices, payload: their records of another stream
+Rows = tuple[frozenset[int], Any]  # box indices, reference to their secondary stream records
 
 
 @dataclass
 class InFlightIteration:
-    """One iteration on its way through the transforms."""
+    """An iteration that the transform actors are processing."""
 
     stream: str
     number: int
     time_s: float
-    offers: tuple[str, ...]  # records that the main stream has of it
+    offers: tuple[str, ...]  # records available in the main stream
     shards: dict[int, int]  # box index -> shard
-    bytes: ByteCounts  # read and kept: so far
-    held_out: bool | None = None  # None: not decided yet, its partners have yet to come
-    waiting: dict[str, list[Box]] = field(default_factory=dict)  # reader -> boxes to come from it
-    ended: set[int] = field(default_factory=set)  # boxes that came, or were dropped or lost
-    packs: list[tuple[Any, ...]] = field(default_factory=list)  # payloads per shard + held out
-    firsts: list[Key] = field(default_factory=list)  # the first box of each pack, rising
+    bytes: ByteCounts  # running totals
+    held_out: bool | None = None  # None until the secondary streams are matched
+    waiting: dict[str, list[Box]] = field(default_factory=dict)  # reader -> its pending boxes
+    ended: set[int] = field(default_factory=set)  # boxes transformed, dropped or lost
+    packs: list[tuple[Any, ...]] = field(default_factory=list)  # per shard, then validation
+    firsts: list[Key] = field(default_factory=list)  # the first box of each pack, ascending
     made: list[Key] = field(default_factory=list)
     moments: dict[Key, Mapping[str, Array]] = field(default_factory=dict)
-    copied: set[str] = field(default_factory=set)  # readers that wait for the partners
-    rows: dict[str, dict[str, Rows]] = field(default_factory=dict)  # by partner and reader
+    copied: set[str] = field(default_factory=set)  # readers waiting for secondary streams
+    rows: dict[str, dict[str, Rows]] = field(default_factory=dict)  # by secondary stream, reader
     dealt_at: float = field(default_factory=time.monotonic)
-    alone: bool = False  # a partner does not have it: nothing is made of it
+    alone: bool = False  # missing from a secondary stream, so it yields no samples
     position: int = 0  # in the stream
     highest_before: int = -1  # highest iteration number that preceded it
 
     def to_come(self) -> bool:
-        """Whether a reader has yet to take or copy boxes."""
+        """Return whether a reader has yet to read or copy its boxes."""
         return not self.waiting.keys() <= self.copied
 
     def rows_for(self, reader: str) -> list[Any]:
-        """Payloads with the partners' records of a reader's boxes; of a dead one's, too."""
+        """Return references to the secondary records of a reader's boxes, even reassigned ones."""
         found = []
         for packs in self.rows.values():
             left = {box.index for box in self.waiting[reader]}
@@ -80,7 +79,7 @@ class InFlightIteration:
         return found
 
     def left_by(self, reader: str) -> list[Box]:
-        """Boxes that were to come from this reader and can come from nobody else any more."""
+        """Remove a reader, and return its pending boxes that no other reader can deliver."""
         mine = self.waiting.pop(reader, [])
         self.copied.discard(reader)
         others = {box.index for boxes in self.waiting.values() for box in boxes}
@@ -88,7 +87,7 @@ class InFlightIteration:
 
 
 class InFlight:
-    """Deals, takes answers, keeps the ledger of boxes; `ready` fills with what is finished."""
+    """Assigns boxes, records their results in the ledger, and queues iterations in `ready`."""
 
     def __init__(
         self,
@@ -105,12 +104,12 @@ class InFlight:
         self._assignment, self._per_actor = assignment, transforms.boxes_per_actor
         self._ahead = transforms.ahead
         self.shards, self._held_out = shards, partition.HeldOutSelector(held_out_every)
-        self.partnered = False  # whether a box needs records of further streams
+        self.partnered = False  # whether boxes need records from secondary streams
         self.stream = ""
-        self.begun = False  # whether any iteration of the stream was dealt
-        self.offers: tuple[str, ...] = ()  # records that the last one had
+        self.begun = False  # whether any iteration of the stream was assigned
+        self.offers: tuple[str, ...] = ()  # records of the latest iteration
         self.ready: deque[InFlightIteration] = deque()
-        self.iterations = self.received = self.spoilt = 0  # spoilt: boxes dropped, not by choice
+        self.iterations = self.received = self.spoilt = 0  # spoilt: boxes dropped as unusable
         self.read_s = self.compute_s = 0.0
         self._pending: dict[int, InFlightIteration] = {}
         self._foreign = foreign
@@ -120,13 +119,13 @@ class InFlight:
         self._skip_until = -1  # a resumed run skips everything up to this iteration
         self._warned: set[tuple[str, str]] = set()
         self.earlier = 0  # iterations before the run was resumed
-        self._recent: deque[int] = deque(maxlen=1000)  # iterations handed on
-        self._recalled: frozenset[int] = frozenset()  # of before the resume: stages remember them
+        self._recent: deque[int] = deque(maxlen=1000)  # finished iterations
+        self._recalled: frozenset[int] = frozenset()  # replayed on resume for stateful transforms
 
-    # ------------------------------------------------------------ where things stand
+    # ------------------------------------------------------------ state
 
     def begin(self, stream: str) -> None:
-        """Another stream: its iterations are counted anew."""
+        """Reset the per-stream state for a new stream."""
         for key in self.order.unassigned():
             self._ledger.produced(key)
         self.order = ArrivalOrder(stream, self._ledger, foreign=self._foreign)
@@ -156,7 +155,7 @@ class InFlight:
         return [*waiting, *unassigned]
 
     def position(self) -> dict[str, Any]:
-        """Up to where replay has the stream; what is ahead of that comes again after a resume."""
+        """Return the stream position that replay has reached. A resume rereads what follows."""
         ahead = [*self.ready, *self.pending()]
         stream = ahead[0].stream if ahead else self.stream
         again = [it.number for it in ahead if it.stream == stream]
@@ -173,7 +172,7 @@ class InFlight:
         }
 
     def go_on(self, position: Mapping[str, Any], *, remembers: int) -> None:
-        """Take of this stream what comes behind the position; the chain `remembers` so many."""
+        """Resume after a saved position, replaying `remembers` iterations for stateful stages."""
         keys = self._ledger.entries
         self._held_out.known = {key.iteration for key in keys}
         self.order.counts_before_join = not keys
@@ -184,7 +183,7 @@ class InFlight:
             self._recent.extend(position["recent"])
             self._recalled = frozenset([*self._recent][-remembers:] if remembers else ())
         self.earlier = position["iterations"]
-        if "held_out" in position:  # of older versions: chosen anew
+        if "held_out" in position:  # absent from older checkpoints
             self._held_out.load_state(position["held_out"])
         self.read_s, self.compute_s = position["read_s"], position["compute_s"]
 
@@ -192,41 +191,41 @@ class InFlight:
         return len(self._pending)
 
     def get(self, number: int) -> InFlightIteration | None:
-        """An iteration that is dealt and not finished."""
+        """Return the pending iteration with this number, or None."""
         return self._pending.get(number)
 
     def is_new(self, number: int) -> bool:
-        """Whether it still has to be dealt."""
+        """Return whether an iteration has not been assigned yet."""
         return number not in self._taken
 
     def pending(self) -> list[InFlightIteration]:
-        """Iterations that are dealt and not finished, oldest first."""
+        """Return the assigned but unfinished iterations, oldest first."""
         return sorted(self._pending.values(), key=lambda it: it.position)
 
     def waits_for(self, reader: str) -> bool:
-        """Whether boxes are still to come from a reader."""
+        """Return whether a reader has pending boxes."""
         return any(reader in it.waiting for it in self._pending.values())
 
     def needs(self, reader: str, seen: int) -> bool:
-        """Whether a reader at position `seen` has to look on, to come to what it was dealt."""
+        """Return whether a reader at position `seen` must advance to reach its assigned boxes."""
         later = [it for it in self._pending.values() if it.position > seen]
         return any(reader in it.waiting and reader not in it.copied for it in later)
 
     def room(self) -> bool:
-        """Whether readers may look on: what is finished, or under way, is not too much."""
+        """Return whether the prefetch limit allows reading another iteration."""
         under_way = sum(it.to_come() for it in self._pending.values())
         return len(self.ready) + under_way < self._ahead
 
     def run_on(self) -> int:
-        """How many iterations the only reader of a stream may take without asking."""
+        """Return how many iterations a sole reader may process without an assignment."""
         room = self._ahead - len(self.ready) - len(self._pending)
         alone = self._per_actor is None and not self.partnered
         return room if alone and self.begun else 0
 
-    # ------------------------------------------------------------ dealing
+    # ------------------------------------------------------------ assignment
 
     def deal(self, answer: Mapping[str, Any], readers: Hosts) -> InFlightIteration:
-        """Deal an iteration to these readers, from what one of them saw of it."""
+        """Assign the boxes of an iteration, given the metadata that one reader reported."""
         boxes = sorted(answer["boxes"], key=lambda b: b.index)
         number = answer["iteration"]
         iteration = self._pending[number] = InFlightIteration(
@@ -246,7 +245,7 @@ class InFlight:
         self.newest, self._highest = number, max(self._highest, number)
         if not self.partnered:
             self.count(iteration)
-        self._share_out(iteration, boxes, readers)
+        self._assign_boxes(iteration, boxes, readers)
         self._journal.write(
             "stream/iteration",
             step=number,
@@ -260,11 +259,11 @@ class InFlight:
         return iteration
 
     def count(self, iteration: InFlightIteration) -> None:
-        """Samples are made of it: every so-manyth such iteration is held out."""
+        """Count an iteration that will yield samples, and decide if it is for validation."""
         iteration.held_out = self._held_out.choose(iteration.number)
 
     def set_aside(self, iteration: InFlightIteration, why: str) -> None:
-        """What is left of an iteration is dropped: a partner has nothing of it."""
+        """Drop the remaining boxes of an iteration that a secondary stream lacks."""
         dealt = {box.index for boxes in iteration.waiting.values() for box in boxes}
         keys = [Key(self.stream, iteration.number, i) for i in sorted(dealt - iteration.ended)]
         for key in keys:
@@ -275,16 +274,15 @@ class InFlight:
         self.hand_on()
 
     def hand_over(self, reader: str, why: str, seen: Mapping[str, int], hosts: Hosts) -> None:
-        """A reader is gone: what it was dealt goes to readers that have yet to come there.
+        """Reassign a failed reader's boxes to readers that have not reached their iteration.
 
-        `seen` is the position of each reader that stays. What none of them can still
-        reach is lost.
+        `seen` maps each remaining reader to its position. Boxes that none can reach are lost.
         """
         for iteration in self._pending.values():
             boxes = iteration.left_by(reader)
             heirs = {name: hosts[name] for name, at in seen.items() if at < iteration.position}
             if boxes and heirs:
-                self._share_out(iteration, boxes, heirs)
+                self._assign_boxes(iteration, boxes, heirs)
                 self._journal.write(
                     "stream/redeal",
                     step=iteration.number,
@@ -298,10 +296,10 @@ class InFlight:
                 self._lose(iteration, boxes, reader, why)
         self.hand_on()
 
-    def _share_out(
+    def _assign_boxes(
         self, iteration: InFlightIteration, boxes: Sequence[Box], readers: Hosts
     ) -> None:
-        """Deal boxes on top of what the readers have; past transforms.boxes_per_actor: dropped."""
+        """Add boxes to the readers' assignments; drop those over transforms.boxes_per_actor."""
         dealt = self._assignment.deal(boxes, readers, iteration=iteration.number)
         assignments.check_assignment(dealt, boxes, self._assignment)
         kept: set[int] = set()
@@ -321,19 +319,19 @@ class InFlight:
     def share(
         self, answer: Mapping[str, Any], reader: str, readers: Hosts
     ) -> tuple[Sequence[Box], Mapping[int, int], bool | None]:
-        """Boxes that a reader takes of what it holds, their shards, whether they are held out."""
+        """Return a reader's boxes of its held iteration, their shards and the validation flag."""
         number = answer["iteration"]
         if iteration := self._pending.get(number):
             return iteration.waiting.get(reader, []), iteration.shards, iteration.held_out
-        if number not in self._recalled or self.partnered:  # else: only for stages to see it
+        if number not in self._recalled or self.partnered:  # else replay it for stateful stages
             return [], {}, False
         dealt = self._assignment.deal(answer["boxes"], readers, iteration=number)
         return dealt.get(reader, ())[: self._per_actor], {}, True
 
-    # ------------------------------------------------------------ answers
+    # ------------------------------------------------------------ results
 
     def has_copied(self, reader: str, receipt: Mapping[str, Any]) -> None:
-        """A reader has copied its boxes of an iteration out of the stream."""
+        """Record that a reader has copied its boxes of an iteration from the stream."""
         self.read_s += receipt["read_s"]
         moved = ByteCounts(read=receipt["bytes"])
         iteration = self._pending.get(receipt["iteration"])
@@ -344,7 +342,7 @@ class InFlight:
             self.count_bytes(moved, receipt["iteration"], self.stream)
 
     def took(self, reader: str, receipt: Mapping[str, Any], payloads: tuple[Any, ...]) -> None:
-        """What a reader made of its boxes. Of boxes dealt to several, the first answer counts."""
+        """Record a reader's results. For a box with several readers, the first result is used."""
         self.read_s += receipt["read_s"]
         self.compute_s += receipt["compute_s"]
         iteration = self._pending.get(receipt["iteration"])
@@ -356,18 +354,18 @@ class InFlight:
         made = [key for key in receipt["made"] if key.box not in iteration.ended]
         whole = len(made) == len(receipt["made"])  # else a sample would be in replay twice
         for key in made if whole else ():
-            self._came(iteration, key)
+            self._mark_received(iteration, key)
             self._ledger.transformed(key)
         if made and whole:
             iteration.made += made
             iteration.moments |= receipt["moments"]
-            place = bisect(iteration.firsts, made[0])  # whoever answers first
+            place = bisect(iteration.firsts, made[0])  # independent of which reader finishes first
             iteration.firsts.insert(place, made[0])
             iteration.packs.insert(place, payloads)
             iteration.bytes += ByteCounts(kept=receipt["kept"])
         dropped = [item for item in receipt["dropped"] if item.key.box not in iteration.ended]
         for item in dropped:
-            self._came(iteration, item.key)
+            self._mark_received(iteration, item.key)
         self._dropped(dropped)
         for box in iteration.left_by(reader):
             self._lose(iteration, [mine[box.index]], reader, lost.get(box.index, TWICE))
@@ -376,24 +374,24 @@ class InFlight:
     def took_all(
         self, reader: str, host: str | None, answer: Mapping[str, Any], payloads: tuple[Any, ...]
     ) -> None:
-        """What the only reader made of a whole iteration, before anybody else heard of it."""
+        """Record an iteration that the sole reader processed without a prior assignment."""
         if self.is_new(answer["iteration"]):
             self.deal(answer, {reader: host})
             self.took(reader, answer["receipt"], payloads)
 
-    def _came(self, iteration: InFlightIteration, key: Key) -> None:
+    def _mark_received(self, iteration: InFlightIteration, key: Key) -> None:
         iteration.ended.add(key.box)
         self._ledger.received(key)
         self.received += 1
 
     def passed(self, reader: str, number: int | None) -> None:
-        """A reader is at position `number` (None: the end): its earlier boxes never came."""
+        """Give up on a reader's pending boxes before position `number` (None: all of them)."""
         for iteration in self._pending.values():
             if reader in iteration.copied:
-                continue  # it waits for the partners
+                continue  # it is waiting for secondary streams
             if number is None or iteration.position < number:
                 boxes = iteration.left_by(reader)
-                self._lose(iteration, boxes, reader, "the stream passed it over")
+                self._lose(iteration, boxes, reader, "the stream skipped it")
         self.hand_on()
 
     def hand_on(self) -> None:
@@ -413,7 +411,7 @@ class InFlight:
         return Key(self.stream, iteration.number, box.index)
 
     def count_bytes(self, moved: ByteCounts, number: int, stream: str) -> None:
-        """Of an iteration of this stream or of a partner; the journal's lines add up to all."""
+        """Add byte counts to the ledger and the journal, so that their totals agree."""
         self._ledger.bytes += moved
         self._journal.write("stream/bytes", step=number, stream=stream, terms=vars(moved))
 
@@ -421,7 +419,7 @@ class InFlight:
         for box in boxes:
             key = self._key(iteration, box)
             iteration.ended.add(box.index)
-            self._ledger.produced(key)  # its iteration was seen, so it was there
+            self._ledger.produced(key)  # its iteration was seen, so the box existed
             self._ledger.end(key, BoxOutcome.LOST, by=by, why=why)
             self._journal.write(
                 "frame/lost", step=key.iteration, box=key.box, stream=key.stream, by=by, why=why
@@ -438,7 +436,7 @@ class InFlight:
             news = (by, why) not in self._warned and len(self._warned) < MAX_WARNINGS
             if news and by not in (BY_CHOICE, NO_PARTNER):
                 self._warned.add((by, why))
-                log.warning("%s drops boxes of iteration %d: %s", by, items[0].key.iteration, why)
+                log.warning("%s dropped boxes of iteration %d: %s", by, items[0].key.iteration, why)
             self._journal.write(
                 "frame/dropped",
                 value=len(items),

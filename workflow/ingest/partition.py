@@ -1,6 +1,6 @@
-"""Who gets what: samples to shards, parts to learners. Pure functions.
+"""Assign samples to replay shards, micro-batches to learners, and iterations to validation.
 
-Boxes to readers: workflow/ingest/assignments.py.
+See `assignments` for the assignment of boxes to readers.
 """
 
 from __future__ import annotations
@@ -13,41 +13,41 @@ from workflow.types import Box
 
 
 def shard_of(stream: str, iteration: int, place: int, shards: int) -> int:
-    """The shard of a sample, by (stream, iteration, place of its box in the iteration).
+    """Return the replay shard of the box at rank `place` in an iteration.
 
-    Neighbouring boxes go to different shards and the start turns with the iteration, so that
-    every shard sees every producer and every region: a shard that knew only one region would look
-    like a liar to a robust rule.
+    Neighbouring boxes go to different shards, and the first shard varies with the iteration, so
+    every shard sees every producer and region. A robust rule would treat the gradients of a shard
+    that saw only one region as Byzantine.
     """
     turn = zlib.crc32(f"{stream}/{iteration}".encode())
     return (turn + place) % shards
 
 
 def shards_of(stream: str, iteration: int, boxes: Iterable[Box], shards: int) -> dict[int, int]:
-    """The shard of each box of an iteration, by box index."""
+    """Return the replay shard of each box of an iteration, by box index."""
     ordered = sorted(box.index for box in boxes)
     return {i: shard_of(stream, iteration, place, shards) for place, i in enumerate(ordered)}
 
 
 def assign_micro_batches(step: int, learners: Sequence[str], parts: int) -> dict[str, int]:
-    """The part that each learner takes in a training step: it turns by one place a step.
+    """Return each learner's micro-batch index, which rotates by one per training step.
 
-    With fewer learners than parts some parts wait for their turn; with more, the first parts are
-    taken twice.
+    With fewer learners than micro-batches, some are left out of the step. With more, some are
+    computed more than once.
     """
     return {name: (i + step) % parts for i, name in enumerate(sorted(learners))}
 
 
 def is_held_out(ordinal: int, every: int) -> bool:
-    """Whether the so-manyth iteration of a run is kept aside: the middle one of every `every`."""
+    """Return whether the n-th iteration is for validation: the middle one of each `every`."""
     return ordinal % every == every // 2
 
 
 class HeldOutSelector:
-    """Chooses the iterations that are kept aside, of those that samples are made of.
+    """Selects validation iterations among those that yield samples.
 
-    A simulation that is started again computes the same ones again: they stay what they were, so
-    that what tests the model is never trained on.
+    A restarted simulation repeats iterations. They keep their earlier selection, so that validation
+    data is never trained on.
     """
 
     def __init__(self, every: int) -> None:
@@ -57,7 +57,7 @@ class HeldOutSelector:
         self._chosen: set[int] = set()
 
     def choose(self, iteration: int) -> bool:
-        """Whether this one is kept aside."""
+        """Count an iteration and return whether it is used for validation."""
         if iteration not in self.known and is_held_out(self._seen, self._every):
             self._chosen.add(iteration)
         self.known.add(iteration)
@@ -65,7 +65,7 @@ class HeldOutSelector:
         return iteration in self._chosen
 
     def state(self, *, ahead: int) -> dict[str, Any]:
-        """The last few, so many as are `ahead`, will be chosen from again."""
+        """Return checkpoint state, not counting the last `ahead` iterations, which are reread."""
         return {"seen": self._seen - ahead, "chosen": sorted(self._chosen)}
 
     def load_state(self, state: Mapping[str, Any]) -> None:

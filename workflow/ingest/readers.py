@@ -1,8 +1,8 @@
-"""Transform actors as the driver knows them, and which of them take part in the deal of boxes.
+"""The driver's state for each transform actor, and the rules for which actors receive boxes.
 
-A reader is *level* once it has come to where the others are: then all that follows reaches it. The
-engine lets a newcomer in at a later step than the one that the others are at, so that what was
-dealt to it before would never come.
+A reader is in sync (`level`) once it is at the same position as the others; it then sees every
+later iteration. The engine admits a new reader at a later step than the others have reached, so
+boxes assigned to it any earlier would never arrive.
 """
 
 from __future__ import annotations
@@ -18,72 +18,72 @@ from workflow.runtime.executor import ActorFuture, ActorHandle, Executor
 from workflow.state.journal import Journal
 from workflow.types import StreamState
 
-AGAIN_S = 0.1  # between two tries to open a stream where nobody answered
-STUCK_S = 2.0  # in a call about a lost stream: its node is replaced
-LOOK_S = 0.25  # how long a node looks for a new iteration before it answers "nothing"
-UNREADABLE = 4  # steps in a row that are passed over; more end the run
-DOOR_S = 3.0  # for a simulation to let in its first readers
-LEVEL_S = 0.5  # for readers to see a first iteration, once one of them has
+AGAIN_S = 0.1  # retry interval after a refused connection
+STUCK_S = 2.0  # an actor whose call on a lost stream takes longer is replaced
+LOOK_S = 0.25  # how long an actor polls for a new iteration per call
+UNREADABLE = 4  # consecutive unreadable steps to skip; more end the run
+DOOR_S = 3.0  # time for a simulation to admit its initial readers
+LEVEL_S = 0.5  # time for all readers to see the first iteration once one has
 
 
 @dataclass
 class ReaderState:
-    """A transform actor as the driver knows it."""
+    """The driver's view of a transform actor."""
 
     name: str
     node: ActorHandle
     host: str | None = None
-    call: ActorFuture | None = None  # the one call under way
+    call: ActorFuture | None = None  # the pending call
     seen: int = -1  # number of the last iteration it reported
     position: int = -1  # of that iteration in the stream
-    held: Mapping[str, Any] | None = None  # the iteration that it holds open, until it takes of it
+    held: Mapping[str, Any] | None = None  # metadata of the iteration that it holds open
     held_at: float = 0.0  # time.monotonic()
-    empty: bool = False  # it was asked for a new iteration and found none
-    level: bool = False  # it has come to where the others are: it is dealt to
-    state: StreamState | None = None  # ENDED or PRODUCER_LOST, once it said so
+    empty: bool = False  # its last poll found no new iteration
+    level: bool = False  # in sync with the others, so it receives boxes
+    state: StreamState | None = None  # ENDED or PRODUCER_LOST, once reported
     opened: bool = False
-    at_door: bool = False  # it is being let in, alone: a death now may take the writer with it
-    newcomer: bool = False  # it came when the stream was under way: nobody waits for it
+    at_door: bool = False  # connecting directly: its death could crash the writer
+    newcomer: bool = False  # joined a running stream, so nothing waits for it
     leaving: bool = False  # it was asked to leave while the stream runs
-    unreadable: int = 0  # steps in a row that were not as they should be
+    unreadable: int = 0  # consecutive unreadable steps
     unreadable_total: int = 0  # in this stream
-    left: bool = False  # at the end of the run
-    refused_at: float | None = None  # since when nobody answers its open; time.monotonic()
-    try_at: float = 0.0  # when it opens again
+    left: bool = False  # disconnected at the end of the run
+    refused_at: float | None = None  # time.monotonic() of the first refused connection
+    try_at: float = 0.0  # time of the next connection attempt
 
     def reset(self) -> None:
-        """For another stream."""
+        """Reset the state for a new stream."""
         self.refused_at, self.try_at = None, 0.0
         self.seen, self.held, self.level = -1, None, False
         self.position, self.unreadable_total = -1, 0
         self.state, self.opened, self.newcomer = None, False, False
 
     def may_open(self) -> bool:
-        """Whether it is there, not in the stream, and not at it."""
+        """Return whether the actor is idle, unconnected and due for a connection attempt."""
         there = self.node.host is not None and self.call is None
         return there and not self.opened and time.monotonic() >= self.try_at
 
     def turned_away(self) -> float:
-        """Nobody answered its open: it tries again soon. Returns for how long that has been so."""
+        """Schedule a retry, and return the seconds since the first refused connection."""
         now, self.at_door = time.monotonic(), False
         self.refused_at = self.refused_at or now
         self.try_at = now + AGAIN_S
         return now - self.refused_at
 
     def runs_on(self, there: Collection[object]) -> bool:
-        """Whether it need not ask what to take: it is the only one, and gets all boxes anyway."""
+        """Return whether this is the sole reader, which needs no assignment."""
         return len(there) == 1 and self.level and self.state is None and not self.leaving
 
     def reads(self) -> bool:
-        """Whether it is in the stream, as far as it knows."""
+        """Return whether the reader is connected and has not seen the stream end."""
         return self.opened and self.state is None
 
 
 def awaiting_readers(there: Iterable[ReaderState], *, live: bool) -> bool:
-    """Whether a first iteration has to wait for somebody who is not in the stream yet.
+    """Return whether the first iteration must wait for a reader that has not connected.
 
-    Not for one at the door while others are inside: its writer may wait for them to take a step
-    before it lets anybody in.
+    On a live stream, a connecting reader is not awaited if others are connected: the writer may
+    admit it only after they have consumed a step.
     """
     there = list(there)
     inside = live and any(r.opened for r in there)
@@ -95,10 +95,10 @@ def awaiting_readers(there: Iterable[ReaderState], *, live: bool) -> bool:
 
 
 def can_assign(reader: ReaderState, there: Iterable[ReaderState]) -> bool:
-    """Whether no level reader has yet to come to the new iteration that this one holds.
+    """Return whether the new iteration that `reader` holds can be assigned.
 
-    At the start nobody is level: all see a first iteration before one is dealt, or have had a
-    moment for it.
+    A reader that is out of sync waits for those in sync to reach its position. At the start none is
+    in sync, so it waits up to LEVEL_S for all to see a first iteration.
     """
     if reader.level:
         return True
@@ -123,7 +123,7 @@ def members(number: int, there: Iterable[ReaderState]) -> dict[str, str | None]:
 def disconnect_all(
     there: Iterable[ReaderState], host: Executor, inbox: Dispatcher
 ) -> dict[str, ActorFuture]:
-    """Have all leave the stream; answers to earlier calls are of no interest."""
+    """Disconnect all readers, discarding pending results. Return the close calls by name."""
     calls = {}
     for reader in there:
         inbox.forget(reader.call)
@@ -138,7 +138,7 @@ def disconnect_all(
 def retire_reader(
     reader: ReaderState, host: Executor, inbox: Dispatcher, *, within_s: float
 ) -> None:
-    """Have one close the stream, and take it down then."""
+    """Ask a reader to close the stream, then kill its actor."""
 
     def gone(answer: Any) -> None:
         host.kill(reader.node)
@@ -147,20 +147,20 @@ def retire_reader(
 
 
 def skip_bad_step(node: str, times: int, error: DataError, journal: Journal) -> None:
-    """A step that is not as it should be, for the so-manyth time; too many in a row end the run."""
+    """Log an unreadable step, and raise `error` after more than UNREADABLE in a row."""
     journal.write("stream/unreadable", node=node, why=str(error))
     if times > UNREADABLE:
         raise error
 
 
 def log_survey(journal: Journal, receipt: Mapping[str, Any]) -> None:
-    """What an actor saw of the simulation as a whole goes to the journal."""
+    """Write the plasma preview events of an actor's result to the journal."""
     for event, fields in receipt.get("seen", ()):
         journal.write(event, **fields)
 
 
 def any_requesting(there: Iterable[ReaderState], *, begun: bool) -> bool:
-    """Whether a reader asks for data, or all are asking to be let in again."""
+    """Return whether a reader is requesting data, or all are trying to reconnect."""
     there = list(there)
     methods = {r.call.method for r in there if r.call is not None}
     shut_out = begun and not any(r.opened for r in there) and "open" in methods
@@ -168,17 +168,15 @@ def any_requesting(there: Iterable[ReaderState], *, begun: bool) -> bool:
 
 
 def any_processing(there: Iterable[ReaderState], *more: str) -> bool:
-    """Whether a reader is at the boxes of an iteration: it reads, computes, or hangs.
-
-    Or is in one of the calls `more`.
-    """
+    """Return whether any reader is in a `take` or `copy` call, or in a method named in `more`."""
     return any(r.call is not None and r.call.method in ("take", "copy", *more) for r in there)
 
 
 def all_idle(there: Iterable[ReaderState], *, live: bool) -> bool:
-    """Whether no reader finds anything, or they wait for a live simulation to let them in.
+    """Return whether the readers find no data, or are waiting for a live writer to admit them.
 
-    For a moment that is not so: with the door a first iteration may be there, too.
+    This is False for the first DOOR_S seconds of connecting, because an iteration may arrive
+    together with the connection.
     """
     there = [r for r in there if r.state is None]
     knocking = [r.call.made_at for r in there if r.at_door and r.call and r.refused_at is None]
@@ -191,5 +189,5 @@ def all_idle(there: Iterable[ReaderState], *, live: bool) -> bool:
 
 
 def takeover_candidates(there: Iterable[ReaderState]) -> dict[str, ReaderState]:
-    """Who can take over boxes of iterations that it has yet to come to."""
+    """Return the readers that are eligible to take over a failed reader's boxes."""
     return {r.name: r for r in there if r.level and r.reads() and not r.leaving}

@@ -1,7 +1,7 @@
-"""The node that reads a partner: a further stream of the simulation, such as its radiation.
+"""The actor that reads a secondary stream, such as a simulation's radiation output.
 
-It hands the transform nodes the records of their boxes. What the main stream has yet to come to
-is held open, or is copied out where the simulation could not go on otherwise.
+It supplies the transform actors with the records of their boxes. An iteration that the main stream
+has not reached is held open, or buffered if holding it would block the simulation.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ Frames = Sequence[Frame | Dropped]
 
 @dataclass(frozen=True)
 class BufferedIteration:
-    """An iteration that was copied out whole; or why it could not be."""
+    """A copy of a complete iteration, or the reason why copying failed."""
 
     boxes: tuple[Box, ...]
     frames: Frames
@@ -31,47 +31,53 @@ class BufferedIteration:
 
 
 class SecondaryStreamActor:
-    """One partner's reader. `make_reader` opens the stream, where the node runs."""
+    """Reads one secondary stream, which `make_reader` opens in the actor's process."""
 
     def __init__(
         self, *, name: str, make_reader: MakeReader, chain: Sequence[Transform], window: int
     ) -> None:
-        self._inlet = StreamCursor(name, make_reader)
+        self._cursor = StreamCursor(name, make_reader)
         self._chain, self._window = tuple(chain), window
         self._copies: dict[int, BufferedIteration] = {}
 
     def open(self, stream: str, contact: Contact) -> dict[str, Any]:
-        """Join a stream; StreamBroken if its writer is gone, StreamTimeout if it does not come."""
+        """Clear the buffer and connect to a stream; see `StreamCursor.open`."""
         self._copies.clear()
-        return self._inlet.open(stream, contact)
+        return self._cursor.open(stream, contact)
 
     def look(self, keep: bool) -> dict[str, Any] | None:
-        """As a transform's; of the iteration that the last one found, first copy all or nothing."""
-        if (held := self._inlet.arrival) is not None:
+        """Release the held iteration, buffering it if `keep`, and peek at the next one."""
+        if (held := self._cursor.arrival) is not None:
             boxes = held.boxes if keep else ()
-            frames, why = self._inlet.read(boxes, self._wanted(held.offers(), offered=()))
+            frames, why = self._cursor.read(boxes, self._wanted(held.offers(), offered=()))
             if keep:
                 self._copies[held.iteration] = BufferedIteration(held.boxes, frames, why)
             for old in list(self._copies)[: -self._window]:
                 del self._copies[old]
-        return self._inlet.look()
+        return self._cursor.look()
 
     def hand_out(
         self, iteration: int, offered: Sequence[str], boxes: int, dealt: Sequence[Sequence[Box]]
     ) -> tuple[Any, ...]:
-        """Of an iteration with so many boxes, what the main stream has not `offered`.
+        """Read the records that the main stream lacks, and discard earlier buffered iterations.
 
-        Returns the receipt and, for each of the readers that boxes were `dealt` to, their frames.
-        Data moves only for these boxes. Copies of iterations before are forgotten.
+        Args:
+            iteration: A held or buffered iteration.
+            offered: Records available in the main stream.
+            boxes: Number of boxes in the main stream's iteration.
+            dealt: The boxes assigned to each reader. Only these are transferred.
+
+        Returns:
+            Result metadata, followed by one list of frames per reader.
         """
         began = time.monotonic()
         wanted = [box for mine in dealt for box in mine if chains.selects_box(self._chain, box)]
-        held, size = self._inlet.arrival, 0
+        held, size = self._cursor.arrival, 0
         if held is not None and held.iteration == iteration:
             theirs = match_boxes(wanted, held.boxes, boxes)
             needed = {box.index: box for box in theirs.values()}
             records = self._wanted(held.offers(), offered)
-            frames, why = self._inlet.read(list(needed.values()), records)
+            frames, why = self._cursor.read(list(needed.values()), records)
             there, size = dict(zip(needed, frames, strict=not why)), transferred_bytes(frames)
         else:
             whole = self._copies[iteration]
@@ -86,13 +92,13 @@ class SecondaryStreamActor:
         return ({"bytes": size, "read_s": time.monotonic() - began}, *packs)
 
     def close(self) -> None:
-        """Leave the stream."""
-        self._inlet.close()
+        """Disconnect from the stream."""
+        self._cursor.close()
 
-    # ------------------------------------------------------------ inside
+    # ------------------------------------------------------------ internals
 
     def _wanted(self, here: Sequence[str], offered: Sequence[str]) -> list[str]:
-        """Needed records that are here, and not offered elsewhere."""
+        """Return the required records that are in this stream and not in `offered`."""
         lacking = chains.missing_records(self._chain, here)
         return [r for r in chains.missing_records(self._chain, offered) if r not in lacking]
 
@@ -104,12 +110,12 @@ class SecondaryStreamActor:
         there: Mapping[int, Frame | Dropped],
         why: str,
     ) -> Frame | Dropped:
-        """What the partner has of one box of the main stream."""
-        stream = self._inlet.reader.name
+        """Return this stream's frame for a box of the main stream, or why there is none."""
+        stream = self._cursor.reader.name
         found = there.get(theirs.index) if theirs is not None else None
         if isinstance(found, Frame):
             return dataclasses.replace(found, box=box)
-        reason = found.reason if found is not None else why or "it has other boxes"
+        reason = found.reason if found is not None else why or "no matching box"
         return Dropped(key=Key(stream, iteration, box.index), by=f"stream {stream}", reason=reason)
 
 
@@ -119,10 +125,11 @@ def following(copies: list[int], iteration: int) -> list[int]:
 
 
 def match_boxes(boxes: Sequence[Box], theirs: Sequence[Box], count: int) -> dict[int, Box]:
-    """The partner's box of each of these boxes, which are some of `count`; of none: left out.
+    """Map indices of main stream boxes to secondary stream boxes, omitting unmatched ones.
 
-    Boxes that say where they lie are found by their place, others (PIConGPU's radiation: a row per
-    rank) by their index. One without particles and place belongs to all: a sum over the ranks.
+    Boxes with an offset are matched by position. Others (PIConGPU's radiation has one row per rank)
+    are matched by index if both streams have `count` boxes. A single box without particles or
+    position is a sum over ranks and matches every box.
     """
     places = {(b.offset, b.extent): b for b in theirs if b.offset}
     if places:

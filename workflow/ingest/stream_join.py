@@ -1,17 +1,17 @@
-"""Partners: further streams of the simulation, matched with its main stream by iteration.
+"""Join secondary streams with the main stream by iteration number.
 
-    main stream   deal ─▶ copy, close (transforms) ──▶ make ─▶ samples
-    radiation     look ─▶ hand out just these boxes ───┘
+    main stream   assign ─▶ copy and release ──────▶ transform ─▶ samples
+    radiation     peek ─▶ read the assigned boxes ───┘
 
-A simulation opens its streams one after the other, each open waiting for a reader, and puts an
-iteration first on one, then on the other. So every partner has a reader of its own, in a process of
-its own (an open holds up all threads), and no stream is ever held up for the sake of another:
+A simulation opens its streams one after another, waiting for a reader each time, and writes each
+iteration to them in turn. Opening blocks all threads, so every secondary stream has its own reader
+process. No stream is blocked for the sake of another:
 
-- What was dealt of the main stream is copied out at once and waits for its partners. A partner that
-  is further has nothing of it: the iteration is set aside, with that reason. So is the oldest one
-  when more than `window` wait, and the partner, asked since the next one came, had nothing new.
-- A partner's iteration that the main stream has yet to come to is held open, and copied out once
-  the main stream has nothing new; `window` copies are kept.
+- Assigned boxes of the main stream are copied at once and wait for the secondary streams. Their
+  iteration is dropped if a secondary stream has passed it. The oldest is also dropped if more than
+  `window` are waiting and a poll made after the next one arrived found nothing new.
+- A secondary iteration that the main stream has not reached is held open, and buffered once the
+  main stream has nothing new. Up to `window` iterations are buffered.
 """
 
 from __future__ import annotations
@@ -36,47 +36,47 @@ from workflow.types import StreamState
 
 log = logging.getLogger(__name__)
 
-STRANGERS = 20  # iterations without a partner from the start on: a warning
-GLANCE_S = 0.02  # how long a stream is looked at for something new while the other waits
+STRANGERS = 20  # warn after this many iterations without a single match
+GLANCE_S = 0.02  # how long to poll one stream while another is waiting
 
 
 @dataclass(eq=False, kw_only=True)
 class SecondaryStream:
-    """A partner as the driver knows it."""
+    """The driver's view of a secondary stream and its reader."""
 
     name: str
     way: StreamEndpoint
     window: int
     start: Callable[[], tuple[ActorHandle, ActorFuture]]
     node: ActorHandle | None = None
-    call: ActorFuture | None = None  # the one call under way
+    call: ActorFuture | None = None  # the pending call
     opened: bool = False
-    why_not: str = ""  # it could not be opened
-    try_at: float = 0.0  # when that is tried again
+    why_not: str = ""  # why it could not be opened
+    try_at: float = 0.0  # time of the next connection attempt
     at: int = -1  # newest iteration that it reported
     highest: int = -1  # of the iteration numbers that it reported
-    held: bool = False  # its node holds that one open
-    copies: list[int] = field(default_factory=list)  # iterations that its node has in memory
-    vain_at: float = 0.0  # asked then, it had nothing new; time.monotonic()
-    silent: bool = False  # for longer than the configured silence
-    state: StreamState | None = None  # ENDED or PRODUCER_LOST, once it said so
-    told: bool = False  # that the main stream goes on without it
-    unreadable: int = 0  # steps in a row that were not as they should be
-    left: bool = False  # at the end of the run
+    held: bool = False  # its actor holds iteration `at` open
+    copies: list[int] = field(default_factory=list)  # iterations that its actor has buffered
+    vain_at: float = 0.0  # time.monotonic() of the last poll that found nothing
+    silent: bool = False  # idle for longer than source.stream.idle_timeout_s
+    state: StreamState | None = None  # ENDED or PRODUCER_LOST, once reported
+    told: bool = False  # a warning said that the main stream continues without it
+    unreadable: int = 0  # consecutive unreadable steps
+    left: bool = False  # disconnected at the end of the run
     seen: int = 0  # iterations, in the whole run
-    matched: int = 0  # of these
-    alone: int = 0  # iterations of the main stream that it has nothing of
+    matched: int = 0  # iterations joined with the main stream
+    alone: int = 0  # iterations of the main stream that it lacks
 
     def has(self, number: int) -> bool:
-        """Whether its node can hand out records of this iteration."""
+        """Return whether the actor can supply the records of an iteration."""
         return (self.held and self.at == number) or number in self.copies
 
     def absent(self) -> bool:
-        """Whether the main stream need not wait for it to be opened."""
+        """Return whether the stream is unopened and the main stream need not wait for it."""
         return not self.opened and (self.way.live or bool(self.why_not))
 
     def reset(self) -> None:
-        """For another stream."""
+        """Reset the state for a new stream."""
         self.opened, self.why_not, self.try_at, self.state = False, "", 0.0, None
         self.at, self.held, self.silent, self.told, self.unreadable = -1, False, False, False, 0
         self.copies.clear()
@@ -84,7 +84,7 @@ class SecondaryStream:
 
 
 class StreamJoin:
-    """Drives the partners' readers, and says which iterations have all their streams."""
+    """Drives the secondary stream readers and tracks which iterations are fully matched."""
 
     def __init__(
         self,
@@ -99,13 +99,13 @@ class StreamJoin:
         self._journal, self._restarts = driver.journal, driver.restarts
         self._under_way, self.partners = under_way, tuple(partners)
         self._silent_s, self._open_deadline_s = silent_s, open_deadline_s
-        self._over = False  # the main stream
+        self._over = False  # the main stream is over
         under_way.partnered = bool(partners)
 
     # ------------------------------------------------------------ for the main stream's readers
 
     def begin(self) -> None:
-        """The first or another epoch of the simulation: all its streams are opened anew."""
+        """Open or reopen all secondary streams for a new restart generation."""
         self._over = False
         for partner in self.partners:
             if partner.node is None:
@@ -121,27 +121,27 @@ class StreamJoin:
                     partner.call = None
 
     def may_look(self, reader: ReaderState) -> bool:
-        """Whether a reader looks on: it has to, or there is room for what it finds."""
+        """Return whether a reader may advance: there is buffer space, or it has boxes ahead."""
         partners_follow = all(len(self._waiting(p)) <= p.window for p in self.partners)
         room = partners_follow and self._under_way.room()
         reader.empty = reader.empty and room
         return room or self._under_way.needs(reader.name, reader.position)
 
     def patience_s(self) -> float:
-        """How long to look for something new of the main stream: a partner may wait for it."""
+        """Return the seconds to poll the main stream; fewer if a secondary stream is waiting."""
         return GLANCE_S if any(p.held or p.copies for p in self.partners) else LOOK_S
 
     def due(self, reader: str) -> tuple[Any, ...] | None:
-        """What `make` needs, of the oldest iteration that a reader and all partners have ready."""
+        """Return the `make` arguments for a reader's oldest fully matched iteration, or None."""
         for it in self._under_way.pending() if self.partners else ():
             if reader in it.copied and len(it.rows) == len(self.partners):
                 return it.number, it.shards, it.held_out, ConcatRefs(it.rows_for(reader))
         return None
 
-    # ------------------------------------------------------------ one turn
+    # ------------------------------------------------------------ polling
 
     def turn(self, *, empty: bool, over: bool) -> None:
-        """Give partners something to do. `empty`: the main stream has nothing new by now."""
+        """Give work to idle secondary readers. `empty` and `over` describe the main stream."""
         self._over = over
         self.settle()
         for partner in self.partners:
@@ -149,7 +149,7 @@ class StreamJoin:
                 self._next(partner, empty)
 
     def _waiting(self, partner: SecondaryStream) -> list[InFlightIteration]:
-        """Iterations of the main stream that this partner has yet to come to."""
+        """Return the main stream's iterations that a secondary stream has not reached."""
         return [
             it
             for it in self._under_way.pending()
@@ -157,20 +157,21 @@ class StreamJoin:
         ]
 
     def settle(self) -> None:
-        """Set aside what has no partner."""
+        """Drop the iterations that can no longer be matched."""
         for partner in self.partners:
             waiting = self._waiting(partner)
-            while waiting and (why := self._why_alone(partner, waiting)):
+            while waiting and (why := self._unmatched_reason(partner, waiting)):
                 self._under_way.set_aside(waiting.pop(0), f"'{partner.name}' {why}")
                 partner.alone += 1
                 self._warn(partner, why)
 
     def _warn(self, partner: SecondaryStream, why: str) -> None:
-        """Say it once where a stream goes on without its partner, or never meets it."""
+        """Warn once if a secondary stream ends early or never matches the main stream."""
         if not partner.told and partner.state is not None:
             partner.told = True
             log.warning(
-                "partner '%s' %s after iteration %d: what '%s' has of later ones is set aside",
+                "Secondary stream '%s' %s after iteration %d. Later iterations of '%s' are "
+                "dropped.",
                 partner.name,
                 why,
                 partner.at,
@@ -178,8 +179,8 @@ class StreamJoin:
             )
         if partner.alone == STRANGERS and not partner.matched:
             log.warning(
-                "none of %d iterations of '%s' was in its partner '%s' (newest: %d and %d). Have "
-                "the simulation write both at the same iterations",
+                "None of %d iterations of '%s' was found in secondary stream '%s' (newest: %d "
+                "and %d). Configure the simulation to write both at the same iterations.",
                 STRANGERS,
                 self._under_way.stream,
                 partner.name,
@@ -187,23 +188,25 @@ class StreamJoin:
                 partner.at,
             )
 
-    def _why_alone(self, partner: SecondaryStream, waiting: Sequence[InFlightIteration]) -> str:
-        """Why the oldest of these will never have this partner; nothing if it may."""
+    def _unmatched_reason(
+        self, partner: SecondaryStream, waiting: Sequence[InFlightIteration]
+    ) -> str:
+        """Return why the oldest waiting iteration cannot be matched, or "" if it still can."""
         position, oldest = self._under_way.order.first.get(partner.at), waiting[0]
         if partner.at > oldest.number if position is None else position > oldest.position:
             return "has no such iteration"
         if partner.state is not None:
             return "has ended" if partner.state is StreamState.ENDED else "was lost"
         if self._over and (partner.silent or partner.absent()):
-            return "did not come to it"
+            return "did not reach this iteration"
         if len(waiting) > partner.window and (
             partner.absent() or partner.vain_at > waiting[1].dealt_at
         ):
-            return f"did not come to it while {partner.window} further ones came"
+            return f"lagged by more than its window of {partner.window} iterations"
         return ""
 
     def _next(self, partner: SecondaryStream, empty: bool) -> None:
-        """What a partner's idle node does next."""
+        """Issue the next call to an idle secondary reader."""
         if not partner.opened:
             self._seek(partner)
             return
@@ -215,18 +218,18 @@ class StreamJoin:
         if partner.state is not None or (self._over and not len(self._under_way)):
             return
         later = partner.at > self._under_way.newest
-        unordered = partner.at < partner.highest  # then its number says nothing about its place
+        unordered = partner.at < partner.highest  # then numbers do not indicate positions
         expected = (later or unordered) and self._under_way.is_new(partner.at)
         ahead = partner.held and expected and not self._over
         if ahead and not empty and not self._waiting(partner):
-            return  # the main stream may be about to come to it
+            return  # the main stream may be about to reach it
         if ahead:
             partner.copies = [*partner.copies, partner.at][-partner.window :]
         partner.held = False
         wait_s = GLANCE_S if self._waiting(partner) else LOOK_S
         self._ask(partner, self._looked, "look", ahead, wait_s=wait_s)
 
-    # ------------------------------------------------------------ calls and answers
+    # ------------------------------------------------------------ calls and results
 
     def _ask(
         self,
@@ -264,7 +267,7 @@ class StreamJoin:
         )
 
     def _seek(self, partner: SecondaryStream) -> None:
-        """Open it as soon as it is there."""
+        """Open a secondary stream once it is reachable."""
         if time.monotonic() < partner.try_at or (self._over and partner.way.live):
             return
         partner.try_at = time.monotonic() + AGAIN_S
@@ -326,7 +329,7 @@ class StreamJoin:
         self._under_way.count_bytes(read, iteration.number, partner.name)
         self._under_way.read_s += receipt["read_s"]
         if not iteration.waiting:
-            return  # another partner has nothing of it, or its readers died
+            return  # another secondary stream lacks it, or its readers died
         partner.matched += 1
         iteration.rows[partner.name] = {
             name: (frozenset(box.index for box in boxes), payload)
@@ -350,19 +353,19 @@ class StreamJoin:
             raise error
 
     def watch(self) -> None:
-        """Take down a reader that does not answer: a frozen one stalls the simulation."""
+        """Kill unresponsive readers, which would otherwise stall the simulation."""
         for partner in self.partners:
             if partner.call is None:
                 continue
             if partner.call.method == "open" and self._under_way.begun:
-                continue  # it is let in at the writer's next step, whenever that is
+                continue  # the writer admits it at its next step, which may take any time
             starting = partner.call.method in ("start", "open")
             limit_s = self._silent_s + (self._open_deadline_s if starting else 0.0)
             if time.monotonic() - partner.call.made_at > limit_s:
-                self._lose(partner, NodeLost(f"silent for more than {limit_s:g} s"))
+                self._lose(partner, NodeLost(f"unresponsive for more than {limit_s:g} s"))
 
     def _lose(self, partner: SecondaryStream, error: BillowError) -> None:
-        """A reader is gone, with what it had; another one takes its place."""
+        """Replace a failed reader, and drop the iterations that depended on its buffer."""
         assert partner.node is not None
         self._inbox.forget(partner.call)
         self._host.kill(partner.node)
@@ -376,10 +379,10 @@ class StreamJoin:
         partner.copies.clear()
         self._spawn(partner)
 
-    # ------------------------------------------------------------ in words and numbers
+    # ------------------------------------------------------------ reporting
 
     def counts(self) -> dict[str, dict[str, Any]]:
-        """What became of the iterations of each partner, for the summary."""
+        """Return the state and iteration counts of each secondary stream, for the summary."""
         return {
             p.name: {
                 "state": None if p.state is None else p.state.value,
@@ -391,32 +394,32 @@ class StreamJoin:
         }
 
     def contacts(self) -> dict[str, Contact | None]:
-        """How each partner is reached, once that is known."""
+        """Return the connection details of each secondary stream, or None where unknown."""
         return {p.name: p.way.found for p in self.partners}
 
     def seen(self) -> dict[str, int | None]:
-        """The newest iteration of each partner that somebody saw; None: it has come to its end."""
+        """Return the newest iteration of each secondary stream, or None where it is over."""
         return {p.name: p.at if p.state is None else None for p in self.partners}
 
     def missing(self) -> str:
-        """Partners that nobody could open yet, in words; nothing if all are there."""
+        """Describe the secondary streams that are not open yet, or return ""."""
         return "; ".join(
-            f"its partner '{p.name}' is not there, and it may wait for a reader of that: "
-            f"{p.way.path}: {p.why_not or 'the open hangs'}"
+            f"secondary stream '{p.name}' is not connected, and the producer may be waiting for "
+            f"its reader: {p.way.path}: {p.why_not or 'opening it hangs'}"
             for p in self.partners
             if not p.opened
         )
 
     def lost(self) -> str:
-        """Partners that broke while the main stream went on to its end."""
+        """Describe the secondary streams whose writer was lost, or return ""."""
         return "; ".join(
-            f"its partner '{p.name}' was lost after iteration {p.at}"
+            f"secondary stream '{p.name}' was lost after iteration {p.at}"
             for p in self.partners
             if p.state is StreamState.PRODUCER_LOST
         )
 
     def leave(self) -> dict[str, ActorFuture]:
-        """Have every partner's reader leave its stream."""
+        """Disconnect all secondary readers, and return the close calls by actor name."""
         calls = {}
         for partner in self.partners:
             if partner.node is None or partner.left:

@@ -1,12 +1,10 @@
-"""The transform node: its own reader of the whole stream, frames to samples in transit.
+"""The actor that reads frames from the stream and transforms them into samples.
 
-`look` finds the next iteration and reports its boxes, `take` reads the boxes that were dealt to
-this node, closes the iteration at once, and only then computes: the simulation never waits for
-arithmetic.
+`look` reports the boxes of the next iteration. `take` reads those assigned to this actor and
+releases the iteration before computing, so that it is not held open during the transforms.
 
-Where a simulation writes several streams, `copy` reads and closes in place of `take`, and `make`
-computes once the other streams' records of the same boxes are there
-(workflow/ingest/stream_join.py).
+With secondary streams, `copy` reads and releases instead, and `make` computes once the other
+streams' records are available. See `stream_join`.
 """
 
 from __future__ import annotations
@@ -26,12 +24,12 @@ from workflow.protocols import Normaliser, Survey, Transform
 from workflow.streams.contact import Contact
 from workflow.types import Box, Dropped, Frame, Key, Sample
 
-BY_CHOICE = "select"  # who drops boxes because the config does not want them
+BY_CHOICE = "select"  # `Dropped.by` for boxes that the config excludes
 
 
 @dataclass(frozen=True)
 class CopiedBoxes:
-    """What was copied out of one iteration, and what the receipt has to say of it."""
+    """The frames copied from one iteration, and the boxes that were dropped or lost."""
 
     frames: Sequence[Frame | Dropped]
     dropped: list[Dropped]
@@ -39,7 +37,17 @@ class CopiedBoxes:
 
 
 class TransformActor:
-    """One transform node. `make_reader` opens the stream, where the node runs."""
+    """Reads assigned boxes and applies the transform chain.
+
+    Args:
+        name: Name of the actor.
+        make_reader: Opens the stream in the actor's process.
+        chain: The transforms, in order.
+        normaliser: Measures the normalisation statistics of training samples, if given.
+        seed: The seed of the run.
+        shards: Number of replay shards.
+        survey: Computes the plasma preview, if given.
+    """
 
     def __init__(
         self,
@@ -53,29 +61,29 @@ class TransformActor:
         survey: Survey | None = None,
     ) -> None:
         self.name = name
-        self._inlet = StreamCursor(name, make_reader)
-        self._chain = copy.deepcopy(tuple(chain))  # a stage may remember what passed this node
+        self._cursor = StreamCursor(name, make_reader)
+        self._chain = copy.deepcopy(tuple(chain))  # transforms may be stateful
         self._records = chains.required_records(self._chain)
         self._draw = chains.draw_ranges(self._chain, seed=seed)
         self._normaliser = normaliser
         self._seed = seed
         self._shards = shards
-        self._survey = survey  # of one node of a run: it looks at whole iterations now and then
-        self._copies: dict[int, CopiedBoxes] = {}  # iterations that wait for their partners
-        self._late: BillowError | None = None  # what a look on the way met, for the next one
+        self._survey = survey  # only one actor has it; occasionally reads whole iterations
+        self._copies: dict[int, CopiedBoxes] = {}  # iterations waiting for secondary streams
+        self._late: BillowError | None = None  # deferred to the next `look`
 
     def open(self, stream: str, contact: Contact) -> dict[str, Any]:
-        """Join a stream; StreamBroken if its writer is gone, StreamTimeout if it does not come."""
+        """Clear the buffer and connect to a stream; see `StreamCursor.open`."""
         self._copies.clear()
         self._late = None
-        return self._inlet.open(stream, contact)
+        return self._cursor.open(stream, contact)
 
     def look(self) -> dict[str, Any] | None:
-        """The next iteration's metadata, a change of the stream's state, or None: nothing new."""
+        """Return the next iteration's metadata, a stream state change, or None if neither."""
         if self._late is not None:
             late, self._late = self._late, None
             raise late
-        return self._inlet.look()
+        return self._cursor.look()
 
     def take(
         self,
@@ -85,43 +93,50 @@ class TransformActor:
         held_out: bool,
         on: bool = False,
     ) -> tuple[Any, ...]:
-        """Samples of these boxes of the iteration that `look` found.
+        """Read and transform boxes of the iteration that `look` found.
 
-        Returns the receipt, one list of samples per shard (`shards`: box index -> shard) and the
-        list of held-out samples. The receipt lists what was made, dropped and lost, with why. With
-        `on` it has the answer of the next `look` in it, which spares a call.
+        Args:
+            iteration: Number of the held iteration.
+            boxes: The boxes assigned to this actor.
+            shards: Replay shard by box index.
+            held_out: Whether the samples are for validation.
+            on: Include the next `look` result under "next", which saves a call.
+
+        Returns:
+            Result metadata, one list of samples per shard, and the list of validation samples.
+            The metadata lists the transformed, dropped and lost boxes, with reasons.
         """
         copied, told = self._copy(iteration, boxes, self._records)
         receipt, *packs = self._make(iteration, copied, shards, held_out, told)
         if on:
             try:
-                receipt["next"] = self._inlet.look()
+                receipt["next"] = self._cursor.look()
             except BillowError as e:
-                self._late = e  # what was made is whole
+                self._late = e  # the samples are still valid
         return (receipt, *packs)
 
     def look_and_take(self) -> tuple[Any, ...] | None:
-        """`look`, and at once `take` of all boxes: for the only reader, which need not be dealt to.
+        """Call `look`, then `take` all boxes. Used by a sole reader, which needs no assignment.
 
-        The answer of `look` has the receipt in it, and the samples are by shard, never held out:
-        who hears of the iteration decides that.
+        The result of `look` carries the metadata of `take` under "receipt". Samples are always
+        grouped by shard; the driver decides later whether they are for validation.
         """
         answer = self.look()
         if answer is None or "iteration" not in answer:
             return None if answer is None else (answer, *([] for _ in range(self._shards + 1)))
         number, boxes = answer["iteration"], answer["boxes"]
-        shards = partition.shards_of(self._inlet.reader.name, number, boxes, self._shards)
+        shards = partition.shards_of(self._cursor.reader.name, number, boxes, self._shards)
         receipt, *packs = self.take(number, boxes, shards, False)
         return ({**answer, "receipt": receipt}, *packs)
 
     def copy(
         self, iteration: int, boxes: Sequence[Box], waiting: Collection[int]
     ) -> dict[str, Any]:
-        """Copy these boxes out, to wait for their partners; only these iterations still do.
+        """Buffer boxes for the stream join, and discard buffered iterations not in `waiting`.
 
-        Of what the chain needs, that is what this very iteration has.
+        Only the required records that this iteration contains are read.
         """
-        arrival = self._inlet.arrival
+        arrival = self._cursor.arrival
         assert arrival is not None, "copy before look"
         self._copies = {n: copied for n, copied in self._copies.items() if n in waiting}
         lacking = chains.missing_records(self._chain, arrival.offers())
@@ -138,7 +153,7 @@ class TransformActor:
         held_out: bool,
         partners: Sequence[Frame | Dropped],
     ) -> tuple[Any, ...]:
-        """What `take` returns, of boxes that were copied; with their records of other streams."""
+        """Join buffered boxes with their secondary records and transform them, as in `take`."""
         copied = self._copies.pop(iteration)
         frames = [merge_frames(frame, partners) for frame in copied.frames]
         told = {"iteration": iteration, "read_s": 0.0, "bytes": 0}
@@ -147,22 +162,22 @@ class TransformActor:
         )
 
     def close(self) -> None:
-        """Leave the stream."""
-        self._inlet.close()
+        """Disconnect from the stream."""
+        self._cursor.close()
 
-    # ------------------------------------------------------------ inside
+    # ------------------------------------------------------------ internals
 
     def _copy(
         self, iteration: int, boxes: Sequence[Box], records: Sequence[str]
     ) -> tuple[CopiedBoxes, dict[str, Any]]:
-        """The wanted ones of these boxes, copied out; the iteration is closed then."""
-        arrival, stream = self._inlet.arrival, self._inlet.reader.name
+        """Copy the boxes that the chain selects, and release the iteration."""
+        arrival, stream = self._cursor.arrival, self._cursor.reader.name
         assert arrival is not None, "take before look"
         assert arrival.iteration == iteration, (arrival.iteration, iteration)
         began = time.monotonic()
         wanted = [box for box in boxes if chains.selects_box(self._chain, box)]
         looked_at = [] if self._survey is None else self._survey.look(arrival)
-        frames, why = self._inlet.read(wanted, records, self._draw)
+        frames, why = self._cursor.read(wanted, records, self._draw)
         copied = CopiedBoxes(
             frames,
             dropped=[
@@ -188,7 +203,7 @@ class TransformActor:
         held_out: bool,
         told: dict[str, Any],
     ) -> tuple[Any, ...]:
-        """The receipt, and samples by shard."""
+        """Apply the chain, and return the result metadata and the samples by shard."""
         began = time.monotonic()
         receipt = {
             **told,
@@ -214,12 +229,12 @@ class TransformActor:
                 receipt["moments"][made.key] = self._normaliser.measure(made)
             packs[self._shards if held_out else shards[made.box.index]].append(made)
         receipt |= {"compute_s": time.monotonic() - began, "kept": kept}
-        receipt["stats"] = dict(self._inlet.reader.stats())
+        receipt["stats"] = dict(self._cursor.reader.stats())
         return (receipt, *packs)
 
 
 def merge_frames(frame: Frame | Dropped, partners: Sequence[Frame | Dropped]) -> Frame | Dropped:
-    """A box with its records of all streams; its own come first where two have the same."""
+    """Add the secondary streams' records to a frame. Its own records take precedence."""
     if isinstance(frame, Dropped):
         return frame
     for partner in partners:
