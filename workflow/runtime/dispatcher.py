@@ -1,7 +1,4 @@
-"""The driver's inbox: calls under way, and what to do with what each of them gives.
-
-And `DriverContext`: what every part of the driver works with.
-"""
+"""Route the results of actor calls to handlers, and hold the driver's shared context."""
 
 from __future__ import annotations
 
@@ -26,7 +23,7 @@ Fail = Callable[[BillowError], None]
 
 
 class Dispatcher:
-    """Dispatches answers. A call without a `failed` handler lets its error end the run."""
+    """Tracks pending calls and passes each result or error to its handler."""
 
     def __init__(self, host: Executor) -> None:
         self._host = host
@@ -36,9 +33,14 @@ class Dispatcher:
     def expect(
         self, call: ActorFuture, take: Take, failed: Fail, within_s: float = math.inf
     ) -> ActorFuture:
-        """Wait for a call: `take` gets its receipt, `failed` one of our errors (NodeLost, ...).
+        """Register handlers for a call, and return the call.
 
-        A node that does not answer within the time (it is frozen) is taken down: NodeLost.
+        Args:
+            call: The pending call.
+            take: Called with the result metadata.
+            failed: Called with the BillowError if the call fails. Other exceptions propagate.
+            within_s: Timeout in seconds. When it expires, the actor is killed and `failed`
+                receives NodeLost.
         """
         self._waiting[call] = (take, failed)
         if within_s < math.inf:
@@ -46,7 +48,7 @@ class Dispatcher:
         return call
 
     def forget(self, call: ActorFuture | None) -> None:
-        """What it gives is of no interest any more."""
+        """Stop tracking a call and ignore its result."""
         if call is not None:
             self._waiting.pop(call, None)
             self._due.pop(call, None)
@@ -55,11 +57,11 @@ class Dispatcher:
         return len(self._waiting)
 
     def __contains__(self, call: ActorFuture | None) -> bool:
-        """Whether it has yet to be answered."""
+        """Return whether a call is pending."""
         return call in self._waiting
 
     def waits_for(self, nodes: Collection[ActorHandle]) -> bool:
-        """Whether one of these nodes has yet to answer."""
+        """Return whether any of these actors has a pending call."""
         return any(call.node in nodes for call in self._waiting)
 
     def busy(self) -> bool:
@@ -67,16 +69,16 @@ class Dispatcher:
         return any(call.method != "start" or call.node.host for call in self._waiting)
 
     def turn(self, timeout_s: float) -> None:
-        """Wait until something is there, then deal with all that is, oldest call first."""
+        """Wait up to `timeout_s`, dispatch completed calls oldest first, and check timeouts."""
         self._answer(self._host.wait(list(self._waiting), timeout_s))
-        self._take_down_the_frozen()
+        self._kill_unresponsive()
 
     def _answer(self, there: Sequence[ActorFuture]) -> None:
         for call in there:
             handlers = self._waiting.pop(call, None)
             self._due.pop(call, None)
             if handlers is None:
-                continue  # forgotten by what an earlier one of these did
+                continue  # an earlier handler discarded this call
             take, failed = handlers
             try:
                 receipt = self._host.result(call)
@@ -85,7 +87,7 @@ class Dispatcher:
                 continue
             take(receipt)
 
-    def _take_down_the_frozen(self) -> None:
+    def _kill_unresponsive(self) -> None:
         now = time.monotonic()
         for call, (due, within_s) in list(self._due.items()):
             if call in self._due and call.node.host is None and now - call.made_at < STARTUP_S:
@@ -96,46 +98,46 @@ class Dispatcher:
             del self._due[call]
             _, failed = self._waiting.pop(call)
             self._host.kill(call.node)
-            failed(NodeLost(f"{call.node.name}: no answer for {within_s:g} s, taken down"))
+            failed(NodeLost(f"{call.node.name}: killed after no response for {within_s:g} s"))
 
 
 @dataclass
 class RestartBudget:
-    """How often nodes of a run were replaced; past the limit the run cannot go on."""
+    """Counts actor restarts, and fails the run when they exceed the limit."""
 
     limit: int
     by_node: dict[str, int] = field(default_factory=dict)
-    earlier: int = 0  # before the run was resumed: they do not count against the limit
+    earlier: int = 0  # restarts before a resume, which do not count against the limit
 
     @property
     def count(self) -> int:
         return sum(self.by_node.values())
 
     def note(self, name: str, why: str) -> None:
-        """One more; NodeLost past the limit."""
-        log.warning("%s is lost: %s", name, why)
+        """Count a restart, and raise NodeLost if it exceeds the limit."""
+        log.warning("%s was lost: %s", name, why)
         self.by_node[name] = self.by_node.get(name, 0) + 1
         if self.count > self.limit:
             raise NodeLost(
-                f"{name}: lost, after {self.limit} restarts in this run (learners.max_restarts); "
-                f"the last reason: {why}"
+                f"{name} was lost after {self.limit} restarts in this run, the limit set by "
+                f"learners.max_restarts. Last failure: {why}"
             )
 
 
 @dataclass(frozen=True, kw_only=True)
 class DriverContext:
-    """What intake, feed, team and training share."""
+    """Services shared by ingest, the batch scheduler, the learner group and the training loop."""
 
     host: Executor
     inbox: Dispatcher
     ledger: Ledger
     journal: Journal
     restarts: RestartBudget
-    patience_s: float  # for an answer or a quorum; a shard or reducer silent so long is frozen
+    patience_s: float  # timeout for a quorum, or for a shard or reducer to respond
 
 
 def on_actor_lost(lose: Fail) -> Fail:
-    """A `failed` handler for what any node can do: one that cannot ends the run, unless it died."""
+    """Return a failure handler that passes NodeLost to `lose` and raises any other error."""
 
     def failed(error: BillowError) -> None:
         if not isinstance(error, NodeLost):

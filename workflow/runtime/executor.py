@@ -1,10 +1,9 @@
-"""Calls between nodes, whatever hosts them: one thread here, Ray actors in
-workflow/runtime/ray_executor.py.
+"""The interface for calling actors, and its inline implementation. See also `ray_executor`.
 
-A node is a class and its arguments, made where it runs; it knows nothing of remote calls. A call
-returns at once. Its first value, the receipt, is small and comes to the caller; its other values,
-the payloads, stay where they are and travel only as arguments of later calls, so that big arrays
-never pass through the driver and outlive the node that made them.
+An actor is an ordinary class, constructed where it runs, that knows nothing of remote calls. A call
+returns a future. The method's first return value (`receipt`) is small metadata for the caller. The
+others (`payloads`) become object references that are passed to later calls, so large arrays bypass
+the driver and outlive the actor that produced them.
 """
 
 from __future__ import annotations
@@ -22,7 +21,7 @@ from workflow.errors import BillowError, NodeLost, PayloadLost
 
 @dataclass(eq=False, kw_only=True)
 class ActorHandle:
-    """A node that was started. `engine` is what its host needs to reach it."""
+    """A handle to a started actor. `engine` is the executor's own reference to it."""
 
     name: str
     kind: str  # transform, shard, learner, reducer
@@ -33,7 +32,15 @@ class ActorHandle:
 
 @dataclass(eq=False, kw_only=True)
 class ActorFuture:
-    """A call under way or done."""
+    """A pending or completed actor call.
+
+    Attributes:
+        node: The actor that was called.
+        method: Name of the method.
+        receipt: Reference to the first return value; read it with `Executor.result`.
+        payloads: References to the remaining return values.
+        made_at: Time of the call, from `time.monotonic`.
+    """
 
     node: ActorHandle
     method: str
@@ -44,18 +51,18 @@ class ActorFuture:
 
 @dataclass(frozen=True)
 class RefList:
-    """A list argument whose items are payloads."""
+    """A list of object references that the actor receives as a list of values."""
 
     items: Sequence[Any]
 
 
 @dataclass(frozen=True)
 class ConcatRefs(RefList):
-    """One list argument, joined from payloads that are lists."""
+    """References to lists that the actor receives as one concatenated list."""
 
 
 def unflatten(arguments: Sequence[Any], spans: Sequence[tuple[int, bool] | None]) -> list[Any]:
-    """Arguments from flat ones; a span is (how many make one list, whether they are joined)."""
+    """Invert `flatten`. A span is (list length, concatenate), or None for a plain argument."""
     items = iter(arguments)
     arranged: list[Any] = []
     for span in spans:
@@ -69,7 +76,7 @@ def unflatten(arguments: Sequence[Any], spans: Sequence[tuple[int, bool] | None]
 
 
 def flatten(arguments: Sequence[Any]) -> tuple[list[Any], list[tuple[int, bool] | None]]:
-    """The inverse of `unflatten`: payloads of list arguments beside the plain arguments."""
+    """Expand each RefList into separate arguments; return them and the spans for `unflatten`."""
     flat: list[Any] = []
     spans: list[tuple[int, bool] | None] = []
     for argument in arguments:
@@ -83,18 +90,28 @@ def flatten(arguments: Sequence[Any]) -> tuple[list[Any], list[tuple[int, bool] 
 
 
 def process_info() -> dict[str, Any]:
-    """Of this process: pid, host and peak memory."""
+    """Return this process's pid, host name and peak memory in bytes."""
     peak_kib = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
     return {"pid": os.getpid(), "host": socket.gethostname(), "peak_bytes": peak_kib * 1024}
 
 
 class Executor(Protocol):
-    """Starts nodes and carries calls to them."""
+    """Starts actors and executes calls on them."""
 
     def start(
         self, name: str, kind: str, factory: Callable[..., Any], arguments: Mapping[str, Any]
     ) -> tuple[ActorHandle, ActorFuture]:
-        """A node, made where it runs; the call gives its {"pid", "host"} once it is there."""
+        """Start an actor.
+
+        Args:
+            name: Name of the actor, such as "learner-0".
+            kind: Its role, which determines the resources that it reserves.
+            factory: Constructs the actor in the process where it runs.
+            arguments: Keyword arguments for `factory`.
+
+        Returns:
+            The handle, and an `about` call that completes once the actor has started.
+        """
         ...
 
     def call(
@@ -105,48 +122,64 @@ class Executor(Protocol):
         payloads: int = 0,
         wait_s: float = 0.0,
     ) -> ActorFuture:
-        """Call a method. With `wait_s`, repeat it for so long while it returns None."""
+        """Call a method of an actor, and return a future.
+
+        Args:
+            node: The actor.
+            method: Name of the method.
+            *arguments: Values, object references or RefLists. References are resolved first.
+            payloads: Number of values that the method returns after the first.
+            wait_s: Repeat the call for up to this many seconds while it returns None.
+        """
         ...
 
     def gather(
         self, node: ActorHandle, method: str, *, most: int, payloads: int, wait_s: float
     ) -> ActorFuture:
-        """Call a method again and again while it gives something, up to `most` times in a row.
+        """Call a method repeatedly and collect up to `most` results in one round trip.
 
-        The receipt is the list of all receipts, or None after `wait_s` without any; `payloads` has
-        a tuple for each. For what comes faster than calls can be made.
+        This is for data that arrives faster than remote calls can be made.
+
+        Returns:
+            A future whose result lists the metadata of each call, or is None if nothing arrived
+            within `wait_s` seconds. Its `payloads` holds one tuple of references per call.
         """
         ...
 
     def about(self, node: ActorHandle) -> ActorFuture:
-        """Facts of the node's process: pid, host, peak_bytes of memory."""
+        """Request the `process_info` of an actor: pid, host and peak_bytes."""
         ...
 
     def wait(self, calls: Sequence[ActorFuture], timeout_s: float) -> list[ActorFuture]:
-        """Those of the calls that are done, in the given order; all are waited for together."""
+        """Wait up to `timeout_s` for any call; return the completed ones in the given order."""
         ...
 
     def result(self, call: ActorFuture) -> Any:
-        """The receipt of a call that is done; NodeLost if the node died, else what it raised."""
+        """Return the first value of a completed call, or raise the method's exception.
+
+        Raises:
+            NodeLost: The actor died.
+            PayloadLost: An object passed as an argument was lost.
+        """
         ...
 
     def fetch(self, payload: Any) -> Any:
-        """Bring a payload to the caller; PayloadLost if it is gone."""
+        """Return the value of an object reference; raise PayloadLost if it is gone."""
         ...
 
     def keep(self, value: Any) -> Any:
-        """Make a payload of a value of the caller's."""
+        """Store a value and return a reference to it."""
         ...
 
     def kill(self, node: ActorHandle) -> None:
-        """Take a node down at once."""
+        """Kill an actor immediately."""
         ...
 
     def close(self) -> None: ...
 
 
 class InlineExecutor:
-    """All nodes in the caller's thread; a call is done when it returns. Seeded runs repeat."""
+    """Runs all actors synchronously in the calling thread. Seeded runs are reproducible."""
 
     def __init__(self) -> None:
         self._dead: set[ActorHandle] = set()
@@ -171,13 +204,13 @@ class InlineExecutor:
         wait_s: float = 0.0,
     ) -> ActorFuture:
         if node in self._dead:
-            lost = _Raised(NodeLost(f"{node.name}: taken down"))
+            lost = _Raised(NodeLost(f"{node.name}: the actor was killed"))
             return ActorFuture(node=node, method=method, receipt=lost, payloads=(lost,) * payloads)
         flat, spans = flatten(arguments)
         try:
             plain = unflatten([self.fetch(a) for a in flat], spans)
             returned = getattr(node.engine, method)(*plain)
-        except Exception as e:  # kept for `result`, as a remote host would
+        except Exception as e:  # deferred to `result`, as for a remote call
             return ActorFuture(
                 node=node, method=method, receipt=_Raised(e), payloads=(_Raised(e),) * payloads
             )
@@ -191,7 +224,7 @@ class InlineExecutor:
             return self.call(node, method, payloads=payloads)
         try:
             returned = getattr(node.engine, method)()
-        except Exception as e:  # kept for `result`, as a remote host would
+        except Exception as e:  # deferred to `result`, as for a remote call
             return ActorFuture(node=node, method=method, receipt=_Raised(e), payloads=())
         receipt, *rest = returned or (None,)
         receipts = [receipt] if returned else None
@@ -221,7 +254,7 @@ class InlineExecutor:
 
 
 def object_exists(host: Executor, payload: Any) -> bool:
-    """Whether a payload is still there. It is brought to the caller: for when one was lost."""
+    """Return whether an object still exists. This fetches it, so use it only after a loss."""
     try:
         host.fetch(payload)
     except PayloadLost:
@@ -234,13 +267,13 @@ class _Raised:
     error: Exception
 
 
-RESULT_TIMEOUT_S = 60.0  # for a node's answer at the end
+RESULT_TIMEOUT_S = 60.0  # for an actor's result at the end of a run
 
 
 def gather_results(
     host: Executor, calls: Mapping[str, ActorFuture], *, within_s: float = RESULT_TIMEOUT_S
 ) -> dict[str, Any]:
-    """What calls give, by name; those that fail or do not answer are left out."""
+    """Return the results of calls by name, omitting those that fail or time out."""
     until = time.monotonic() + within_s
     left = dict(calls)
     given: dict[str, Any] = {}
@@ -250,5 +283,5 @@ def gather_results(
             try:
                 given[name] = host.result(left.pop(name))
             except BillowError:
-                continue  # it is gone: it has no answer
+                continue  # a failed call has no result
     return given

@@ -1,4 +1,4 @@
-"""Real signals to real processes at chosen training steps: to see what a run does."""
+"""Inject faults by sending signals to a run's processes at chosen training steps."""
 
 from __future__ import annotations
 
@@ -16,43 +16,43 @@ log = logging.getLogger(__name__)
 
 
 class FaultInjector:
-    """Sends what a config plans; `pid` finds a node's process, None while it is not up."""
+    """Sends the configured signals. `pid` maps an actor name to its process, or None if absent."""
 
     def __init__(
         self, planned: Sequence[FaultConfig], journal: Journal, pid: Callable[[str], int | None]
     ) -> None:
         self._planned, self._journal, self._pid = list(planned), journal, pid
-        self._frozen: list[tuple[float, int]] = []  # when a process goes on; time.monotonic()
+        self._frozen: list[tuple[float, int]] = []  # (time.monotonic() to continue at, pid)
 
     def resume(self, steps: int) -> None:
-        """What was due before a run was resumed does not come again."""
+        """Discard the faults that were due before the run was resumed."""
         self._planned = [fault for fault in self._planned if fault.at_step > steps]
 
     def turn(self, steps: int) -> None:
-        """Strike who is due after so many training steps, and let go on who stood still."""
+        """Send the signals due at this step, and continue processes whose pause has elapsed."""
         for fault in [f for f in self._planned if steps >= f.at_step]:
             pid = self._pid(fault.node)
             if pid is None:
-                continue  # it is not up yet: the fault comes as soon as it is
+                continue  # retry once the process has started
             self._planned.remove(fault)
             try:
                 os.kill(pid, getattr(signal, f"SIG{fault.signal}"))
-            except ProcessLookupError:  # its work was done before
-                self._miss(fault, "it had ended before")
+            except ProcessLookupError:  # it has finished its work
+                self._miss(fault, "the process had already exited")
                 continue
             self._journal.write("fault/inject", node=fault.node, signal=fault.signal, pid=pid)
             if fault.for_s is not None:
                 self._frozen.append((time.monotonic() + fault.for_s, pid))
         for until, pid in [entry for entry in self._frozen if entry[0] <= time.monotonic()]:
             self._frozen.remove((until, pid))
-            with contextlib.suppress(ProcessLookupError):  # it was taken down meanwhile
+            with contextlib.suppress(ProcessLookupError):  # it was killed meanwhile
                 os.kill(pid, signal.SIGCONT)
 
     def close(self) -> None:
-        """Tell which faults never came."""
+        """Report the faults that were never injected."""
         for fault in self._planned:
-            self._miss(fault, "the run ended before, or it is no process of this machine")
+            self._miss(fault, "the run ended first, or the target is not a process on this machine")
 
     def _miss(self, fault: FaultConfig, why: str) -> None:
         self._journal.write("fault/missed", node=fault.node, signal=fault.signal, why=why)
-        log.warning("faults: %s at step %d did not come: %s", fault.node, fault.at_step, why)
+        log.warning("faults: %s at step %d was not injected: %s", fault.node, fault.at_step, why)

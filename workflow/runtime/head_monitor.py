@@ -1,7 +1,7 @@
-"""Whether the head of a Ray cluster is there. Without it no node can be started or replaced.
+"""Detect the loss of the Ray head, without which no actor can be started or replaced.
 
-Ray itself waits a minute for a head that is gone, and then ends the driver in the middle of
-whatever it does. A run that notices before has the time to say why it ends.
+Ray waits a minute for a lost head and then terminates the driver abruptly. Detecting the loss
+earlier gives the run time to report why it ends.
 """
 
 from __future__ import annotations
@@ -9,29 +9,29 @@ from __future__ import annotations
 import socket
 import threading
 
-EVERY_S = 1.0  # between two looks
-OWN_MISSES = 5  # looks in vain after which one that the run started itself is dead
-SHARED_MISSES = 45  # a cluster's may come back: its service can be set up to outlive its process
+EVERY_S = 1.0  # probe interval
+OWN_MISSES = 5  # failed probes after which a head that the run started counts as dead
+SHARED_MISSES = 45  # a cluster's head may be configured to recover, so wait longer
 
 
 class HeadMonitor:
-    """Looks, in a thread of its own, whether the head's service takes connections."""
+    """Checks in a background thread whether the head accepts connections."""
 
     def __init__(self, address: str, *, own: bool) -> None:
         host, _, port = address.rpartition(":")
         self.address, self._place = address, (host.strip("[]"), int(port))
         self._most = OWN_MISSES if own else SHARED_MISSES
-        self._met = False  # one that never took a connection of ours tells nothing
+        self._met = False  # failures count only after a first successful connection
         self._misses, self._over = 0, threading.Event()
         threading.Thread(target=self._watch, name="head", daemon=True).start()
 
     @property
     def lost(self) -> bool:
-        """Whether it has not been there for some time."""
+        """Whether too many consecutive probes have failed."""
         return self._misses >= self._most
 
     def close(self) -> None:
-        """Look no more."""
+        """Stop probing."""
         self._over.set()
 
     def _watch(self) -> None:

@@ -1,7 +1,7 @@
-"""Nodes as Ray actors: the only room that knows Ray.
+"""Run actors on Ray, each in its own process.
 
-Every node has a process of its own. Ray's restarts are off: an actor that Ray restarts comes back
-without its state, so the run itself replaces a lost node and gives it its state.
+Ray's automatic restarts are disabled, because a restarted actor loses its state. The run replaces
+lost actors itself and restores their state.
 """
 
 from __future__ import annotations
@@ -31,32 +31,32 @@ if TYPE_CHECKING:  # every actor imports this module, and most need neither
 
 log = logging.getLogger(__name__)
 
-POLL_S = 0.002  # between two looks at something that cannot wake us: ADIOS2 has no callback
-TRIM_S = 2.0  # after so long a node gives back what memory it has freed
-GATHER_S = 0.03  # for so long what comes is gathered, and looked for more often
+POLL_S = 0.002  # polling interval; ADIOS2 has no callbacks
+TRIM_S = 2.0  # interval at which an actor returns freed memory to the system
+GATHER_S = 0.03  # `gather` collects for this long after its first result, polling faster
 
 
 class _Meter:
-    """What a node does, among Ray's own metrics of its machine (there with `ray_` in front)."""
+    """Exports an actor's activity as Ray metrics, which Ray prefixes with `ray_`."""
 
     def __init__(self, node: str) -> None:
         keys, own = ("node", "method"), {"node": node}
-        self._calls = Counter("billow_node_calls", "Calls that a node answered", keys)
-        self._busy = Counter("billow_node_busy_seconds", "Time that a node was at work", keys)
+        self._calls = Counter("billow_node_calls", "Calls completed by an actor", keys)
+        self._busy = Counter("billow_node_busy_seconds", "Time an actor spent in calls", keys)
         for counter in (self._calls, self._busy):
             counter.set_default_tags(own)
 
     def note(self, method: str, busy_s: float) -> None:
-        """A call was answered."""
+        """Record a completed call."""
         tags = {"method": method}
         self._calls.inc(1.0, tags)
         self._busy.inc(max(busy_s, 1e-9), tags)
 
 
 class _Heap:
-    """Gives freed memory back to the system.
+    """Returns freed memory to the system.
 
-    glibc keeps what Ray frees after each call, in pieces: hundreds of MB after some minutes.
+    glibc retains the fragments that Ray frees after each call: hundreds of MB within minutes.
     """
 
     def __init__(self) -> None:
@@ -71,7 +71,7 @@ class _Heap:
 
 
 class _Actor:
-    """Hosts one node in a process of its own."""
+    """The Ray actor class that wraps one Billow actor."""
 
     def __init__(
         self, factory: Callable[..., Any], arguments: Mapping[str, Any], measured: str = ""
@@ -79,13 +79,13 @@ class _Actor:
         self.node = factory(**arguments)
         self._heap = _Heap()
         self._meter = _Meter(measured) if measured else None
-        self._late: Exception | None = None  # after something had been gathered
+        self._late: Exception | None = None  # deferred to the next `gather`
 
     def about(self) -> dict[str, Any]:
         return process_info()
 
     def invoke(self, order: tuple[Any, ...], *payloads: Any) -> Any:
-        """`order`: method, wait_s, spans, and the flat arguments with the places of payloads."""
+        """Execute `order`: (method, wait_s, spans, flat arguments, positions of `payloads`)."""
         self._heap.tidy()
         method, wait_s, spans, flat, places = order
         for place, payload in zip(places, payloads, strict=True):
@@ -117,10 +117,10 @@ class _Actor:
             except Exception as e:
                 if not receipts:
                     raise
-                self._late = e  # for the next call: what came before is whole
+                self._late = e  # return the valid results now, and raise on the next call
                 break
             if returned is not None:
-                until = until if receipts else began + GATHER_S  # what takes longer goes by itself
+                until = until if receipts else began + GATHER_S  # a slow result is sent alone
                 receipts.append(returned[0])
                 found += returned[1:]
             if time.monotonic() > until:
@@ -132,9 +132,12 @@ class _Actor:
 
 
 def make_executor(config: Config, journal: Journal) -> RayExecutor:
-    """The host that a config asks for; ConfigError if this machine is too small for its nodes.
+    """Create the configured executor.
 
-    A cluster may grow: that is waited for, and told.
+    A cluster that lacks resources causes only a warning, because it may grow.
+
+    Raises:
+        ConfigError: Ray is unavailable, or runs locally and lacks resources for the actors.
     """
     cluster = config.cluster
     host = RayExecutor(
@@ -147,21 +150,21 @@ def make_executor(config: Config, journal: Journal) -> RayExecutor:
         if cluster.address is None:
             host.close()
             raise ConfigError(
-                f"cluster: wanted {lacks} on this machine. Start fewer nodes, or let each reserve "
-                "less, as in cluster.gpus={learner: 0.5}."
+                f"cluster: this machine is too small. The run needs {lacks}. Start fewer actors, "
+                f"or reserve less for each, as in cluster.gpus={{learner: 0.5}}."
             )
-        log.warning("the cluster is too small: wanted %s; nodes wait for machines", lacks)
-        journal.write("cluster/small", why=f"wanted {lacks}: nodes wait for machines")
+        log.warning("The cluster is too small: the run needs %s. Waiting for more nodes.", lacks)
+        journal.write("cluster/small", why=f"the run needs {lacks}; waiting for more nodes")
     return host
 
 
 def required_gpus(share: float, nodes: int) -> float:
-    """GPUs that so many nodes take, of which each reserves a share of one, or some."""
+    """Return the GPUs needed by `nodes` actors that each reserve `share` GPUs."""
     return math.ceil(nodes / int(1 / share + 1e-9)) if 0 < share < 1 else share * nodes
 
 
 class RayExecutor:
-    """Starts Ray on this machine, or joins a cluster, and runs nodes as its actors."""
+    """Starts Ray locally or connects to a cluster, and runs actors on it."""
 
     def __init__(
         self,
@@ -171,7 +174,14 @@ class RayExecutor:
         cpus: Mapping[str, float],
         gpus: Mapping[str, float],
     ) -> None:
-        """`cpus` and `gpus` are what a node of each kind reserves."""
+        """Connect to Ray.
+
+        Args:
+            address: Address of a cluster, or None to start Ray on this machine.
+            object_store_mb: Size of the object store in MiB, if Ray is started here.
+            cpus: CPUs reserved per actor, by kind.
+            gpus: GPUs reserved per actor, by kind.
+        """
         self._cpus, self._gpus = cpus, gpus
         self._nodes: list[ActorHandle] = []
         self._ours = ray_start.acquire(address, object_store_mb)
@@ -180,16 +190,16 @@ class RayExecutor:
         self._head: HeadMonitor | None = HeadMonitor(service, own=address is None)
 
     def lacks(self, nodes: Mapping[str, int]) -> str:
-        """What the cluster has too little of for so many nodes of each kind, in words; or "".
+        """Describe the resources that are short for these actor counts by kind, or return "".
 
-        Some of them would wait for their turn, and never get it unless machines join.
+        Without them some actors would stay unscheduled until more machines join.
         """
         there = ray.cluster_resources()
         cpus = math.fsum(self._cpus.get(kind, 0) * n for kind, n in nodes.items())
         gpus = math.fsum(required_gpus(self._gpus.get(kind, 0), n) for kind, n in nodes.items())
         wanted = {"CPU": round(cpus, 4), "GPU": round(gpus, 4)}
         return ", ".join(
-            f"{amount:g} {name}s, got {there.get(name, 0):g}"
+            f"{amount:g} {name}s ({there.get(name, 0):g} available)"
             for name, amount in wanted.items()
             if amount > there.get(name, 0)
         )
@@ -225,8 +235,8 @@ class RayExecutor:
     ) -> ActorFuture:
         flat, spans = flatten(arguments)
         places = [i for i, a in enumerate(flat) if isinstance(a, ray.ObjectRef)]
-        given = [flat[i] for i in places]  # Ray brings them only if they are arguments themselves;
-        for i in places:  # the others travel as one, which takes a third of the time
+        given = [flat[i] for i in places]  # Ray resolves only top-level references
+        for i in places:  # sending the rest as one argument takes a third of the time
             flat[i] = None
         remote = node.engine.invoke.options(num_returns=1 + payloads)
         refs = remote.remote((method, wait_s, spans, flat, places), *given)
@@ -249,7 +259,7 @@ class RayExecutor:
             return []
         refs = [call.receipt for call in calls]
         done, _ = ray.wait(refs, num_returns=1, timeout=timeout_s)
-        if done and len(refs) > 1:  # whatever else is there by now
+        if done and len(refs) > 1:  # collect any others that have completed
             done, _ = ray.wait(refs, num_returns=len(refs), timeout=0)
         there = set(done)
         return [call for call in calls if call.receipt in there]
@@ -258,13 +268,13 @@ class RayExecutor:
         try:
             return ray.get(call.receipt)
         except ray.exceptions.RayTaskError as e:
-            if isinstance(e.cause, ray.exceptions.RayError):  # of a payload, or its maker
+            if isinstance(e.cause, ray.exceptions.RayError):  # an argument or its source was lost
                 raise PayloadLost(
-                    f"{call.node.name}: a payload is lost ({_failure_reason(e.cause)})"
+                    f"{call.node.name}: a Ray object was lost ({_failure_reason(e.cause)})"
                 ) from e
             raise (e.cause if isinstance(e.cause, Exception) else e) from e
         except ray.exceptions.RayActorError as e:
-            raise NodeLost(f"{call.node.name}: its process is gone ({_failure_reason(e)})") from e
+            raise NodeLost(f"{call.node.name}: its process died ({_failure_reason(e)})") from e
         except ray.exceptions.RayError as e:  # out of memory, an object lost, a node gone
             raise NodeLost(f"{call.node.name}: {type(e).__name__} ({_failure_reason(e)})") from e
 
@@ -272,7 +282,7 @@ class RayExecutor:
         try:
             return ray.get(payload) if isinstance(payload, ray.ObjectRef) else payload
         except ray.exceptions.RayError as e:
-            raise PayloadLost(f"a payload is lost ({_failure_reason(e)})") from e
+            raise PayloadLost(f"a Ray object was lost ({_failure_reason(e)})") from e
 
     def keep(self, value: Any) -> Any:
         return ray.put(value)
@@ -280,22 +290,22 @@ class RayExecutor:
     def kill(self, node: ActorHandle) -> None:
         if node.pid is not None and node.host == socket.gethostname():
             try:
-                os.kill(node.pid, signal.SIGKILL)  # a stopped process does not hear Ray
+                os.kill(node.pid, signal.SIGKILL)  # a suspended process ignores ray.kill
             except ProcessLookupError:
-                log.debug("%s: its process %d is gone already", node.name, node.pid)
+                log.debug("%s: its process %d has already exited", node.name, node.pid)
         ray.kill(node.engine, no_restart=True)
 
     def _give_up(self, head: HeadMonitor) -> None:
-        """Say once that the head is lost: nodes still answer, and may be asked what they know."""
+        """Raise ClusterLost once. Actors still respond, so their state can still be collected."""
         head.close()
         self._head = None
         raise ClusterLost(
-            f"Ray's head at {head.address} is gone: no node can be started or replaced any more. "
-            "`billow run --resume` goes on from the last checkpoint."
+            f"Ray's head at {head.address} is unreachable, so actors cannot be started or "
+            "replaced. Use `billow run --resume` to continue from the last checkpoint."
         )
 
     def close(self) -> None:
-        """End every node that was started here, and Ray itself if it was."""
+        """Kill this executor's actors, and release Ray if this executor acquired it."""
         for node in self._nodes:
             ray.kill(node.engine, no_restart=True)
         if self._head is not None:
@@ -306,7 +316,7 @@ class RayExecutor:
 
 
 def _failure_reason(error: Exception) -> str:
-    """The telling sentence of one of Ray's long messages."""
+    """Extract the informative sentence from a long Ray error message."""
     text = " ".join(str(error).split())
     detail = text.partition("Worker exit detail: ")[2] or text
     return detail.partition(". ")[0][:200]

@@ -1,6 +1,6 @@
-"""Processes of one epoch of a run's stream, seen from the run: its producer, its recorder.
+"""Start, monitor and stop the producer and recorder subprocesses.
 
-Each epoch has a new process and a new path, so that nobody ever finds the one before.
+Each restart generation has a new process and path, so readers never connect to an earlier one.
 """
 
 from __future__ import annotations
@@ -15,11 +15,11 @@ from pathlib import Path
 from workflow.streams.ipc.parent_death import PARENT_PID
 from workflow.utils.processes import PYTHON, python_environment
 
-STOP_S = 10.0  # a process that was asked to stop and is not gone by then is killed
+STOP_S = 10.0  # grace period between SIGTERM and SIGKILL
 
 
 class _EpochProcess:
-    """Started, watched, started anew, stopped; `kind` names its module and its log."""
+    """A restartable subprocess. `kind` names its log file."""
 
     kind: str
 
@@ -45,22 +45,22 @@ class _EpochProcess:
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=subprocess.STDOUT,
-                start_new_session=True,  # Ctrl-C is for the run, which then stops it in order
+                start_new_session=True,  # Ctrl-C goes to the driver, which stops it cleanly
                 env=python_environment() | {PARENT_PID: str(os.getpid())},
             )
 
     def exit_code(self) -> int | None:
-        """None while it runs; negative: the signal that ended it."""
+        """Return the exit code, the negated signal number if killed, or None while running."""
         return self._process.poll() if self._process else None
 
     def wait_gone(self, at_most_s: float) -> None:
-        """Give it a moment to be gone."""
+        """Wait up to `at_most_s` seconds for the process to exit."""
         if self._process is not None:
             with contextlib.suppress(subprocess.TimeoutExpired):
                 self._process.wait(at_most_s)
 
     def last_words(self) -> str:
-        """The end of its log, for an error message."""
+        """Return the last line of the log, for error messages."""
         try:
             lines = self.log.read_text(errors="replace").strip().splitlines()
         except OSError:
@@ -68,7 +68,7 @@ class _EpochProcess:
         return lines[-1] if lines else ""
 
     def how_it_ended(self) -> str:
-        """In words; nothing while it runs, or after success."""
+        """Describe the process's failure, or return "" if it is running or succeeded."""
         code = self.exit_code()
         if not code:
             return ""
@@ -80,7 +80,7 @@ class _EpochProcess:
             self._process.send_signal(number)
 
     def stop(self, within_s: float = STOP_S) -> None:
-        """Ask for a clean end; insist after a while."""
+        """Send SIGTERM, then SIGKILL if the process has not exited after `within_s` seconds."""
         if self._process is None or self._process.poll() is not None:
             return
         self._process.send_signal(signal.SIGTERM)
@@ -92,7 +92,7 @@ class _EpochProcess:
 
 
 class ProducerProcess(_EpochProcess):
-    """A producer. `readers`: how many it waits for before its first iteration."""
+    """A producer process that waits for `readers` readers before its first iteration."""
 
     kind = "producer"
 
@@ -103,11 +103,11 @@ class ProducerProcess(_EpochProcess):
 
     @property
     def path(self) -> Path:
-        """Where the stream of this epoch is found."""
+        """The stream path of the current restart generation."""
         return self._folder / "stream" / f"epoch-{self.epoch}.{self._suffix}"
 
     def start(self) -> None:
-        """Start the next epoch."""
+        """Start the next restart generation."""
         self.epoch += 1
         self.path.parent.mkdir(parents=True, exist_ok=True)
         arguments = ["--stream", str(self.path), "--readers", str(self._readers)]
@@ -115,8 +115,7 @@ class ProducerProcess(_EpochProcess):
 
 
 class RecorderProcess(_EpochProcess):
-    """The recorder of an epoch, of its main stream or of a partner; see
-    workflow/driver/recorder_main.py."""
+    """Records one restart generation of a stream. See `workflow.driver.recorder_main`."""
 
     def __init__(self, folder: Path, partner: str) -> None:
         super().__init__(folder)
@@ -124,7 +123,7 @@ class RecorderProcess(_EpochProcess):
         self.kind = f"recorder-{partner}" if partner else "recorder"
 
     def start(self, epoch: int, stream: str) -> None:
-        """Start it, or start it again."""
+        """Start or restart the recorder."""
         self.epoch = epoch
         self._start(
             "workflow.driver.recorder_main", ["--stream", stream, "--partner", self._partner]
