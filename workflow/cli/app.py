@@ -1,5 +1,8 @@
-"""The command `billow`. Exit codes: 0 done, 2 bad config or input (nothing was started),
-3 the run could not go on, 130 interrupted (with a checkpoint), 141 nobody reads the output."""
+"""Argument parsing and dispatch for the `billow` command.
+
+Exit codes: 0 success, 2 invalid config or input (nothing was started), 3 failure, 130 interrupted
+(a run saves a checkpoint first), 141 broken output pipe.
+"""
 
 from __future__ import annotations
 
@@ -33,40 +36,40 @@ END_OF_STREAM = {
 }  # fmt: skip
 
 EXAMPLES = """examples:
-  billow run configs/khi-laptop.yaml                 learn from a plasma that runs meanwhile
+  billow run configs/khi-laptop.yaml                 start a simulation and train on it
   billow run configs/khi-laptop.yaml learners.count=4 reducer.rule=median
   billow run my.yaml source.producer=null source.contact=/scratch/run7/simData.sst
-                                                     learn from a simulation of yours, as it runs
+                                                     train on your own running simulation
   billow run --resume runs/khi-laptop-20260101-120000 limits.steps_after_end=500
-                                                     go on where a run stopped, or was killed
-  billow check my.yaml                               name every problem, start nothing
-  billow watch runs/khi-laptop-20260101-120000       view of a run, running or finished
-  billow simulate configs/khi-laptop.yaml --plot     the plasma alone: energies, growth, picture
-  billow record khi.sst --out khi.zarr               keep a stream that runs now
-  billow init > my.yaml                              a commented config to start from
+                                                     resume a stopped or killed run
+  billow check my.yaml                               validate a config without running it
+  billow watch runs/khi-laptop-20260101-120000       monitor a running or finished run
+  billow simulate configs/khi-laptop.yaml --plot     simulate only: energies, growth rate, plot
+  billow record khi.sst --out khi.zarr               record a live stream
+  billow init > my.yaml                              write a commented starter config
 """
 CHECK_EXAMPLES = "example: billow check my.yaml learners.count=4"
-OVERRIDES = "any key of the config, in place of what the file says: learners.count=4"
+OVERRIDES = "override a config key, for example learners.count=4"
 SIMULATE_EXAMPLES = """examples:
-  billow simulate configs/khi-laptop.yaml                    compute, measure; keep energies.csv
-  billow simulate configs/khi-laptop.yaml --plot --movie     and draw the vortices
+  billow simulate configs/khi-laptop.yaml                    simulate and write energies.csv
+  billow simulate configs/khi-laptop.yaml --plot --movie     also plot the vortices
   billow simulate configs/khi-laptop.yaml --out khi.bp5 source.producer.first_step=0
-  billow simulate configs/khi-laptop.yaml --stream khi.sst   for a reader that comes on its own
+  billow simulate configs/khi-laptop.yaml --stream khi.sst   stream to an external reader
   billow simulate configs/khi-radiation.yaml --stream simData.sst --radiation radiation.sst
-                                                             two streams, as PIConGPU
+                                                             two streams, like PIConGPU
 """
 RECORD_EXAMPLES = """STREAM is the contact file of a running simulation (SST), which `billow record`
-joins as one more reader, or a series of files (BP, HDF5, JSON). ARCHIVE can be read while it grows:
-by `billow replay`, by plain zarr, by a config with `contact: ARCHIVE` and `stream: {engine: zarr}`.
+joins as an additional reader, or a file series (BP, HDF5, JSON). ARCHIVE is readable while it grows
+by `billow replay`, by zarr, or by a config with `contact: ARCHIVE` and `stream: {engine: zarr}`.
 
 examples:
-  billow record /scratch/run7/openPMD/simData.sst --out khi.zarr       a PIConGPU that runs now
+  billow record /scratch/run7/openPMD/simData.sst --out khi.zarr       from a running PIConGPU
   billow record simData_%06T.bp5 --out khi.zarr --records e/momentum,e/weighting
-  billow run my.yaml source.record=true             a run keeps its own stream, in its run folder
+  billow run my.yaml source.record=true             record a run's stream in its run folder
 """
 EXPORT = "learners.surrogate:export"
-EXPORT_EXAMPLES = """The file has weights, normalisation, a few samples to try it on, and a header
-that says what they are. Use it anywhere, without the run folder:
+EXPORT_EXAMPLES = """The file contains the weights, the normalisation, a few example samples
+and a header that describes them. It can be loaded without the run folder:
 
   from learners.surrogate import load
   surrogate = load("khi.safetensors")
@@ -76,19 +79,19 @@ examples:
   billow export runs/khi-inversion-20260101-120000/checkpoints/step-000400 --out khi-400.safetensors
 """
 REPLAY_EXAMPLES = """examples:
-  billow replay khi.zarr --stream khi.sst                              at the pace it was recorded
-  billow replay khi.zarr --stream khi.sst --every 0 --readers 2        as fast as two readers take
+  billow replay khi.zarr --stream khi.sst                              at the recorded pace
+  billow replay khi.zarr --stream khi.sst --every 0 --readers 2        as fast as two readers allow
   billow replay simData_%06T.bp5 --stream khi.sst --every 0.5          two iterations a second
 """
 JOIN = "producers.join:join"  # looked up by name, as a config's plug-ins are
-JOIN_EXAMPLES = """A producer with `hosts: 2` or more computes a part of its ranks and waits for
-other hosts to compute the rest. It prints the command with which they join; under `billow run`
-into RUNFOLDER/logs/producer-1.log. By itself it listens on
-127.0.0.1 only; `listen: 0.0.0.0:7001` opens it to the network, to those who know the token. The
-token is never sent, but nothing is encrypted.
+JOIN_EXAMPLES = """A producer with `hosts: 2` or more computes some of its ranks and waits for
+other hosts to compute the rest. It prints the join command (under `billow run`, to
+RUNFOLDER/logs/producer-1.log). By default it listens on 127.0.0.1 only;
+`listen: 0.0.0.0:7001` accepts any host on the network that has the token.
+The token is never transmitted, but the traffic is not encrypted.
 
 examples:
-  billow simulate configs/khi-laptop.yaml source.producer.hosts=2     prints what to run, waits
+  billow simulate configs/khi-laptop.yaml source.producer.hosts=2     prints the join command, waits
   billow join 127.0.0.1:40123 --token 5b0c2f...                       in another terminal
 on a cluster, with the same BILLOW_TOKEN set on both nodes:
   billow run my.yaml source.producer.hosts=2 source.producer.listen=0.0.0.0:7001
@@ -97,7 +100,7 @@ on a cluster, with the same BILLOW_TOKEN set on both nodes:
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """The command line; returns the exit code."""
+    """Run the command in `argv` (default: `sys.argv[1:]`) and return its exit code."""
     options = _parse(argv)
     lines = logging.StreamHandler()
     lines.setFormatter(SanitisingFormatter("%(levelname)s %(name)s: %(message)s"))
@@ -114,10 +117,10 @@ def main(argv: Sequence[str] | None = None) -> int:
     except BillowError as e:
         print(f"billow: {type(e).__name__}: {sanitise_text(e)}", file=sys.stderr)
         return FAILED
-    except BrokenPipeError:  # nobody reads on: `billow schema | head`
+    except BrokenPipeError:  # as in `billow schema | head`
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         return UNREAD
-    except Exception:  # of a plug-in, or of ours: shown whole, and never a success
+    except Exception:  # a bug in Billow or a plug-in: show the traceback and fail
         logging.getLogger(__name__).exception("the command failed")
         return FAILED
     except KeyboardInterrupt:
@@ -126,14 +129,14 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 class SanitisingFormatter(logging.Formatter):
-    """What a log quotes of a stream has no power over the terminal."""
+    """A log formatter that strips terminal control characters, which a stream could inject."""
 
     def format(self, record: logging.LogRecord) -> str:
         return sanitise_text(super().format(record))
 
 
 def _parse(argv: Sequence[str] | None) -> argparse.Namespace:
-    """Options, with key=value overrides wherever they stand among the flags."""
+    """Parse the arguments, allowing key=value overrides anywhere among the flags."""
     parser = _parser()
     options, rest = parser.parse_known_args(argv)
     if rest and (any(r.startswith("-") for r in rest) or not hasattr(options, "overrides")):
@@ -150,7 +153,7 @@ def _parser() -> argparse.ArgumentParser:
         epilog=EXAMPLES,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    parser.add_argument("--verbose", action="store_true", help="say more on standard error")
+    parser.add_argument("--verbose", action="store_true", help="log details to standard error")
     parser.add_argument("--version", action="version", version=f"billow {version()}")
     commands = parser.add_subparsers(required=True, metavar="COMMAND")
 
@@ -168,88 +171,114 @@ def _parser() -> argparse.ArgumentParser:
         return command
 
     run = add("run", _run, "run a workflow and show it live")
-    run.add_argument("config", nargs="?", help="a YAML file; with --resume none")
+    run.add_argument("config", nargs="?", help="a YAML file; omit with --resume")
     run.add_argument("overrides", nargs="*", metavar="key=value", help=OVERRIDES)
     run.add_argument(
         "--resume",
         type=Path,
         metavar="RUNFOLDER",
-        help="go on from its newest whole checkpoint, with its config; or from one of its "
-        "checkpoints/step-...",
+        help="resume from the folder's latest complete checkpoint with its config; also accepts "
+        "one of its checkpoints/step-... folders",
     )
     run.add_argument(
         "--out",
         type=Path,
-        help="run folder (default: runs/<name>-<time>; with --resume the same one again)",
+        help="run folder (default: runs/<name>-<time>; with --resume the original folder)",
     )
-    run.add_argument("--inline", action="store_true", help="the same graph in one thread, no Ray")
-    run.add_argument("--address", help="of a Ray cluster (default: start Ray on this machine)")
-    run.add_argument("--plain", action="store_true", help="lines instead of a live view")
+    run.add_argument("--inline", action="store_true", help="run in one thread, without Ray")
+    run.add_argument("--address", help="Ray cluster address (default: start Ray locally)")
+    run.add_argument("--plain", action="store_true", help="print lines, not a live view")
     watch.add_page_option(run)
     simulate = add(
         "simulate",
         _simulate,
-        "run the producer alone: energies, growth rate, pictures",
+        "run only the producer and report energies, growth rate and plots",
         SIMULATE_EXAMPLES,
     )
     _add_config(simulate)
     simulate.add_argument("--out", type=Path, help="write a BP5 series here (default: none)")
-    simulate.add_argument("--stream", type=Path, help="publish on the config's stream, here")
     simulate.add_argument(
-        "--radiation", type=Path, metavar="PATH", help="on a stream of its own, as PIConGPU's"
+        "--stream", type=Path, help="stream to this path with the config's engine"
+    )
+    simulate.add_argument(
+        "--radiation",
+        type=Path,
+        metavar="PATH",
+        help="write radiation to a separate stream, like PIConGPU",
     )
     simulate.add_argument("--plot", action="store_true", help="draw a PNG; needs matplotlib")
     simulate.add_argument("--movie", action="store_true", help="draw a GIF; needs matplotlib")
-    simulate.add_argument("--plain", action="store_true", help="lines instead of a progress bar")
-    record = add("record", _record, "keep a stream as a zarr archive", RECORD_EXAMPLES)
+    simulate.add_argument("--plain", action="store_true", help="print lines, not a progress bar")
+    record = add("record", _record, "record a stream as a zarr archive", RECORD_EXAMPLES)
     record.add_argument("source", type=Path, metavar="STREAM")
     record.add_argument("--out", type=Path, required=True, metavar="ARCHIVE", help="a new folder")
     record.add_argument(
-        "--wait", type=float, default=60.0, metavar="S", help="for the stream, so long (60)"
+        "--wait",
+        type=float,
+        default=60.0,
+        metavar="S",
+        help="seconds to wait for the stream (default: 60)",
     )
-    replay = add("replay", _replay, "put a recording back on a stream", REPLAY_EXAMPLES)
+    replay = add("replay", _replay, "stream a recording", REPLAY_EXAMPLES)
     replay.add_argument("source", type=Path, metavar="RECORDING", help="an archive or a series")
     replay.add_argument("--stream", type=Path, required=True, help="path of the contact file")
     replay.add_argument(
         "--every",
         type=float,
         metavar="S",
-        help="seconds between iterations, 0: as fast as readers take them (default: as recorded)",
+        help="seconds between iterations; 0 is as fast as readers allow (default: as recorded)",
     )
-    replay.add_argument("--readers", type=int, default=1, help="to wait for at the start (1)")
     replay.add_argument(
-        "--interface", metavar="eth0", help="of the network with readers on other machines"
+        "--readers", type=int, default=1, help="readers to wait for at the start (default: 1)"
+    )
+    replay.add_argument(
+        "--interface", metavar="eth0", help="network interface for readers on other machines"
     )
     for command in (record, replay):
-        command.add_argument("--records", type=_names, help="only these: e/momentum,E,...")
-        command.add_argument("--plain", action="store_true", help="lines instead of a live one")
+        command.add_argument("--records", type=_names, help="records to copy: e/momentum,E,...")
+        command.add_argument("--plain", action="store_true", help="print lines, not live progress")
     evaluate.add_options(add("evaluate", evaluate.run, evaluate.WHAT, evaluate.EXAMPLES))
     replay_step.add_options(
         add("replay-step", replay_step.run, replay_step.WHAT, replay_step.EXAMPLES)
     )
-    join = add("join", _join, "compute a part of a producer that runs elsewhere", JOIN_EXAMPLES)
+    join = add("join", _join, "compute some ranks of a remote producer", JOIN_EXAMPLES)
     join.add_argument("address", metavar="HOST:PORT", help="where the producer listens")
-    join.add_argument("--token", help="the run's (default: $BILLOW_TOKEN, which others cannot see)")
     join.add_argument(
-        "--wait", type=float, default=60.0, metavar="S", help="for a producer, so long (60)"
+        "--token", help="the run's token (default: $BILLOW_TOKEN, which is hidden from other users)"
     )
-    export = add("export", _export, "the trained model as one file", EXPORT_EXAMPLES)
-    export.add_argument("place", type=Path, metavar="RUNFOLDER", help="or one of its checkpoints")
+    join.add_argument(
+        "--wait",
+        type=float,
+        default=60.0,
+        metavar="S",
+        help="seconds to wait for the producer (default: 60)",
+    )
+    export = add("export", _export, "export the trained model as one file", EXPORT_EXAMPLES)
+    export.add_argument("place", type=Path, metavar="RUNFOLDER", help="run folder or checkpoint")
     export.add_argument("--out", type=Path, required=True, metavar="FILE", help="a new file")
     add_report_commands(add)
-    check = add("check", _check, "validate a config; starts nothing", CHECK_EXAMPLES)
+    check = add("check", _check, "validate a config without running it", CHECK_EXAMPLES)
     _add_config(check)
     watch.add_options(add("watch", watch.run, watch.WHAT, watch.EXAMPLES))
-    add("doctor", lambda _: doctor.report(), "what this machine can do, in words", "")
+    add("doctor", lambda _: doctor.report(), "check that this machine can run Billow", "")
     init = add("init", _init, "print a commented config", "example: billow init > my.yaml")
     init.add_argument("--example", metavar="NAME", help=f"one of {', '.join(example_names())}")
     add("schema", _schema, "print the JSON schema of the config, for editors", "")
-    bench = add("bench", _bench, "measure against peers, in one run", "example: billow bench pic")
+    bench = add(
+        "bench",
+        _bench,
+        "run a benchmark side by side with other tools",
+        "example: billow bench pic",
+    )
     bench.add_argument("name", help=f"one of {', '.join(_benchmarks())}")
-    bench.add_argument("--json", type=Path, help="write the rows to this file, too")
-    bench.add_argument("--quick", action="store_true", help="about a minute in all")
-    bench.add_argument("--data", type=Path, metavar="FOLDER", help="real data, where it takes some")
-    bench.add_argument("--peer-python", help="interpreter with the peers ($BILLOW_PEER_PYTHON)")
+    bench.add_argument("--json", type=Path, help="also write the results to this file")
+    bench.add_argument("--quick", action="store_true", help="short version, about a minute")
+    bench.add_argument(
+        "--data", type=Path, metavar="FOLDER", help="input data, if the benchmark accepts any"
+    )
+    bench.add_argument(
+        "--peer-python", help="Python with the tools to compare (default: $BILLOW_PEER_PYTHON)"
+    )
     return parser
 
 
@@ -277,14 +306,14 @@ def _launch(options: argparse.Namespace) -> dict[str, Any]:
         overrides = overrides if config is None else [config, *overrides]
         config = saved.home / "config.yaml"
     elif config is None:
-        raise ConfigError("run: wanted CONFIG, or --resume RUNFOLDER, got neither.")
+        raise ConfigError("No config was given. Pass a YAML file or --resume RUNFOLDER.")
     if options.address:
         overrides.append(f"cluster.address={json.dumps(options.address)}")
 
     @contextmanager
     def observer(folder: Path) -> Iterator[Callable[[], None]]:
         if saved is not None:
-            print(f"goes on from {saved.path.name} of {saved.home}", flush=True)
+            print(f"resuming from {saved.path.name} of {saved.home}", flush=True)
         view = console.RunDisplay(folder, plain=options.plain)
         watch.start_page(folder, options)
         with view:
@@ -349,7 +378,8 @@ def _join(options: argparse.Namespace) -> int:
     token = options.token or os.environ.get("BILLOW_TOKEN", "")
     if not token:
         raise ConfigError(
-            "--token: wanted the token that the producer printed, or BILLOW_TOKEN, got neither."
+            "No token was given. Pass the one the producer printed with --token, or set "
+            "BILLOW_TOKEN."
         )
     plugins.load(JOIN, "join")(
         options.address,
@@ -403,15 +433,15 @@ def _benchmarks() -> dict[str, str]:
 def _bench(options: argparse.Namespace) -> int:
     name, known = options.name.replace("-", "_"), _benchmarks()
     if name not in known:
-        raise ConfigError(f"bench '{options.name}': wanted one of {', '.join(known)}.")
+        raise ConfigError(f"Unknown benchmark '{options.name}'. Choose from {', '.join(known)}.")
     module = importlib.import_module(known[name])
     if options.json and not options.json.absolute().parent.is_dir():
-        raise ConfigError(f"--json {options.json}: wanted a folder that is there.")
+        raise ConfigError(f"--json {options.json}: the parent folder does not exist.")
     if options.peer_python:
         os.environ["BILLOW_PEER_PYTHON"] = options.peer_python
     more = {} if options.data is None else {"data": options.data}
     if more and "data" not in inspect.signature(module.run).parameters:
-        raise ConfigError(f"--data: wanted a benchmark that takes data, got '{options.name}'.")
+        raise ConfigError(f"Benchmark '{options.name}' takes no input data. Remove --data.")
     rows = module.run(quick=options.quick, **more)
     report = {"bench": options.name, "host": doctor.host_facts(), "rows": rows}
     if options.json:

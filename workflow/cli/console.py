@@ -1,4 +1,4 @@
-"""What `billow run` and `billow check` put on the screen."""
+"""Console output of `billow run` and `billow check`."""
 
 from __future__ import annotations
 
@@ -34,20 +34,20 @@ if TYPE_CHECKING:
     from workflow.streams.probe import RecordingInfo
 
 REFRESH_S = 0.5
-LINE_S = 5.0  # between two lines where there is no terminal
-SHARE = 0.2  # of the run's time, at most, for its journal: a resumed run has a long past
-LONG = 2**26  # bytes of a journal that a page could not read in a moment
+LINE_S = 5.0  # interval between progress lines without a terminal
+SHARE = 0.2  # maximum fraction of time spent reading the journal, which is long after a resume
+LONG = 2**26  # journal size in bytes above which the page needs a cache to open quickly
 
 
 class RunDisplay:
-    """Shows a run while it goes on, from its journal, and mirrors the journal to TensorBoard."""
+    """Displays a live run from its journal and exports the events to TensorBoard."""
 
     def __init__(self, folder: Path, *, plain: bool) -> None:
         self._folder, self._long = folder, False
         self._console = Console(stderr=False)
         self._view = LiveView(folder)
         self._tail = tail(folder)
-        self._new: Iterator[Event] | None = None  # events that there was no time for yet
+        self._new: Iterator[Event] | None = None  # backlog of unprocessed events
         self._mirror = tensorboard.make_exporter(folder)
         self._live: Live | None = None
         self._plain = plain or not self._console.is_terminal
@@ -70,7 +70,7 @@ class RunDisplay:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        for _ in range(1 if self._new is None else 2):  # the rest, and what came meanwhile
+        for _ in range(1 if self._new is None else 2):  # the backlog, then any newer events
             self._show(time.monotonic(), within_s=math.inf)
         if self._live is not None:
             self._live.__exit__(kind, error, trace)
@@ -78,13 +78,13 @@ class RunDisplay:
             self._mirror.close()
 
     def turn(self) -> None:
-        """Called by the run in every turn of its loop."""
+        """Refresh the display if it is due. The driver calls this on every poll."""
         now = time.monotonic()
         if now - self._last >= self._every_s:
             self._show(now, within_s=SHARE * self._every_s)
 
     def _events(self, within_s: float) -> Iterator[Event]:
-        """What is new in the journal, as much as there is time for."""
+        """Yield new journal events for at most `within_s` seconds."""
         until = time.monotonic() + within_s
         self._new = self._new or self._tail.each()
         for event in self._new:
@@ -113,7 +113,7 @@ class RunDisplay:
 
 
 def print_summary(summary: Mapping[str, Any], folder: Path) -> None:
-    """How a run ended, in a few lines."""
+    """Print the outcome of a run from its summary."""
     console = Console()
     ledger = summary["ledger"]
     ends = ", ".join(
@@ -125,7 +125,7 @@ def print_summary(summary: Mapping[str, Any], folder: Path) -> None:
         "status": summary["status"] + (f" ({summary['reason']})" if summary["reason"] else ""),
         "held-out loss": _arrow(summary["loss_first"], summary["loss_last"]),
         "training": f"{summary['training_steps']} steps on {summary['samples']} samples; "
-        f"first step after {_number(summary['first_step_s'])} s, {summary['wall_s']:.1f} s in all",
+        f"first step after {_number(summary['first_step_s'])} s, {summary['wall_s']:.1f} s total",
         "ledger": ("closed: " if summary["ledger_closed"] else "OPEN: ")
         + f"{ledger['produced']} boxes = {ends or '0'}",
         **{fate: text for fate in ("dropped", "lost") if (text := _reasons(ledger, fate))},
@@ -143,9 +143,9 @@ def print_summary(summary: Mapping[str, Any], folder: Path) -> None:
         "run folder": str(folder),
     }
     if summary["status"] != "ended" and list_checkpoints(folder):
-        rows["to go on"] = f"billow run --resume {folder}"
+        rows["to resume"] = f"billow run --resume {folder}"
         if summary["reason"].startswith("limits.max_steps"):
-            rows["to go on"] += f" limits.max_steps={2 * summary['training_steps']}"
+            rows["to resume"] += f" limits.max_steps={2 * summary['training_steps']}"
     width = max(map(len, rows))
     for name, text in rows.items():  # not a table, which would cut long paths short
         line = f"[bold]{escape(name):{width}}[/bold]  {escape(sanitise(text, 2000))}"
@@ -153,7 +153,7 @@ def print_summary(summary: Mapping[str, Any], folder: Path) -> None:
 
 
 def _reasons(ledger: Mapping[str, Any], fate: str) -> str:
-    """Return the most frequent reasons for one fate, with their numbers of boxes."""
+    """Return the most frequent reasons for one outcome, with their numbers of boxes."""
     prefix = f"{fate}: "
     found = Counter({why: n for why, n in ledger["reasons"].items() if why.startswith(prefix)})
     shown = [f"{n} by {why.removeprefix(prefix)}" for why, n in found.most_common(3)]
@@ -161,7 +161,7 @@ def _reasons(ledger: Mapping[str, Any], fate: str) -> str:
 
 
 def _recorded(facts: Mapping[str, Any]) -> str:
-    """What the recorder of one epoch kept."""
+    """Describe the recording of one restart generation."""
     missing = "".join(f", {facts[name]} {what}" for name, what in MISSING.items() if facts[name])
     return (
         f"{facts['iterations']} iterations in {facts['archive']}{missing}; "
@@ -172,7 +172,7 @@ def _recorded(facts: Mapping[str, Any]) -> str:
 def _arrow(first: float | None, last: float | None) -> str:
     if first is None or last is None:
         return "not measured"
-    share = f" ({last / first:.2f} of the first)" if first else ""
+    share = f" ({last / first:.2f} of the initial loss)" if first else ""
     return f"{first:.4g} -> {last:.4g}{share}"
 
 
@@ -181,7 +181,7 @@ def _number(value: float | None) -> str:
 
 
 def _recording_of(config: Config) -> RecordingInfo | None:
-    """What a contact holds that is no live stream."""
+    """Describe the source if it is a recording; otherwise return None."""
     source = config.source
     if source.contact is None or source.stream.engine == "sst":
         return None
@@ -190,12 +190,12 @@ def _recording_of(config: Config) -> RecordingInfo | None:
 
 def _describe_recording(recorded: RecordingInfo) -> str:
     first, last = recorded.iterations[0], recorded.iterations[-1]
-    end = "" if recorded.finished else ", without an end: it is being written, or was cut off"
+    end = "" if recorded.finished else ", unfinished (still being written, or truncated)"
     return f"recorded: {len(recorded.iterations)} iterations, {first} to {last}{end}"
 
 
 def print_estimate(config: Config, plan: Plan) -> None:
-    """What a valid config would start and take."""
+    """Print the source, sample shapes and estimated memory use of a valid config."""
     shapes = chains.output_shapes(plan.chain)
     recorded = _recording_of(config)
     size = recorded.iteration_bytes if recorded else iteration_bytes(plan)
@@ -208,13 +208,15 @@ def print_estimate(config: Config, plan: Plan) -> None:
         *([_describe_recording(recorded)] if recorded else []),
         "samples: " + ", ".join(f"{name} {shape}" for name, shape in shapes.items()),
         f"{config.learners.count} learners, quorum {config.reducer.wanted(config.learners.count)}",
-        "memory, besides the programs themselves, with iterations of "
-        + ("a size not known yet:" if size is None else f"{size / MIB:.2f} MiB:"),
+        "memory, excluding process overhead, for iterations of "
+        + ("unknown size:" if size is None else f"{size / MIB:.2f} MiB:"),
         *map(str, estimate(plan, size=size)),
     ]
     contact, stream = config.source.contact, config.source.stream
     if contact is not None and recorded is None and not Path(contact).exists():
-        lines.append(f"note: no '{contact}' yet: a run waits {stream.open_deadline_s:g} s for it")
+        lines.append(
+            f"note: '{contact}' does not exist yet; a run waits {stream.open_deadline_s:g} s for it"
+        )
     if stream.parameters.get("QueueFullPolicy") == "Discard":
         lines.append("note: QueueFullPolicy Discard loses the NEWEST iterations when readers lag")
     for line in lines:

@@ -1,4 +1,4 @@
-"""`billow doctor`: what this machine can do, found out by doing it; verdicts in words."""
+"""`billow doctor`: test whether this machine can run Billow."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ from workflow.types import Box, Frame, Grid, Series, StreamState, Unit
 from workflow.utils.install import install_command
 
 STEPS = 3
-DEADLINE_S = 30.0  # for the process that writes to be there
+DEADLINE_S = 30.0  # for the writer process to start
 GIB = 2**30
 
 
 def host_facts() -> dict[str, Any]:
-    """Of this machine, for a benchmark's file."""
+    """Return the machine and package versions to store with benchmark results."""
     return {
         "name": socket.gethostname(),
         "system": platform.platform(),
@@ -37,7 +37,7 @@ def host_facts() -> dict[str, Any]:
 
 
 def report() -> int:
-    """Print the verdicts; 0 when a run can work here, 3 when not."""
+    """Print the result of each check. Return 0 if all required checks pass, otherwise 3."""
     checks: list[tuple[str, Callable[[], str], bool]] = [
         ("python", lambda: sys.version.split()[0], True),
         ("processors", lambda: f"{os.cpu_count()}", True),
@@ -52,11 +52,11 @@ def report() -> int:
     for name, check, needed in checks:
         try:
             verdict, mark = check(), "ok"
-        except Exception as e:  # whatever an engine raises is the verdict
+        except Exception as e:  # any error fails the check
             verdict, mark = f"{type(e).__name__}: {e}", "FAILS" if needed else "absent"
             good = good and not needed
         print(f"{mark:7} {name:16} {verdict}", flush=True)
-    print("this machine can run Billow" if good else "Billow cannot run here as things are")
+    print("this machine can run Billow" if good else "Billow cannot run: fix the failed checks")
     return 0 if good else 3
 
 
@@ -78,26 +78,26 @@ def _packages() -> str:
 
 
 def _self_stream() -> str:
-    """Three iterations from a process of our own over SST."""
+    """Stream three iterations from a subprocess over SST."""
     from workflow import streams
     from workflow.streams.contact import read_contact
 
     began = time.monotonic()
     with tempfile.TemporaryDirectory(prefix="billow-doctor-") as folder:
         path = Path(folder) / "doctor.sst"
-        # in another process: opening a stream holds the interpreter until the other end is there
+        # Use a subprocess: opening a stream holds the GIL until the other end connects.
         writer = multiprocessing.get_context("spawn").Process(target=_write_steps, args=(path,))
         writer.start()
         try:
-            # a build without SST ends the process that opens one
+            # An ADIOS2 build without SST exits the process that opens a stream.
             while read_contact(path)[0] is None:
                 if writer.exitcode is not None:
                     raise OSError(
-                        f"the process that writes ended with exit code {writer.exitcode}: wanted "
-                        f"an ADIOS2 that can stream (2.12 or later), got {_version('adios2')}"
+                        f"The writer process exited with code {writer.exitcode}. Install ADIOS2 "
+                        f"2.12 or later with SST support (found {_version('adios2')})."
                     )
                 if time.monotonic() - began > DEADLINE_S:
-                    raise TimeoutError(f"no writer within {DEADLINE_S:g} s")
+                    raise TimeoutError(f"The writer did not start within {DEADLINE_S:g} s.")
                 time.sleep(0.02)
             reader = streams.open_reader(
                 "sst", path, name="doctor", silence_s=10.0, deadline_s=DEADLINE_S
@@ -119,8 +119,8 @@ def _self_stream() -> str:
             writer.kill()
             writer.join()
     if got != list(range(STEPS)):
-        raise OSError(f"wanted iterations {list(range(STEPS))}, got {got}")
-    return f"{STEPS} iterations from a process of our own in {time.monotonic() - began:.1f} s"
+        raise OSError(f"Sent iterations {list(range(STEPS))} but received {got}.")
+    return f"{STEPS} iterations from a subprocess in {time.monotonic() - began:.1f} s"
 
 
 def _write_steps(path: Path) -> None:
@@ -162,10 +162,10 @@ def _ray() -> str:
         node, started = host.start("doctor", "check", _Echo, {})
         host.result(started)
         if host.result(host.call(node, "echo", 1)) != 1:
-            raise OSError("an actor gave a wrong answer")
+            raise OSError("A test actor returned a wrong result.")
     finally:
         host.close()
-    return f"starts and answers in {time.monotonic() - began:.1f} s"
+    return f"started and responded in {time.monotonic() - began:.1f} s"
 
 
 class _Echo:
@@ -184,4 +184,4 @@ def _tensorboard() -> str:
     version = _version("tensorboard")
     if version is None:
         raise ImportError(f"not installed. Run: {install_command('tensorboard')}")
-    return f"curves are mirrored, tensorboard {version}"
+    return f"curves are exported, tensorboard {version}"

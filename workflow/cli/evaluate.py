@@ -1,14 +1,14 @@
-"""The options of `billow evaluate`; what it does is in workflow/driver/evaluate.py."""
+"""Options of `billow evaluate`, which is implemented in `workflow.driver.evaluate`."""
 
 from __future__ import annotations
 
 import argparse
 from pathlib import Path
 
-WHAT = "what a run has learnt, on data that it has not seen"
+WHAT = "evaluate a trained model on unseen data"
 EXAMPLES = """DATA is an archive of `billow record`, an openPMD series, or the folder of a
-run that kept its stream. It takes the way of the run's own transforms. Radiation that is a series
-of its own comes after the first: --on simData.bp5 radiation.bp5.
+run that recorded its stream. It passes through the run's transforms. If radiation is a separate
+series, list it second: --on simData.bp5 radiation.bp5.
 
 examples:
   billow simulate configs/khi-inversion.yaml --out unseen.bp5 seed=1001
@@ -18,7 +18,7 @@ examples:
 
 
 def add_options(command: argparse.ArgumentParser) -> None:
-    """What the command line takes."""
+    """Add the command's arguments to its parser."""
     command.add_argument("source", type=Path, metavar="RUNFOLDER|CHECKPOINT")
     command.add_argument("--on", type=Path, nargs="+", required=True, metavar="DATA")
     command.add_argument(
@@ -27,16 +27,18 @@ def add_options(command: argparse.ArgumentParser) -> None:
         nargs="+",
         default=[],
         metavar="DATA",
-        help="what the run learnt from, for the baselines (default: its own recording)",
+        help="training data, for the baselines (default: the run's recording)",
     )
     command.add_argument("--out", type=Path, help="a new folder (default: in the run folder)")
-    command.add_argument("--draws", type=int, default=20, help="of the posterior, per box (20)")
+    command.add_argument(
+        "--draws", type=int, default=20, help="posterior draws per box (default: 20)"
+    )
     command.add_argument("--plot", action="store_true", help="draw PNGs; needs matplotlib")
-    command.add_argument("--plain", action="store_true", help="lines instead of a live one")
+    command.add_argument("--plain", action="store_true", help="print lines, not live progress")
 
 
 def run(options: argparse.Namespace) -> int:
-    """Exit code 0; errors are raised."""
+    """Run the evaluation and return exit code 0. Errors propagate to `main`."""
     from workflow.driver.evaluate import evaluate  # only now: it opens streams
 
     evaluate(

@@ -1,9 +1,7 @@
-"""`billow replay`: an archive, or any openPMD series, put back on a stream.
+"""`billow replay`: publish an archive or an openPMD series on an SST stream.
 
-    archive ──▶ the iteration as it stands ──at its old pace, or another──▶ SST ──▶ any reader
-
-Readers get what those of the original got, bit for bit: data, units, attributes, boxes, hosts. And
-the same end: a recording whose producer was lost breaks off.
+Readers receive the original data, units, attributes, boxes and hosts bit for bit. The stream also
+ends the same way: it is aborted if the recorded producer was lost.
 """
 
 from __future__ import annotations
@@ -23,18 +21,18 @@ from workflow.types import StreamState
 from workflow.utils.progress import Progress
 from workflow.utils.signals import StopRequests, exit_on_signal, stop_requests
 
-NAP_S = 0.1  # between two looks whether a stop is asked for
+NAP_S = 0.1  # interval between checks for a stop request
 ENDINGS = {
     StreamState.ENDED: "ended",
-    StreamState.PRODUCER_LOST: "broke off, as the recording does: its producer was lost",
+    StreamState.PRODUCER_LOST: "aborted (the producer was lost during the recording)",
     None: "interrupted; the stream is closed",
 }
 
 
 class ReplayPacer:
-    """When the next iteration is due: as recorded, or every so many seconds.
+    """Paces iterations as recorded, or at a fixed interval.
 
-    Time lost to slow readers is not made up for by a burst.
+    It does not send a burst to catch up after waiting for slow readers.
     """
 
     def __init__(self, every_s: float | None) -> None:
@@ -43,13 +41,13 @@ class ReplayPacer:
         self._before = math.nan  # when the last one was recorded
 
     def gap_s(self, written_s: float) -> float:
-        """Seconds between the iteration before and this one; 0 where nobody knows."""
+        """Return the seconds between the previous iteration and this one, or 0 if unknown."""
         before, self._before = self._before, written_s
         gap_s = written_s - before if self._every_s is None else self._every_s
         return max(gap_s, 0.0) if math.isfinite(gap_s) else 0.0
 
     def wait(self, written_s: float, stop: StopRequests) -> None:
-        """Sleep until an iteration is due, or a stop is asked for."""
+        """Sleep until the iteration is due or a stop is requested."""
         self._due = max(self._due + self.gap_s(written_s), time.monotonic())
         while not stop.asked and (left_s := self._due - time.monotonic()) > 0:
             time.sleep(min(left_s, NAP_S))
@@ -65,16 +63,29 @@ def replay(
     plain: bool,
     interface: str | None = None,
 ) -> StreamState | None:
-    """Put a recording on an SST stream; how it ended, None if a user ended it.
+    """Publish a recording on an SST stream.
 
-    Readers on other machines need the network `interface` that they share with this one.
+    Args:
+        source: An archive or a file series.
+        stream: Path of the contact file.
+        every_s: Seconds between iterations; None uses the recorded pace.
+        readers: Number of readers to wait for at the start.
+        records: Records to copy; None copies all.
+        plain: Print lines instead of live progress.
+        interface: Network interface, required for readers on other machines.
+
+    Returns:
+        The final state of the recording, or None if interrupted.
+
+    Raises:
+        ConfigError: `readers` is negative or `source` does not exist.
     """
     route = {} if interface is None else {"NetworkInterface": interface}
     if readers < 0:
-        raise ConfigError(f"--readers: wanted 0 or more, got {readers}.")
+        raise ConfigError(f"--readers must be at least 0, not {readers}.")
     engine = detect_engine(source)
     if not series_exists(source, engine):
-        raise ConfigError(f"{source}: wanted an archive or a series of files, got nothing there.")
+        raise ConfigError(f"No archive or file series was found at {source}. Check the path.")
     screen = Progress(plain=plain)
     reader = streams.open_reader(engine, source, name=source.name, deadline_s=0.0)
     screen.say(f"waiting for {readers} reader(s) of {stream}")
@@ -97,13 +108,13 @@ def replay(
                     time.sleep(POLL_S)
                     continue
                 if not count and every_s is None and math.isnan(copy.written_s):
-                    screen.say("it does not say when it was written: as fast as readers take it")
+                    screen.say("the recording has no timestamps: sending as fast as readers allow")
                 pace.wait(copy.written_s, stop)
                 writer.put_layout(copy.layout)
                 count += 1
                 screen.turn(partial(_format_summary, copy.layout.iteration, count))
         ended = copies.state if copies.over else None
-        with exit_on_signal():  # both wait until readers have taken what is queued
+        with exit_on_signal():  # both calls block until readers drain the queue
             writer.break_off() if ended is StreamState.PRODUCER_LOST else writer.close()
     reader.close()
     screen.say(f"{ENDINGS[ended]} after {count} iterations")

@@ -1,8 +1,8 @@
-"""`billow replay-step`: a training step of a run is taken again, and must give the same weights.
+"""`billow replay-step`: recompute a training step and check that the weights match.
 
-From the newest checkpoint before it, or from the beginning, the run goes on in one thread and in a
-folder of its own. The journal says which offers each update was made of, so that it does not matter
-who had been killed, or was late.
+The run is repeated inline in a temporary folder, from the latest earlier checkpoint or from the
+beginning. The journal lists the gradients used in each update, so the result is reproducible even
+if learners were killed or late.
 """
 
 from __future__ import annotations
@@ -23,8 +23,8 @@ from workflow.state.step_log import StepLog, read_step_log
 from workflow.votes.manifest import audit
 from workflow.votes.placements import Redrawn
 
-WHAT = "take a logged training step again, and compare the weights bit for bit"
-EXAMPLES = """A stream that somebody else wrote can be had again if the run kept it
+WHAT = "recompute a logged training step and compare the weights bit for bit"
+EXAMPLES = """A run on an external live stream can be replayed only if it recorded the stream
 (source.record: true).
 
 examples:
@@ -34,21 +34,21 @@ SAME, OTHER = 0, 3  # exit codes
 
 
 def add_options(command: argparse.ArgumentParser) -> None:
-    """What the command line takes."""
+    """Add the command's arguments to its parser."""
     command.add_argument("folder", type=Path, metavar="RUNFOLDER")
     command.add_argument("step", type=int, metavar="STEP", help="a training step, from 0")
 
 
 def run(options: argparse.Namespace) -> int:
-    """Exit code 3 if the weights are others than the journal has."""
+    """Return 0 if the weights and assignments match the journal, otherwise 3."""
     folder, step = options.folder.resolve(), options.step
     past = read_step_log(folder)
     if step not in past.digests:
         last = max(past.digests, default=None)
         known = "none" if last is None else f"{min(past.digests)} to {last}"
-        raise ConfigError(f"STEP: wanted a training step of {folder} ({known}), got {step}.")
+        raise ConfigError(f"Step {step} is not in the journal of {folder} (logged steps: {known}).")
     config = read_config(folder / "config.yaml")
-    saved = None if config.learners.attacks else checkpoint_before(folder, step)  # liars remember
+    saved = None if config.learners.attacks else checkpoint_before(folder, step)  # stateful attacks
     again = replay(folder, step, past, saved)
     first = 0 if saved is None else saved.facts["step"]
     steps = range(first, step + 1)
@@ -57,22 +57,22 @@ def run(options: argparse.Namespace) -> int:
     for deal in [past.deals[s] for s in steps if s in past.deals]:
         drawn = Redrawn() if deal["placement"] == str(Redrawn()) else placement
         if not audit(deal, seed=config.seed, placement=drawn):
-            print(f"step {deal['step']}: who computed what is not what the seed gives")
+            print(f"step {deal['step']}: the micro-batch assignment does not match the seed")
             return OTHER
     print(f"steps {first} to {step}, from {'the beginning' if saved is None else saved.path.name}")
     print(f"weights after step {step}: {again.digests.get(step, 'none')}")
     if wrong is None:
-        print("the same as in the journal")
+        print("the weights match the journal")
         return SAME
     print(
-        f"the journal has {past.digests[step]}; the first step that differs is {wrong}. Another "
-        "machine, version or number of threads does that, and frames that the run had lost."
+        f"the journal has {past.digests[step]}; the first step that differs is {wrong}. Possible "
+        "causes: a different machine, version or thread count, or frames lost in the original run."
     )
     return OTHER
 
 
 def checkpoint_before(folder: Path, step: int) -> resume.LoadedCheckpoint | None:
-    """The newest whole checkpoint that does not have the step yet."""
+    """Return the latest complete checkpoint that does not include `step`, if any."""
     for path in list_checkpoints(folder):
         try:
             saved = resume.read(path)
@@ -86,7 +86,7 @@ def checkpoint_before(folder: Path, step: int) -> resume.LoadedCheckpoint | None
 def replay(
     folder: Path, step: int, past: StepLog, saved: resume.LoadedCheckpoint | None
 ) -> StepLog:
-    """Take all steps up to this one again; what the new journal says of them."""
+    """Recompute all steps up to and including `step`, and return their new log."""
     from workflow.driver.folder import describe_run, make_run_folder
     from workflow.driver.run import Run
 
@@ -104,12 +104,13 @@ def replay(
 
 
 def recording_overrides(folder: Path, partners: Mapping[str, SecondaryStreamConfig]) -> list[str]:
-    """Overrides that put a run's recordings in the place of its live streams."""
+    """Return overrides that replace a run's live streams with its recordings."""
     archive = archive_path(folder, 1, "")
     if not archive.exists() or archive_path(folder, 2, "").exists():
         raise ConfigError(
-            f"{folder}: its stream was live: wanted one recording of it, as runs with "
-            f"'source.record: true' keep, got {'several' if archive.exists() else 'none'}."
+            f"{folder} used a live stream. Replaying a step needs exactly one recording of it, but "
+            f"the run has {'several' if archive.exists() else 'none'}. Runs record their stream "
+            "with 'source.record: true'."
         )
     return [
         f"source.contact={archive}",

@@ -8,16 +8,16 @@ from pathlib import Path
 
 from workflow.errors import ConfigError
 
-REPORT = "a run as one HTML file, to mail to a colleague; works on a killed run, too"
-REPORT_EXAMPLES = """The file needs nothing else, runs nothing, and has the run's config in it.
+REPORT = "write a single-file HTML report of a run, even a killed one"
+REPORT_EXAMPLES = """The file is self-contained, has no scripts and includes the run's config.
 
 examples:
   billow report runs/khi-laptop-20260101-120000                     writes report.html there
   billow report runs/khi-laptop-20260101-120000 --out khi.html --csv khi-columns
   billow report runs/khi-laptop-20260101-120000 --png khi-charts
 """
-METRICS = "the state of a run in the text format of Prometheus"
-METRICS_EXAMPLES = """All names are in docs/notebooks.md.
+METRICS = "print a run's metrics in the Prometheus text format"
+METRICS_EXAMPLES = """The metrics are listed in docs/notebooks.md.
 
 examples:
   billow metrics runs/khi-laptop-20260101-120000
@@ -26,12 +26,12 @@ examples:
 
 
 def add_report_commands(add: Callable[..., argparse.ArgumentParser]) -> None:
-    """Both commands."""
+    """Register the `report` and `metrics` subcommands."""
     report = add("report", _report, REPORT, REPORT_EXAMPLES)
     report.add_argument("folder", type=Path, metavar="RUNFOLDER")
     report.add_argument("--out", type=Path, metavar="FILE", help="(default: RUNFOLDER/report.html)")
-    report.add_argument("--csv", type=Path, metavar="FOLDER", help="write every column here, too")
-    report.add_argument("--png", type=Path, metavar="FOLDER", help="and every chart of the page")
+    report.add_argument("--csv", type=Path, metavar="FOLDER", help="also write all tables as CSV")
+    report.add_argument("--png", type=Path, metavar="FOLDER", help="also write all charts as PNG")
     metrics = add("metrics", _metrics, METRICS, METRICS_EXAMPLES)
     metrics.add_argument("folder", type=Path, metavar="RUNFOLDER")
 
@@ -45,7 +45,7 @@ def _report(options: argparse.Namespace) -> int:
     out = options.out or options.folder / "report.html"
     html = render_report(run)
     try:
-        if options.out is None and out.is_symlink():  # a folder that was sent may have it lead away
+        if options.out is None and out.is_symlink():  # an untrusted folder may link to any file
             out.unlink()
         out.write_text(html, encoding="utf-8", errors="replace")
         print(out)
@@ -56,7 +56,9 @@ def _report(options: argparse.Namespace) -> int:
 
             print(f"{options.png}: {len(write_png(options.folder, options.png))} files")
     except OSError as e:
-        raise ConfigError(f"cannot write: {e}. Give another place with --out, --csv, --png.") from e
+        raise ConfigError(
+            f"Cannot write the report: {e}. Choose another path with --out, --csv or --png."
+        ) from e
     return 0
 
 
@@ -64,6 +66,6 @@ def _metrics(options: argparse.Namespace) -> int:
     from workflow.monitor.prometheus import MetricsEndpoint
     from workflow.state.journal_reader import require_journal_files
 
-    require_journal_files(options.folder)  # a folder without a journal is a mistake
+    require_journal_files(options.folder)  # raises if this is not a run folder
     print(MetricsEndpoint(options.folder).answer(), end="")
     return 0

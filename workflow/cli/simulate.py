@@ -1,11 +1,11 @@
-"""`billow simulate`: the producer of a config alone, and what its physics did.
+"""`billow simulate`: run only the producer of a config and report physics diagnostics.
 
     producer ──frames──▶ observer ──▶ energies.csv, growth rate, pictures
                   └────▶ nothing, a BP5 file, or the config's stream
 
-Runs in the process of the command; the producer's ranks have their own. A producer that fails
-leaves the stream without a goodbye, as in a run; an interruption closes it after the last whole
-iteration, and what was computed until then is shown.
+The producer runs in the command's process and its ranks in subprocesses. If it fails, the stream is
+aborted, as in a run. An interruption closes the stream after the last complete iteration and
+reports the results so far.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ if TYPE_CHECKING:
     Writer = AdiosWriter | QueuedWriter | ArchiveWriter | SplitWriter
 
 OBSERVER = "producers.observer:Observer"  # looked up by name, as a config's plug-ins are
-LINE_S = 5.0  # between two lines where there is no terminal
+LINE_S = 5.0  # interval between progress lines without a terminal
 PICTURES, FILM_PICTURES = 16, 96  # kept in memory for --plot, --movie
 
 
@@ -53,7 +53,7 @@ class OutputPaths:
 
     series: Path | None  # a BP5 folder
     stream: Path | None  # a contact file of the config's engine
-    radiation: Path | None  # of its own, beside one of these
+    radiation: Path | None  # a separate series or stream for radiation
     energies: Path
     picture: Path | None
     movie: Path | None
@@ -68,18 +68,23 @@ def output_paths(
     movie: bool,
     radiation: Path | None = None,
 ) -> OutputPaths:
-    """All paths, before anything is started; ConfigError when one is taken or cannot be drawn."""
+    """Choose and validate all output paths before anything starts.
+
+    Raises:
+        ConfigError: Options conflict, a path exists or is unwritable, or matplotlib is missing.
+    """
     if (plot or movie) and importlib.util.find_spec("matplotlib") is None:
         raise ConfigError(
             f"--plot, --movie: matplotlib is not installed. Run: {install_command('plot')}"
         )
     if out is not None and stream is not None:
-        raise ConfigError("--out and --stream: wanted one of the two, got both.")
+        raise ConfigError("--out and --stream cannot be combined. Remove one of the two.")
     if radiation is not None and out is None and stream is None:
-        raise ConfigError("--radiation: wanted --stream or --out for the particles, got neither.")
+        raise ConfigError("--radiation requires --stream or --out for the particle data.")
     if out is not None and out.suffix in (".h5", ".bp4", ".csv", ".png"):
         raise ConfigError(
-            f"--out {out}: wanted the path of a new BP5 folder, as in khi.bp5, got '{out.suffix}'."
+            f"--out {out}: the format '{out.suffix}' is not supported. Name a new BP5 folder, such "
+            "as khi.bp5."
         )
     folder = Path("runs") / f"{config.name}-simulate-{time.strftime('%Y%m%d-%H%M%S')}"
     beside = folder if out is None else out.parent
@@ -94,19 +99,24 @@ def output_paths(
     )
     made = [check_new_path(path).resolve() for path in vars(found).values() if path is not None]
     if twice := [path for path in made if made.count(path) > 1]:
-        raise ConfigError(f"{twice[0]}: wanted a path for each output, got the same one twice.")
+        raise ConfigError(f"{twice[0]} is used for two outputs. Give each its own path.")
     return found
 
 
 def simulate(config: Config, where: OutputPaths, *, plain: bool) -> bool:
-    """Run the producer to its end, print what came of it; False if it was interrupted.
+    """Run the producer to completion and print the results.
 
-    Raises NodeLost when a rank died, and what else the producer raises.
+    Returns:
+        False if it was interrupted.
+
+    Raises:
+        ConfigError: The config has no valid producer.
+        NodeLost: A rank died. Other producer errors also propagate.
     """
     if config.source.producer is None:
         raise ConfigError(
-            "source: wanted a 'producer' to run, got a 'contact': somebody else's stream. "
-            "`billow run` learns from it."
+            "`billow simulate` needs source.producer, but this config reads an external stream "
+            "(source.contact). Use `billow run` to train on it."
         )
     producer: Producer = plugins.build(config.source.producer, "source.producer")
     plugins.check_protocol(producer, Producer, "source.producer")
@@ -138,7 +148,7 @@ def simulate(config: Config, where: OutputPaths, *, plain: bool) -> bool:
 def _run(
     config: Config, producer: Producer, observer: Any, where: OutputPaths, screen: SimulationDisplay
 ) -> bool:
-    """Every iteration: computed, measured, written; False if it was interrupted."""
+    """Compute, measure and write every iteration. Return False if interrupted."""
     iterations = producer.iterations(config.seed, hosting=Hosting.PROCESSES)
     with ExitStack() as stack:
         stack.callback(getattr(iterations, "close", lambda: None))
@@ -164,7 +174,7 @@ def _run(
 def _writer(
     config: Config, producer: Producer, where: OutputPaths, screen: SimulationDisplay
 ) -> Iterator[StreamWriter | None]:
-    """The stream's end, closed after success, abandoned after an error."""
+    """Open the output stream, if any. Close it on success and abort it on an error."""
     stream = config.source.stream
 
     def open_one(path: Path) -> Writer:
@@ -195,7 +205,7 @@ def _writer(
 
 @contextmanager
 def _table(path: Path) -> Iterator[Any]:
-    """Writes rows to a CSV file, each at once; the first one's names are the columns."""
+    """Yield a function that writes and flushes a CSV row. The first row sets the columns."""
     with path.open("w", newline="") as file:
         writer: csv.DictWriter[str] | None = None
 
@@ -248,7 +258,7 @@ class SimulationDisplay:
             self._bar.stop()
 
     def turn(self, frames: Sequence[Frame], row: Mapping[str, float]) -> None:
-        """One more iteration is done."""
+        """Advance the display by one iteration."""
         self._done += 1
         of = "" if self._total is None else f" of {self._total}"
         fields = sum(v for k, v in row.items() if k[:1] in "EB" and k[2:] == "_J")
@@ -261,7 +271,7 @@ class SimulationDisplay:
             self.say(said)
 
     def results(self, observer: Any, wall_s: float, *, whole: bool) -> None:
-        """Energies, drift, growth."""
+        """Print the energies, energy drift and growth rate."""
         rows = observer.rows
         how = "ended" if whole else "interrupted"
         if not rows:
@@ -284,7 +294,7 @@ class SimulationDisplay:
             )
 
     def files(self, where: OutputPaths) -> None:
-        """What was written, and where."""
+        """Print the paths of the files that were written."""
         for name, path in vars(where).items():
             if path is not None and path.exists():
                 self.say(f"{name}: {path}")

@@ -1,4 +1,4 @@
-"""The options of `billow watch`, and those of `billow run` for its page."""
+"""`billow watch`, and the page options of `billow run`."""
 
 from __future__ import annotations
 
@@ -14,45 +14,44 @@ EXAMPLES = """examples:
   billow watch runs/khi-laptop-20260101-120000 --page          in a browser on this machine
   billow watch runs/khi-b --beside runs/khi-a                  with the losses of another run
   billow watch runs/khi-laptop-20260101-120000 --page --host 0.0.0.0 --port 8800
-                                                               from elsewhere, with a token
+                                                               remote access, with a token
 """
 
 
 def add_options(command: argparse.ArgumentParser) -> None:
-    """What the command line takes."""
+    """Add the command's arguments to its parser."""
     command.add_argument("folder", type=Path)
-    command.add_argument("--once", action="store_true", help="show the state now and leave")
+    command.add_argument("--once", action="store_true", help="print the current state and exit")
     where = command.add_mutually_exclusive_group()
-    where.add_argument("--text", action="store_true", help="in the terminal: the default")
-    where.add_argument("--page", action="store_true", help="in a browser, until Ctrl-C")
+    where.add_argument("--text", action="store_true", help="show in the terminal (default)")
+    where.add_argument("--page", action="store_true", help="show in a browser, until Ctrl-C")
     command.add_argument(
         "--beside",
         type=Path,
         nargs="+",
         default=[],
         metavar="RUNFOLDER",
-        help="other runs, whose losses the page draws beside this one's",
+        help="other runs whose losses to plot for comparison",
     )
-    command.add_argument("--port", type=int, default=0, help="of the page (default: any free one)")
+    command.add_argument("--port", type=int, default=0, help="page port (default: any free port)")
     command.add_argument(
         "--host",
         default="127.0.0.1",
         metavar="ADDRESS",
-        help="where the page listens; beyond 127.0.0.1 its address has a token",
+        help="address to serve the page on; any other than 127.0.0.1 adds a token to the URL",
     )
 
 
 def run(options: argparse.Namespace) -> int:
-    """Exit code 0; errors are raised."""
+    """Show the run and return exit code 0. Errors propagate to `main`."""
     for folder in (options.folder, *options.beside):
         if not (folder / "journal").is_dir():
             raise ConfigError(
-                f"{folder}: wanted a run folder with a journal/ in it, got none. "
-                "Give the folder that `billow run` printed."
+                f"{folder} is not a run folder: it has no journal/. Pass the folder that `billow "
+                "run` printed."
             )
     if options.beside and (options.text or options.once):
-        raise ConfigError("--beside: runs are drawn beside each other on the page: leave --text "
-                          "and --once out.")  # fmt: skip
+        raise ConfigError("--beside works only in the browser. Remove --text and --once.")
     if options.page or options.beside:
         _serve(options)
     else:
@@ -67,7 +66,7 @@ def _serve(options: argparse.Namespace) -> None:
 
     listening, token, url = listen(options.host, options.port)
     with PageServer(listening, options.folder, token=token, others=options.beside) as server:
-        print(f"page: {url}  (Ctrl-C ends it)", flush=True)
+        print(f"page: {url}  (Ctrl-C to stop)", flush=True)
         try:
             server.serve_forever()
         except KeyboardInterrupt:
@@ -75,7 +74,7 @@ def _serve(options: argparse.Namespace) -> None:
 
 
 def add_page_option(command: argparse.ArgumentParser) -> None:
-    """`--page` and `--no-page` of a command that runs something."""
+    """Add `--page` and `--no-page` to a command's parser."""
     command.add_argument(
         "--page",
         action=argparse.BooleanOptionalAction,
@@ -84,7 +83,7 @@ def add_page_option(command: argparse.ArgumentParser) -> None:
 
 
 def start_page(folder: Path, options: argparse.Namespace) -> None:
-    """Start the page of a run that begins, if it is wanted, and print its address."""
+    """Start the run's page server, if enabled, and print its URL."""
     wanted = options.page
     if wanted is None:
         wanted = sys.stdout.isatty() and not options.plain
