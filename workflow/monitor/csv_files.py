@@ -1,4 +1,4 @@
-"""The tables of a run as CSV files, one for each name of an event."""
+"""Export a run as CSV files, one per event name."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from typing import Any
 
 from workflow.monitor.run_data import RunData
 
-FORMULA = ("=", "+", "-", "@", "\t", "\r")  # a spreadsheet runs a text that begins so
+FORMULA = ("=", "+", "-", "@", "\t", "\r")  # spreadsheets evaluate text with these prefixes
 
 
 def write_csv(run: RunData, folder: Path) -> list[Path]:
-    """Write `learner.loss.csv` and so on, over older ones; returns the files."""
+    """Write or overwrite `learner.loss.csv` and the other tables, and return their paths."""
     folder.mkdir(parents=True, exist_ok=True)
     files: list[Path] = []
     for name, table in run.tables.items():
@@ -32,7 +32,7 @@ def write_csv(run: RunData, folder: Path) -> list[Path]:
 
 
 def format_cell(value: Any) -> Any:
-    """A number as it is; a text so that no spreadsheet takes it for a formula."""
+    """Format a CSV cell, escaping text that a spreadsheet would evaluate as a formula."""
     if isinstance(value, str):
         return f"'{value}" if value.startswith(FORMULA) else value
     return json.dumps(value) if isinstance(value, list | dict) else value

@@ -1,4 +1,4 @@
-"""A curve of bounded memory, and its picture in one line of text."""
+"""Bounded-memory curves and their terminal sparklines."""
 
 from __future__ import annotations
 
@@ -10,15 +10,15 @@ from rich.console import Console, ConsoleOptions, RenderResult
 from rich.segment import Segment
 
 BLOCKS = "▁▂▃▄▅▆▇█"
-PLAIN = "_.-=+*#@"  # for a terminal that knows ASCII only
+PLAIN = "_.-=+*#@"  # for ASCII-only terminals
 
 
 class Curve:
-    """Values by step. Past `points` of them, neighbours are averaged: memory stays bounded."""
+    """A sequence of values that averages neighbours to store at most `points` of them."""
 
     def __init__(self, points: int = 512) -> None:
         self._limit = points
-        self._width = 1  # values that one full point stands for
+        self._width = 1  # values averaged per point
         self._points: list[float] = []  # means
         self._filled = 0  # values in the last point
         self.last: float | None = None
@@ -46,7 +46,7 @@ class Curve:
 
 
 def sparkline(values: Sequence[float], width: int, blocks: str = BLOCKS) -> str:
-    """At most `width` characters whose height is the value, lowest to highest."""
+    """Draw values as at most `width` block characters, scaled from minimum to maximum."""
     if not values or width < 1:
         return ""
     columns = min(width, len(values))
@@ -59,7 +59,7 @@ def sparkline(values: Sequence[float], width: int, blocks: str = BLOCKS) -> str:
 
 
 class Sparkline:
-    """A sparkline that takes the width, and the characters, that the terminal has."""
+    """A sparkline that adapts to the terminal's width and character set."""
 
     def __init__(self, values: Sequence[float], style: str = "") -> None:
         self._values, self._style = values, style
@@ -71,7 +71,7 @@ class Sparkline:
 
 
 def _pairs(points: Sequence[float]) -> Iterator[float]:
-    """Means of neighbours; an odd last one stays."""
+    """Yield the means of adjacent pairs, keeping an unpaired last point."""
     for i in range(0, len(points), 2):
         pair = points[i : i + 2]
         yield sum(pair) / len(pair)

@@ -1,4 +1,4 @@
-"""A run in the text format of Prometheus (version 0.0.4). `METRICS` has every name."""
+"""Export run metrics in the Prometheus text format (0.0.4). `METRICS` lists them."""
 
 from __future__ import annotations
 
@@ -20,25 +20,25 @@ from workflow.types import StreamState
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 RUN_STATES = get_args(get_type_hints(RunStatus)["state"])
-METRICS = {  # name -> (type, what it is)
+METRICS = {  # name -> (type, help text)
     "billow_run_state": ("gauge", "1 for the state that the run is in, 0 for the others"),
     "billow_last_event_timestamp_seconds": ("gauge", "Unix time of the newest journal line"),
     "billow_stream_state": ("gauge", "1 for the state that the stream is in, 0 for the others"),
-    "billow_stream_iteration": ("gauge", "Newest iteration of the simulation that came"),
-    "billow_stream_bytes_total": ("counter", "Data offered, read, and kept as samples"),
-    "billow_boxes_produced_total": ("counter", "Boxes that the producer says it made"),
-    "billow_boxes_seen_total": ("counter", "Boxes that came over the stream"),
-    "billow_boxes_lost_total": ("counter", "Boxes that were lost on their way"),
-    "billow_boxes_dropped_total": ("counter", "Boxes that were set aside, by whom"),
-    "billow_samples_total": ("counter", "Samples given to replay"),
-    "billow_replay_samples": ("gauge", "Samples in replay, by part and buffer"),
+    "billow_stream_iteration": ("gauge", "Latest simulation iteration received"),
+    "billow_stream_bytes_total": ("counter", "Bytes available, read, and kept as samples"),
+    "billow_boxes_produced_total": ("counter", "Boxes reported by the producer"),
+    "billow_boxes_seen_total": ("counter", "Boxes received from the stream"),
+    "billow_boxes_lost_total": ("counter", "Boxes lost in transit"),
+    "billow_boxes_dropped_total": ("counter", "Boxes dropped, by stage"),
+    "billow_samples_total": ("counter", "Samples inserted into replay"),
+    "billow_replay_samples": ("gauge", "Samples in replay, by shard and buffer"),
     "billow_training_steps_total": ("counter", "Training steps taken"),
     "billow_updates_skipped_total": ("counter", "Training steps that gave no update"),
-    "billow_offers_late_total": ("counter", "Gradients that came after the deadline"),
-    "billow_loss": ("gauge", "Newest loss, in training and on held-out data"),
+    "billow_offers_late_total": ("counter", "Gradients that arrived after the timeout"),
+    "billow_loss": ("gauge", "Latest training and held-out loss"),
     "billow_backward_transfer": ("gauge", "Below 0: earlier simulation time is being forgotten"),
-    "billow_learners": ("gauge", "Learners that take part"),
-    "billow_suspect": ("gauge", "1 for each learner that opposed the others"),
+    "billow_learners": ("gauge", "Active learners"),
+    "billow_suspect": ("gauge", "1 for each suspected Byzantine learner"),
     "billow_restarts_total": ("counter", "Processes that were lost and replaced"),
 }
 
@@ -46,7 +46,7 @@ Labels = Mapping[str, str]
 
 
 def format_metrics(tally: RunStats, state: RunStatus, *, run: str) -> str:
-    """All that is known of a run, with the label `run` on everything."""
+    """Format all available metrics, each with the label `run`."""
     families: dict[str, Metric] = {}
     for name, labels, value in _samples(tally, state):
         kind, meaning = METRICS[name]
@@ -66,10 +66,9 @@ class _Snapshot:
 
 
 class MetricsEndpoint:
-    """Answers the scrapes of one run; each reads only what is new in the journal.
+    """Serves scrapes of one run, reading the journal incrementally.
 
-    For any server: `MetricsEndpoint(folder).answer()` is a body of type `CONTENT_TYPE`. Safe to
-    call from several threads.
+    `answer()` returns a response body of type `CONTENT_TYPE` and is thread-safe.
     """
 
     def __init__(self, folder: Path) -> None:
@@ -85,7 +84,7 @@ class MetricsEndpoint:
             known = self._view.tally.first_t is not None
             for event in self._tail.each():
                 if known and event["event"] == RESUME:
-                    self._begin()  # a part of what was counted is undone
+                    self._begin()  # resuming invalidates some events already counted
                     self._view.take(self._tail.each())
                     break
                 self._view.feed(event)
@@ -94,7 +93,7 @@ class MetricsEndpoint:
 
 
 def _samples(tally: RunStats, state: RunStatus) -> Iterator[tuple[str, Labels, float]]:
-    """(name, labels, value), those of one name together; what is not known is left out."""
+    """Yield (name, labels, value) grouped by name, omitting unknown values."""
     for known in RUN_STATES:
         yield "billow_run_state", {"state": known}, known == state.state
     if tally.last_t is not None:

@@ -1,7 +1,7 @@
-"""A run as one HTML file that can be mailed: words, curves, ledger, forgetting, events, config.
+"""A self-contained HTML report: summary, curves, ledger, forgetting, events and config.
 
-Nothing in it is fetched from elsewhere and nothing runs: what came from a stream or a config is
-text, and the page forbids its browser anything but its own style.
+It has no scripts or external resources. Text from streams and configs is escaped, and the content
+security policy allows only inline styles and embedded images.
 """
 
 from __future__ import annotations
@@ -33,11 +33,11 @@ TITLES = {
     "model": "Phase space, the model's particles",
 }  # fmt: skip
 STATES = {
-    "running": "is under way",
-    "ended": "went to its end",
+    "running": "is in progress",
+    "ended": "completed",
     "stopped": "was stopped",
     "failed": "failed",
-    "lost": "was lost: it was killed, or its machine was",
+    "lost": "was lost: it was killed or its machine failed",
 }
 STYLE = """
 :root { color-scheme: light dark; }
@@ -61,14 +61,14 @@ img-src data:">
 
 
 def render_report(run: RunData) -> str:
-    """The whole page."""
+    """Return the report as an HTML document."""
     view = LiveView(run.folder)
     notes = [note for note in map(view.feed, iter_events(run.folder)) if note is not None]
     name = sanitise(run.config.get("name") or run.folder.resolve().name)
     parts = {
         "": _table(view.rows()),
         "Curves": "".join(render_curves(run)) or "<p>Nothing was measured yet.</p>",
-        "Physics": "".join(render_physics(run.tables)) or "<p>No iteration was looked at.</p>",
+        "Physics": "".join(render_physics(run.tables)) or "<p>No iteration was previewed.</p>",
         "Ledger": render_ledger(run.summary),
         "Forgetting": render_matrix(view.tally.forgetting.as_dict()),
         "Events": _notes(notes),
@@ -80,37 +80,37 @@ def render_report(run: RunData) -> str:
             f"{HEAD}<title>{escape(name)}</title><style>{STYLE}{svg.STYLE}</style></head><body>",
             f"<h1>{escape(name)}</h1><p>{escape(render_outcome(run, view))}</p>",
             *(f"{f'<h2>{title}</h2>' if title else ''}{part}" for title, part in parts.items()),
-            f"<p><small>Written by <code>billow report</code>, {made}, the zone of all times here.",
+            f"<p><small>Written by <code>billow report</code>, {made}. All times use this zone.",
             "</small></p></body></html>\n",
         ]
     )
 
 
 def render_outcome(run: RunData, view: LiveView) -> str:
-    """What became of the run, in sentences."""
+    """Summarise the outcome of the run in a paragraph."""
     tally = view.tally
     lasted = (tally.last_t or 0.0) - (tally.first_t or 0.0)
     told = [
         f"This run {STATES[run.state]}.",
-        f"In {lasted:.0f} s it saw {tally.seen:,} boxes of the simulation, made {tally.samples:,} "
-        f"samples of them, and took {tally.steps:,} training steps.",
+        f"In {lasted:.0f} s it received {tally.seen:,} simulation boxes, created {tally.samples:,} "
+        f"samples, and took {tally.steps:,} training steps.",
     ]
     first, last = (number(run.summary.get(f"loss_{end}")) for end in ("first", "last"))
-    if first is None or last is None:  # it has no summary: as measured on the way
+    if first is None or last is None:  # no summary: use the journal
         first, last = tally.held_out.first, tally.held_out.last
     if first is not None and last is not None:
-        told.append(f"On data that was held out, its loss went from {first:.4g} to {last:.4g}.")
+        told.append(f"Its held-out loss went from {first:.4g} to {last:.4g}.")
     if tally.restarts:
         told.append(f"{tally.restarts} of its processes were lost and replaced.")
     if tally.suspects:
-        told.append(f"Learners that opposed the others: {', '.join(sorted(tally.suspects))}.")
+        told.append(f"Suspected Byzantine learners: {', '.join(sorted(tally.suspects))}.")
     if run.broken:
         told.append(f"{run.broken} lines of its journal could not be read.")
     return " ".join(told)
 
 
 def render_curves(run: RunData) -> Iterator[str]:
-    """Charts of what was learnt, and of how the data came."""
+    """Yield charts of the losses and of stream progress."""
     tables = run.tables
     losses = [*_lines_by(tables.get("learner/loss"), "learner")]
     held_out = tables.get("learner/heldout_loss")
@@ -131,11 +131,11 @@ def render_curves(run: RunData) -> Iterator[str]:
             "Loss on each held-out window of simulation time", lines, x="training step", y="loss"
         )
     came = [*_lines_by(tables.get("stream/iteration"), "stream", x="run_s", y="step")]
-    yield _titled("Newest iteration that came", came, x="time since the start [s]", y="iteration")
+    yield _titled("Latest iteration received", came, x="time since the start [s]", y="iteration")
 
 
 def render_physics(tables: Mapping[str, EventTable]) -> Iterator[str]:
-    """Field energy, and the newest picture of each kind."""
+    """Yield the field energy chart and the latest image of each kind."""
     fields = tables.get("physics/fields")
     parts = [c for c in fields or () if c.startswith("terms/")]
     lines = [_line(c.removeprefix("terms/"), fields, "step", c) for c in parts if fields]
@@ -168,12 +168,16 @@ def _picture(title: str, event: Mapping[str, Any]) -> str:
 
 
 def render_ledger(summary: Mapping[str, Any]) -> str:
-    """What became of every box, from the summary."""
+    """Render the outcomes of all boxes from the summary."""
     told = summary.get("ledger")
     if not isinstance(told, dict):
         return "<p>The ledger is closed when a run ends; this one has not written its summary.</p>"
     produced = number(told.get("produced")) or 0.0
-    closed = "Its sums close" if summary.get("ledger_closed") is True else "Its sums do NOT close"
+    closed = (
+        "The ledger balances"
+        if summary.get("ledger_closed") is True
+        else "The ledger does NOT balance"
+    )
     rows = []
     for fate in BoxOutcome:
         boxes = number(told.get(fate.value)) or 0.0
@@ -184,16 +188,16 @@ def render_ledger(summary: Mapping[str, Any]) -> str:
     reasons = told.get("reasons")
     why = reasons.items() if isinstance(reasons, dict) else ()
     return (
-        f"<p>{closed}: {produced:,.0f} boxes were produced, and this is what became of them.</p>"
+        f"<p>{closed}: {produced:,.0f} boxes were produced, with these outcomes.</p>"
         f"<table>{''.join(rows)}</table>{_table((f'{sanitise(n)} boxes', text) for text, n in why)}"
     )
 
 
 def render_matrix(told: Mapping[str, Any]) -> str:
-    """Rows by time, a column for each window; the darker, the higher the loss."""
+    """Render the forgetting matrix: steps as rows, windows as columns, shaded by loss."""
     windows, rows = told["windows"], told["losses"]
     if len(windows) < 2:
-        return "<p>Not measured: it takes two held-out windows of simulation time.</p>"
+        return "<p>Not measured: this requires two held-out windows of simulation time.</p>"
     known = [loss for row in rows for loss in row if loss is not None and math.isfinite(loss)]
     low, high = min(known, default=0.0), max(known, default=1.0)
     lines = []
@@ -203,7 +207,7 @@ def render_matrix(told: Mapping[str, Any]) -> str:
     heads = "".join(f"<th>{escape(sanitise(window, 40))}</th>" for window in windows)
     return (
         "<p>Loss on each window of simulation time (columns, oldest first), as last measured when "
-        "the time of each was over (rows). Backward transfer "
+        "each window ended (rows). Backward transfer "
         f"{told['backward_transfer']:+.3g}: below zero, earlier windows were forgotten.</p>"
         f'<div class="wide"><table><tr><th></th>{heads}</tr>{"".join(lines)}</table></div>'
     )
@@ -220,7 +224,7 @@ def _cell(loss: float | None, low: float, high: float) -> str:
 def _lines_by(
     table: EventTable | None, field: str, x: str = "step", y: str = "value"
 ) -> Iterator[svg.Line]:
-    """A line for each text in a column."""
+    """Yield one line per distinct value of `field`."""
     if table is None or not {field, x, y} <= set(table):
         return
     for name in sorted({str(value) for value in table[field]}):
@@ -228,7 +232,7 @@ def _lines_by(
 
 
 def _line(name: str, table: EventTable, x: str, y: str) -> svg.Line:
-    """Two columns as a line; none of it where they are no numbers."""
+    """Return two columns as a line, which is empty unless both are numeric."""
     if not {x, y} <= set(table) or any(table[c].dtype.kind not in "if" for c in (x, y)):
         return svg.Line(name=name, x=np.zeros(0), y=np.zeros(0))
     order = np.argsort(table[x], kind="stable")
@@ -236,7 +240,7 @@ def _line(name: str, table: EventTable, x: str, y: str) -> svg.Line:
 
 
 def _faults(tables: Mapping[str, EventTable]) -> Iterator[tuple[float, str]]:
-    """Losses of processes, at the training step in which they happened."""
+    """Yield (training step, label) for process failures."""
     for name in FAULTS:
         table = tables.get(name)
         if table is not None and "step" in table and table["step"].dtype.kind in "if":
@@ -259,7 +263,7 @@ def _table(rows: Iterable[tuple[str, str]]) -> str:
 
 
 def _notes(notes: Sequence[str]) -> str:
-    """The first and the last of them, if there are very many."""
+    """Render the event list, omitting the middle of a long one."""
     half = MOST_NOTES // 2
     left_out = len(notes) - MOST_NOTES
     shown = (
@@ -272,8 +276,8 @@ def _notes(notes: Sequence[str]) -> str:
 
 def _text_of(file: Path) -> str:
     if not file.resolve().is_relative_to(file.parent.resolve()):
-        return "It leads out of the run folder, and was not read."
+        return "Not shown: the file links outside the run folder."
     try:
         return file.read_text(errors="replace")[:MOST_CONFIG]
     except OSError:
-        return "The run folder has none."
+        return "The file is missing or unreadable."

@@ -1,11 +1,11 @@
-"""A run as arrays, for notebooks: `run = workflow.load_run("runs/khi-laptop-20260101-120000")`.
+"""Load a run's journal as tables of NumPy arrays, for notebooks and scripts.
 
-`run.learner.loss` has the events `learner/loss` of its journal, a column for each field: NumPy
-arrays as `run.learner.loss.value`, or all of them by `run.learner.loss.frame()`, a pandas frame.
-Tab completes every name. The run may be finished, killed, or under way: then load it again to see
-what is new.
+Each event name becomes a table with one column per field. Names support tab completion.
 
-Events of one name as a table: a NumPy array for each of their fields.
+Example:
+    run = billow.load_run("runs/khi-laptop-20260101-120000")
+    run.learner.loss.value    # a column of the `learner/loss` events
+    run.learner.loss.frame()  # all columns as a pandas DataFrame
 """
 
 from __future__ import annotations
@@ -33,17 +33,23 @@ from workflow.state.journal_reader import EventBatches, iter_events, require_jou
 from workflow.state.liveness import read_summary, run_status
 from workflow.types import Array
 
-NOT_FINITE = ("NaN", "Infinity", "-Infinity")  # numbers, in a journal
-MOST_NAMES = 64  # in a dict that becomes columns
+NOT_FINITE = ("NaN", "Infinity", "-Infinity")  # the journal's encoding of non-finite numbers
+MOST_NAMES = 64  # dicts with more keys are not expanded into columns
 
 log = logging.getLogger(__name__)
 
 
 class EventTable:
-    """Columns of equal length: `table.value`, or `table["terms/total"]` by their full names.
+    """All events of one name, with one array per field.
 
-    As in a pandas frame, `len(table)` is the number of rows, and iterating gives the names of the
-    columns. Where an event does not have a field, there is NaN, or None in a column of text.
+    Access columns as `table.value` or `table["terms/total"]`. As in pandas, `len(table)` counts
+    rows and iteration yields column names. Missing values are NaN in numeric columns and None in
+    others.
+
+    Attributes:
+        name: The event name, such as "learner/loss".
+        columns: Arrays of shape (events,), including `t` (Unix time) and `run_s` (seconds since the
+            run began).
     """
 
     def __init__(self, name: str, columns: dict[str, Array]) -> None:
@@ -57,7 +63,7 @@ class EventTable:
         for column in self.__dict__.get("columns", ()):
             if identifier(column) == name:
                 return self.columns[column]
-        raise AttributeError(f"{self.name} has no column '{name}', but {', '.join(self)}")
+        raise AttributeError(f"{self.name} has no column '{name}'. Available: {', '.join(self)}")
 
     def __dir__(self) -> Iterable[str]:
         return [*super().__dir__(), *map(identifier, self.columns)]
@@ -73,19 +79,27 @@ class EventTable:
 
     @property
     def units(self) -> dict[str, str]:
-        """Of the columns that have one."""
+        """Units by column name, omitting columns without a unit."""
         found = {column: unit(self.name, column) for column in self.columns}
         return {column: known for column, known in found.items() if known}
 
     def where(self, **wanted: object) -> EventTable:
-        """The rows in which columns have these values: `loss.where(learner="learner-0")`."""
+        """Select rows by value, as in `loss.where(learner="learner-0")`.
+
+        Raises:
+            AttributeError: A column does not exist.
+        """
         rows = np.ones(len(self), dtype=bool)
         for name, value in wanted.items():
             rows &= (self.columns[name] if name in self.columns else getattr(self, name)) == value
         return EventTable(self.name, {name: column[rows] for name, column in self.columns.items()})
 
     def frame(self) -> Any:
-        """The table as a pandas frame, with the units in `frame.attrs["units"]`."""
+        """Return a pandas DataFrame, with the units in `frame.attrs["units"]`.
+
+        Raises:
+            ImportError: pandas is not installed.
+        """
         try:
             import pandas
         except ImportError as e:
@@ -104,13 +118,13 @@ class EventTable:
 
 
 def identifier(name: str) -> str:
-    """A name of the journal as Python can write it: `terms/total` is `terms_total`."""
+    """Convert a journal name to an identifier: `terms/total` becomes `terms_total`."""
     plain = re.sub(r"\W", "_", name)
     return plain if plain.isidentifier() else f"_{plain}"
 
 
 def unit(event: str, column: str) -> str:
-    """The unit of a column; that of `value` and of its terms stands in the event's name."""
+    """Infer a column's unit from its suffix, or the event name's for `value` and its terms."""
     if column == "t":
         return "s since 1970"
     name = event if column == "value" or column.startswith("terms/") else column
@@ -119,11 +133,11 @@ def unit(event: str, column: str) -> str:
 
 
 class TableBuilder:
-    """Collects events of one name, batch by batch, and makes a table of them."""
+    """Builds an `EventTable` from batches of events with the same name."""
 
     def __init__(self, name: str, texts: dict[str, str]) -> None:
         self._name = name
-        self._texts = texts  # each text is kept once, however often it comes
+        self._texts = texts  # interned strings
         self._rows = 0
         self._pieces: dict[str, list[tuple[int, Array]]] = {}  # (first row, its values)
 
@@ -136,7 +150,7 @@ class TableBuilder:
         self._rows += len(events)
 
     def table(self, began_t: float) -> EventTable:
-        """In order of time, with `run_s`, the time since the run began."""
+        """Return the table sorted by time, adding `run_s`, the seconds since `began_t`."""
         columns = {name: _joined(pieces, self._rows) for name, pieces in self._pieces.items()}
         t = columns.pop("t").astype(np.float64)
         if np.any(np.diff(t) < 0):  # from several files
@@ -146,7 +160,7 @@ class TableBuilder:
 
 
 def _fields(events: Sequence[Event]) -> Iterator[tuple[str, Sequence[Any]]]:
-    """Names and values of all fields; a field of named values is one column for each."""
+    """Yield the name and values of each field, expanding dicts into one column per key."""
     for name in dict.fromkeys(chain.from_iterable(events)):
         if name == "event":
             continue
@@ -158,20 +172,20 @@ def _fields(events: Sequence[Event]) -> Iterator[tuple[str, Sequence[Any]]]:
             yield name, values
             continue
         yield from ((f"{name}/{key}", _values(inner, key)) for key in keys)
-        if kinds - {dict, type(None)}:  # some have something else there
+        if kinds - {dict, type(None)}:  # some values are not dicts
             yield name, [None if type(value) is dict else value for value in values]
 
 
 def _values(events: Sequence[Mapping[str, Any]], name: str) -> Sequence[Any]:
-    """What each has under a name, None where it has nothing."""
+    """Return one field of every event, with None where it is missing."""
     try:
-        return list(map(itemgetter(name), events))  # three times as fast as asking each
+        return list(map(itemgetter(name), events))  # three times as fast as get()
     except KeyError:
         return [event.get(name) for event in events]
 
 
 def _array(values: Sequence[Any], texts: dict[str, str]) -> Array | None:
-    """Whole numbers, numbers, truth values, or else objects; None if there is nothing. (n,)"""
+    """Return an (n,) int, float, bool or object array, or None if all values are missing."""
     kinds = set(map(type, values)) - {type(None)}
     whole = kinds == {int} and None not in values
     if not kinds:
@@ -183,14 +197,14 @@ def _array(values: Sequence[Any], texts: dict[str, str]) -> Array | None:
     ):
         try:
             return np.array(values, dtype=np.int64 if whole else np.float64)  # None becomes NaN
-        except OverflowError:  # a whole number that does not fit stays what it is
+        except OverflowError:  # keep oversized integers as objects
             pass
     shared = map(texts.setdefault, values, values) if kinds == {str} else values
     return np.fromiter(shared, dtype=object, count=len(values))
 
 
 def _joined(pieces: Sequence[tuple[int, Array]], rows: int) -> Array:
-    """One column of all its pieces; what is in none of them is NaN, or None among objects."""
+    """Join chunks into a column, filling gaps with NaN or, for objects, None."""
     kinds = {piece.dtype.kind for _, piece in pieces}
     whole = sum(len(piece) for _, piece in pieces) == rows
     if whole and len(kinds) == 1:
@@ -203,16 +217,18 @@ def _joined(pieces: Sequence[tuple[int, Array]], rows: int) -> Array:
 
 
 class TableGroup:
-    """The tables whose names begin with one word, such as `learner`."""
+    """The tables that share an event prefix, such as `learner`, as attributes."""
 
     def __init__(self, name: str, tables: Mapping[str, EventTable]) -> None:
         self._name = name
-        self._tables = tables  # by quantity, as Python can write it
+        self._tables = tables  # keyed by identifier
 
     def __getattr__(self, quantity: str) -> EventTable:
         tables: Mapping[str, EventTable] = self.__dict__.get("_tables", {})
         if quantity not in tables:
-            raise AttributeError(f"{self._name} has no '{quantity}', but {', '.join(tables)}")
+            raise AttributeError(
+                f"{self._name} has no table '{quantity}'. Available: {', '.join(tables)}"
+            )
         return tables[quantity]
 
     def __dir__(self) -> Iterable[str]:
@@ -223,15 +239,19 @@ class TableGroup:
 
 
 class RunData:
-    """What a run has written until it was loaded.
+    """A snapshot of a run folder, as returned by `load_run`.
 
-    state, why   running, ended, stopped, failed or lost, and how that is known
-    summary      summary.json, {} where the run has none: it goes on, or was killed
-    config       the resolved config
-    tables       all events by name: `run.tables["learner/loss"]` is `run.learner.loss`
-    tally        the run as `billow watch` counts it, with the forgetting matrix
-    broken       lines of the journal that could not be read
-    torn         files whose last line was cut off, or is being written
+    Attributes:
+        folder: The run folder.
+        state: "running", "ended", "stopped", "failed" or "lost".
+        why: The evidence for `state`.
+        summary: Contents of summary.json; empty if the run is in progress or was killed.
+        config: The resolved config; empty if it cannot be read.
+        tables: Events by name. `run.tables["learner/loss"]` is also `run.learner.loss`.
+        tally: The statistics that `billow watch` shows, including the forgetting matrix. They are
+            read from the journal on first access.
+        broken: Number of unreadable journal lines.
+        torn: Number of journal files whose last line is truncated or still being written.
     """
 
     def __init__(self, folder: Path) -> None:
@@ -273,18 +293,18 @@ class RunData:
     def __getattr__(self, area: str) -> TableGroup:
         areas = self.__dict__.get("_areas", {})
         if area not in areas:
-            raise AttributeError(f"the run has no '{area}', but {', '.join(areas)}")
+            raise AttributeError(f"The run has no '{area}' events. Available: {', '.join(areas)}")
         return TableGroup(area, areas[area])
 
     def __dir__(self) -> Iterable[str]:
         return [*super().__dir__(), *self._areas]
 
     def __repr__(self) -> str:
-        """What it is, and the name, length and columns of every table."""
+        """Show the run's state and each table's name, length and columns."""
         events = sum(map(len, self.tables.values()))
         lines = [f"{self.folder}: {self.state} ({sanitise(self.why)}), {events:,} events"]
         if self.broken:
-            lines.append(f"{self.broken} broken line(s) of its journal were passed over")
+            lines.append(f"{self.broken} broken line(s) of its journal were skipped")
         for area, tables in self._areas.items():
             for quantity, table in tables.items():
                 columns = ", ".join(sanitise(column, 30) for column in list(table)[2:10])
@@ -295,14 +315,23 @@ class RunData:
 
 
 def load_run(folder: str | os.PathLike[str]) -> RunData:
-    """What is in a run folder, whatever became of the run; DataError if it is none."""
+    """Load the journal, summary and config of a running, finished or killed run.
+
+    Args:
+        folder: The run folder.
+
+    Returns:
+        A snapshot. Load a running run again to see new events.
+
+    Raises:
+        DataError: The folder has no journal.
+    """
     return RunData(Path(folder))
 
 
 @contextmanager
 def _gc_disabled() -> Iterator[None]:
-    """Python's collector of cycles goes through all that is parsed, and there are none: a third of
-    the time."""
+    """Pause garbage collection, which takes a third of the parsing time and finds no cycles."""
     was = gc.isenabled()
     gc.disable()
     try:
@@ -320,7 +349,7 @@ def _by_name(events: Iterable[Event]) -> dict[str, list[Event]]:
 
 
 def _config(folder: Path) -> dict[str, Any]:
-    """config.yaml; {} if there is none, or none that can be read."""
+    """Read config.yaml, returning {} if it is missing or unreadable."""
     try:
         config = yaml.safe_load((folder / "config.yaml").read_text())
     except (OSError, ValueError, yaml.YAMLError) as e:

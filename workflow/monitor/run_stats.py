@@ -1,4 +1,4 @@
-"""Events of a journal added up: what a view of a run shows. Never raises on what they contain."""
+"""Accumulate run statistics from journal events, tolerating malformed field values."""
 
 from __future__ import annotations
 
@@ -14,15 +14,15 @@ from workflow.state.forgetting import ForgettingMatrix
 from workflow.state.journal import Event, number
 from workflow.state.ledger import ByteCounts
 
-NOTES = 8  # last events that are shown
-DAY_S = 86_400  # after which a time of day alone says too little
+NOTES = 8  # number of recent events to show
+DAY_S = 86_400  # timestamps include the date after this long
 NOT_OPEN = "not open yet"
 COMPILING = f"{NOT_OPEN}, the producer is loading or compiling"
-NOTED = ("learner", "node", "value", "signal")  # their fields that are
+NOTED = ("learner", "node", "value", "signal")  # fields included in an event's note
 
 
 class DigestTracker:
-    """Whether learners hold equal weights, step by step. Remembers the last few steps only."""
+    """Checks that learners' weight digests agree, keeping only the last few steps."""
 
     def __init__(self, steps: int = 8) -> None:
         self._steps = steps
@@ -57,10 +57,10 @@ class RunStats:
         self.producer = ""
         self.iteration: int | None = None
         self.produced = self.seen = self.lost = self.samples = 0
-        self.dropped: Counter[str] = Counter()  # by whom
+        self.dropped: Counter[str] = Counter()  # by stage
         self.bytes = ByteCounts()
-        self.plasma = ""  # in words
-        self.fill: dict[int, tuple[int, int]] = {}  # part -> (reservoir, now)
+        self.plasma = ""  # description of the growth rate
+        self.fill: dict[int, tuple[int, int]] = {}  # shard -> (reservoir, recent)
         self.steps = 0  # training steps taken; they are numbered from 0
         self.skipped = self.late = self.restarts = 0
         self.wait_s: float | None = None
@@ -72,14 +72,14 @@ class RunStats:
         self.digests = DigestTracker()
         self.checkpoint = ""
         self.notes: deque[str] = deque(maxlen=NOTES)
-        self._epoch: int | None = None  # of the simulation
-        self._made: dict[int | None, int] = {}  # epoch -> number of iterations produced
+        self._epoch: int | None = None  # the producer's restart generation
+        self._made: dict[int | None, int] = {}  # generation -> number of iterations produced
         self._in_this_life = 0  # iterations since the producer last started
         self._losses: dict[str, float] = {}  # of the learners, at step `_loss_step`
         self._loss_step: int | None = None
 
     def add(self, event: Event) -> str | None:
-        """Take in one event; a line about it if a user should hear of it at once."""
+        """Process an event, and return a line to display if it is notable."""
         self.first_t = event["t"] if self.first_t is None else self.first_t
         self.last_t = event["t"]
         name = event["event"]
@@ -91,30 +91,30 @@ class RunStats:
         self.notes.append(note)
         return note
 
-    # ------------------------------------------------------------ words
+    # ------------------------------------------------------------ formatting
 
     def stream_words(self) -> str:
         where = "" if self.iteration is None else f", iteration {self.iteration}"
         return self.stream_state + where + (f"; producer {self.producer}" if self.producer else "")
 
     def frame_words(self, settled_lost: int = 0) -> str:
-        """In words; a run that is over knows of losses that no event told (`settled_lost`)."""
+        """Describe the frame counts. `settled_lost` includes losses known only to the summary."""
         words = f"{self.seen} seen"
         if self.produced:
             words = f"{self.produced} produced, " + words
         if self.dropped:
             by = ", ".join(f"{who} {n}" for who, n in self.dropped.most_common(4))
-            words += f", {sum(self.dropped.values())} set aside (by {by})"
+            words += f", {sum(self.dropped.values())} dropped (by {by})"
         return words + f", {max(self.lost, settled_lost)} lost"
 
     def sample_words(self) -> str:
         if not self.fill:
             return str(self.samples)
         reservoir, now = (sum(column) for column in zip(*self.fill.values(), strict=True))
-        return f"{self.samples}; in replay {reservoir} reservoir + {now} now"
+        return f"{self.samples}; in replay {reservoir} reservoir + {now} recent"
 
     def training_words(self) -> str:
-        words = f"{self.steps} steps, {self.skipped} updates skipped, {self.late} late offers"
+        words = f"{self.steps} steps, {self.skipped} updates skipped, {self.late} late gradients"
         return words if self.wait_s is None else words + f", waited {self.wait_s:.1f} s for data"
 
     def learner_words(self, when: str = "alive") -> str:
@@ -122,7 +122,7 @@ class RunStats:
         return f"{len(self.learners)} {when} ({names}), {self.restarts} restarts in the run"
 
     def forgetting_words(self) -> str:
-        """Backward transfer, and the oldest window: when its time was over, and now."""
+        """Describe backward transfer, and the oldest window's loss when it ended and now."""
         transfer = self.forgetting.backward_transfer()
         if transfer is None:
             return "not measured yet"
@@ -136,7 +136,7 @@ class RunStats:
     # ------------------------------------------------------------ events
 
     def _run_start(self, event: Event) -> None:
-        self.learners.clear()  # of an earlier life of this run
+        self.learners.clear()  # from before a resume
 
     def _run_end(self, event: Event) -> None:
         self._close_loss()
@@ -159,7 +159,7 @@ class RunStats:
         self.bytes += ByteCounts(**{name: as_int(n) or 0 for name, n in said if name in known})
 
     def _producer_iteration(self, event: Event) -> None:
-        """Boxes that a resumed run's simulation makes once more count once."""
+        """Count produced boxes, except those recomputed after a resume."""
         self._in_this_life += 1
         if self._in_this_life > self._made.get(self._epoch, 0):
             self.produced += _count(event)
@@ -183,11 +183,11 @@ class RunStats:
         self.restarts += 1
 
     def _producer_await(self, event: Event) -> None:
-        self.producer = "lost, awaited"
+        self.producer = "lost, waiting for it to reconnect"
 
     def _stream_reach(self, event: Event) -> None:
-        back = self.producer == "lost, awaited"
-        self.producer = "back" if back else self.producer
+        back = self.producer == "lost, waiting for it to reconnect"
+        self.producer = "reconnected" if back else self.producer
         self.restarts += back
 
     def _producer_end(self, event: Event) -> None:
@@ -205,13 +205,13 @@ class RunStats:
         self.samples += _count(event)
 
     def _physics_fields(self, event: Event) -> None:
-        """How fast the leading wave has grown, once that is known."""
+        """Record the growth rate of the dominant mode, once it is available."""
         growth = event.get("growth")
         told = growth if isinstance(growth, dict) else {}
         rate, mode = number(told.get("rate_per_s")), as_int(told.get("mode"))
         times = number(told.get("efoldings"))
         if rate is not None and mode is not None and times is not None:
-            grown = f"wave {mode} of B_z along x grew e-fold {times:.1f} times"
+            grown = f"wave {mode} of B_z along x grew by {times:.1f} e-foldings"
             self.plasma = f"{grown}, at {format_growth_rate(told)}"
 
     def _replay_fill(self, event: Event) -> None:
@@ -230,7 +230,7 @@ class RunStats:
         self._losses[_actor_name(event)] = value
 
     def _close_loss(self) -> None:
-        """The mean over the learners of the step that is over becomes a point of the curve."""
+        """Append the finished step's mean loss over learners to the curve."""
         if self._losses:
             self.loss.add(sum(self._losses.values()) / len(self._losses))
         self._losses = {}
@@ -291,19 +291,19 @@ class RunStats:
 
 
 def format_growth_rate(growth: Mapping[str, Any]) -> str:
-    """A growth rate in words: in plasma frequencies, where that is known."""
+    """Format a growth rate in units of the plasma frequency if known, otherwise in 1/s."""
     rate, omega_pe = number(growth.get("rate_per_s")) or 0.0, number(growth.get("omega_pe"))
     return f"{rate / omega_pe:.3g} omega_pe" if omega_pe else f"{rate:.3g}/s"
 
 
 def sanitise(text: object, limit: int = 200) -> str:
-    """Text of unknown origin made harmless for a terminal: printable, on one line, not long."""
+    """Return untrusted text as one printable line of at most `limit` characters."""
     if type(text) is str and len(text) <= limit and text.isprintable():
         return text  # nearly always
     return _cleaned(str(text)[: limit + 1], limit)
 
 
-@lru_cache(maxsize=1024)  # names come again with every event
+@lru_cache(maxsize=1024)  # names repeat in every event
 def _cleaned(shown: str, limit: int) -> str:
     if not shown.isprintable():
         shown = "".join(c if c.isprintable() else "?" for c in shown)
@@ -346,7 +346,7 @@ _TAKE: dict[str, Callable[[RunStats, Event], None]] = {
     "checkpoint/written": RunStats._checkpoint,
 }
 
-_QUIET = {"frame/lost", "frame/dropped"}  # counted; one line each would bury the others
+_QUIET = {"frame/lost", "frame/dropped"}  # only counted: too frequent to list
 _LOUD = {
     "run/state", "run/end", "stream/state", "reduce/skipped", "fault/inject", "fault/missed",
     "checkpoint/written", "checkpoint/refused", "learner/doubted", "learner/late",
@@ -361,7 +361,7 @@ def _notable(name: str) -> bool:
 
 
 def _note(event: Event, first_t: float) -> str:
-    """One line: when, what, who, why."""
+    """Format an event's time, name, actor and reason as one line."""
     clock = _clock(event["t"], with_day=event["t"] - first_t > DAY_S)
     said = [event[field] for field in NOTED if event.get(field) not in (None, "")]
     words = [clock, sanitise(event["event"], 60), *(sanitise(word, 80) for word in said)]
@@ -371,7 +371,7 @@ def _note(event: Event, first_t: float) -> str:
 
 
 def _clock(t: Any, *, with_day: bool) -> str:
-    """In one word."""
+    """Format a timestamp without spaces."""
     try:
         return time.strftime("%Y-%m-%dT%H:%M:%S" if with_day else "%H:%M:%S", time.localtime(t))
     except (ValueError, OverflowError, OSError):
@@ -391,13 +391,13 @@ def step_of(event: Event) -> int | None:
 
 
 def _count(event: Event) -> int:
-    """How many things an event is about; 1 if it does not say."""
+    """Return the event's value as a count, defaulting to 1."""
     value = as_int(event.get("value"))
     return 1 if value is None else value
 
 
 def as_int(field: object) -> int | None:
-    """The whole number in a field; None for anything else, infinities and NaN included."""
+    """Convert a field to an integer; return None if it is non-numeric, non-finite or too large."""
     if type(field) is int and -(2**53) < field < 2**53:
         return field
     value = number(field)

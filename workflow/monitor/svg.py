@@ -1,7 +1,7 @@
-"""Line charts as SVG text, for a page that has to stand alone: no scripts, no fonts, no files.
+"""Self-contained SVG line charts without scripts, fonts or external files.
 
-However long a curve is, it is drawn by the lowest and the highest value in each column of pixels.
-Colours are classes `c0` to `c7`; `STYLE` has them, for light and for dark.
+Long curves are reduced to the minimum and maximum of each pixel column. `STYLE` defines the colour
+classes `c0` to `c7` for light and dark themes.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ svg .mark { stroke: #d55e00; stroke-width: 1.5; stroke-dasharray: 3 3; }
 
 @dataclass(frozen=True, kw_only=True)
 class Line:
-    """y over x, both (n,), x in rising order."""
+    """A named curve. `x` and `y` have shape (n,), with `x` ascending."""
 
     name: str
     x: Array
@@ -49,7 +49,7 @@ class Line:
 
 @dataclass(frozen=True)
 class AxisScale:
-    """From numbers to pixels along one axis, linear or logarithmic."""
+    """A linear or logarithmic mapping from values to pixels."""
 
     low: float
     high: float
@@ -66,7 +66,7 @@ class AxisScale:
         return np.log10(values) if self.log else values
 
     def ticks(self) -> list[float]:
-        """Round numbers between both ends."""
+        """Return round tick values within the axis range."""
         if self.log:
             first, last = math.floor(math.log10(self.low)), math.ceil(math.log10(self.high))
             every = max(1, (last - first) // 6)
@@ -87,10 +87,10 @@ def chart(
     y: str,
     marks: Sequence[tuple[float, str]] = (),
 ) -> str:
-    """A chart with its legend, as HTML; "" if no line has a number.
+    """Return a chart and its legend as HTML, or "" if there are no finite points.
 
-    The y axis is logarithmic where all values are positive and span a factor of ten or more.
-    `marks` are vertical lines with words that are shown on hover.
+    The y axis is logarithmic if all values are positive and span a factor of ten or more. `marks`
+    are (x, tooltip) pairs, drawn as vertical lines.
     """
     lines = [line for line in map(_finite, lines) if len(line.x)]
     if not lines:
@@ -115,7 +115,7 @@ def chart(
 
 
 def downsample(x: Array, y: Array) -> tuple[Array, Array]:
-    """The lowest and the highest y of each whole number of x; x in rising order. (m,), (m,)"""
+    """Reduce a long curve to the minimum and maximum y per unit of ascending x."""
     if len(x) <= 2 * WIDTH:
         return x, y
     starts = np.flatnonzero(np.diff(np.floor(x), prepend=-np.inf))
@@ -133,13 +133,13 @@ def _scale(values: Sequence[Array], start: float, end: float, *, may_log: bool) 
     low, high = min(float(v.min()) for v in values), max(float(v.max()) for v in values)
     if may_log and low > 0 and high >= 10 * low:
         return AxisScale(low, high, start, end, log=True)
-    if not high - low > 1e-9 * max(abs(low), abs(high)):  # one value: in the middle
+    if not high - low > 1e-9 * max(abs(low), abs(high)):  # centre a constant value
         low, high = low - (abs(low) or 1) / 2, high + (abs(high) or 1) / 2
     return AxisScale(low, high, start, end)
 
 
 def _round_up(step: float) -> float:
-    """The next of 1, 2 and 5 times a power of ten."""
+    """Round up to 1, 2 or 5 times a power of ten."""
     power = 10.0 ** math.floor(math.log10(step))
     return next(m * power for m in (1.0, 2.0, 5.0, 10.0) if m * power >= step * (1 - 1e-9))
 

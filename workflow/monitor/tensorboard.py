@@ -1,10 +1,8 @@
-"""The journal as TensorBoard curves, if the extra `tensorboard` is installed.
+"""Export journal events as TensorBoard scalars. Requires the `tensorboard` extra.
 
-One directory per writer (a learner, a shard, else the source), because TensorBoard shows each as
-a curve of its own and stands still when two processes write into one. Everything mirrored is in
-the journal as well: a mirror that fails is switched off, and the run goes on.
-
-Scalar event files, written with TensorBoard's own messages and record writer.
+Each learner, shard or other source has its own directory, because TensorBoard draws one curve per
+directory and stops updating if two processes write to the same one. The journal holds all exported
+values, so an error only disables the export and the run continues.
 """
 
 from __future__ import annotations
@@ -28,7 +26,7 @@ log = logging.getLogger(__name__)
 
 FOLDER = "tensorboard"  # in the run folder
 FLUSH_S = 2.0
-SIDE_FIELDS = ("norm", "busy_s", "wait_s", "blocked_s", "bytes")  # numbers beside `value`
+SIDE_FIELDS = ("norm", "busy_s", "wait_s", "blocked_s", "bytes")  # exported in addition to `value`
 
 
 class ScalarFile:
@@ -75,12 +73,12 @@ class TensorBoardExporter:
     def __init__(self, folder: Path) -> None:
         self._folder = Path(folder) / FOLDER
         self._files: dict[str, ScalarFile] = {}
-        self._steps: Counter[tuple[str, str]] = Counter()  # of events that name no step
+        self._steps: Counter[tuple[str, str]] = Counter()  # counters for events without a step
         self._flushed = time.monotonic()
         self._off = False
 
     def feed(self, event: Event) -> None:
-        """Mirror one event; those without a number leave no trace."""
+        """Export the numeric fields of an event, if it has any."""
         if self._off:
             return
         numbers = list(scalars(event))
@@ -94,26 +92,30 @@ class TensorBoardExporter:
                 self.flush()
         except Exception as e:  # a full disk, or a broken TensorBoard installation
             self._off = True
-            log.error("%s: TensorBoard is no longer written: %s. See the journal.", self._folder, e)
+            log.error(
+                "%s: TensorBoard export is disabled: %s. The journal still has all values.",
+                self._folder,
+                e,
+            )
 
     def flush(self) -> None:
-        """Bring everything fed so far onto the file system."""
+        """Write all buffered events to disk."""
         self._flushed = time.monotonic()
         for file in self._files.values():
             file.flush()
 
     def close(self) -> None:
-        """Nothing more is to come."""
+        """Flush and release the event files, logging any write error."""
         try:
             self.flush()
         except OSError as e:
-            log.error("%s: the end is not written: %s", self._folder, e)
+            log.error("%s: cannot write the last TensorBoard events: %s", self._folder, e)
         self._files.clear()
 
     def _by_step(
         self, event: Event, name: str, numbers: list[tuple[str, float]]
     ) -> Iterator[tuple[int, list[tuple[str, float]]]]:
-        """The numbers of an event at its step; where it has none, each curve counts its own."""
+        """Yield (step, scalars), using a counter per tag if the event has no step."""
         step = step_of(event)
         if step is not None:
             yield step, numbers
@@ -124,7 +126,7 @@ class TensorBoardExporter:
 
 
 def make_exporter(folder: Path) -> TensorBoardExporter | None:
-    """A mirror into the run folder, or None (and a line in the log) where TensorBoard is not."""
+    """Return an exporter, or log a hint and return None if TensorBoard is not installed."""
     if find_spec("tensorboard") is None:
         log.info("For TensorBoard curves, run: %s", install_command("tensorboard"))
         return None
@@ -132,7 +134,7 @@ def make_exporter(folder: Path) -> TensorBoardExporter | None:
 
 
 def scalars(event: Event) -> Iterator[tuple[str, float]]:
-    """Tags and numbers of an event: its value, its terms, and known numbers beside them."""
+    """Yield (tag, number) for an event's value, terms and `SIDE_FIELDS`."""
     name = event["event"]
     value = number(event.get("value"))
     if value is not None:
@@ -151,7 +153,7 @@ def scalars(event: Event) -> Iterator[tuple[str, float]]:
 
 
 def writer_name(event: Event) -> str:
-    """The directory of an event's curves: a plain name, whatever the event says."""
+    """Return a safe directory name for an event's curves."""
     who = event.get("learner") or event.get("node")
     if who is None and number(event.get("part")) is not None:
         who = f"part-{event['part']}"

@@ -1,4 +1,4 @@
-"""What can be seen of a run: its events added up, and shown as a table or in one line."""
+"""Render run statistics as a terminal table or as plain text."""
 
 from __future__ import annotations
 
@@ -26,8 +26,7 @@ COLOURS = {
 
 
 class LiveView:
-    """The view of one run folder. Feed it events in order of time; it never raises on their
-    contents."""
+    """The view of one run. Feed it events in time order; malformed values are tolerated."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = Path(folder)
@@ -35,19 +34,19 @@ class LiveView:
         self.tally = RunStats()
 
     def feed(self, event: Event) -> str | None:
-        """Take in one event; returns a line about it if a user should hear of it at once."""
+        """Process an event, and return a line to display if it is notable."""
         return self.tally.add(event)
 
     def take(self, events: Iterable[Event]) -> list[str]:
-        """Feed many; the lines about those that matter."""
+        """Process events and return the lines for the notable ones."""
         return [line for line in map(self.feed, events) if line is not None]
 
     def state(self, now: float) -> RunStatus:
-        """What the run is doing at unix time `now`."""
+        """Return the run's status at Unix time `now`."""
         return self._pulse.state(now)
 
     def one_line(self) -> str:
-        """The progress of a run in one plain line."""
+        """Return the run's progress as one plain line."""
         tally, state = self.tally, self.state(time.time())
         parts = [
             state.state,
@@ -66,12 +65,12 @@ class LiveView:
         return " | ".join(parts)
 
     def lines(self) -> list[str]:
-        """The whole view as plain lines, for a pipe or a file."""
+        """Return the view as plain lines, for a pipe or a file."""
         rows = [f"{label}: {text}" for label, text in self.rows()]
         return rows + [f"  {note}" for note in self.tally.notes]
 
     def render(self) -> RenderableType:
-        """The whole view for a terminal."""
+        """Render the view for a terminal."""
         table = Table.grid(padding=(0, 2))
         table.add_column(style="bold", no_wrap=True)
         table.add_column(overflow="fold")
@@ -85,7 +84,7 @@ class LiveView:
         return Group(table, *notes)
 
     def rows(self) -> Iterator[tuple[str, str]]:
-        """The whole view as labels and texts."""
+        """Yield the view as (label, text) pairs."""
         tally, state = self.tally, self.state(time.time())
         yield (
             "state",

@@ -1,4 +1,4 @@
-"""Small pictures in a journal: 256 steps of grey, some kilobytes, for whoever watches a run."""
+"""Encode and decode the 8-bit preview images in the journal, a few kilobytes each."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ from workflow.types import Array
 
 EVENT = "physics/picture"  # `step` is the iteration that it shows
 LEARNT = "learner/picture"  # `step` is the training step
-MISSING = "physics/missing"  # `value` is the name of a picture or curve that cannot be, `why`
-SIDE = 96  # of a picture at most [pixels]
+MISSING = "physics/missing"  # `value` names an unavailable image or curve; `why` is the reason
+SIDE = 96  # maximum side length [pixels]
 MOMENTUM_BINS = 40
 SEQUENTIAL = (
     (13, 8, 60), (84, 15, 109), (158, 41, 99), (219, 80, 69), (249, 150, 34), (252, 230, 130),
@@ -28,10 +28,16 @@ Axis = tuple[str, float, float]  # label with its unit, from, to
 
 
 def encode_thumbnail(name: str, what: str, unit: str, values: Array, *, x: Axis, y: Axis) -> Any:
-    """Fields of an event with a picture of `values` (y, x), the first row at the bottom.
+    """Encode an image as journal event fields.
 
-    `name` is its place on the page: density, field, truth or model. Every finite value is one of
-    256 steps from `low` to `high`; what is not finite is `low`.
+    Args:
+        name: Its chart on the page: "density", "field", "truth" or "model".
+        what: The caption.
+        unit: The unit of the values.
+        values: Shape (y, x), bottom row first. Quantised to 256 levels between the finite minimum
+            and maximum; non-finite values become the minimum.
+        x: Label and limits of the horizontal axis.
+        y: Label and limits of the vertical axis.
     """
     finite = values[np.isfinite(values)]
     low, high = (float(finite.min()), float(finite.max())) if finite.size else (0.0, 0.0)
@@ -51,7 +57,7 @@ def encode_thumbnail(name: str, what: str, unit: str, values: Array, *, x: Axis,
 
 
 def decode_thumbnail(event: Mapping[str, Any]) -> Array | None:
-    """The values (y, x) of a picture, to a 255th of their range; None if it is none."""
+    """Return an image's (y, x) values to 1/255 of their range, or None if it is malformed."""
     try:
         rows, columns = (int(n) for n in event["pixels"])
         steps = np.frombuffer(base64.b64decode(event["base64"], validate=True), dtype=np.uint8)
@@ -64,24 +70,24 @@ def decode_thumbnail(event: Mapping[str, Any]) -> Array | None:
 
 
 def parse_axis(said: object) -> Axis:
-    """Label and ends of an axis, whatever an event says."""
+    """Return an axis's label and limits, with defaults for malformed values."""
     label, low, high = said if isinstance(said, list) and len(said) == 3 else ("", 0.0, 1.0)
     first, last = number(low) or 0.0, number(high) or 0.0
     return sanitise(label, 40), first, last if last > first else first + 1.0
 
 
 def to_png(picture: Mapping[str, Any]) -> bytes:
-    """A picture as a PNG file, a pixel for each value, the first row at the bottom."""
+    """Render a thumbnail as PNG, one pixel per value, with the first row at the bottom."""
     values = decode_thumbnail(picture)
     assert values is not None
     low, high = float(values.min()), float(values.max())
-    most = max(-low, high)  # white is zero, where both signs are there
+    most = max(-low, high)  # signed data is centred so that zero is white
     stops, ends = (DIVERGING, (-most, most)) if low < 0 < high else (SEQUENTIAL, (low, high))
     steps = np.linspace(low, high, 256)
     places = np.linspace(*ends, len(stops))
     palette = np.stack([np.interp(steps, places, channel) for channel in zip(*stops, strict=True)])
     grey = np.rint((values - low) * (255.0 / ((high - low) or 1.0))).astype(np.uint8)[::-1]
-    rows = np.pad(grey, ((0, 0), (1, 0)))  # each begins with its filter: none
+    rows = np.pad(grey, ((0, 0), (1, 0)))  # each row starts with PNG filter type 0
     parts = {
         b"IHDR": struct.pack(">IIBBBBB", grey.shape[1], grey.shape[0], 8, 3, 0, 0, 0),
         b"PLTE": palette.T.astype(np.uint8).tobytes(),
@@ -95,9 +101,14 @@ def to_png(picture: Mapping[str, Any]) -> bytes:
 
 
 def momentum_thumbnails(truth: Array, model: Array, *, window: str, way: str) -> list[Any]:
-    """Two pictures with the same axes: where in u_x and u_y particles of a held-out `window` are,
-    and where a model has them, in some `way`. Both (..., at least 2) [m c]; a share of all in each
-    pixel."""
+    """Return true and modelled (u_x, u_y) histograms on shared axes, in percent per bin.
+
+    Args:
+        truth: Held-out momenta in m c, of shape (..., k) with k >= 2.
+        model: The model's momenta, in the same layout.
+        window: Caption of the first image: the held-out window.
+        way: Caption of the second: how the model produced its particles.
+    """
     points = [np.reshape(cloud[..., :2], (-1, 2)).astype(np.float64) for cloud in (truth, model)]
     ends = np.percentile(points[0], (0.5, 99.5), axis=0)  # (2, 2)
     margin = 0.25 * np.maximum(ends[1] - ends[0], 1e-12)

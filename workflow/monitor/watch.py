@@ -22,7 +22,7 @@ __all__ = ["LiveView", "watch"]
 log = logging.getLogger(__name__)
 
 REFRESH_S = 0.5
-LINE_S = 5.0  # between two progress lines where there is no terminal
+LINE_S = 5.0  # interval between progress lines without a terminal
 
 
 def watch(
@@ -33,7 +33,7 @@ def watch(
     refresh_s: float = REFRESH_S,
     line_s: float = LINE_S,
 ) -> RunStatus:
-    """Show the run in a folder; with `follow` until it is over or the user leaves (Ctrl-C)."""
+    """Show a run and return its status. With `follow`, continue until it ends or Ctrl-C."""
     console = console or Console()
     view, follower = LiveView(folder), tail(folder)
     try:
@@ -45,7 +45,7 @@ def watch(
             view.take(follower.each())
             console.print(view.render())
     except KeyboardInterrupt:
-        log.debug("left the view of %s", folder)
+        log.debug("stopped watching %s", folder)
     return view.state(time.time())
 
 
@@ -67,9 +67,9 @@ def _lines(
     refresh_s: float,
     line_s: float,
 ) -> None:
-    """Progress as plain lines, what happens as it happens, and the whole state at the end."""
+    """Print progress and events as plain lines, then the final state."""
     view.take(follower.each())
-    if follow and not view.state(time.time()).over:  # else they come with the whole state below
+    if follow and not view.state(time.time()).over:  # otherwise printed with the final state
         for note in view.tally.notes:
             _print_line(console, note)
     shown, said_at = "", time.monotonic()
