@@ -1,8 +1,8 @@
-"""What the page knows of a long run, kept beside its journal: to be opened again in a moment.
+"""Cache the page state so that a long run's page opens quickly.
 
-`page.state` in the run folder has the page's memory and how far it had read the journal. It is a
-help and no source: whoever lacks it, or cannot use it, reads the journal from its beginning. Plain
-values and arrays of the classes below, nothing else; a run folder may come from anybody.
+`page.state` in the run folder holds the state and the journal offsets it covers. If it is missing
+or unusable, the journal is read from the start. Run folders are untrusted, so only plain values,
+arrays and the types in `CLASSES` are restored.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ SEQUENCES: dict[str, Callable[[list[Any]], Any]] = {"list": list, "tuple": tuple
 
 
 def save(folder: Path, known: state.PageState, tail: JournalTail) -> None:
-    """Keep what is known; OSError where that cannot be written."""
+    """Write the cache atomically. Raise OSError if that fails."""
     arrays: list[Array] = []
     head = {
         "code": _code(),
@@ -77,38 +77,38 @@ def save(folder: Path, known: state.PageState, tail: JournalTail) -> None:
 
 
 def load(folder: Path, tail: JournalTail) -> state.PageState | None:
-    """What was known, with the tail behind it; None if there is nothing of use."""
+    """Return the cached state and advance `tail` past it, or None if the cache is unusable."""
     try:
         with (folder / NAME).open("rb") as file:
             head = json.loads(file.readline())
             if head["code"] != _code():
-                return None  # of another version of Billow
+                return None  # written by another Billow version
             arrays = [_array(file, np.dtype(kind), int(n)) for kind, n in head["arrays"]]
         known = _restored(head["known"], arrays, folder)
         if isinstance(known, state.PageState) and tail.go_on(head["places"]):
             return known
     except FileNotFoundError:
         return None
-    except Exception as e:  # the folder may be somebody else's, and anything in the file
-        log.warning("%s: is not used: %s", folder / NAME, e)
+    except Exception as e:  # an untrusted file may contain anything
+        log.warning("Ignoring the page cache %s: %s", folder / NAME, e)
     return None
 
 
 def _array(file: BinaryIO, kind: np.dtype[Any], count: int) -> Array:
     array: Array = np.fromfile(file, kind, count)
     if kind.kind not in "fi" or len(array) != count:
-        raise ValueError("it is torn")
+        raise ValueError("an array is truncated or has an invalid type")
     return array
 
 
 def _code() -> int:
-    """Another number for another version of what is kept."""
+    """Return a checksum of the cached classes' source, which serves as the format version."""
     files = [Path(str(module.__file__)) for module in MODULES]
     return zlib.crc32(b"".join(file.read_bytes() for file in files))
 
 
 def _plain(value: Any, arrays: list[Array]) -> Any:
-    """As JSON has it: objects are [kind, ...], arrays are put aside."""
+    """Encode a value for JSON. Objects become [kind, ...]; arrays are appended to `arrays`."""
     if value is None or isinstance(value, bool | int | float | str):
         return value
     if isinstance(value, np.ndarray):
@@ -125,13 +125,13 @@ def _plain(value: Any, arrays: list[Array]) -> Any:
     if kind in SEQUENCES:
         return [kind, *(_plain(item, arrays) for item in value)]
     if CLASSES.get(kind) is not type(value):
-        raise TypeError(f"the page's memory has a {type(value)}, which cannot be kept")
+        raise TypeError(f"The page state contains a {type(value)}, which cannot be cached.")
     fields = value.state() if isinstance(value, series.DownsampledSeries) else vars(value)
     return [kind, {name: _plain(item, arrays) for name, item in fields.items()}]
 
 
 def _restored(plain: Any, arrays: Sequence[Array], folder: Path) -> Any:
-    """The way back."""
+    """Decode a value encoded by `_plain`."""
     if not isinstance(plain, list):
         return plain
     kind, *rest = plain

@@ -1,4 +1,4 @@
-"""Which events become which curves of the page. Never raises on what events contain."""
+"""Chart types of the page, and helpers that extract numbers from untrusted events."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ from workflow.monitor.thumbnails import decode_thumbnail
 from workflow.page.series import KEPT, DownsampledSeries
 from workflow.state.journal import Event, number
 
-CURVES = 16  # in one chart; more cannot be told apart
-FEWER = 2**17  # points that are kept of a curve that is no loss
-SPANS = 2000  # of all members of a chart of membership
+CURVES = 16  # per chart; more would be indistinguishable
+FEWER = 2**17  # points kept per curve, except for losses
+SPANS = 2000  # total bars in a timeline chart
 WIDEST = 4000  # pixels
-ALL = 2**40  # pixels on which no two points meet
-PICTURES = 64  # that are kept of each kind
-RATE_OVER = 10  # events that a rate is the mean of
+ALL = 2**40  # a width in pixels that disables downsampling
+PICTURES = 64  # images kept per chart
+RATE_OVER = 10  # events that a rate is averaged over
 
 Told = dict[str, Any]
 UNITS_OF_X = {
@@ -36,37 +36,35 @@ UNITS_OF_X = {
 
 @dataclass(frozen=True, kw_only=True)
 class ChartInfo:
-    """What a reader is told of a chart. Its panel stands before the slash of its name."""
+    """A chart's labels and axes. `name` has the form "panel/chart"."""
 
     name: str
     title: str
     unit: str
     meaning: str
-    nothing: str  # instead of a chart without a point
+    nothing: str  # placeholder text for an empty chart
     x: Literal["time", "step", "iteration", "age"] = "time"
-    log: bool = False  # always; losses are as the reader likes
+    log: bool = False  # always logarithmic; for losses the user chooses
 
 
 class Chart:
-    """Curves that share their axes. `changed` is the count of events when it last did."""
+    """Curves on shared axes. `changed` is the event count at the last change."""
 
     def __init__(self, about: ChartInfo) -> None:
         self.about = about
         self.curves: dict[str, DownsampledSeries] = {}
-        self.lines: dict[
-            str, tuple[list[float], list[float]]
-        ] = {}  # beside the curves, as they are
+        self.lines: dict[str, tuple[list[float], list[float]]] = {}  # overlays, not downsampled
         self.left_out: set[str] = set()
         self.changed = 0
         self._breaks: deque[float] = deque(maxlen=100)  # x at which a dead run was resumed
 
     def interrupt(self, x: float) -> None:
-        """There was nothing for a while before this: curves have a gap there."""
+        """Insert a gap at `x` if the axis is time."""
         if self.about.x == "time":
             self._breaks.append(x)
 
     def add(self, curve: str, x: float, y: float) -> None:
-        """Append a point to one of the curves; past `CURVES` of them it is only counted."""
+        """Append a point. Curves beyond the first `CURVES` are counted but not stored."""
         if curve not in self.curves:
             if len(self.curves) >= CURVES:
                 if len(self.left_out) < 1000:
@@ -75,17 +73,17 @@ class Chart:
             losses = self.about.name.startswith(("learning/", "forgetting/"))
             self.curves[curve] = DownsampledSeries(KEPT if losses else FEWER)
         if self.about.x == "iteration" and x <= self.curves[curve].newest:
-            return  # of a simulation that computes it once more, after a resume or a restart
+            return  # an iteration recomputed after a resume or restart
         self.curves[curve].add(x, y)
 
     def drawn(self, low: float, high: float, *, width: int, mean: int) -> Told:
-        """What the browser draws from x = `low` to `high`."""
+        """Return the data that the browser draws for x from `low` to `high`."""
         curves = []
         for name, series in self.curves.items():
             few = max(1, min(mean, len(series) // 10))  # or a short curve would be flat
             x, y = series.thinned(low, high, width=width, mean=few)
             if width <= WIDEST:
-                y = [float(f"{value:.6g}") for value in y]  # a screen shows no more
+                y = [float(f"{value:.6g}") for value in y]  # enough precision for a screen
             x, y = self._with_gaps(x, y)
             curves.append({"name": name, "x": x, "y": y, "not_finite": series.not_finite})
         for name, (x, y) in self.lines.items():
@@ -100,12 +98,12 @@ class Chart:
         return x, y
 
     def table(self, low: float, high: float) -> str:
-        """Every point that is kept from x = `low` to `high`, as CSV."""
+        """Return all stored points for x from `low` to `high` as CSV."""
         return to_csv(self.about, self.drawn(low, high, width=ALL, mean=1))
 
 
 def to_csv(about: ChartInfo, told: Told) -> str:
-    """What is drawn as lines of text: a curve's name, x and y, or x, y and value of a pixel."""
+    """Format chart data as CSV, with one row per curve point or image pixel."""
     text = io.StringIO()
     lines = csv.writer(text)
     if "picture" in told:
@@ -130,7 +128,7 @@ def to_csv(about: ChartInfo, told: Told) -> str:
 
 
 class TimelineChart(Chart):
-    """Who was there when: a lane for each, with a bar from its coming to its going."""
+    """Membership over time: one lane per member, with a bar from joining to leaving."""
 
     def __init__(self, about: ChartInfo) -> None:
         super().__init__(about)
@@ -173,10 +171,10 @@ class TimelineChart(Chart):
 
 
 class EventChart(Chart):
-    """When things happened: a lane for each kind, with a mark for each time."""
+    """Events over time: one lane per kind, with a mark per event."""
 
     def interrupt(self, x: float) -> None:
-        """Marks are not joined."""
+        """Do nothing, since marks are not connected by lines."""
 
     def drawn(self, low: float, high: float, *, width: int, mean: int) -> Told:
         told = super().drawn(low, high, width=width, mean=1)
@@ -186,23 +184,23 @@ class EventChart(Chart):
 
 
 class HistogramChart(Chart):
-    """Histograms as they are now, in `lines`: a bar for each x."""
+    """Current histograms, stored in `lines` with one bar per x."""
 
     def drawn(self, low: float, high: float, *, width: int, mean: int) -> Told:
         return {**super().drawn(low, high, width=width, mean=1), "bars": True}
 
 
 class ImageChart(Chart):
-    """Pictures by x: the newest is shown, or the newest of the time that is zoomed to."""
+    """Images indexed by x. Shows the latest one up to the end of the zoomed range."""
 
     def __init__(self, about: ChartInfo) -> None:
         super().__init__(about)
         self._kept: deque[Told] = deque()
 
     def put(self, x: float, picture: Told) -> None:
-        """Keep a picture; of many, those whose neighbours are nearest go."""
+        """Store an image. When full, evict the one whose neighbours are closest together."""
         if self._kept and x < self._kept[-1]["at"]:
-            self._kept.clear()  # from the beginning again, by a new process
+            self._kept.clear()  # a new process started over
         self._kept.append({**picture, "at": x})
         if len(self._kept) > PICTURES:
             at = [kept["at"] for kept in self._kept]
@@ -216,15 +214,15 @@ class ImageChart(Chart):
 
 
 class Slope:
-    """How fast y grows with x, over the last few points: a rate, or a share of time."""
+    """The slope dy/dx over the last few points, such as a rate or a fraction of time."""
 
     def __init__(self) -> None:
         self._points: deque[tuple[float, float]] = deque(maxlen=RATE_OVER + 1)
 
     def at(self, x: float, y: float) -> float | None:
-        """The slope when this point is known as well; None with one point."""
+        """Add a point and return the slope, or None if x has not advanced."""
         if self._points and (x < self._points[-1][0] or y < self._points[-1][1]):
-            self._points.clear()  # counted from the beginning again, by a new process
+            self._points.clear()  # a new process reset the counter
         self._points.append((x, y))
         x0, y0 = self._points[0]
         return (y - y0) / (x - x0) if x > x0 else None
@@ -248,13 +246,13 @@ class StepMeans:
                 sums[term] = [value, 1]
 
     def take(self) -> dict[str, float]:
-        """The means so far, and begin anew."""
+        """Return the means and reset them."""
         sums, self._sums = self._sums, {}
         return {term: total / count for term, (total, count) in sums.items()}
 
 
 def numbers(terms: object) -> dict[str, float]:
-    """The numbers among the terms of an event, by their names as harmless text."""
+    """Return an event's numeric terms, keyed by sanitised name."""
     found = {}
     for name, said in terms.items() if isinstance(terms, dict) else ():
         value = said if type(said) is float else number(said)
@@ -264,13 +262,13 @@ def numbers(terms: object) -> dict[str, float]:
 
 
 def losses(event: Event) -> dict[str, float]:
-    """The terms of a loss, `total` first."""
+    """Return the loss terms of an event, including `total`."""
     value, terms = number(event.get("value")), numbers(event.get("terms"))
     return terms if value is None or "total" in terms else {"total": value, **terms}
 
 
 def degrees(cosines: Mapping[str, float]) -> dict[str, float]:
-    """Angles [degrees] from cosines."""
+    """Convert the finite cosines to angles in degrees."""
     return {
         name: math.degrees(math.acos(min(1.0, max(-1.0, cosine))))
         for name, cosine in cosines.items()

@@ -1,4 +1,4 @@
-"""What the page says about its numbers: titles, units, meanings, and what stands for no data."""
+"""Titles, units, explanations and placeholder texts of the page."""
 
 from __future__ import annotations
 
@@ -7,154 +7,150 @@ from workflow.page.charts import ChartInfo
 ABOUT = (
     ChartInfo(
         name="learning/total", title="Loss", unit="no unit", x="step",
-        meaning="What training makes small: the mean over all learners of a step. 'Held out' is "
-        "the loss on samples that are never learnt from.",
+        meaning="Training loss, averaged over the learners of each step. 'Held out' is the loss "
+        "on validation samples, which are never trained on.",
         nothing="No training step was taken yet.",
     ),
     ChartInfo(
         name="forgetting/windows", title="Loss by window of simulation time", unit="no unit",
         x="step",
-        meaning="Each curve is the loss on held-out samples from one time of the simulation, "
-        "named by its iteration. One that rises is being forgotten.",
-        nothing="Not measured yet. The config says how often: held_out.evaluate_every.",
+        meaning="Each curve is the loss on held-out samples from one window of the simulation, "
+        "labelled by iteration. A rising curve indicates forgetting.",
+        nothing="Not measured yet. Set the interval with validation.evaluate_every.",
     ),
     ChartInfo(
         name="stream/rate", title="Speed", unit="iterations/s",
-        meaning="Iterations that the simulation finished, and that the run received, per second; "
-        "over the last ten.",
-        nothing="No two iterations have come yet.",
+        meaning="Iterations simulated and received per second, averaged over the last ten.",
+        nothing="Fewer than two iterations have arrived.",
     ),
     ChartInfo(
         name="stream/lag", title="Behind the simulation", unit="iterations",
         meaning="Iterations that the simulation has finished and the run has not received yet.",
-        nothing="Known only of a simulation that the run itself started.",
+        nothing="Available only if the run started the simulation.",
     ),
     ChartInfo(
         name="stream/held_up", title="Simulation held up", unit="% of its time",
-        meaning="How much of its time the simulation waits because readers are slower; over the "
-        "last ten iterations.",
-        nothing="Known only of a simulation that the run itself started.",
+        meaning="Fraction of time the simulation waits for slow readers, over the last ten "
+        "iterations.",
+        nothing="Available only if the run started the simulation.",
     ),
     ChartInfo(
         name="stream/queue", title="Queue", unit="iterations",
         meaning="Iterations that wait in memory or on disk to be sent.",
-        nothing="This stream has no queue of ours, only its engine's.",
+        nothing="This stream uses only its engine's internal queue.",
     ),
     ChartInfo(
         name="replay/fill", title="Samples kept for replay", unit="samples",
-        meaning="The now-buffer has the newest samples, the reservoir a choice of all before; "
-        "both over all parts.",
-        nothing="No sample has come yet.",
+        meaning="The now-buffer holds the most recent samples and the reservoir a subset of older "
+        "ones. Both are summed over all shards.",
+        nothing="No samples have arrived yet.",
     ),
     ChartInfo(
         name="replay/ages", title="Age of what is kept", unit="samples", x="age",
-        meaning="How many iterations of the simulation have come since a sample was made: how much "
-        "of the past is in replay now.",
-        nothing="No sample has come yet.",
+        meaning="Age of the samples currently in replay, in simulation iterations.",
+        nothing="No samples have arrived yet.",
     ),
     ChartInfo(
         name="replay/phases", title="Share of each phase", unit="% of samples",
-        meaning="The simulation so far, cut into four equal times. 25 % each: replay knows all of "
-        "it evenly. One that falls is on its way to being forgotten.",
-        nothing="No sample has come yet.",
+        meaning="Replay samples from each quarter of the simulation so far. 25 % each is uniform "
+        "coverage; a quarter whose share falls may be forgotten.",
+        nothing="No samples have arrived yet.",
     ),
     ChartInfo(
         name="physics/energy", title="Field energy", unit="J/m\u00b3, logarithmic", x="iteration",
         log=True, meaning="Mean energy density of the electric and of the magnetic field. In an "
         "instability it grows exponentially, a straight line here, until it saturates.",
-        nothing="No iteration was looked at yet.",
+        nothing="No iteration has been previewed yet.",
     ),
     ChartInfo(
         name="physics/waves", title="Waves of B_z along x", unit="T, logarithmic", x="iteration",
-        log=True, meaning="Amplitude of each wave, by how many of its lengths are in the box. The "
-        "fitted line has the growth rate of the one that leads, in its linear phase.",
-        nothing="No iteration was looked at yet.",
+        log=True, meaning="Amplitude of each Fourier mode, numbered by wavelengths in the domain. "
+        "The fitted line shows the dominant mode's growth rate in its linear phase.",
+        nothing="No iteration has been previewed yet.",
     ),
     ChartInfo(
         name="physics/density", title="Density", unit="", x="iteration",
-        meaning="Of the particles that are learnt from, in the newest iteration that was looked "
-        "at; over its mean. Zoom a chart over iterations to see an earlier one.",
-        nothing="No picture was taken yet.",
+        meaning="Density of the training species relative to its mean, in the latest previewed "
+        "iteration. Zoom a chart with an iteration axis to see an earlier one.",
+        nothing="No image yet.",
     ),
     ChartInfo(
         name="physics/field", title="B_z", unit="", x="iteration",
-        meaning="The magnetic field out of the plane shows the vortices. In three dimensions, its "
-        "middle plane.",
-        nothing="No picture was taken yet.",
+        meaning="The out-of-plane magnetic field, which shows the vortices. In 3D, the middle "
+        "plane is shown.",
+        nothing="No image yet.",
     ),
     ChartInfo(
         name="physics/truth", title="True phase space", unit="", x="step",
-        meaning="Where particles are in u_x and u_y, in the newest window of the simulation that "
-        "is held out.",
-        nothing="Nothing was held out, or learnt, yet.",
+        meaning="Particle distribution in u_x and u_y in the latest held-out window.",
+        nothing="No validation results yet.",
     ),
     ChartInfo(
         name="physics/model", title="Model's phase space", unit="", x="step",
-        meaning="The particles that the model makes in their place, on the same axes. Zoom a "
-        "chart over training steps to see what it knew earlier.",
-        nothing="Nothing was held out, or learnt, yet.",
+        meaning="The model's particles for the same window, on the same axes. Zoom a chart with a "
+        "training step axis to see earlier results.",
+        nothing="No validation results yet.",
     ),
     ChartInfo(
         name="learners/members", title="Who was there", unit="",
-        meaning="A bar for each learner, from its joining to its loss. A gap is a restart.",
+        meaning="Each bar shows when a learner was active. A gap is a restart.",
         nothing="No learner has joined yet.",
     ),
     ChartInfo(
         name="learners/rate", title="Training speed", unit="steps/s",
         meaning="Training steps per second, over the last ten.",
-        nothing="No two training steps were taken yet.",
+        nothing="Fewer than two training steps have finished.",
     ),
     ChartInfo(
         name="learners/wait", title="Wait share", unit="% of its time",
-        meaning="How much of its time each learner computes no gradient: it waits for data or for "
-        "others, or applies updates. Over the last ten steps.",
+        meaning="Fraction of time each learner spends waiting for data or other learners, or "
+        "applying updates, over the last ten steps.",
         nothing="No training step was taken yet.",
     ),
     ChartInfo(
         name="reducer/heard", title="Offers to each update", unit="offers", x="step",
-        meaning="How many learners' gradients were heard in a step, and how many were missing. "
-        "With votes: gradients of how many parts of the batch.",
-        nothing="There was no update yet.",
+        meaning="Gradients received and missing in each step. With voting, this counts "
+        "micro-batches instead of learners.",
+        nothing="No update yet.",
     ),
     ChartInfo(
         name="reducer/norms", title="Length of each offer", unit="norm, no unit", x="step",
-        meaning="The norm of each learner's gradient, and of the update made from all. One far "
-        "from the others is broken, or lies.",
-        nothing="There was no update yet.",
+        meaning="Norm of each learner's gradient and of the aggregated update. An outlier "
+        "suggests a faulty or Byzantine learner.",
+        nothing="No update yet.",
     ),
     ChartInfo(
         name="reducer/angles", title="Angle to the update", unit="degrees", x="step",
-        meaning="0: the learner wants what was done. 90: something unrelated. Above 90: the "
-        "opposite.",
-        nothing="There was no update yet, or it came from several reducers, none of which sees "
-        "whole offers.",
+        meaning="Angle between each learner's gradient and the update: 0 is aligned, 90 is "
+        "orthogonal, above 90 is opposed.",
+        nothing="No update yet, or aggregation is sharded and no reducer sees complete gradients.",
     ),
     ChartInfo(
         name="events/times", title="When it happened", unit="",
-        meaning="A mark for each event, on the same time as the other charts.",
-        nothing="Nothing happened yet.",
+        meaning="One mark per event, on the same time axis as the other charts.",
+        nothing="No events yet.",
     ),
 )  # fmt: skip
 
-MEANINGS = {  # label of `LiveView.rows` -> its panel, and what it means
+MEANINGS = {  # label of `LiveView.rows` -> (panel, tooltip)
     "state": ("run", "From the run's summary, or its heartbeat and process where it has none."),
     "stream": ("stream", "Running, stalled, ended by the simulation, or the producer was lost."),
     "frames": ("stream", "A frame is one rank's box of one iteration."),
-    "data": ("stream", "What the stream offered, what was read of it, what was kept as samples."),
-    "plasma": ("physics", "From iterations that an actor looked at in passing."),
+    "data": ("stream", "Bytes available in the stream, read from it, and kept as samples."),
+    "plasma": ("physics", "Diagnostics of the iterations previewed by a transform actor."),
     "samples": ("replay", "Training examples made from frames."),
-    "training": ("learners", "An update is skipped when too few learners were heard in time."),
-    "loss": ("learning", "Mean over the learners: of the first and of the last step."),
-    "held-out loss": ("learning", "On samples never learnt from, in the first and the last exam."),
-    "forgetting": ("forgetting", "Backward transfer below zero: the past was forgotten."),
-    "learners": ("learners", "Those who take part now."),
+    "training": ("learners", "An update is skipped when too few gradients arrive in time."),
+    "loss": ("learning", "Mean over the learners at the first and latest step."),
+    "held-out loss": ("learning", "Loss at the first and latest validation."),
+    "forgetting": ("forgetting", "Negative backward transfer indicates forgetting."),
+    "learners": ("learners", "Learners that are currently active."),
     "suspects": (
         "reducer",
-        "Learners that opposed nearly every update, or were found out by votes.",
+        "Learners that opposed nearly every update or were excluded by voting.",
     ),
     "weights": ("learners", "Honest learners hold the same weights, bit for bit."),
-    "checkpoint": ("run", "From here `billow run --resume` goes on."),
-    "summary": ("run", "Its first loss is that of the untrained weights."),
+    "checkpoint": ("run", "`billow run --resume` continues from this checkpoint."),
+    "summary": ("run", "The first loss is measured with the untrained weights."),
 }
 
 FAULTS = {"lost", "torn", "broken", "inject", "skipped", "late", "refused"}
@@ -165,7 +161,7 @@ KINDS = {
 
 
 def event_lane(event: str) -> str:
-    """The lane of an event on the common time line."""
+    """Return an event's lane in the timeline."""
     area, _, verb = event.rpartition("/")
     if verb in FAULTS:
         return "faults"
@@ -175,12 +171,12 @@ def event_lane(event: str) -> str:
 
 
 def loss_chart_info(term: str) -> ChartInfo:
-    """The chart of a term of the loss; the total has one from the beginning."""
+    """Describe the chart of one loss term. The total's chart is in `ABOUT`."""
     return ChartInfo(
         name=f"learning/{term}",
         title=f"Term of the loss: {term}",
         unit="no unit",
         x="step",
-        meaning="One of the terms that the loss is made of, before weighting.",
+        meaning="One term of the loss, before weighting.",
         nothing="No training step was taken yet.",
     )

@@ -1,22 +1,22 @@
 "use strict";
-// Asks every second what is new, and draws it. Text of the run is only ever set as textContent.
+// Poll for updates every second and draw them. Text from the run is only ever set as textContent.
 
 const byId = (id) => document.getElementById(id);
 const HEIGHT = 170;
 const LANE = 20; // pixels of a lane
-const PATIENCE = 20000; // ms for an answer: a broken tunnel says nothing
+const PATIENCE = 20000; // request timeout in ms: a broken tunnel raises no error
 const NOTES = 200; // rows of events that are kept
-const NAMES = { step: "step ", iteration: "iteration ", age: "age ", time: "" }; // of places on an x axis
+const NAMES = { step: "step ", iteration: "iteration ", age: "age ", time: "" }; // x-axis label prefixes
 const LOGARITHMIC = /^(learning|forgetting)\/|^reducer\/norms$/;
 
 const drawn = new Map(); // name of a chart -> what is on the screen
-const ranges = { time: null, step: null, iteration: null }; // zoomed to, or the whole run
+const ranges = { time: null, step: null, iteration: null }; // zoom ranges; null shows the whole run
 let life = 0;
-let since = 0; // events that this page knows of
+let since = 0; // number of events received
 let times = [0, 1];
 let timer = 0;
 let asking = false;
-let again = false; // asked for something else meanwhile
+let again = false; // a refresh was requested during a poll
 
 function make(tag, text = "", className = "") {
   const node = document.createElement(tag);
@@ -48,7 +48,7 @@ async function ask(path, values) {
   return answer.json();
 }
 
-// ---------------------------------------------------------------- the rhythm
+// ---------------------------------------------------------------- polling
 
 async function turn() {
   if (asking) { again = true; return; }
@@ -57,7 +57,7 @@ async function turn() {
   let wait = 1000;
   try {
     const news = await ask("news", { since });
-    if (life && news.life !== life) return location.reload(); // the run was resumed, or is another
+    if (life && news.life !== life) return location.reload(); // the run was resumed or replaced
     life = news.life;
     show(news);
     since = news.events;
@@ -76,19 +76,19 @@ function away(error) {
   const state = byId("state");
   const silent = error instanceof TypeError || error.name === "TimeoutError";
   if (!silent) console.error(error);
-  state.textContent = "page closed";
-  document.title = `page closed: ${byId("name").textContent}`;
+  state.textContent = "disconnected";
+  document.title = `disconnected: ${byId("name").textContent}`;
   state.className = "away";
-  byId("why").textContent = "What you see is the last that came. `billow watch RUNFOLDER --page` opens it again.";
+  byId("why").textContent = "Showing the last data received. Reopen the page with `billow watch RUNFOLDER --page`.";
 }
 
-// ---------------------------------------------------------------- words
+// ---------------------------------------------------------------- text
 
 function show(news) {
   document.title = `${news.state}: ${news.name}`;
   byId("name").textContent = news.name;
   const state = byId("state");
-  if (state.textContent !== news.state) state.textContent = news.state; // else it is read out again
+  if (state.textContent !== news.state) state.textContent = news.state; // or screen readers repeat it
   state.className = news.state;
   byId("why").textContent = news.progress || news.why;
   byId("folder").textContent = `Run folder: ${news.folder}`;
@@ -97,17 +97,17 @@ function show(news) {
     say(list, news.words[list.parentNode.id] ?? []);
   }
   showLedger(news.ledger, news.over);
-  fill("stream", "Why data did not get into training", ["what", "by", "why", "times"], news.reasons,
-    "Nothing was set aside or lost so far.");
-  fill("reducer", "Ballots that did not count", ["learner", "why", "times"], news.faults, "");
-  fill("forgetting", "Loss on each window: when its time was over, and now", ["window", "then", "now", "change"],
+  fill("stream", "Data not used for training", ["outcome", "by", "reason", "count"], news.reasons,
+    "Nothing has been dropped or lost.");
+  fill("reducer", "Rejected votes", ["learner", "reason", "count"], news.faults, "");
+  fill("forgetting", "Loss on each window: when it ended, and now", ["window", "then", "now", "change"],
     news.forgetting.map(([window, then, now]) => [window, then, now, now - then]), "");
   const notes = byId("notes");
   notes.prepend(...news.notes.reverse().map((note) => make("li", `${clock(note.t)} ${note.text}`, note.kind)));
   while (notes.children.length > NOTES) notes.lastChild.remove();
 }
 
-// What stays as it is keeps its node: a selection, the focus and a reader's place with it.
+// Reuse unchanged nodes to preserve the selection, focus and screen reader position.
 function say(list, words) {
   const terms = [...list.querySelectorAll("dt")];
   if (terms.map((term) => term.textContent).join() !== words.map(([label]) => label).join()) {
@@ -143,8 +143,8 @@ function showLedger(ledger, over) {
     bar.append(part);
     list.append(item);
   });
-  const title = make("h3", `Ledger: ${ledger.made} boxes made; ${end[ledger.closed] ?? (over ? "left open when the run was lost" : "open while the run goes on")}`);
-  title.title = "Where each box of each iteration went. A box is the part of one rank of the simulation.";
+  const title = make("h3", `Ledger: ${ledger.made} boxes produced; ${end[ledger.closed] ?? (over ? "left open when the run was lost" : "open until the run ends")}`);
+  title.title = "The outcome of every box of every iteration. A box is the subdomain of one simulation rank.";
   byId("ledger").replaceChildren(title, ...(ledger.made ? [bar, list] : []));
 }
 
@@ -180,7 +180,7 @@ function frame(name) {
   figure.append(caption, parts.meaning, parts.plot);
   document.querySelector(`#${name.split("/")[0]} > .charts`).append(figure);
   const chart = { name, figure, ...parts, changed: -1, asked: "", shape: "", uplot: null, x: "" };
-  for (const [kind, write, what] of [["PNG", asPicture, "as it is on the screen"], ["CSV", asTable, "every point that is kept"]]) {
+  for (const [kind, write, what] of [["PNG", asPicture, "as displayed"], ["CSV", asTable, "all stored points"]]) {
     const button = make("button", kind);
     Object.assign(button, { type: "button", title: `Save this chart as a file: ${what}` });
     button.addEventListener("click", () => write(chart));
@@ -222,7 +222,7 @@ function draw(chart, told, width) {
   chart.title.textContent = told.title;
   chart.meaning.textContent = told.meaning;
   chart.note.textContent = [told.unit && `[${told.unit}]`, odd && `${odd} values were not finite`,
-    told.left_out && `${told.left_out} more are not drawn`, below && `${below} points at or below 0 have no logarithm`].filter(Boolean).join(", ");
+    told.left_out && `${told.left_out} more are not drawn`, below && `${below} points at or below 0 are hidden on the log scale`].filter(Boolean).join(", ");
   chart.figure.setAttribute("aria-label", inWords(told));
   if (told.picture) {
     const { at, what } = told.picture;
@@ -254,7 +254,7 @@ function inWords(told) {
   return `${told.title}${told.unit && `, ${told.unit}`}: ${curves.join("; ") || told.nothing}`;
 }
 
-// Pixels that a label on the axis takes, with some air; minutes of a short run need less than days.
+// Return the tick spacing in pixels. Times with a date need more space.
 function apart(x) {
   return x === "iteration" ? 115 : x === "time" && times[1] - times[0] < 86400 ? 62 : 80;
 }
@@ -298,12 +298,12 @@ function options(told, width, log) {
 
 // ---------------------------------------------------------------- zooming
 
-// Of two kinds of bars one stands left of its place and one right of it, so that none hides another.
+// Place two bar series side by side so that they do not overlap.
 function beside(place, kinds) {
   return kinds === 2 ? { size: [0.4, 30], align: place ? 1 : -1 } : { size: [0.8, 60] };
 }
 
-// Room for half a bar on each side.
+// Pad the range by half a bar on each side.
 function beyond(told, low, high) {
   const room = (high - low || 1) / (2 * Math.max(1, ...told.curves.map((curve) => curve.x.length)));
   return [low - room, high + room];
@@ -322,7 +322,7 @@ function zoom(x, range) {
 function move(chart, event) {
   if (!chart.uplot || event.ctrlKey || event.metaKey || event.altKey) return;
   const shown = chart.uplot.scales.x;
-  const [min, max] = ranges[chart.x] ?? [shown.min, shown.max]; // what was asked for, drawn or not
+  const [min, max] = ranges[chart.x] ?? [shown.min, shown.max]; // the requested range, even if not yet drawn
   const wide = max - min;
   const to = {
     "+": [min + wide / 4, max - wide / 4], "-": [min - wide / 2, max + wide / 2],

@@ -1,9 +1,9 @@
 "use strict";
-// Pictures of the plasma, and charts as files. Uses what page.js has.
+// Draw plasma images and export charts as files. Depends on page.js.
 
 const SEQUENTIAL = [[13, 8, 60], [84, 15, 109], [158, 41, 99], [219, 80, 69], [249, 150, 34], [252, 230, 130]];
 const DIVERGING = [[20, 70, 160], [110, 165, 215], [245, 245, 245], [230, 140, 100], [165, 25, 35]];
-const TALL = 250; // pixels of a picture with its axes
+const TALL = 250; // image height in pixels, including axes
 
 function tint(stops, share) {
   const at = Math.min(Math.max(share, 0), 1) * (stops.length - 1);
@@ -11,7 +11,7 @@ function tint(stops, share) {
   return stops[i].map((from, channel) => from + (at - i) * (stops[i + 1][channel] - from));
 }
 
-// The colours of all 256 steps: diverging about zero where values have both signs.
+// Return 256 colours, diverging around zero if the values have both signs.
 function colours({ low, high }) {
   const both = low < 0 && high > 0;
   const most = Math.max(-low, high);
@@ -27,7 +27,7 @@ function bitmap(picture, table) {
   const image = new ImageData(columns, rows);
   const steps = atob(picture.base64);
   for (let i = 0; i < steps.length; i++) {
-    const row = rows - 1 - Math.floor(i / columns); // the first is at the bottom
+    const row = rows - 1 - Math.floor(i / columns); // row 0 is at the bottom
     image.data.set([...table[steps.charCodeAt(i)], 255], 4 * (row * columns + i % columns));
   }
   canvas.getContext("2d").putImageData(image, 0, 0);
@@ -80,7 +80,7 @@ function paint(told, width) {
   return canvas;
 }
 
-// ---------------------------------------------------------------- as files
+// ---------------------------------------------------------------- export
 
 function save(name, address) {
   const link = make("a");
@@ -91,7 +91,7 @@ function save(name, address) {
   link.remove();
 }
 
-// A chart with its title and legend, as it is on the screen.
+// Save a chart as displayed, with its title and legend.
 function asPicture(chart) {
   const drawing = chart.plot.querySelector("canvas");
   if (!drawing) return;

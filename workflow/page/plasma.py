@@ -1,4 +1,4 @@
-"""What the page shows of the plasma, and of ages in replay. Never raises on what events hold."""
+"""Update the plasma and replay-age charts from events, tolerating malformed values."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ Charts = Mapping[str, Chart]
 
 
 def add_fields(charts: Charts, event: Event) -> Iterator[str]:
-    """Energies, waves, and the line of the fitted growth; the names of charts that changed."""
+    """Add energies, mode amplitudes and the growth fit. Yield the names of changed charts."""
     step = step_of(event)
     if step is None:
         return
@@ -45,7 +45,7 @@ def add_fields(charts: Charts, event: Event) -> Iterator[str]:
 
 
 def add_image(charts: Charts, event: Event) -> Iterator[str]:
-    """One more picture for its album."""
+    """Add a valid image to its chart and yield the chart's name."""
     chart, step = charts.get(f"physics/{event.get('name')}"), step_of(event)
     pixels = decode_thumbnail(event)
     if isinstance(chart, ImageChart) and step is not None and pixels is not None:
@@ -58,7 +58,7 @@ def add_image(charts: Charts, event: Event) -> Iterator[str]:
 
 
 def note_missing(charts: Charts, event: Event) -> Iterator[str]:
-    """Why something cannot be shown stands in its place."""
+    """Set a chart's placeholder to the reason it is unavailable, and yield its name."""
     chart = charts.get(f"physics/{event.get('value')}")
     if chart is not None:
         chart.about = replace(chart.about, nothing=f"Not shown: {sanitise(event.get('why', '?'))}.")
@@ -66,14 +66,14 @@ def note_missing(charts: Charts, event: Event) -> Iterator[str]:
 
 
 class ReplayAges:
-    """Of how many samples from which time of the simulation replay consists, over all parts."""
+    """The distribution of replay samples over simulation time, summed over shards."""
 
     def __init__(self) -> None:
         self._parts: dict[int, tuple[int, dict[str, list[int]]]] = {}  # width, counts
-        self._first: float | None = None  # iteration that samples were made of
+        self._first: float | None = None  # earliest iteration that produced samples
 
     def came(self, iteration: float) -> None:
-        """Samples were made of this iteration."""
+        """Record that an iteration produced samples."""
         self._first = iteration if self._first is None else min(self._first, iteration)
 
     def take(self, charts: Charts, event: Event, t: float) -> Iterator[str]:
@@ -98,7 +98,7 @@ class ReplayAges:
             age = widest * np.arange(bins - 1, bins - 1 - len(counts), -1)
             name = "now-buffer" if buffer == "now" else buffer
             there = counts.nonzero()[0]
-            if len(there):  # from the newest on, without the empty time before the first
+            if len(there):  # newest first, omitting empty bins before the oldest sample
                 ours = slice(int(there[0]), None)
                 bars[name] = age[ours][::-1].tolist(), counts[ours][::-1].tolist()
         if not total.any():
@@ -110,7 +110,7 @@ class ReplayAges:
         yield "replay/phases"
 
     def _sum(self, buffer: str, widest: float) -> Array:
-        """Counts of all parts in bins of the widest width."""
+        """Sum the counts of all shards in bins of width `widest`."""
         total = np.zeros(256)
         for width, held in self._parts.values():
             counts = held.get(buffer, [])
@@ -118,7 +118,7 @@ class ReplayAges:
         return total[: 1 + int(np.max(np.flatnonzero(total), initial=-1))]
 
     def _shares(self, total: Array, width: float) -> Sequence[float]:
-        """Shares of the quarters of the simulation so far. [%]"""
+        """Return the percentage of samples from each quarter of the simulation so far."""
         begin = min(self._first or 0.0, width * int(np.argmax(total > 0)) + width)
         edges = np.linspace(begin, width * len(total), len(PHASES) + 1)
         summed = np.concatenate([[0.0], np.cumsum(total)])
@@ -129,7 +129,7 @@ class ReplayAges:
 
 
 def _pair(said: object) -> list[float]:
-    """Two numbers; none for anything else."""
+    """Parse a list of two numbers; return [] for anything else."""
     found = [number(value) for value in said] if isinstance(said, list) else []
     known = [value for value in found if value is not None]
     return known if len(known) == len(found) == 2 else []

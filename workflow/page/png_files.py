@@ -1,4 +1,4 @@
-"""The charts of a run's page as PNG files, for a paper or a talk. Needs matplotlib."""
+"""Export the page's charts as PNG files. Requires matplotlib."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ COLOURS = ("#0067b0", "#c24e00", "#00835c", "#a8408a", "#7a6a00", "#2f8fc4", "#6
 
 
 def write_png(folder: Path, out: Path) -> list[Path]:
-    """A file for each chart of the page that has anything; they are light, whatever the screen."""
+    """Write each non-empty chart to `out` in the light theme, and return the paths."""
     if importlib.util.find_spec("matplotlib") is None:
         raise ConfigError(f"--png: matplotlib is not installed. Run: {install_command('plot')}")
     known = PageState(folder)

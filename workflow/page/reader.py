@@ -1,4 +1,4 @@
-"""Reads the journal of a run while somebody looks at its page, and answers their questions."""
+"""Follow a run's journal in a background thread and answer the page's queries."""
 
 from __future__ import annotations
 
@@ -22,20 +22,20 @@ from workflow.state.journal_reader import sample_events, tail
 
 log = logging.getLogger(__name__)
 
-AT_ONCE = 2000  # events taken in before others may look
-KEEP_BYTES = 2**25  # of the journal, and a twentieth of it, between two times of keeping
-EVERY_S = 0.5  # looks for new events
-BYTES_OF_EVENT = 220  # about
-LOOKED_AT = ("learning/", "forgetting/", "physics/", "reducer/")  # charts that need no counting
-IDLE_S = 30.0  # without a question nothing is read
+AT_ONCE = 2000  # events processed per lock acquisition
+KEEP_BYTES = 2**25  # save the cache once the journal has grown by this much and by 5 %
+EVERY_S = 0.5  # polling interval
+BYTES_OF_EVENT = 220  # approximate
+LOOKED_AT = ("learning/", "forgetting/", "physics/", "reducer/")  # charts that work on a sample
+IDLE_S = 30.0  # pause reading after this long without a request
 
 Query = Mapping[str, str]
 
 
 class PageReader:
-    """Follows the journal of a run while somebody asks, and answers from what it has read.
+    """Follows the journal while requests arrive, and answers from the events read so far.
 
-    One that `keeps_up` also reads what has become long while nobody asks, and keeps it.
+    With `keeps_up`, it also reads and caches large backlogs when there are no requests.
     """
 
     def __init__(self, folder: Path, *, keeps_up: bool = False) -> None:
@@ -44,18 +44,18 @@ class PageReader:
         self._asked = threading.Event()
         self._begin()
         self._over = False
-        self._kept_size = 0  # bytes of the journal that what is kept is of
+        self._kept_size = 0  # journal bytes covered by the cache
         self._thread: threading.Thread | None = None
-        self._tried = False  # to take up what was kept of this run
-        self._ends = False  # once all is read
+        self._tried = False  # whether loading the cache was attempted
+        self._ends = False  # stop after the current read
         self.asked_at: float | None = None  # monotonic
 
     def _begin(self) -> None:
-        """Know nothing yet. Browsers begin anew, too, when `life` is another."""
+        """Reset the state. Browsers reload when `life` changes."""
         self._picture, self._tail = PageState(self._folder), tail(self._folder)
         self._life = time.time()
         self._first = True  # the journal was not read to its end yet
-        self._look: PageState | None = None  # made of a part of it meanwhile
+        self._look: PageState | None = None  # preview shown during the first read
 
     def start(self) -> None:
         self._thread = threading.Thread(target=self._follow, name="journal", daemon=True)
@@ -66,7 +66,7 @@ class PageReader:
         self._asked.set()
 
     def news(self, query: Query) -> Told:
-        """See `PageState.news`; `reading` while there is more in the journal than is shown."""
+        """Return `PageState.news`, with `reading` set until the journal has been read once."""
         since = int(_number(query, "since", 0))
         self._ask()
         with self._lock:
@@ -78,7 +78,7 @@ class PageReader:
             return {**news, **told, "progress": progress if self._first else ""}
 
     def _first_look(self, look: PageState) -> Told:
-        """Curves from here and there in a long journal; nothing that would have to be counted."""
+        """Return a preview from sampled events, omitting totals that need the full journal."""
         size = self._tail.size() + self._tail.unread()
         done = min(99, 100 * self._picture.events * BYTES_OF_EVENT // max(1, size))
         news = look.news(0, time.time())
@@ -94,22 +94,24 @@ class PageReader:
             "faults": [],
             "reading": True,
             "life": self._life - 1.0,
-            "progress": f"a first look at a part of the journal, while all of it is read: {done} %",
+            "progress": f"showing a preview while reading the journal: {done} %",
         }
 
     def chart(self, query: Query) -> Told:
-        """The curves of one chart; KeyError if there is none of that name."""
+        """Return a chart's curves. Raise KeyError for an unknown name."""
         low, high = _number(query, "from", -math.inf), _number(query, "to", math.inf)
         width, mean = int(_number(query, "width", 800)), int(_number(query, "mean", 1))
         if not (1 <= width <= WIDEST and mean >= 1 and low <= high):
-            raise ValueError(f"wanted width from 1 to {WIDEST}, mean from 1, and from <= to")
+            raise ValueError(
+                f"Invalid query: use 1 <= width <= {WIDEST}, mean >= 1 and from <= to."
+            )
         self._ask()
         with self._lock:
             charts = (self._look or self._picture).charts
             return charts[query["name"]].drawn(low, high, width=width, mean=mean)
 
     def table(self, query: Query) -> str:
-        """Every point of a chart as CSV; KeyError if there is none of that name."""
+        """Return a chart's points as CSV. Raise KeyError for an unknown name."""
         low, high = _number(query, "from", -math.inf), _number(query, "to", math.inf)
         self._ask()
         with self._lock:
@@ -133,7 +135,7 @@ class PageReader:
             time.sleep(EVERY_S)
 
     def finish(self) -> None:
-        """The run is over: keep all of a long journal."""
+        """Stop following and, if the journal is long, cache all of it."""
         self._ends = True
         self._asked.set()
         if self._thread is not None:
@@ -156,7 +158,7 @@ class PageReader:
             self._keep(size)
 
     def _glance(self) -> None:
-        """So that there is something to see while all is read."""
+        """Build a preview to show while the full journal is read."""
         look = PageState(self._folder)
         for event in sample_events(self._folder):
             look.take(event)
@@ -164,24 +166,24 @@ class PageReader:
             self._look = look
 
     def _keep(self, size: int) -> None:
-        """Whoever opens the page of this run next need not read all of its journal."""
+        """Save the cache so that the next viewer need not read the full journal."""
         self._kept_size = size
         with self._lock:
             try:
                 cache.save(self._folder, self._picture, self._tail)
-            except OSError as e:  # somebody else's folder, or a full disk
-                log.debug("%s: the page's memory is not kept: %s", self._folder, e)
+            except OSError as e:  # a read-only folder or a full disk
+                log.debug("%s: cannot save the page cache: %s", self._folder, e)
 
     def _read_new(self) -> None:
         events = self._tail.each()
         while some := list(islice(events, AT_ONCE)):
             with self._lock:
                 if not self._first and any(event["event"] == RESUME for event in some):
-                    self._begin()  # a part of what was read is undone
+                    self._begin()  # resuming invalidates some events already read
                     return
                 for event in some:
                     self._picture.take(event)
-            time.sleep(0.0005)  # or those who wait for the lock would hardly get it
+            time.sleep(0.0005)  # let request threads acquire the lock
             if self._over:
                 return
         with self._lock:
@@ -189,7 +191,7 @@ class PageReader:
 
 
 class RunComparison:
-    """A run, and beside its losses those of other runs."""
+    """Serves one run's page data with the losses of other runs overlaid."""
 
     def __init__(self, folder: Path, others: Sequence[Path], *, keeps_up: bool = False) -> None:
         self._run = PageReader(folder, keeps_up=keeps_up)
@@ -197,7 +199,7 @@ class RunComparison:
 
     @property
     def asked_at(self) -> float | None:
-        """When somebody looked last, by the monotonic clock."""
+        """The monotonic time of the latest request."""
         return self._run.asked_at
 
     def start(self) -> None:
@@ -209,11 +211,11 @@ class RunComparison:
             reader.stop()
 
     def finish(self) -> None:
-        """The run is over: see `PageReader.finish`."""
+        """Finish reading the main run; see `PageReader.finish`."""
         self._run.finish()
 
     def news(self, query: Query) -> Told:
-        """That of the run; a chart of losses changes with any of them."""
+        """Return the main run's news. Loss charts count as changed if any run's did."""
         news = self._run.news(query)
         for other in self._others.values():
             theirs = other.news(query)
@@ -223,7 +225,7 @@ class RunComparison:
         return news
 
     def table(self, query: Query) -> str:
-        """Every point of a chart as CSV, of losses those of all runs; KeyError for another name."""
+        """Return a chart as CSV, with all runs for losses. Raise KeyError for an unknown name."""
         text = io.StringIO(newline="")
         text.write(self._run.table(query))
         for run, other in self._others.items() if _is_loss(query["name"]) else ():
@@ -235,7 +237,7 @@ class RunComparison:
         return text.getvalue()
 
     def chart(self, query: Query) -> Told:
-        """The curves of one chart; KeyError if there is none of that name."""
+        """Return a chart's curves. Raise KeyError for an unknown name."""
         chart = self._run.chart(query)
         for run, other in self._others.items() if _is_loss(query["name"]) else ():
             try:
@@ -251,10 +253,10 @@ def _is_loss(chart: str) -> bool:
 
 
 def _number(query: Query, name: str, default: float) -> float:
-    """A number of a query; ValueError for what is none, or no finite one."""
+    """Parse a query parameter. Raise ValueError unless it is a finite number."""
     if name not in query:
         return default
     value = float(query[name])
     if not math.isfinite(value):
-        raise ValueError(f"{name}: wanted a finite number, got {query[name][:40]!r}")
+        raise ValueError(f"{name} must be a finite number, not {query[name][:40]!r}.")
     return value

@@ -1,4 +1,4 @@
-"""A series of numbers of any length, which gives away as many as a screen has room for."""
+"""A bounded-memory series that can be downsampled to screen resolution."""
 
 from __future__ import annotations
 
@@ -19,15 +19,15 @@ KEPT = 2**22  # points, 64 MiB
 
 
 class DownsampledSeries:
-    """y over x; x never goes back. Numbers that are not finite are counted, not kept.
+    """Points with non-decreasing x. Non-finite y values are counted but not stored.
 
-    Past `kept` points, a power of two, the lowest and the highest of every four stay: memory stays
-    bounded, and no spike is lost.
+    At `kept` points (a power of two), each group of four is reduced to its minimum and maximum.
+    This bounds memory and preserves spikes.
     """
 
     def __init__(self, kept: int = KEPT) -> None:
         self._kept = kept
-        self._x, self._y = array("d"), array("d")  # which grow faster than NumPy's
+        self._x, self._y = array("d"), array("d")  # faster to append to than NumPy arrays
         self.newest = -math.inf
         self.not_finite = 0
 
@@ -35,7 +35,7 @@ class DownsampledSeries:
         return len(self._x)
 
     def add(self, x: float, y: float) -> None:
-        """Append one point; one that comes late stands where the last one does."""
+        """Append a point, clamping an out-of-order x to the latest one."""
         if not isfinite(y):
             self.not_finite += 1
             return
@@ -47,11 +47,11 @@ class DownsampledSeries:
         self._y.append(y)
 
     def state(self) -> dict[str, Any]:
-        """All that it is, with NumPy arrays."""
+        """Return the full state, with the points as NumPy arrays."""
         return {**vars(self), "_x": np.array(self._x), "_y": np.array(self._y)}
 
     def load_state(self, state: Mapping[str, Any]) -> None:
-        """Go on from a state."""
+        """Restore the result of `state`."""
         arrays = {name: array("d", state[name].tobytes()) for name in ("_x", "_y")}
         vars(self).update({**state, **arrays})
 
@@ -65,10 +65,10 @@ class DownsampledSeries:
     def thinned(
         self, low: float = -math.inf, high: float = math.inf, *, width: int, mean: int = 1
     ) -> Points:
-        """The points from x = `low` to `high`, and a neighbour on each side, for `width` pixels.
+        """Return the points from x = `low` to `high`, plus one neighbour on each side.
 
-        Where a pixel has more than two points, its lowest and its highest stand for them, so that
-        no spike is lost. With `mean` each point is the mean of the last so many.
+        Dense data is reduced to the minimum and maximum in each of `width` pixels, which preserves
+        spikes. `mean` is the window of a trailing average that is applied first.
         """
         if not self._x:
             return [], []
@@ -85,7 +85,7 @@ class DownsampledSeries:
 
 
 def _means(y: Array, start: int, stop: int, count: int) -> Array:
-    """Means of the last `count` values (fewer at the beginning) at places start to stop."""
+    """Return trailing means of up to `count` values for the indices `start:stop`."""
     if count <= 1 or stop <= start:
         return y[start:stop]
     first = max(0, start - count + 1)
@@ -96,7 +96,7 @@ def _means(y: Array, start: int, stop: int, count: int) -> Array:
 
 
 def _extremes(y: Array, cuts: Array) -> list[int]:
-    """Places of the lowest and the highest y between every two cuts, in order."""
+    """Return the sorted indices of the minimum and maximum y between consecutive cuts."""
     places: list[int] = []
     for a, b in itertools.pairwise([0, *cuts.tolist(), len(y)]):
         if b > a:

@@ -1,13 +1,13 @@
-"""The page's server: a few fixed routes, read-only. No path of a request touches the file system.
+"""The page's read-only HTTP server. Routes are fixed; request paths never reach the file system.
 
-    /            page.html; page.css, page.js, uPlot beside it
-    /news        ?since=EVENT          state, words, and what happened after that event
+    /            page.html; page.css, page.js, uPlot have their own routes
+    /news        ?since=EVENT          status, and the events after EVENT
     /csv         ?name=&from=&to=      every point of a chart, as a file
-    /chart       ?name=&width=&from=&to=&mean=   the curves of one chart, thinned to `width` pixels
+    /chart       ?name=&width=&from=&to=&mean=   the curves of one chart, reduced to `width` pixels
     /metrics     for Prometheus; see workflow/monitor/prometheus.py
 
-On 127.0.0.1 it answers this machine only, and by that name only, so that no page from elsewhere
-can read it through a browser. Bound to another address it wants a token, the first part of every
+On 127.0.0.1 it accepts only a local Host header, so that other websites cannot read it through
+DNS rebinding. On any other address it requires a token as the first segment of every request
 path.
 """
 
@@ -63,7 +63,7 @@ def read_assets() -> dict[str, tuple[bytes, str]]:
 
 
 class PageServer(ThreadingHTTPServer):
-    """Serves the page of a run on a socket that listens already; with the losses of `others`."""
+    """Serves a run's page on a listening socket, overlaying the losses of `others`."""
 
     daemon_threads = True
 
@@ -89,7 +89,7 @@ class PageServer(ThreadingHTTPServer):
         super().server_close()
 
     def handle_error(self, request: Any, client_address: Any) -> None:
-        log.debug("a browser went away: %r", sys.exception())
+        log.debug("a browser disconnected: %r", sys.exception())
 
 
 class RequestHandler(BaseHTTPRequestHandler):
@@ -125,17 +125,17 @@ class RequestHandler(BaseHTTPRequestHandler):
         except ValueError as e:
             self._send(f"{e}\n".encode(), "text/plain; charset=utf-8", HTTPStatus.BAD_REQUEST)
         except OSError:
-            raise  # the browser went away
-        except Exception as e:  # ours: the browser says so, and asks again
-            log.exception("the page cannot answer %s", parts.path)
+            raise  # the browser disconnected
+        except Exception as e:  # a server bug: the browser shows the failure and retries
+            log.exception("the page request %s failed", parts.path)
             self._send(f"{e!r}\n".encode(), "text/plain", HTTPStatus.INTERNAL_SERVER_ERROR)
 
     def _allowed(self) -> tuple[str, str]:
-        """The path without its token, and why it is refused, if it is."""
+        """Return the path without its token, and the reason for refusal ("" if allowed)."""
         if not self.server.token:
             name = self.headers.get("Host", "").partition(":")[0]  # a tunnel has another port
             known = name in (HERE, "localhost")
-            return self.path, "" if known else "Only for this machine: use the printed address.\n"
+            return self.path, "" if known else "Local access only: use the printed address.\n"
         token, slash, rest = self.path.removeprefix("/").partition("/")
         if slash and hmac.compare_digest(token.encode(), self.server.token.encode()):
             return "/" + rest, ""
@@ -154,13 +154,13 @@ class RequestHandler(BaseHTTPRequestHandler):
 
 
 def listen(host: str = HERE, port: int = 0) -> tuple[socket.socket, str, str]:
-    """A listening socket, the token that it wants ("" on this machine), and the page's address."""
+    """Return a listening socket, its access token ("" on 127.0.0.1) and the page's URL."""
     try:
         listening = socket.create_server((host, port), backlog=16)
     except (OSError, OverflowError) as e:
         raise ConfigError(
-            f"--host {host} --port {port}: wanted a free port of this machine, got: {e}. "
-            "Leave --port out to have any."
+            f"Cannot listen on --host {host} --port {port}: {e}. Use a local address, and omit "
+            "--port to select a free port."
         ) from e
     address, port = listening.getsockname()[:2]
     if address == HERE:

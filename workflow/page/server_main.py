@@ -1,9 +1,8 @@
-"""The page of a run that goes on, in a process of its own: it can neither harm nor slow the run.
+"""Serve a live run's page from a low-priority subprocess, isolated from the run.
 
-The run only opens the socket, so that the address is known at once. The process gives way to all
-others on the CPU. It reads nothing until a browser asks or the journal has grown long, and ends
-when the run is gone and nobody looks. A run without a page has such a process once its journal is
-long, so that a page opens at once whenever somebody wants one; see cache.py.
+The run opens the socket, so the URL is known immediately. The subprocess reads nothing until a
+browser connects or the journal grows long, and exits once the run has ended and no viewers remain.
+For a long run without a page, it only maintains the cache; see `workflow.page.cache`.
 """
 
 from __future__ import annotations
@@ -23,14 +22,14 @@ from workflow.utils.processes import PYTHON, python_environment
 
 log = logging.getLogger(__name__)
 
-URL = "page.url"  # in the run folder, while the page is there
+URL = "page.url"  # exists in the run folder while the page is served
 LOG = "logs/page.log"
-LOOKED_S = 90.0  # a browser in the background asks once a minute
+LOOKED_S = 90.0  # viewer timeout; background tabs poll once a minute
 NO_PAGE = -1  # in place of a socket
 
 
 def start(folder: Path) -> tuple[subprocess.Popen[bytes], str]:
-    """Start the page of a run; its process and its address."""
+    """Start the page server and return its process and URL."""
     read_assets()
     listening, _, url = listen()
     with listening:
@@ -39,11 +38,11 @@ def start(folder: Path) -> tuple[subprocess.Popen[bytes], str]:
 
 
 def start_or_none(folder: Path) -> str | None:
-    """The address of the page; None (and a line in the log) where it cannot start."""
+    """Start the page server and return its URL, or log a warning and return None."""
     try:
         process, url = start(folder)
-    except Exception as e:  # whatever it is, the run matters more
-        log.warning("the run has no page: %s. `billow watch %s --page` shows it.", e, folder)
+    except Exception as e:  # a page failure must not stop the run
+        log.warning("Cannot start the page server: %s. Try `billow watch %s --page`.", e, folder)
         return None
     threading.Thread(target=_report_exit, args=(process, folder), daemon=True).start()
     return url
@@ -63,12 +62,12 @@ def _report_exit(process: subprocess.Popen[bytes], folder: Path) -> None:
 
 
 def start_cache_updater(folder: Path) -> None:
-    """For a run with a long journal: if it has no page, somebody still reads it for one."""
+    """Start a process that maintains the page cache, unless a page server already does."""
     if not (folder / URL).exists():
         try:
             _process(folder, NO_PAGE)
         except OSError as e:
-            log.info("%s: its page will take a while to open: %s", folder, e)
+            log.info("%s: cannot start the cache updater; the page will open slowly: %s", folder, e)
 
 
 def _process(folder: Path, listening: int) -> subprocess.Popen[bytes]:
@@ -86,7 +85,7 @@ def _process(folder: Path, listening: int) -> subprocess.Popen[bytes]:
 
 
 def serve(listening: socket.socket, folder: Path, run: int) -> None:
-    """Serve until process `run`, our parent, is gone and nobody looks any more."""
+    """Serve until the parent process `run` has exited and no viewers remain."""
     with PageServer(listening, folder, keeps_up=True) as server:
         threading.Thread(target=server.serve_forever, daemon=True).start()
         while os.getppid() == run or _has_viewers(server):
@@ -99,7 +98,7 @@ def serve(listening: socket.socket, folder: Path, run: int) -> None:
 
 
 def update_cache(folder: Path, run: int) -> None:
-    """Keep what a page would know until process `run` is gone."""
+    """Maintain the page cache until the parent process `run` exits."""
     reader = PageReader(folder, keeps_up=True)
     reader.start()
     while os.getppid() == run:

@@ -1,4 +1,4 @@
-"""All that the page knows of one run: its state in words, its curves, what happened."""
+"""Build the page's status text, charts and event list from journal events."""
 
 from __future__ import annotations
 
@@ -28,10 +28,10 @@ from workflow.page.labels import ABOUT, MEANINGS, event_lane, loss_chart_info
 from workflow.state.journal import Event, number
 from workflow.state.liveness import read_summary
 
-CHARTS = 40  # each term of the loss has one
-NOTES = 300  # of what happened, the newest
-REASONS = 50  # for which data did not get into training
-UNREAD = 100_000  # iterations that the simulation is ahead, at most
+CHARTS = 40  # maximum; each loss term adds one
+NOTES = 300  # recent events to keep
+REASONS = 50  # distinct drop and loss reasons to keep
+UNREAD = 100_000  # maximum lag tracked, in iterations
 SPECIAL: dict[str, type[Chart]] = {
     "learners/members": TimelineChart,
     "events/times": EventChart,
@@ -40,11 +40,11 @@ SPECIAL: dict[str, type[Chart]] = {
         ("physics/density", "physics/field", "physics/truth", "physics/model"), ImageChart
     ),
 }
-ENDS = {  # of a box, in the ledger of summary.json
-    "trained": "learnt from",
-    "held_out": "held out for tests",
-    "untrained": "made into samples, not learnt from",
-    "dropped": "set aside",
+ENDS = {  # labels of the box outcomes in the ledger of summary.json
+    "trained": "trained on",
+    "held_out": "held out for validation",
+    "untrained": "made into samples, not trained on",
+    "dropped": "dropped",
     "lost": "lost",
     "unread": "unread when the run stopped",
     "before_join": "before the run joined",
@@ -52,11 +52,11 @@ ENDS = {  # of a box, in the ledger of summary.json
 
 
 class PageState:
-    """Feed it events in order of time; it never raises on their contents."""
+    """One run's page data. Feed it events in time order; malformed values are tolerated."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = Path(folder).resolve()
-        self.events = 0  # taken in so far: the cursor of whoever asks what is new
+        self.events = 0  # events processed; clients use this as their cursor
         self.name = self.folder.name
         self.charts: dict[str, Chart] = {}
         for about in ABOUT:
@@ -66,25 +66,25 @@ class PageState:
         self._reasons: Counter[tuple[str, str, str]] = Counter()
         self._held_out = 0  # boxes
         self._unread: deque[int] = deque(maxlen=UNREAD)
-        self._epoch: int | None = None  # of the simulation
-        self._newest = -1  # iteration that came of it
+        self._epoch: int | None = None  # the producer's restart generation
+        self._newest = -1  # latest iteration received in that generation
         self._means = StepMeans()
         self._ages = plasma.ReplayAges()
         self._fill: dict[str, dict[int, float]] = {"reservoir": {}, "now-buffer": {}}
         self._slopes: dict[str, Slope] = {}
         self._busy_s: Counter[str] = Counter()
         self._received = 0
-        self._gone: set[str] = set()  # nodes that are lost, and not back yet
-        self._faults: Counter[tuple[str, str]] = Counter()  # of learners, found by votes
+        self._gone: set[str] = set()  # lost actors that have not rejoined
+        self._faults: Counter[tuple[str, str]] = Counter()  # learner faults detected by voting
 
     def take(self, event: Event) -> None:
-        """Take in one event."""
+        """Process one event."""
         self.events += 1
         t, name = float(event["t"]), event["event"]
-        accused = len(self._view.tally.suspects)  # they only become more
+        accused = len(self._view.tally.suspects)  # suspects are never removed
         note = self._view.feed(event)
         if note is not None:
-            self._note(t, self._lane(event), note.partition(" ")[2])  # the browser has its own time
+            self._note(t, self._lane(event), note.partition(" ")[2])  # the browser adds the time
         elif name == "reduce/update":
             for who, why in islice(self._view.tally.suspects.items(), accused, None):
                 self._note(t, "verdicts", f"{who} is suspected: {why}")
@@ -96,7 +96,7 @@ class PageState:
         self._add("events/times", lane, t, 0.0)
 
     def _lane(self, event: Event) -> str:
-        """On the common time line; who joins after it was lost was started again."""
+        """Return an event's timeline lane. A join after a failure counts as a restart."""
         name, who = event["event"], str(event.get("learner") or event.get("node"))
         if name.endswith("/lost"):
             self._gone.add(who)
@@ -106,7 +106,7 @@ class PageState:
         return event_lane(name)
 
     def news(self, since: int, now: float) -> Told:
-        """The state of the run at unix time `now`, and what happened after event `since`."""
+        """Return the run's status at Unix time `now` and the notes after event `since`."""
         state, tally = self._view.state(now), self._view.tally
         words: dict[str, list[list[str]]] = {}
         for label, text in self._view.rows():
@@ -133,21 +133,21 @@ class PageState:
     # ------------------------------------------------------------ parts of the news
 
     def _under_way(self) -> Told:
-        """Where the boxes are that the simulation has made so far."""
+        """Return a provisional ledger of the boxes produced so far."""
         tally = self._view.tally
         parts = {
             "made into samples": tally.samples,
-            "held out for tests": self._held_out,
-            "set aside": sum(tally.dropped.values()),
+            "held out for validation": self._held_out,
+            "dropped": sum(tally.dropped.values()),
             "lost": tally.lost,
         }
         made = max(tally.produced, tally.seen, sum(parts.values()))
-        parts["under way"] = made - sum(parts.values())
+        parts["in flight"] = made - sum(parts.values())
         return {"made": made, "parts": list(parts.items()), "closed": None}
 
     @staticmethod
     def _settled(summary: dict[str, Any]) -> Told:
-        """The ledger of a run that is over."""
+        """Return the final ledger from the summary."""
         ledger = summary.get("ledger")
         counts = {name: as_int(count) or 0 for name, count in numbers(ledger).items()}
         parts = [(words, counts.get(name, 0)) for name, words in ENDS.items()]
@@ -155,7 +155,7 @@ class PageState:
         return {"made": counts.get("produced", 0), "parts": parts, "closed": closed}
 
     def _forgetting(self) -> list[list[Any]]:
-        """By window: the loss when its time was over, and now."""
+        """Return each window's name, its loss when it ended, and its current loss."""
         matrix = self._view.tally.forgetting
         if not matrix.rows:
             return []
@@ -174,7 +174,7 @@ class PageState:
 
     def _run_start(self, event: Event, t: float) -> None:
         self.name = sanitise(event.get("name") or self.name, 100)
-        self._lanes.all_go(self._lanes.now)  # with the last sign of an earlier life of this run
+        self._lanes.all_go(self._lanes.now)  # at the last activity before the resume
         self._slopes.clear()
         for chart in self.charts.values():
             chart.interrupt(t)
@@ -199,7 +199,7 @@ class PageState:
     def _producer_starts(self, event: Event, t: float) -> None:
         self._unread.clear()
         epoch = as_int(event.get("epoch"))
-        if epoch != self._epoch:  # else a resumed run, which has learnt from the first of these
+        if epoch != self._epoch:  # a resumed run keeps its position in the same generation
             self._epoch, self._newest = epoch, -1
 
     def _arrived(self, event: Event, t: float) -> None:
@@ -215,7 +215,7 @@ class PageState:
             self._add("stream/lag", "behind", t, len(self._unread))
 
     def _not_used(self, event: Event, t: float) -> None:
-        what = {"frame/dropped": "set aside", "frame/lost": "lost"}.get(event["event"], "went by")
+        what = {"frame/dropped": "dropped", "frame/lost": "lost"}.get(event["event"], "missed")
         why = sanitise(event.get("why") or "no reason given").partition(":")[0]
         reason = (what, sanitise(event.get("by") or event["source"], 40), why)
         full = len(self._reasons) >= REASONS and reason not in self._reasons
@@ -257,7 +257,7 @@ class PageState:
             self._add("learners/wait", who, t, None if busy is None else 100.0 - busy)
 
     def _close_step(self) -> None:
-        """The means over the learners of a step become points."""
+        """Add the finished step's mean losses to the charts."""
         for term, value in self._means.take().items():
             self._add_loss(term, "training", self._means.step or 0, value)
 
@@ -311,7 +311,7 @@ class PageState:
             self._add("reducer/angles", who, step, angle)
 
     def _voted(self, event: Event, t: float) -> None:
-        """Whose ballots on a part did not count."""
+        """Count rejected votes by learner and reason."""
         self._add("events/times", "verdicts", t, 0.0)
         faults = event.get("faults")
         for who, why in faults.items() if isinstance(faults, dict) else ():
@@ -325,14 +325,14 @@ def _percent(share: float | None) -> float | None:
 
 
 def _number_or_zero(value: float | None) -> float:
-    """A number that can be summed up; 0 for none."""
+    """Return the value, or 0 if it is missing, non-finite or too large to sum."""
     return value if value is not None and abs(value) < 2**53 else 0.0
 
 
 def _of_plasma(
     take: Callable[[plasma.Charts, Event], Iterable[str]],
 ) -> Callable[[PageState, Event, float], None]:
-    """An event that only charts of the plasma are of."""
+    """Wrap a plasma chart update as an event handler."""
     return lambda picture, event, t: picture._changed(take(picture.charts, event))
 
 
