@@ -1,4 +1,4 @@
-"""Files that commands write: where they may stand, and who may read them."""
+"""Path checks and permissions for output files."""
 
 from __future__ import annotations
 
@@ -13,21 +13,24 @@ from workflow.types import Array
 
 
 def check_new_path(path: Path, option: str = "--out") -> Path:
-    """The path; ConfigError if it is taken or cannot be made: before the work for it begins."""
-    if os.path.exists(path):  # of Path, it raises where a folder is closed
-        raise ConfigError(f"{option} {path}: wanted a new path, this one is taken. Give another.")
+    """Return `path`, or raise ConfigError if it exists or cannot be created."""
+    if os.path.exists(path):  # Path.exists raises on an inaccessible folder
+        raise ConfigError(f"{option} {path}: the path already exists. Choose a new one.")
     above = next(folder for folder in path.absolute().parents if os.path.exists(folder))
     if not (above.is_dir() and os.access(above, os.W_OK | os.X_OK)):
-        raise ConfigError(f"{option} {path}: cannot be made, since {above} is closed to writing.")
+        raise ConfigError(f"{option} {path} cannot be created: {above} is not a writable folder.")
     return path
 
 
 def save_arrays(
     arrays: Mapping[str, Array], file: Path, metadata: Mapping[str, str] | None = None
 ) -> None:
-    """Write a safetensors file that others may read as any other file of the user.
+    """Write a safetensors file with permissions that follow the umask.
 
-    The library makes one for its owner alone, whatever the umask. Raises OSError, SafetensorError.
+    The library alone would make the file private to its owner.
+
+    Raises:
+        OSError, SafetensorError: The file cannot be written.
     """
     file.touch()
     mode = file.stat().st_mode

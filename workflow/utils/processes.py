@@ -1,4 +1,4 @@
-"""What Linux tells of a process: whether it lives, is suspended, or another one has its number."""
+"""Identify local processes despite reused ids, and check whether they are alive or suspended."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from typing import Any
 
 import psutil
 
-PYTHON = (sys.executable, "-P")  # which imports nothing from the folder where it starts
+PYTHON = (sys.executable, "-P")  # -P keeps the working directory off sys.path
 EXITING = 0x4  # flag of a process that is about to end (PF_EXITING)
 LETTERS: dict[str, str] = {
     psutil.STATUS_RUNNING: "R",
@@ -25,12 +25,12 @@ GONE = (psutil.Error, ValueError, TypeError)  # the last two: a damaged file gav
 
 
 def python_environment() -> dict[str, str]:
-    """For a child that finds the modules which this process finds, in the same order."""
+    """Return an environment that gives a child process this process's module search path."""
     return {**os.environ, "PYTHONPATH": os.pathsep.join(p or os.getcwd() for p in sys.path)}
 
 
 def process_identity() -> dict[str, Any]:
-    """By what this process is known again, here and elsewhere; plain values."""
+    """Return JSON values that identify this process across machines."""
     pid = os.getpid()
     return {
         "pid": pid,
@@ -41,7 +41,7 @@ def process_identity() -> dict[str, Any]:
 
 
 def machine_id() -> str:
-    """This machine and, where there are such, this container's process table."""
+    """Return the host name and, where available, the PID namespace."""
     try:
         return f"{socket.gethostname()} {os.readlink('/proc/self/ns/pid')}"
     except OSError:
@@ -49,7 +49,7 @@ def machine_id() -> str:
 
 
 def stat_path(pid: int) -> Path:
-    """Where Linux tells of a process."""
+    """Return the path of a process's stat file on Linux."""
     return Path(f"/proc/{pid}/stat")
 
 
@@ -96,5 +96,5 @@ def is_alive(pid: int, born: str | None = None) -> bool:
 
 
 def is_suspended(pid: int) -> bool:
-    """Whether a process is suspended, or stuck in a file system at this moment."""
+    """Return whether a process is stopped or in uninterruptible I/O."""
     return state_code(pid) in ("T", "D")

@@ -1,4 +1,4 @@
-"""How far a command is, in one line: in place on a terminal, now and then elsewhere."""
+"""A progress line that updates in place on a terminal and is printed periodically elsewhere."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from rich.console import Console
 from rich.markup import escape
 
 REFRESH_S = 0.2
-LINE_S = 5.0  # between two lines where there is no terminal
+LINE_S = 5.0  # interval between progress lines without a terminal
 
 
 class Progress:
-    """A context manager: its line is there while the body runs."""
+    """A context manager that shows a progress line while its body runs."""
 
     def __init__(self, *, plain: bool) -> None:
         self._console = Console()
@@ -31,12 +31,12 @@ class Progress:
         self._shown_at = time.monotonic()
 
     def say(self, text: str) -> None:
-        """A line that stays."""
+        """Print a permanent line."""
         self._console.print(escape(text), soft_wrap=True, highlight=False)
         sys.stdout.flush()
 
     def turn(self, words: Callable[[], str]) -> None:
-        """Show where things stand, if the last time is long enough ago."""
+        """Show the text returned by `words` if a refresh is due."""
         now = time.monotonic()
         if now - self._shown_at < (REFRESH_S if self._live else LINE_S):
             return

@@ -1,4 +1,4 @@
-"""How a command stops: between two iterations, and when asked a second time, at once."""
+"""Signal handling: stop at the next safe point, or immediately on a second Ctrl-C."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ class StopRequests:
         self.then()
 
     def wait_for(self, items: Iterator[T]) -> T | None:
-        """The next item; None at the end, or when a stop is asked for meanwhile."""
+        """Return the next item, or None at the end or on a stop request."""
         self.waiting = True
         try:
             return None if self.asked else next(items, None)

@@ -1,18 +1,17 @@
-"""Messages over TCP between the processes of one run: a header (kind, length), then raw bytes.
+"""TCP messages between the processes of a run: a header (kind, length), then raw bytes.
 
-Who calls proves that it knows the run's token, and so does who listens; the token stays home:
+Both sides prove that they know the run's token without transmitting it:
+    listener   HELLO     a random challenge                          or REFUSED with a reason
+    caller     ANSWER    its own challenge and its HMAC of both
+    listener   WELCOME   its HMAC of both challenges                 or REFUSED with a reason
 
-    listener   HELLO     a random challenge                                  or REFUSED, why
-    caller     ANSWER    a challenge of its own, and the keyed digest of both
-    listener   WELCOME   the keyed digest of both, the other way round       or REFUSED, why
+Received data is never unpickled or executed. Traffic is not encrypted, so use a tunnel on untrusted
+networks.
 
-What comes in is never unpickled or executed. Nothing is encrypted: on a network that others listen
-to, use a tunnel.
-
-Whoever waits calls its `idle` every CHECK_S, which may raise. A peer whose process ends is noticed
-at once, since its system closes the connection; one whose machine or cable is gone, after SILENT_S,
-by TCP's keepalive on a connection that has no bytes under way. A peer that is frozen, or
-that takes its time, is neither.
+Blocking calls invoke their `idle` callback every CHECK_S seconds; it may raise to cancel the wait.
+A peer that exits is detected immediately, because its operating system closes the connection. TCP
+keepalive detects a failed machine or link after SILENT_S seconds, provided no data is in flight. A
+suspended or slow peer is not treated as failed.
 """
 
 from __future__ import annotations
@@ -34,7 +33,7 @@ from workflow.errors import ConfigError, DataError, StreamBroken, StreamTimeout
 from workflow.types import Array
 
 HEADER = struct.Struct("<BxxxxxxxQ")  # kind, bytes that follow
-TEXT = 1 << 16  # bytes of a message in words, at most
+TEXT = 1 << 16  # maximum size of a text message in bytes
 CHECK_S = 0.1
 HANDSHAKE_S = 5.0
 SILENT_S = 4
@@ -44,7 +43,7 @@ Idle = Callable[[], None]
 
 
 class MessageKind(enum.IntEnum):
-    """What a message is."""
+    """The message type in a header."""
 
     HELLO = 1
     ANSWER = 2
@@ -62,11 +61,11 @@ class MessageKind(enum.IntEnum):
 
 
 def wait_forever() -> None:
-    """An `idle` that never gives up."""
+    """Do nothing: the `idle` callback for a wait without a timeout."""
 
 
 def timeout_after(seconds: float, late: str) -> Idle:
-    """An `idle` that raises StreamTimeout with these words when the time is over."""
+    """Return an `idle` callback that raises `StreamTimeout(late)` after `seconds`."""
     end = time.monotonic() + seconds
 
     def check() -> None:
@@ -77,7 +76,10 @@ def timeout_after(seconds: float, late: str) -> Idle:
 
 
 class Connection:
-    """One connection and the name of who is at its other end. Errors: StreamBroken, DataError."""
+    """A connection to a named peer.
+
+    Methods raise StreamBroken if the connection fails and DataError on an invalid message.
+    """
 
     def __init__(self, sock: socket.socket, peer: str) -> None:
         self.peer = peer
@@ -103,7 +105,7 @@ class Connection:
         return str(self._sock.getpeername()[0])
 
     def close(self) -> None:
-        """Let go of the connection, in this process."""
+        """Close this process's handle to the connection."""
         self._sock.close()
 
     def cut(self) -> None:
@@ -112,7 +114,7 @@ class Connection:
             self._sock.shutdown(socket.SHUT_RDWR)
 
     def readable(self, seconds: float = 0.0) -> bool:
-        """Whether there is a message, or an end."""
+        """Return whether data or end-of-file arrives within `seconds`."""
         return self._ready(select.POLLIN, seconds)
 
     def send(self, kind: MessageKind, *parts: bytes | Array, idle: Idle = wait_forever) -> None:
@@ -138,7 +140,7 @@ class Connection:
         return kind, payload
 
     def head(self, *kinds: MessageKind, idle: Idle = wait_forever) -> tuple[MessageKind, int]:
-        """Receive a message's header: its kind, one of these, and the bytes that follow."""
+        """Receive a header of one of `kinds`, and return its kind and payload size in bytes."""
         head = bytearray(HEADER.size)
         self._fill(memoryview(head), idle)
         return self._parsed(head, *kinds)
@@ -155,7 +157,7 @@ class Connection:
                 idle()
 
     def send_some(self, view: memoryview) -> int:
-        """Send what goes out at once; returns how many bytes."""
+        """Send without blocking and return the number of bytes sent."""
         try:
             return self._sock.send(view)
         except BlockingIOError:
@@ -164,7 +166,7 @@ class Connection:
             raise StreamBroken(f"the connection to {self.peer} broke: {e.strerror or e}") from e
 
     def receive_some(self, view: memoryview) -> int:
-        """Receive what is there into the start of a view; returns how many bytes."""
+        """Receive into `view` without blocking and return the number of bytes received."""
         try:
             got = self._sock.recv_into(view)
         except BlockingIOError:
@@ -186,24 +188,25 @@ class Connection:
             got = (
                 MessageKind(number).name
                 if number in list(MessageKind)
-                else f"the unknown kind {number}"
+                else f"unknown kind {number}"
             )
             wanted = " or ".join(kind.name for kind in kinds)
             raise DataError(
-                f"{self.peer}: wanted a message {wanted}, got {got}. Is it the same Billow?"
+                f"{self.peer}: expected message {wanted} but received {got}. Check that both sides "
+                "run the same Billow version."
             )
         return MessageKind(number), length
 
     def _limit(self, length: int, limit: int) -> None:
         if length > limit:
             raise DataError(
-                f"{self.peer}: wanted a message of at most {limit} bytes, got one of {length}. Is "
-                "it the same Billow?"
+                f"{self.peer}: a message of {length} bytes exceeds the limit of {limit}. Check "
+                "that both sides run the same Billow version."
             )
 
 
 def _octets(array: Array) -> memoryview:
-    assert array.flags.c_contiguous, "a copy would be sent, or filled"
+    assert array.flags.c_contiguous, "the array must be contiguous, or reshape would copy it"
     return memoryview(array.reshape(-1).view(np.uint8))  # type: ignore[arg-type]  # Python 3.11
 
 
@@ -215,13 +218,13 @@ def exchange(
     limits: Sequence[int],
     idle: Idle = wait_forever,
 ) -> list[bytearray]:
-    """Send a message on every wire and receive one from each, all at the same time.
+    """Send and receive one message on every connection concurrently.
 
-    So that messages may be larger than what the network takes in without a reader.
+    Interleaving prevents a deadlock when messages exceed the socket buffers.
     """
     leaving = [
         memoryview(HEADER.pack(kind, len(p)) + p) for p in payloads
-    ]  # one piece: one packet, where it fits
+    ]  # a single buffer, so that a small message takes one packet
     coming = [
         _IncomingMessage(wire, kind, limit) for wire, limit in zip(wires, limits, strict=True)
     ]
@@ -246,7 +249,7 @@ def exchange(
 
 
 class _IncomingMessage:
-    """A message that comes in piece by piece."""
+    """A message that is received incrementally."""
 
     def __init__(self, wire: Connection, kind: MessageKind, limit: int) -> None:
         self._wire, self._kind, self._limit = wire, kind, limit
@@ -260,7 +263,7 @@ class _IncomingMessage:
         return self._headed and not len(self._rest)
 
     def take(self) -> int:
-        """Take what is there; returns how many bytes."""
+        """Read the available data and return the number of bytes read."""
         taken = 0
         while not self.whole:
             got = self._wire.receive_some(self._rest)
@@ -277,35 +280,35 @@ class _IncomingMessage:
         return taken
 
 
-# ---------------------------------------------------------------- who is who
+# ---------------------------------------------------------------- authentication
 
 
 def listen(address: str) -> socket.socket:
-    """A socket that listens at HOST:PORT; port 0: any that is free."""
+    """Return a socket listening at HOST:PORT. Port 0 selects a free port."""
     host, port = parse_address(address)
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     try:
         listener = socket.create_server((host, port), family=family)
     except OSError as e:
         raise ConfigError(
-            f"cannot listen at {address}: {e.strerror or e}. Give an address of this machine and a "
-            "port that is free; port 0 takes any."
+            f"cannot listen at {address}: {e.strerror or e}. Use a local address and a free port; "
+            "port 0 selects one automatically."
         ) from e
     listener.setblocking(False)
     return listener
 
 
 def parse_address(address: str) -> tuple[str, int]:
-    """Host and port of HOST:PORT."""
+    """Split HOST:PORT into host and port, or raise ConfigError."""
     host, colon, port = address.rpartition(":")
     host = host.removeprefix("[").removesuffix("]")
     if not colon or not host or not port.isdecimal() or int(port) > 65535:
-        raise ConfigError(f"wanted HOST:PORT, as in node7:7001, got '{address}'.")
+        raise ConfigError(f"The address must be HOST:PORT, such as node7:7001, not '{address}'.")
     return host, int(port)
 
 
 def accept(listener: socket.socket, token: str, *, idle: Idle) -> Connection:
-    """The next caller that knows the token; raises ConfigError about one that does not."""
+    """Accept and authenticate the next connection. Raise ConfigError if its token is wrong."""
     poll = select.poll()
     poll.register(listener, select.POLLIN)
     while not poll.poll(1000 * CHECK_S):
@@ -319,7 +322,7 @@ def accept(listener: socket.socket, token: str, *, idle: Idle) -> Connection:
 
 @contextlib.contextmanager
 def closed_on_error(wire: Connection) -> Iterator[None]:
-    """Close a connection that something went wrong with, and let the error pass."""
+    """Close the connection if the body raises, and re-raise."""
     try:
         yield
     except BaseException:
@@ -328,25 +331,31 @@ def closed_on_error(wire: Connection) -> Iterator[None]:
 
 
 def _examine(wire: Connection, token: str) -> None:
-    """The listener's part of the handshake."""
-    patience = timeout_after(HANDSHAKE_S, f"{wire.peer} called and did not say the token in time")
+    """Perform the listener's side of the handshake."""
+    patience = timeout_after(HANDSHAKE_S, f"{wire.peer} did not authenticate in time")
     mine = secrets.token_bytes(_CHALLENGE)
     wire.send(MessageKind.HELLO, mine, idle=patience)
     _, answer = wire.receive(MessageKind.ANSWER, limit=2 * _CHALLENGE, idle=patience)
     theirs, proof = bytes(answer[:_CHALLENGE]), bytes(answer[_CHALLENGE:])
     if not hmac.compare_digest(proof, _proof(token, b"caller", mine, theirs)):
-        refuse(wire, "the token is wrong. Give the one that the producer printed.")
+        refuse(wire, "the token is wrong. Use the one that the producer printed.")
         raise ConfigError(f"{wire.peer} was refused: its token is wrong")
     wire.send(MessageKind.WELCOME, _proof(token, b"listener", mine, theirs), idle=patience)
 
 
 def connect(address: str, token: str) -> Connection:
-    """Connect to a listener that knows the token, too. ConfigError: refused; StreamError: else."""
+    """Connect to the listener at HOST:PORT and authenticate both sides.
+
+    Raises:
+        ConfigError: The address is invalid, the listener refuses, or the tokens differ.
+        StreamError: The connection fails or times out.
+        DataError: The listener uses a different protocol.
+    """
     host, port = parse_address(address)
     try:
         sock = socket.create_connection((host, port), timeout=HANDSHAKE_S)
     except OSError as e:
-        raise StreamTimeout(f"nobody answers at {address}: {e.strerror or e}") from e
+        raise StreamTimeout(f"cannot connect to {address}: {e.strerror or e}") from e
     wire = Connection(sock, address)
     with closed_on_error(wire):
         _introduce(wire, token)
@@ -354,8 +363,8 @@ def connect(address: str, token: str) -> Connection:
 
 
 def _introduce(wire: Connection, token: str) -> None:
-    """The caller's part of the handshake."""
-    patience = timeout_after(HANDSHAKE_S, f"{wire.peer} took the call and did not answer in time")
+    """Perform the caller's side of the handshake."""
+    patience = timeout_after(HANDSHAKE_S, f"{wire.peer} did not finish the handshake in time")
     kind, theirs = wire.receive(MessageKind.HELLO, MessageKind.REFUSED, idle=patience)
     if kind is MessageKind.HELLO:
         mine = secrets.token_bytes(_CHALLENGE)
@@ -365,21 +374,21 @@ def _introduce(wire: Connection, token: str) -> None:
         kind, proof = wire.receive(MessageKind.WELCOME, MessageKind.REFUSED, idle=patience)
         if kind is MessageKind.WELCOME:
             if not hmac.compare_digest(proof, _proof(token, b"listener", bytes(theirs), mine)):
-                raise ConfigError(f"{wire.peer} does not know the token: it is not our producer.")
+                raise ConfigError(f"{wire.peer} does not know the token. Check the address.")
             return
         theirs = proof
     raise ConfigError(f"{wire.peer} refused: {decode_text(theirs)}")
 
 
 def refuse(wire: Connection, why: str) -> None:
-    """Tell a caller why it is not wanted, and let go of it."""
+    """Send the reason for a refusal and close the connection."""
     with contextlib.suppress(StreamBroken, StreamTimeout):
         wire.send(MessageKind.REFUSED, why.encode(), idle=timeout_after(HANDSHAKE_S, "refused"))
     wire.close()
 
 
 def decode_text(payload: bytes | bytearray) -> str:
-    """The text of a message, in one line."""
+    """Decode a payload as a single line of text."""
     return " ".join(bytes(payload).decode(errors="replace").split())
 
 
