@@ -1,9 +1,8 @@
 """Load and validate the config of a run.
 
-Loading parses the YAML, translates key aliases, applies overrides, resolves paths and validates the
-result. Plug-ins remain plain mappings until `workflow.driver.plan` builds them.
-
-Apply command-line overrides such as `learners.count=4` to config values.
+Loading parses the YAML, translates key aliases, applies overrides such as `learners.count=4`,
+resolves paths and validates the result. Plug-ins remain plain mappings until `workflow.driver.plan`
+builds them.
 """
 
 from __future__ import annotations
