@@ -1,7 +1,7 @@
-"""Feed: finished iterations and owed steps become a fixed sequence of insertions and batches.
+"""Schedule sample insertions and batch draws on the replay shards.
 
-The sequence depends on counts only (workflow/training/pacing.py), never on how fast anybody is, and
-runs `prepare` training steps ahead of the learners.
+Their order follows from the counts in `workflow.training.pacing`, so with a fixed replay ratio it
+is independent of timing. Batches are drawn up to `replay.prefetch` steps ahead of the learners.
 """
 
 from __future__ import annotations
@@ -24,10 +24,10 @@ from workflow.types import Array, Batch, Key
 
 @dataclass
 class PreparedStep:
-    """The batches of one training step, one per part."""
+    """The micro-batches of one training step."""
 
     step: int
-    batches: dict[int, Any] = field(default_factory=dict)  # part -> payload; none for an empty one
+    batches: dict[int, Any] = field(default_factory=dict)  # index -> reference; omitted if empty
     manifests: dict[int, Mapping[str, Any]] = field(default_factory=dict)
 
 
@@ -49,15 +49,15 @@ class BatchScheduler:
         self._restarts, self._patience_s = driver.restarts, driver.patience_s
         self.pacing, self._normaliser = pacing, normaliser
         self._start, self._prepare, self._lag = start, prepare, lag
-        self.losses: dict[int, dict[int, list[tuple[Any, float]]]] = {}  # step -> part -> told
+        self.losses: dict[int, dict[int, list[tuple[Any, float]]]] = {}  # by step and micro-batch
         self.moments: Mapping[str, Array] = {}
-        self.held_out: list[list[Any]] = []  # per iteration the payloads: lists of samples
+        self.held_out: list[list[Any]] = []  # per iteration, references to lists of samples
         self._prepared: deque[PreparedStep] = deque()
-        self._batches_made = self._batches_before = 0  # by now; when samples came in last
+        self._batches_made = self._batches_before = 0  # in total; at the last insertion
         self.shards = [self._spawn(part) for part in range(pacing.parts)]
 
     def turn(self, ready: deque[InFlightIteration]) -> None:
-        """Go on with the sequence, as far as there is something to do and room for it."""
+        """Insert iterations and draw batches until nothing is due or the queue is full."""
         while len(self._prepared) < self._prepare:
             if self.pacing.owed > self._batches_made or (not ready and self.pacing.go_on()):
                 self._prepare_step(self._batches_made)
@@ -68,22 +68,22 @@ class BatchScheduler:
                 return
 
     def take(self) -> PreparedStep | None:
-        """The next step's batches, once all parts are there."""
+        """Pop the next step if all its micro-batches are ready."""
         if self._prepared and len(self._prepared[0].manifests) == self.pacing.parts:
             return self._prepared.popleft()
         return None
 
     def tell(self, step: int, part: int, rows: Sequence[Key], loss: float) -> None:
-        """What a learner lost on a batch: shards that choose by loss hear it `lag` steps later."""
+        """Record a loss, to be passed to loss-prioritised shards `lag` steps later."""
         if self._lag:
             self.losses.setdefault(step, {}).setdefault(part, []).append((rows, loss))
 
     def idle(self) -> bool:
-        """Whether no batch is under way or waits to be trained on."""
+        """Return whether no batch is being drawn or waiting to be used."""
         return not self._prepared
 
     def lose(self, part: int, node: ActorHandle, error: BillowError) -> None:
-        """A shard is gone, with its samples; an empty one takes its place."""
+        """Replace a failed shard with an empty one. Its samples are lost."""
         if self.shards[part] is not node:
             return
         self._host.kill(node)
@@ -94,7 +94,7 @@ class BatchScheduler:
     # ------------------------------------------------------------ checkpoints
 
     def state(self) -> dict[str, Any]:
-        """Where the sequence is, fit for JSON once all shards have answered."""
+        """Return the JSON-compatible state. Call this after all shards have replied."""
         return {
             "pacing": self.pacing.state(),
             "made": self._batches_made,
@@ -103,13 +103,13 @@ class BatchScheduler:
         }
 
     def batches(self) -> dict[str, Any]:
-        """Payloads of the batches that wait to be trained on, by "step/part"."""
+        """Return references to the prefetched micro-batches, keyed by "step/index"."""
         return {f"{p.step}/{i}": batch for p in self._prepared for i, batch in p.batches.items()}
 
     def load_state(
         self, state: Mapping[str, Any], batches: Mapping[str, Batch], shards: Sequence[Any]
     ) -> None:
-        """Go on in the sequence; `shards`: what each holds. For a feed that has not begun."""
+        """Restore an unused scheduler; `shards` holds the state of each replay shard."""
         self.pacing.load_state(state["pacing"])
         self._batches_made = self._batches_before = state["made"]
         self.losses = {step: dict(told) for step, told in state["losses"]}
@@ -125,7 +125,7 @@ class BatchScheduler:
             call = self._host.call(shard, "load_state", self._host.keep(held))
             self._inbox.expect(call, lambda _: None, on_actor_lost(partial(self.lose, part, shard)))
 
-    # ------------------------------------------------------------ inside
+    # ------------------------------------------------------------ internals
 
     def _spawn(self, part: int) -> ActorHandle:
         node, call = self._start(f"shard-{part}")
@@ -165,7 +165,7 @@ class BatchScheduler:
         self.lose(part, node, error)
 
     def _insert(self, ready: deque[InFlightIteration]) -> None:
-        """Insert iterations, oldest first, in one call up to where a batch comes in between."""
+        """Insert iterations, oldest first, until a batch is due. Uses one call per shard."""
         packs: list[tuple[Any, ...]] = []
         while ready and self.pacing.owed <= self._batches_made:
             iteration = ready.popleft()
@@ -186,7 +186,7 @@ class BatchScheduler:
     def _not_inserted(
         self, part: int, shard: ActorHandle, samples: Sequence[Any], error: BillowError
     ) -> None:
-        """The shard is gone; or some of the samples are, with the machine that made them."""
+        """Replace the shard if it died; if samples were lost instead, insert the rest."""
         if not isinstance(error, PayloadLost):
             self.lose(part, shard, error)
             return
@@ -195,7 +195,7 @@ class BatchScheduler:
             self._give(part, shard, left)
 
     def _note_pace(self, iteration: InFlightIteration, *, waiting: int) -> None:
-        """Where the pace follows the queue, the sequence can be read in the journal."""
+        """Journal the schedule if the replay ratio is adaptive and so depends on timing."""
         if self.pacing.most:
             self._journal.write(
                 "replay/pace",
@@ -207,7 +207,7 @@ class BatchScheduler:
             self._batches_before = self._batches_made
 
     def _enter(self, iteration: InFlightIteration) -> None:
-        """Count it, and what is known of its samples before they are inserted."""
+        """Update the ledger, moments and pacing for an iteration before it is inserted."""
         if iteration.held_out:
             self.held_out.append([samples for pack in iteration.packs for samples in pack])
             for key in iteration.made:
@@ -235,7 +235,7 @@ class BatchScheduler:
         self._ledger.untrained(
             (Key(*key) for key in receipt["evicted_unseen"]),
             by=f"shard-{part}",
-            why="left replay before it was drawn",
+            why="evicted from the replay buffer before it was drawn",
         )
         for key, why in receipt["refused"]:
             self._ledger.untrained([Key(*key)], by=f"shard-{part}", why=why)

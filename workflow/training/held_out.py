@@ -1,9 +1,9 @@
-"""Held-out windows: earlier simulation time as samples that no learner ever trains on.
+"""Validation samples from across the simulation, which are never trained on.
 
-A window is one held-out iteration. Nobody knows how long a simulation will run, so windows are
-thinned as it grows: past the limit every other one is given up, and from then on half as many come
-in. They stay spread evenly over the run, the first one stays for ever, and what a window holds
-never changes, so that losses on it can be compared over the whole run.
+A window is one held-out iteration. The length of a simulation is unknown, so whenever there are too
+many windows, every other one is discarded and the admission rate is halved. Windows stay evenly
+spaced and the first is always kept. Their contents never change, so losses are comparable
+throughout a run.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from workflow.types import Array, Box, Sample
 
 @dataclass(frozen=True)
 class HeldOutWindow:
-    """Samples of one iteration, in order of box."""
+    """The samples of one iteration, ordered by box."""
 
     samples: tuple[Sample, ...]
 
@@ -34,7 +34,7 @@ class HeldOutWindow:
 
 
 class HeldOutWindows:
-    """At most so many windows, and at most `keep` samples in all of them."""
+    """Stores up to `windows` windows, with at most `keep` samples in total."""
 
     def __init__(self, *, windows: int, keep: int, normaliser: Normaliser | None) -> None:
         self._limit, self._keep, self._normaliser = windows, keep, normaliser
@@ -45,7 +45,7 @@ class HeldOutWindows:
         return len(self._windows)
 
     def add(self, samples: Sequence[Sample]) -> None:
-        """Take in the samples of a held-out iteration; boxes too many are left out evenly."""
+        """Add a held-out iteration, subsampling its boxes evenly if there are too many."""
         if not samples:
             return  # all of its boxes were dropped or lost
         if self._offered % self._stride == 0:
@@ -58,15 +58,15 @@ class HeldOutWindows:
             self._stride *= 2
 
     def collect(self, host: Executor, iterations: list[list[Any]]) -> None:
-        """Bring the held-out samples of new iterations to the driver."""
+        """Fetch the samples of new held-out iterations to the driver, emptying `iterations`."""
         while iterations:
             packs = [host.fetch(p) for p in iterations.pop(0) if object_exists(host, p)]
             self.add([sample for pack in packs for sample in pack])
 
     def arrays(self, moments: Mapping[str, Array], *, rows: int) -> dict[str, dict[str, Array]]:
-        """By window, oldest first: its samples as stacked, normalised arrays.
+        """Return stacked, normalised arrays by window, oldest first.
 
-        `rows` is for all windows together. A window gives the same samples every time.
+        `rows` is the budget for all windows together. The same samples are selected on every call.
         """
         each = max(1, rows // self._limit)
         return {w.name: self._stacked(_spread(w.samples, each), moments) for w in self._windows}
@@ -74,7 +74,7 @@ class HeldOutWindows:
     def newest(
         self, moments: Mapping[str, Array]
     ) -> tuple[str, dict[str, Array], dict[str, Array]]:
-        """Name of the newest window, and its samples as arrays: as they are, and normalised."""
+        """Return the newest window's name, raw arrays and normalised arrays."""
         window = self._windows[-1]
         raw = {n: np.stack([s.arrays[n] for s in window.samples]) for n in window.samples[0].arrays}
         return window.name, raw, self._stacked(window.samples, moments)
@@ -88,7 +88,7 @@ class HeldOutWindows:
     # ------------------------------------------------------------ checkpoints
 
     def state(self) -> dict[str, Array]:
-        """All that it holds: "data/<name>" (samples, ...), "about" (JSON as bytes), "counts"."""
+        """Return the arrays "data/<name>" (samples, ...), "about" (JSON bytes) and "counts"."""
         samples = [sample for window in self._windows for sample in window.samples]
         names = list(samples[0].arrays) if samples else []
         sizes = [len(window.samples) for window in self._windows]
@@ -102,7 +102,7 @@ class HeldOutWindows:
         }
 
     def load_state(self, state: Mapping[str, Array]) -> None:
-        """Go on from a state as if nothing had happened; CheckpointError when it is torn."""
+        """Restore a saved state; raise CheckpointError if it is corrupt."""
         try:
             stride, offered = (int(n) for n in state["counts"])
             names, sizes, about = json.loads(np.asarray(state["about"]).tobytes())
@@ -110,8 +110,8 @@ class HeldOutWindows:
             samples = [_sample(told, data, i) for i, told in enumerate(about)]
         except (KeyError, ValueError, TypeError, IndexError) as e:
             raise CheckpointError(
-                f"held-out windows: wanted counts, about and data that fit together, got "
-                f"{sorted(state)} ({e!r}). Use an earlier checkpoint."
+                "The validation windows are corrupt: 'counts', 'about' and 'data' are missing or "
+                f"inconsistent (found {sorted(state)}; {e!r}). Use an earlier checkpoint."
             ) from e
         ends = np.cumsum(sizes, dtype=int)
         self._windows = [
@@ -122,19 +122,19 @@ class HeldOutWindows:
 
 
 def _spread(samples: Sequence[Sample], most: int) -> tuple[Sample, ...]:
-    """At most so many of the samples, evenly spread over them."""
+    """Select up to `most` evenly spaced samples."""
     if len(samples) <= most:
         return tuple(samples)
     return tuple(samples[(2 * i + 1) * len(samples) // (2 * most)] for i in range(most))
 
 
 def _copy_sample(sample: Sample) -> Sample:
-    """With arrays of its own: else all that came with them would stay in memory."""
+    """Copy a sample's arrays, so that they do not keep a larger shared buffer alive."""
     return replace(sample, arrays={name: a.copy() for name, a in sample.arrays.items()})
 
 
 def _sample_metadata(sample: Sample) -> list[Any]:
-    """What a sample is besides its arrays, as plain values."""
+    """Return a sample's fields, except its arrays, as JSON-compatible values."""
     box = sample.box
     where = [box.index, box.offset, box.extent, box.host, box.particles]
     return [sample.stream, sample.iteration, sample.time_s, where]

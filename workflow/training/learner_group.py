@@ -1,8 +1,8 @@
-"""Team: the learners of a run. A lost one is replaced, takes a peer's state, and rejoins.
+"""Learner membership: start learners, keep them in sync and replace those that fail.
 
-Learners hold bit-equal weights: they begin with the same (which depend on the seed only), apply the
-same updates in the same order, and a newcomer takes weights and optimizer from a peer between two
-steps, because calls to an actor are carried out in the order in which they were made.
+All learners hold bitwise equal weights. They are initialised from the same seed and apply the same
+updates in the same order. A replacement copies a peer's weights and optimizer state; the copy falls
+between two steps because an actor executes calls in submission order.
 """
 
 from __future__ import annotations
@@ -26,19 +26,18 @@ log = logging.getLogger(__name__)
 
 @dataclass
 class LearnerMember:
-    """A learner as the driver knows it."""
+    """The driver's record of one learner."""
 
     name: str
     node: ActorHandle
     starting: bool = True
     active: bool = False  # updates are sent to it
-    # it gets no part until this is answered: it missed a deadline,
+    # Set after a timeout or while it loads a state. It gets no work until this call returns.
     behind: ActorFuture | None = None
-    # or takes over a peer's state
 
 
 class LearnerGroup:
-    """Starts, heals and replaces learners."""
+    """Starts, synchronises and replaces learners."""
 
     def __init__(
         self,
@@ -54,30 +53,30 @@ class LearnerGroup:
         self.diverged: set[ActorHandle] = set()  # their gradients must not be used
         self._host, self._inbox, self._journal = driver.host, driver.inbox, driver.journal
         self._restarts, self._start, self._silent_s = driver.restarts, start, silent_s
-        self.initial_state: Any = None  # payload: the state before the first step
-        self._saved: tuple[int, Any] = (0, None)  # (step, payload) of the newest checkpoint
-        self._resumed: Any = None  # payload: the state that all begin with, in place of the first
-        self._newest: WeightShards | None = None  # where reducers send them
+        self.initial_state: Any = None  # reference to the state before the first step
+        self._saved: tuple[int, Any] = (0, None)  # (step, reference) of the newest checkpoint
+        self._resumed: Any = None  # reference to the state to resume from
+        self._newest: WeightShards | None = None  # set if reducers send weights
         self.members: dict[str, LearnerMember] = {}
-        self._doubted: set[str] = set()  # names of learners whose state is not asked for any more
-        self._said: dict[str, tuple[int, str]] = {}  # by learner, also of those that are gone: the
-        # last update that it applied, and the digest of its weights then
-        self._closing = self._asked = False  # asked for the first state
+        self._doubted: set[str] = set()  # learners no longer used as a source of state
+        # Last applied update and resulting weight digest by learner, including dead learners.
+        self._said: dict[str, tuple[int, str]] = {}
+        self._closing = self._asked = False  # _asked: the initial state was requested
         self.steps = 0  # applied so far
         for name in names:
             self._spawn(name)
 
     def able(self) -> list[LearnerMember]:
-        """Learners that take part, those in step with the run first."""
+        """Return the active learners, with those in sync first."""
         active = [m for m in self.members.values() if m.active]
         return sorted(active, key=lambda m: (m.behind is not None, m.name))
 
     def in_step(self) -> list[str]:
-        """Names of those that can take a part now."""
+        """Return the names of the learners that are in sync and can take a micro-batch."""
         return [m.name for m in self.able() if m.behind is None]
 
     def begin(self) -> bool:
-        """Whether training can begin: all are there from the first step. Keeps the first state."""
+        """Return whether training can start. Fetches the initial state once all are up."""
         if self.initial_state is not None:
             return bool(self.able())
         if not any(m.starting for m in self.members.values()) and self.able() and not self._asked:
@@ -88,7 +87,7 @@ class LearnerGroup:
         return False
 
     def _begun(self, state: Any) -> None:
-        """States that may be needed once all learners are gone are kept on the driver's machine."""
+        """Store the initial state on the driver's machine, where it outlives all learners."""
         self.initial_state = self._host.keep(state)
         self._saved = (self.steps, self._resumed or self.initial_state)
         if self._resumed:
@@ -99,11 +98,11 @@ class LearnerGroup:
         self.lose(node, error)
 
     def prepared(self) -> bool:
-        """Whether learners have the weights that they are to begin with."""
+        """Return False while a resumed run has yet to send its checkpoint to the learners."""
         return self._resumed is None or self.initial_state is not None
 
     def rewind(self) -> None:
-        """All learners go back to the newest checkpoint."""
+        """Roll all learners back to the newest checkpoint."""
         self._said.clear()
         for member in self.able():
             call = self._host.call(member.node, "load_state", self._saved[1])
@@ -111,18 +110,18 @@ class LearnerGroup:
             self._inbox.expect(call, partial(self._healed, member), on_actor_lost(lose))
 
     def keep(self, step: int, state: Any) -> None:
-        """The newest checkpoint's state (a payload of ours), for when all learners die."""
+        """Keep a driver-owned reference to the newest checkpoint, in case all learners die."""
         self._saved = (step, state)
 
     def go_on(self, step: int, state: Any) -> None:
-        """Begin with the state (a payload) of a checkpoint; for a team that has not begun."""
+        """Resume from a reference to a checkpoint's state. Call this before `begin`."""
         self.steps, self._resumed = step, state
 
     def call(self, name: str, method: str, *arguments: Any, payloads: int = 0) -> ActorFuture:
         return self._host.call(self.members[name].node, method, *arguments, payloads=payloads)
 
     def apply(self, update: Any) -> None:
-        """Send an update (a payload, ReplicatedUpdate or WeightShards) to every learner."""
+        """Send an update (a reference, ReplicatedUpdate or WeightShards) to every learner."""
         self.steps += 1
         if isinstance(update, WeightShards):
             self._newest = update
@@ -144,33 +143,33 @@ class LearnerGroup:
     def evaluate(
         self, windows: Any, take: Callable[[Any], None], *, method: str = "evaluate_windows"
     ) -> None:
-        """Losses on held-out windows (a payload) with the newest weights."""
+        """Evaluate the referenced windows on one learner and pass the result to `take`."""
         for member in self.able()[:1]:
             call = self._host.call(member.node, method, windows)
             self._inbox.expect(call, take, partial(self.lose, member.node))
 
     def source(self, but: LearnerMember | None = None) -> LearnerMember | None:
-        """Whose state is asked for: of a learner in step, if there is one."""
+        """Choose a trusted learner to copy state from, preferring one that is in sync."""
         return next((m for m in self.able() if m is not but and m.name not in self._doubted), None)
 
     def doubt(self, name: str) -> None:
-        """Do not ask this learner for its state again."""
-        why = "gave weights that most learners do not have"
+        """Stop using a learner as a source of state."""
+        why = "returned weights that differ from the majority's"
         self._journal.write("learner/doubted", learner=name, why=why, step=self.steps)
         log.warning("%s %s", name, why)
         self._doubted.add(name)
 
     def agreed(self, take: Callable[[str], None]) -> None:
-        """Have the digest told of the weights that more than half of the learners in step have.
+        """Call `take` with the majority weight digest of the in-sync learners, or "" if none.
 
-        "" if there is none. Those that are gone count with what they said of the newest weights:
-        else one that lies could outvote the only one that is left. Who stands still is taken down.
+        Dead learners count with the digest they reported for the current step; otherwise a
+        Byzantine worker could outvote the last honest one. Unresponsive learners are killed.
         """
         asked, told = self.in_step(), dict[str, str]()
         said = {name: digest for name, (step, digest) in self._said.items() if step == self.steps}
         gone = [digest for name, digest in said.items() if name not in asked]
         voices = len(asked) + len(gone)
-        waiting = [take]  # until it is known
+        waiting = [take]  # emptied once the result is delivered
 
         def tell(name: str, digest: str) -> None:
             told[name] = digest
@@ -192,9 +191,9 @@ class LearnerGroup:
             take("")
 
     def state(self, take: Callable[[Any], None]) -> None:
-        """Have the state told (a payload) of a learner that has the weights of most.
+        """Call `take` with a reference to the state of a learner with the majority's weights.
 
-        For a moment in which nobody applies an update.
+        No update may be applied in the meantime.
         """
         source, told = self.source(), dict[str, str]()
         if source is None:
@@ -225,7 +224,7 @@ class LearnerGroup:
         self.agreed(partial(tell, "most"))
 
     def wait_for(self, name: str) -> None:
-        """It missed a deadline: no part for it until it has caught up with its calls."""
+        """Mark a late learner as stale until it has finished its pending calls."""
         member = self.members.get(name)
         if member is None or member.behind is not None:
             return
@@ -236,25 +235,25 @@ class LearnerGroup:
         )
 
     def close(self) -> None:
-        """Nobody is replaced any more; who does not answer in time is left out."""
+        """Stop replacing learners, and check that the remaining ones respond in time."""
         self._closing = True
         for member in self.able():
             self.wait_for(member.name)
 
     def watch(self) -> None:
-        """Replace a learner that has been behind for too long."""
+        """Replace learners that have been stale for longer than the timeout."""
         now = time.monotonic()
         for member in list(self.members.values()):
             late = member.behind is not None and now - member.behind.made_at > self._silent_s
             if late and member.behind in self._inbox:
-                why = QuorumError(f"silent for more than {self._silent_s:g} s")
+                why = QuorumError(f"unresponsive for more than {self._silent_s:g} s")
                 self.lose(member.node, why)
 
     def lose(self, node: ActorHandle, error: BillowError) -> None:
-        """A learner is gone: it is replaced."""
+        """Kill a failed learner and, unless the group is closing, start a replacement."""
         member = self.members.get(node.name)
         if member is None or member.node is not node:
-            return  # it is replaced already
+            return  # already replaced
         del self.members[node.name]
         self._inbox.forget(member.behind)
         self._host.kill(node)
@@ -263,7 +262,7 @@ class LearnerGroup:
             self._restarts.note(node.name, str(error))
             self._spawn(node.name)
 
-    # ------------------------------------------------------------ inside
+    # ------------------------------------------------------------ internals
 
     def _spawn(self, name: str) -> None:
         node, call = self._start(name)
@@ -279,7 +278,7 @@ class LearnerGroup:
         self._heal(member)
 
     def _heal(self, member: LearnerMember) -> None:
-        """Give a newcomer a peer's state; if most have other weights, that of another peer."""
+        """Copy a peer's state to a learner; retry with another if the majority disagrees."""
         told: dict[str, str] = {}
         source = self.source(but=member)
         if source is not None:
@@ -302,7 +301,7 @@ class LearnerGroup:
             )
 
     def _not_there(self, member: LearnerMember, error: BillowError) -> None:
-        """The newest weights are gone with a machine: what came after the checkpoint is lost."""
+        """Handle a failed transfer of the newest weights; if they are lost, roll back."""
         if isinstance(error, PayloadLost):
             self._newest = None
             self._tell_rewound(member)
@@ -314,13 +313,13 @@ class LearnerGroup:
         self._journal.write("learner/rewound", learner=member.name, step=step, was=self.steps)
 
     def _of_nobody(self, member: LearnerMember) -> Any:
-        """The state for a newcomer where nobody holds the weights any more.
+        """Return the checkpoint's state when no trusted learner has the current weights.
 
-        That of the checkpoint. What came after it is gone, too, unless reducers still have it.
+        Later progress is lost unless the reducers still hold the weights.
         """
         self._said.clear()
         for other in [m for m in self.able() if m is not member]:
-            self.lose(other.node, QuorumError("nobody has the weights that it says it has"))
+            self.lose(other.node, QuorumError("no trusted learner can confirm its weights"))
         if self._newest is None:
             self._tell_rewound(member)
         return self._saved[1]
@@ -405,11 +404,11 @@ class LearnerGroup:
     def _not_applied(
         self, sent: UpdateBroadcast, member: LearnerMember, call: ActorFuture, error: BillowError
     ) -> None:
-        """It is lost; or it lives, and the update is gone with a machine before it came here."""
+        """Handle a learner that died, or an update that was lost before it arrived."""
         if not isinstance(error, PayloadLost):
             self.lose(member.node, error)
         elif sent.step == self.steps and sent.left_for(member.name, self._host):
-            member.behind = call  # what it makes until then is of old weights
+            member.behind = call  # until then its gradients use stale weights
             self._send(member, sent)
             return
         else:
@@ -418,9 +417,9 @@ class LearnerGroup:
         self._settle(sent, member)
 
     def _settle(self, sent: UpdateBroadcast, member: LearnerMember) -> None:
-        """Once all have answered, those who missed the update take over the weights of the others.
+        """Resynchronise the learners that missed an update, once all have replied.
 
-        If nobody got it, all still have the same weights: it is as if there had been none.
+        If all of them missed it, their weights are still equal and the update is skipped.
         """
         sent.waiting.discard(member.name)
         self._check_divergence(sent)

@@ -1,10 +1,10 @@
-"""Training: one update a step, from the offers of a quorum of learners.
+"""The training loop: one update per step, from the gradients of a quorum of learners.
 
-    batches (feed) -> gradients (team; quorum, deadline) -> update (reducer) -> applied by all
+    BatchScheduler -> micro-batches -> LearnerGroup -> gradients -> Aggregator -> update
 
-Faults are data. The part of a learner that is dead or slow is computed by another one, which makes
-the same offer of it, so that the batch stays whole and no bit of the update changes. Not with a
-rule that bears liars: there each learner has one voice, and is missing in the update.
+If a learner is dead or slow, another recomputes its micro-batch, so the update is bitwise
+unchanged. Byzantine-tolerant rules are the exception: each learner may contribute only one
+gradient, so a failed learner is reported as missing from the update.
 """
 
 from __future__ import annotations
@@ -27,22 +27,22 @@ from workflow.training.learner_group import LearnerGroup
 from workflow.training.voting import VoteCoordinator, VoteResult
 from workflow.types import Key
 
-TRIES = 3  # learners that are asked for the same part: it may be what they die of
+TRIES = 3  # attempts per micro-batch; limited because the data may be what crashes learners
 
 
 @dataclass
 class TrainingStep:
-    """One training step under way."""
+    """A training step in progress."""
 
     prepared: PreparedStep
-    parts: dict[str, int]  # learner -> the part dealt to it
-    waiting: dict[str, ActorFuture] = field(default_factory=dict)  # gradients that have not come
-    owed: set[str] = field(default_factory=set)  # whose part nobody computes
-    asked: Counter[str] = field(default_factory=Counter)  # for the part of each, how many learners
+    parts: dict[str, int]  # learner -> assigned micro-batch
+    waiting: dict[str, ActorFuture] = field(default_factory=dict)  # pending gradients
+    owed: set[str] = field(default_factory=set)  # learners whose micro-batch needs dispatching
+    asked: Counter[str] = field(default_factory=Counter)  # attempts, by assigned learner
     offers: dict[str, ActorFuture] = field(default_factory=dict)
     losses: dict[str, float] = field(default_factory=dict)  # by learner
-    digests: Mapping[str, str] = field(default_factory=dict)  # with votes: of each part
-    unverified: frozenset[str] = frozenset()  # parts that no majority made
+    digests: Mapping[str, str] = field(default_factory=dict)  # by micro-batch, when voting
+    unverified: frozenset[str] = frozenset()  # micro-batches without a majority
     began: float = field(default_factory=time.monotonic)  # [s]
 
     @property
@@ -51,7 +51,7 @@ class TrainingStep:
 
 
 class TrainingLoop:
-    """Takes steps, one at a time."""
+    """Runs training steps, one at a time."""
 
     def __init__(
         self,
@@ -73,30 +73,30 @@ class TrainingLoop:
         self.feed, self.team, self.reducers = feed, team, reducers
         self._quorum, self._deadline_s = quorum, deadline_s
         self._max_skipped, self._past = max_skipped, past
-        self._stand_in = stand_in  # whether learners compute the parts of others
+        self._stand_in = stand_in  # whether learners recompute each other's micro-batches
         self.steps = 0  # taken
         self.skipped = 0
         self.suspects: dict[str, str] = {}
         self._voting = voting(self.suspects) if voting else None
-        self.waited_s = 0.0  # with nothing to train on, since the first step
+        self.waited_s = 0.0  # idle time since the first step
         self.first_step_at: float | None = None  # time.time()
         self._current: TrainingStep | None = None
         self._skipped_in_row = 0
-        self._short_since: float | None = None  # of learners
+        self._short_since: float | None = None  # start of the current shortage of learners
         self._idle_since = time.monotonic()
 
-    # ------------------------------------------------------------ one turn
+    # ------------------------------------------------------------ polling
 
     def between_steps(self) -> bool:
-        """Whether no training step is under way."""
+        """Return whether no training step is in progress."""
         return self._current is None
 
     def idle(self) -> bool:
-        """Whether everything that was owed has been done."""
+        """Return whether no step is in progress or prefetched."""
         return self._current is None and self.feed.idle()
 
     def turn(self) -> None:
-        """Begin the next step if none is under way and its batches and learners are there."""
+        """Start the next step if none is running and its batches and learners are ready."""
         if self._current is not None or not self.team.begin():
             return
         if not (self._voting.ready() if self._voting else self._enough()):
@@ -111,7 +111,7 @@ class TrainingLoop:
         self._ask_learners(prepared)
 
     def _enough(self) -> bool:
-        """Whether the learners in step can make an update; others come back, mostly soon."""
+        """Return whether a step can reach its quorum, or waiting for learners has timed out."""
         if self._stand_in or self._past or len(self.team.in_step()) >= self._quorum:
             self._short_since = None
             return True
@@ -120,7 +120,7 @@ class TrainingLoop:
         return waited_s > self._patience_s / (1 + self._skipped_in_row)
 
     def watch(self) -> None:
-        """Learners that were lost meanwhile, and the deadline of the step's offers."""
+        """Check for dead learners and overdue gradients."""
         step = self._current
         self.reducers.watch()
         if self._voting:
@@ -145,7 +145,7 @@ class TrainingLoop:
     # ------------------------------------------------------------ checkpoints
 
     def state(self) -> dict[str, Any]:
-        """Its counts between two steps, fit for JSON."""
+        """Return the JSON-compatible counters. Call this between steps."""
         since = self.first_step_at
         return {
             "steps": self.steps,
@@ -158,17 +158,17 @@ class TrainingLoop:
         }
 
     def load_state(self, state: Mapping[str, Any]) -> None:
-        """Go on from these counts."""
+        """Restore the counters."""
         self.steps, self.skipped = state["steps"], state["skipped"]
         self._skipped_in_row = state["skipped_in_row"]
-        self.suspects.update(state["suspects"])  # the same mapping: voting writes into it, too
+        self.suspects.update(state["suspects"])  # in place: shared with the vote coordinator
         self.waited_s = state["waited_s"]
         if self._voting and state.get("votes"):
             self._voting.load_state(state["votes"])
         if state["trained_s"] is not None:
             self.first_step_at = time.time() - state["trained_s"]
 
-    # ------------------------------------------------------------ offers
+    # ------------------------------------------------------------ gradients
 
     def _ask_learners(self, prepared: PreparedStep) -> None:
         self._short_since = None
@@ -189,7 +189,7 @@ class TrainingLoop:
         return partition.assign_micro_batches(step, names, self.feed.pacing.parts)
 
     def _go_on(self, step: TrainingStep) -> None:
-        """Have what is owed computed, as far as somebody is there; reduce once all has come."""
+        """Dispatch due micro-batches to available learners; aggregate once none is pending."""
         for name in [n for n, call in step.offers.items() if call.node in self.team.diverged]:
             del step.offers[name]
             step.owed.add(name)
@@ -207,7 +207,7 @@ class TrainingLoop:
             self._reduce(step)
 
     def _ask(self, step: TrainingStep, name: str, *, by: str) -> None:
-        """Have the part of a learner computed, by itself or by another one in its name."""
+        """Ask learner `by` to compute the micro-batch assigned to learner `name`."""
         batch = step.prepared.batches[step.parts[name]]
         call = self.team.call(by, "gradient", batch, *([] if by == name else [name]), payloads=1)
         step.asked[name] += 1
@@ -217,7 +217,7 @@ class TrainingLoop:
         )
 
     def _chosen(self, step: TrainingStep, chosen: VoteResult) -> None:
-        """What learners agreed on; the offers go by the names of parts."""
+        """Aggregate the gradients that won the vote, which are keyed by micro-batch name."""
         step.offers, step.losses = dict(chosen.offers), dict(chosen.losses)
         step.digests, step.unverified = chosen.digests, chosen.unverified
         if self._past is not None:
@@ -234,7 +234,7 @@ class TrainingLoop:
         by = call.node.name
         member = self.team.members.get(by)
         if member is not None and member.node is call.node and member.behind is not None:
-            # it missed an update: this is of old weights
+            # The learner missed an update, so this gradient is stale.
             step.owed.add(name)
             self._go_on(step)
             return
@@ -255,14 +255,14 @@ class TrainingLoop:
     def _no_offer(self, step: TrainingStep, name: str, error: BillowError) -> None:
         call = step.waiting.pop(name)
         step.owed.add(name)
-        if isinstance(error, PayloadLost):  # of its batch, whoever computes it
+        if isinstance(error, PayloadLost):  # the micro-batch is lost, so retrying cannot help
             step.asked[name] = TRIES
         else:
             self.team.lose(call.node, error)
         self._go_on(step)
 
     def _leave_late(self, step: TrainingStep, name: str) -> None:
-        """Nobody waits for it in this step any longer."""
+        """Journal a learner as late and mark it as stale."""
         why = f"over {self._deadline_s:g} s"
         self._journal.write("learner/late", step=step.number, learner=name, why=why)
         self.team.wait_for(name)
@@ -307,9 +307,9 @@ class TrainingLoop:
         self._current, self._idle_since = None, time.monotonic()
 
     def _makers(self, step: TrainingStep, receipt: Mapping[str, Any]) -> dict[str, str]:
-        """Suspects, with the maker of an offer that was set aside in place of its name."""
+        """Return the suspects, blaming a rejected gradient on the learner that computed it."""
         made = {} if self._voting else {name: c.node.name for name, c in step.offers.items()}
-        usable = receipt.get("norms", {})  # who is suspected none the less is so for its past
+        usable = receipt.get("norms", {})  # a suspect among these was flagged for earlier steps
         return {
             name if name in usable else made.get(name, name): why
             for name, why in receipt["suspects"].items()
@@ -321,7 +321,7 @@ class TrainingLoop:
         self._journal.write("reduce/skipped", step=step.number, why=why)
         if self._skipped_in_row > self._max_skipped:
             raise QuorumError(
-                f"reducer.max_skipped: {self._skipped_in_row} training steps in a row gave no "
-                f"update, wanted at most {self._max_skipped}; the last: {why}. Start more "
+                f"reducer.max_skipped: {self._skipped_in_row} consecutive training steps produced "
+                f"no update (the limit is {self._max_skipped}). Last reason: {why}. Start more "
                 "learners, or lower reducer.quorum."
             )

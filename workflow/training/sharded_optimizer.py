@@ -1,9 +1,9 @@
-"""Reducers that send weights: they take the optimizer's step, each for its share.
+"""Run the optimizer step on the reducers, one shard of the weights each.
 
-    offers -> update -> shares of the weights, one for each reducer -> learners
+    gradients -> update -> weight shards -> learners
 
-Shares outlive everybody, so that a lost or frozen reducer costs no step: another one steps with its
-share. What a step is: learners/reducers/optimizer_shard.py.
+Shards outlive the actors that produce them. If a reducer dies or hangs, another takes over its
+shard and no step is lost. The step itself is in `learners.reducers.optimizer_shard`.
 """
 
 from __future__ import annotations
@@ -26,25 +26,25 @@ from workflow.types import Array
 
 @dataclass(eq=False, kw_only=True)
 class PendingUpdate:
-    """An update that the weights are yet to get."""
+    """An update that has not yet been applied to all weight shards."""
 
     offered: StepGradients
     receipt: Mapping[str, Any]
     update: Any
-    of: Sequence[tuple[Sequence[Any], tuple[int, int] | None]] = ()  # what each steps from
-    # by share
+    of: Sequence[tuple[Sequence[Any], tuple[int, int] | None]] = ()  # input state per shard
+    # reducers asked so far, by shard
     asked: dict[int, list[ActorHandle]] = field(default_factory=lambda: defaultdict(list))
-    made: dict[int, tuple[Any, ...]] = field(default_factory=dict)  # payloads, by share
+    made: dict[int, tuple[Any, ...]] = field(default_factory=dict)  # result references, by shard
     began: float = field(default_factory=time.monotonic)  # [s]
 
 
 class ShardedOptimizer(Aggregator):
-    """`reducers`, and the optimizer's step."""
+    """Wraps an aggregator so that it also runs the optimizer step and returns weights."""
 
     def __init__(self, driver: DriverContext, reducers: Aggregator, team: LearnerGroup) -> None:
         self.driver, self._reducers, self._team = driver, reducers, team
         self.nodes, self._count = reducers.nodes, len(reducers.nodes)
-        self._shares: Sequence[tuple[Any, ...]] = ()  # payloads: (weights, moments) of each
+        self._shares: Sequence[tuple[Any, ...]] = ()  # (weights, moments) references per shard
         self._step: PendingUpdate | None = None
         self._took_s: deque[float] = deque(maxlen=REMEMBERED)
 
@@ -58,11 +58,11 @@ class ShardedOptimizer(Aggregator):
         self._step = PendingUpdate(offered=offered, receipt=receipt, update=update)
         if self._shares:
             self._ask_all(self._step, [(share, None) for share in self._shares])
-        else:  # they are cut of what learners hold
+        else:  # create the shards from a learner's state
             self._team.state(partial(self._cut, self._step))
 
     def watch(self) -> None:
-        """Another reducer is asked for what does not come."""
+        """Request overdue shards from another reducer."""
         self._reducers.watch()
         step = self._step
         if step is not None and len(self.nodes) > 1:
@@ -71,7 +71,7 @@ class ShardedOptimizer(Aggregator):
                 if share not in step.made and passed > len(step.asked[share]):
                     self._ask(step, share)
 
-    # ------------------------------------------------------------ inside
+    # ------------------------------------------------------------ internals
 
     def _cut(self, step: PendingUpdate, state: Any) -> None:
         self._ask_all(step, [((state,), (i, self._count)) for i in range(self._count)])
@@ -84,7 +84,7 @@ class ShardedOptimizer(Aggregator):
             self._ask(step, share)
 
     def _ask(self, step: PendingUpdate, share: int) -> None:
-        """Of the reducer with this number, if it is there, then of one that was not asked yet."""
+        """Request a shard from its own reducer if ready, otherwise from one not yet asked."""
         own, ready = self.nodes[share % len(self.nodes)], self._reducers.ready() or self.nodes
         asked = step.asked[share]
         others = [node for node in ready if node not in asked] or ready
@@ -110,7 +110,7 @@ class ShardedOptimizer(Aggregator):
             self._ask(step, share)
 
     def _lost(self, step: PendingUpdate, error: BillowError) -> None:
-        """The update is gone with a machine, or what to step from: learners have no moments."""
+        """Redo a step whose input was lost. Learners can restore lost weights but not moments."""
         if step is self._step:
             if not all(
                 object_exists(self.driver.host, one) for share in self._shares for one in share
@@ -122,7 +122,7 @@ class ShardedOptimizer(Aggregator):
 
     def _made(self, step: PendingUpdate, share: int, state: tuple[Any, ...]) -> None:
         if step is not self._step:
-            return  # another one had made it before
+            return  # another reducer finished first
         step.made.setdefault(share, state)
         if len(step.made) == len(step.of):
             self._step, self._shares = None, [step.made[i] for i in range(len(step.of))]
@@ -133,7 +133,7 @@ class ShardedOptimizer(Aggregator):
             )
             step.offered.decided({**step.receipt, "step_s": took_s}, weights)
 
-    # ------------------------------------------------------------ as the reducers do
+    # ------------------------------------------------------------ Aggregator interface
 
     def lose(self, node: ActorHandle, error: BillowError) -> None:
         self._reducers.lose(node, error)

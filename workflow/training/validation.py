@@ -1,7 +1,7 @@
-"""The exam: every so many training steps, a learner's loss on every held-out window.
+"""Periodic validation: evaluate one learner on every held-out window.
 
-It changes nothing in training; what it costs is counted. The journal has a line per exam, with the
-loss by window, and one with the backward transfer; summary.json has the matrix.
+Validation does not affect the weights, and its duration is recorded. Each pass journals the loss by
+window and the backward transfer. summary.json contains the forgetting matrix.
 """
 
 from __future__ import annotations
@@ -25,11 +25,11 @@ from workflow.types import Array
 
 Terms = dict[str, float]
 
-PICTURES_S = 5.0  # between two pictures of what the model makes, at least
+PICTURES_S = 5.0  # minimum interval between previews of the model's output
 
 
 class Validator:
-    """The held-out windows of a run, and what its learners know of them."""
+    """Holds a run's validation windows and tracks the loss on them."""
 
     def __init__(
         self,
@@ -46,13 +46,13 @@ class Validator:
             windows=config.windows, keep=config.keep, normaliser=normaliser
         )
         self.matrix = ForgettingMatrix()
-        self.busy_s = 0.0  # that a learner spent on it
-        self._held = self._taken = 0  # how many exams are due so far; of which the answers came
+        self.busy_s = 0.0  # learner time spent on validation
+        self._held = self._taken = 0  # index of the last pass requested; of the last completed
 
     def watch(
         self, host: Executor, team: LearnerGroup, step: int, moments: Mapping[str, Array]
     ) -> None:
-        """Hold an exam if it is time for one, and learners have the weights of the run."""
+        """Start a validation pass if one is due and the learners are initialised."""
         due = step // self._config.evaluate_every
         if due > self._held and len(self.windows) and team.initial_state is not None:
             self._held = due
@@ -66,7 +66,7 @@ class Validator:
     def conclude(
         self, host: Executor, node: ActorHandle, step: int, moments: Mapping[str, Array], first: Any
     ) -> dict[str, Terms]:
-        """The last exam, and the loss of the `first` and of the last weights on all samples."""
+        """Validate once more; return the "first" and "last" weights' losses on all samples."""
         if not len(self.windows):
             return {}
         questions = host.keep(self.windows.arrays(moments, rows=self._config.evaluate_rows))
@@ -99,7 +99,7 @@ class Validator:
             self._journal.write("forgetting/backward_transfer", step=step, value=transfer)
 
     def _newest(self, step: int, moments: Mapping[str, Array]) -> tuple[Any, Callable[[Any], None]]:
-        """The newest window, normalised, and who takes what a learner makes of it."""
+        """Return the newest window's normalised arrays and a callback for the model's output."""
         window, raw, ready = self.windows.newest(moments)
         return ready, partial(self._show, step, window, raw, dict(moments))
 
@@ -111,7 +111,7 @@ class Validator:
         moments: Mapping[str, Array],
         told: Mapping[str, Any],
     ) -> None:
-        """Particles of a held-out window beside those that the model makes in their place."""
+        """Journal thumbnails that compare a window's particles with generated ones."""
         if "clouds" not in told:
             self._journal.write(MISSING, value="model", why=told["way"])
             return
@@ -120,7 +120,7 @@ class Validator:
             if self._normaliser is not None:
                 clouds = self._normaliser.denormalise(name, clouds, moments)
             pictures = momentum_thumbnails(raw[name], clouds, window=window, way=told["way"])
-        except (ValueError, LookupError, ArithmeticError) as e:  # clouds of another kind
+        except (ValueError, LookupError, ArithmeticError) as e:  # unsupported cloud layout
             self._journal.write(MISSING, value="model", why=str(e))
             return
         for picture in pictures:
@@ -129,19 +129,19 @@ class Validator:
     # ------------------------------------------------------------ checkpoints
 
     def state(self) -> dict[str, Array]:
-        """Windows and matrix as arrays, for a checkpoint."""
+        """Return the windows and the forgetting matrix as arrays."""
         held = np.array(self._taken, dtype=np.int64)
         return self.windows.state() | self.matrix.state() | {"held": held}
 
     def load_state(self, state: Mapping[str, Array]) -> None:
-        """Go on from a state; CheckpointError when it is torn."""
+        """Restore a saved state; raise CheckpointError if it is corrupt."""
         self._held = self._taken = int(state["held"])
         self.windows.load_state(state)
         self.matrix.load_state(state)
 
 
 def mean_losses(told: Mapping[str, Any]) -> Terms:
-    """Loss terms over the samples of all windows together."""
+    """Average each loss term over all windows, weighted by sample count."""
     rows, losses = told["rows"], told["losses"]
     total = sum(rows.values())
     terms = next(iter(losses.values()))

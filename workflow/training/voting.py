@@ -1,10 +1,10 @@
-"""Voting: the gradients of a training step where r learners compute each part of the batch.
+"""Coordinate training steps in which r learners compute each micro-batch and vote on the result.
 
-    weights agreed on -> deal -> ballots -> one gradient for each part -> training goes on
-                                       └──> later ballots, too, are evidence
+    agree on weights -> assign -> collect ballots -> one gradient per micro-batch -> aggregate
 
-Digests come to the driver in receipts; gradients stay where they are, and only those that were
-chosen travel to the reducer. What the votes mean: workflow/votes.
+Ballots that arrive after the decision still count as evidence. The driver receives only digests,
+and only the winning gradients are transferred to the reducer. The voting logic is in
+`workflow.votes`.
 """
 
 from __future__ import annotations
@@ -33,26 +33,26 @@ from workflow.votes.redundancy import Redundancy
 from workflow.votes.rounds import Task, VotingRound
 from workflow.votes.tolerance import nearest_majority
 
-FEW = 10  # ballots that say too little of how long one takes
-LEAST_S = 2.0  # for a ballot, however fast the last ones were
-HEALED = 2  # times that a learner gets the right weights again before it is taken for a liar
+FEW = 10  # ballots needed to estimate a timeout
+LEAST_S = 2.0  # minimum ballot timeout
+HEALED = 2  # resynchronisations allowed before a learner is excluded as Byzantine
 
 Compare = Callable[[Sequence[Any], Callable[[Array], None]], None]  # see Aggregator.compare
 
 
 @dataclass(frozen=True, kw_only=True)
 class VoteResult:
-    """What the votes of a step came to, by the name of each part ("part-0")."""
+    """The outcome of a step's vote, keyed by micro-batch name ("part-0")."""
 
     offers: Mapping[str, ActorFuture]
     losses: Mapping[str, float]
-    digests: Mapping[str, str]  # "": learners disagree on its gradient, or nobody made one
-    unverified: frozenset[str]  # parts that too few made; nobody contradicts them
+    digests: Mapping[str, str]  # "" if learners disagree or none computed the gradient
+    unverified: frozenset[str]  # uncontested, but with too few votes
 
-    spoilt: frozenset[str] = frozenset()  # of which a majority says that it has no finite gradient
+    spoilt: frozenset[str] = frozenset()  # a majority reported a non-finite gradient
 
     def whole(self) -> bool:
-        """Whether all parts are what a majority made, or found that nobody can make."""
+        """Return whether a majority verified each gradient or reported it as non-finite."""
         there = {name for name, digest in self.digests.items() if digest}
         return there | self.spoilt == self.digests.keys() and not self.unverified
 
@@ -63,24 +63,24 @@ class StepVote:
 
     prepared: PreparedStep
     decided: Callable[[VoteResult], None]
-    parts: list[int]  # of the batch, in order; rounds count from 0 without gaps
-    basis: dict[str, Mapping[str, str]] = field(default_factory=dict)  # by learner: what it votes
-    # with, nothing until it is told
+    parts: list[int]  # micro-batch indices; VotingRound uses positions in this list
+    # Weight digest and environment by learner; empty until the learner replies.
+    basis: dict[str, Mapping[str, str]] = field(default_factory=dict)
     round: VotingRound | None = None
     open: dict[Task, ActorFuture] = field(default_factory=dict)
     answers: dict[Task, tuple[ActorFuture, Mapping[str, Any]]] = field(default_factory=dict)
-    began: float = field(default_factory=time.monotonic)  # [s], the first time
+    began: float = field(default_factory=time.monotonic)  # [s] start of the first attempt
     since: float = field(default_factory=time.monotonic)  # [s]
     told: bool = False
     short_with: set[str] | None = None  # the learners that were too few for a majority
-    near: dict[int, Task | None] = field(default_factory=dict)  # chosen among unlike machines
+    near: dict[int, Task | None] = field(default_factory=dict)  # winners within the tolerance
     over: bool = False
 
 
 def majority_environment(
     vote: StepVote, used: Sequence[str], *, least: int
 ) -> tuple[str, list[str]]:
-    """The environment that most learners have, and who votes: those, if they are enough."""
+    """Return the most common environment and the voters: its learners, or all if too few."""
     environments = {n: vote.basis[n]["environment"] for n in used if vote.basis.get(n)}
     counted = Counter(environments[name] for name in sorted(environments))
     environment, count = counted.most_common(1)[0] if counted else ("", 0)
@@ -90,19 +90,19 @@ def majority_environment(
 
 
 def micro_batch_name(part: int) -> str:
-    """As it goes by in offers and receipts."""
+    """Return the name that identifies a micro-batch in gradients and result metadata."""
     return f"part-{part}"
 
 
 def micro_batch_spec(manifest: Mapping[str, Any]) -> MicroBatchSpec:
-    """Of the batch, from what its shard says of it."""
+    """Build a micro-batch's spec from its replay shard's manifest."""
     return MicroBatchSpec(
         data=manifest["digest"], rows=tuple(tuple(row) for row in manifest["rows"])
     )
 
 
 def vote_result(vote: StepVote) -> VoteResult:
-    """What there is by now. A part without a gradient is missing in this step."""
+    """Return the result so far. Micro-batches without a gradient count as missing."""
     tasks: dict[str, Task] = {}
     unverified, spoilt = set(), set()
     for verdict, poll in (
@@ -128,7 +128,7 @@ def vote_result(vote: StepVote) -> VoteResult:
 
 
 class VoteCoordinator:
-    """Deals each part to r learners, counts, and keeps the evidence."""
+    """Assigns each micro-batch to r learners, counts their ballots and records evidence."""
 
     def __init__(
         self,
@@ -150,26 +150,26 @@ class VoteCoordinator:
         self._tolerance, self._compare = tolerance, compare
         self._placement = placement
         self.evidence = Evidence(liars=liars)
-        self._unlike: Counter[str] = Counter()  # how often a learner had other weights
-        self._took_s: deque[float] = deque(maxlen=REMEMBERED)  # the last ballots
-        self._busy: Counter[str] = Counter()  # gradients under way, also of earlier steps
+        self._unlike: Counter[str] = Counter()  # weight mismatches per learner
+        self._took_s: deque[float] = deque(maxlen=REMEMBERED)  # durations of recent ballots
+        self._busy: Counter[str] = Counter()  # pending gradients, including earlier steps
         self._vote: StepVote | None = None
-        self._alone: Set[str] = set()  # learners to whom others were waited for in vain
+        self._alone: Set[str] = set()  # learners present when waiting for others timed out
 
     def ready(self) -> bool:
-        """Whether there are learners enough for a majority; QuorumError if there never will be."""
+        """Return whether a majority is possible now; raise QuorumError if it never will be."""
         wanted, excluded = self._redundancy.least(), self.evidence.excluded
         if len(set(self._team.members) - set(excluded)) < wanted:
             raise QuorumError(
-                f"reducer.redundancy: wanted {wanted} learners or more that can be trusted, got "
-                f"{len(self._team.members)} of which are excluded: "
+                f"reducer.redundancy: voting needs at least {wanted} trusted learners. "
+                f"Of {len(self._team.members)} learners, these are excluded: "
                 + "; ".join(f"{name} ({e.why})" for name, e in sorted(excluded.items()))
                 + ". Start more learners."
             )
         return len(self._used()) >= wanted
 
     def begin(self, prepared: PreparedStep, decided: Callable[[VoteResult], None]) -> None:
-        """Have the gradients of a step computed and voted on; `decided` gets what was chosen."""
+        """Start computing and voting on a step's gradients; call `decided` with the result."""
         self._begin(StepVote(prepared, decided, sorted(prepared.batches)))
 
     def _begin(self, vote: StepVote) -> None:
@@ -185,7 +185,7 @@ class VoteCoordinator:
             )
 
     def accepts(self, receipt: Mapping[str, Any]) -> bool:
-        """Whether the reducer got what was voted for; if not, others are asked for it."""
+        """Return whether all gradients matched their digests; request replacements if not."""
         vote = self._vote
         assert vote is not None
         if not receipt["forged"]:
@@ -205,18 +205,15 @@ class VoteCoordinator:
         return False
 
     def state(self) -> dict[str, Any]:
-        """What is held against whom, fit for JSON."""
+        """Return the evidence against learners as JSON-compatible values."""
         return self.evidence.state()
 
     def load_state(self, state: Mapping[str, Any]) -> None:
-        """Go on from a state."""
+        """Restore the evidence."""
         self.evidence.load_state(state)
 
     def watch(self) -> None:
-        """The deadline: learners that have not voted by now are not waited for.
-
-        And a step that had too few learners begins again once there are others.
-        """
+        """Time out late ballots, and retry a step that lacked learners once more have joined."""
         vote = self._vote
         if vote is None:
             return
@@ -231,7 +228,7 @@ class VoteCoordinator:
             self._go_on(vote)
 
     def _allowed_s(self) -> float:
-        """For a ballot: by how long the last ones took, since others make the same gradient."""
+        """Return the ballot timeout, adapted to recent ballots since the work is redundant."""
         if len(self._took_s) < FEW:
             return self._deadline_s
         return min(self._deadline_s, max(LEAST_S, straggler_timeout(self._took_s)))
@@ -240,7 +237,7 @@ class VoteCoordinator:
         if time.monotonic() - vote.began > self._patience_s:
             vote.short_with = None
             if vote.round is None and not before <= self._alone:
-                self._alone = before  # nobody comes: those who are there have the word
+                self._alone = before  # no others joined, so decide with those present
                 self._agree(vote)
             else:
                 vote.decided(vote_result(vote))
@@ -249,13 +246,13 @@ class VoteCoordinator:
             self._close(vote)
             self._begin(StepVote(vote.prepared, vote.decided, vote.parts, began=vote.began))
 
-    # ------------------------------------------------------------ the deal
+    # ------------------------------------------------------------ assignment
 
     def _used(self) -> list[str]:
         return [name for name in self._team.in_step() if name not in self.evidence.excluded]
 
     def _holds(self, vote: StepVote, name: str, basis: Mapping[str, str]) -> None:
-        """A learner says which weights it has: those of the majority are the step's."""
+        """Record a learner's weight digest and environment, then look for a majority."""
         vote.basis[name] = basis
         if self._tolerance is None:
             self._refuse_unlike(vote)
@@ -272,11 +269,11 @@ class VoteCoordinator:
         if count >= majority(len(vote.basis)) and count > liars:
             self._deal(vote, digest)
         elif len(told) == len(vote.basis) < everybody:
-            vote.short_with = set(vote.basis)  # those who are coming back may make a majority
+            vote.short_with = set(vote.basis)  # rejoining learners may complete a majority
         elif len(told) == len(vote.basis):
             raise QuorumError(
-                f"weights: wanted the same in most learners, got {told} before step "
-                f"{vote.prepared.step}. Start again from the newest checkpoint."
+                "No majority of learners has the same weights before step "
+                f"{vote.prepared.step} (digests: {told}). Resume from the newest checkpoint."
             )
 
     def _deal(self, vote: StepVote, weights: str) -> None:
@@ -302,7 +299,7 @@ class VoteCoordinator:
         placement = self._placement
         try:
             manifest = deal(placement=placement)
-        except ConfigError:  # of squares, where somebody is missing
+        except ConfigError:  # Latin squares do not fit while a learner is missing
             manifest = deal(placement=(placement := Redrawn()))
         self._journal.write(
             "vote/deal",
@@ -323,32 +320,32 @@ class VoteCoordinator:
         self._go_on(vote)
 
     def _refuse_unlike(self, vote: StepVote) -> None:
-        """QuorumError if no two or three machines are equal, once all learners are there."""
+        """Raise QuorumError if all learners have replied and too few share an environment."""
         environments = {n: basis["environment"] for n, basis in vote.basis.items() if basis}
         wanted = self._redundancy.least()
         most = max(Counter(environments.values()).values())
         asked = self._team.members.keys() - self.evidence.excluded
         if environments.keys() >= asked and most < wanted:
             raise QuorumError(
-                f"reducer.redundancy: wanted {wanted} learners or more with the same software, "
-                f"processor and threads, got {environments}. Make them equal, or let them vote "
-                "within a tolerance (reducer.tolerance, say 1e-4)."
+                f"reducer.redundancy: voting needs at least {wanted} learners with the same "
+                f"software, processor and threads (found {environments}). Use identical "
+                "environments, or set reducer.tolerance, for example to 1e-4."
             )
 
     # ------------------------------------------------------------ ballots
 
     def _go_on(self, vote: StepVote) -> None:
-        """Ask for what the round wants; once all parts are decided, say so."""
+        """Dispatch the round's tasks, and conclude once all micro-batches are decided."""
         assert vote.round is not None
         while tasks := vote.round.tasks():
             there = self._team.in_step()
             for name, place in tasks:
                 if name in there:
-                    vote.since = time.monotonic()  # who is asked late has as long as the first
+                    vote.since = time.monotonic()  # each new request gets the full timeout
                     self._ask(vote, name, place)
                 else:
                     vote.round.lose(name)
-        for name, place in vote.round.fetches():  # they outlive their makers: nobody need send them
+        for name, place in vote.round.fetches():  # stored objects need no explicit transfer
             vote.round.delivered(name, place, right=True)
         if vote.round.done() and not vote.told:
             vote.told = True
@@ -362,10 +359,10 @@ class VoteCoordinator:
         else:
             vote.short_with = set(self._used())
 
-    # ------------------------------------------------------------ unlike machines
+    # ------------------------------------------------------------ approximate voting
 
     def _look_nearer(self, vote: StepVote) -> bool:
-        """Have gradients of unlike machines compared, of parts that too few equal ones made."""
+        """Request distances for micro-batches without an exact majority; return True if any."""
         assert vote.round is not None
         asked = {}
         for poll in vote.round.polls if self._tolerance is not None else ():
@@ -373,7 +370,7 @@ class VoteCoordinator:
                 continue
             right = [
                 (name, poll.part)
-                for name in sorted(poll.dealt)  # and nobody on probation
+                for name in sorted(poll.dealt)  # excludes learners on probation
                 if (name, poll.part) in vote.answers
                 and poll.faults.get(name) in (None, BallotFault.ENVIRONMENT)
             ]
@@ -449,20 +446,20 @@ class VoteCoordinator:
             self._gone(vote, task[0], call.node, error)
         elif vote.told or vote.over:
             self._next(vote)
-        else:  # the batch of a part is gone with a machine: the step goes on without it
+        else:  # the micro-batch was lost with its machine; redo the step without it
             vote.over = True
             self._close(vote)
             left = [part for part in vote.parts if part != vote.parts[task[1]]]
             self._begin(StepVote(vote.prepared, vote.decided, left, began=vote.began))
 
     def _gone(self, vote: StepVote, name: str, node: ActorHandle, error: BillowError) -> None:
-        """A learner is lost; the team replaces it."""
+        """Replace a failed learner and continue the vote without it."""
         self._team.lose(node, error)
         if vote.round is None:
             vote.basis.pop(name, None)
             if vote.basis:
                 self._agree(vote)
-            else:  # nobody is left who could say
+            else:  # no learner is left to report its weights
                 vote.short_with = set()
             return
         vote.round.lose(name)
@@ -477,7 +474,7 @@ class VoteCoordinator:
     # ------------------------------------------------------------ evidence
 
     def _close(self, vote: StepVote) -> None:
-        """All ballots are there, also those that the update did not wait for."""
+        """Record the evidence once all ballots are in, including those after the update."""
         if vote.open or vote.round is None:
             return
         manifest, verdicts = vote.round.manifest, vote.round.verdicts()
@@ -500,7 +497,7 @@ class VoteCoordinator:
             self._unlike[name] += 1
             if self._unlike[name] > HEALED:
                 excluded |= self.evidence.exclude(name, manifest.step, BallotFault.WEIGHTS.value)
-            other = QuorumError("other weights than the majority has")
+            other = QuorumError("its weights differ from the majority's")
             self._team.lose(vote.answers[name, place][0].node, other)
         for name, why in excluded.items():
             self._journal.write("vote/excluded", step=manifest.step, learner=name, why=why)
