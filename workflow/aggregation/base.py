@@ -1,9 +1,7 @@
-"""Reducing: the offers of a training step become one update, in one reducer (here) or in several.
+"""The aggregator interface, its single-reducer implementation and shared helpers.
 
-Offers outlive their makers and the reducer: when it is lost, they are made again to the next one.
-(Several that share the work: workflow/aggregation/sharded.py; that check each other:
-workflow/aggregation/replicated.py, and workflow/aggregation/replicated.py for several that share
-it.)
+Gradients outlive the learners and the reducer, so they can be resubmitted if the reducer dies. For
+multiple reducers, see `workflow.aggregation.sharded` and `workflow.aggregation.replicated`.
 """
 
 from __future__ import annotations
@@ -23,19 +21,19 @@ from workflow.types import Array
 
 @dataclass(frozen=True, kw_only=True)
 class StepGradients:
-    """What there is to be reduced in a step."""
+    """The gradients to aggregate in one step."""
 
     step: int
-    payloads: Mapping[str, Any]  # gradients, by learner; with votes by part
-    expected: Sequence[str] | Mapping[str, str]  # who was dealt a part; of parts the digests
-    # (receipt, update: a payload or ReplicatedUpdate)
+    payloads: Mapping[str, Any]  # references by learner, or by micro-batch when voting
+    expected: Sequence[str] | Mapping[str, str]  # learners, or digests by micro-batch when voting
+    # Called with the result metadata and the update (a reference or ReplicatedUpdate).
     decided: Callable[[Mapping[str, Any], Any], None]
-    unverified: Sequence[str] = ()  # parts that no majority made, and nobody contradicted
+    unverified: Sequence[str] = ()  # uncontested micro-batches without a majority
 
 
 @dataclass(frozen=True, kw_only=True)
 class ReplicatedUpdate:
-    """An update that several reducers made; who applies it takes the one with the digest."""
+    """Copies of an update from several reducers. Learners apply one that matches the digest."""
 
     payloads: Sequence[Any]
     digest: str
@@ -43,27 +41,27 @@ class ReplicatedUpdate:
 
 @dataclass(frozen=True, kw_only=True)
 class WeightShards:
-    """What reducers made of an update that took the optimizer's step, too: new weights."""
+    """New weights from reducers that also run the optimizer step."""
 
     step: int
-    shares: Sequence[Any]  # payloads
+    shares: Sequence[Any]  # object references
 
 
 @dataclass(eq=False, kw_only=True)
 class UpdateBroadcast:
-    """An update on its way to all learners."""
+    """Tracks the delivery of one update to all learners."""
 
-    update: Any  # a payload, ReplicatedUpdate, or WeightShards
-    step: int = 0  # of the team, when it was sent
-    waiting: set[str] = field(default_factory=set)  # for the answers of these
+    update: Any  # an object reference, ReplicatedUpdate or WeightShards
+    step: int = 0  # LearnerGroup.steps when it was sent
+    waiting: set[str] = field(default_factory=set)  # learners that have not replied
     missed: list[Any] = field(default_factory=list)
-    applied: bool = False  # by somebody
-    again: set[str] = field(default_factory=set)  # who got it a second time
+    applied: bool = False  # by at least one learner
+    again: set[str] = field(default_factory=set)  # learners that it was resent to
     in_sync: set[str] = field(default_factory=set)  # learners that had equal weights before it
     digests: dict[ActorHandle, str] = field(default_factory=dict)  # of their weights after it
 
     def left_for(self, name: str, host: Executor) -> bool:
-        """Whether there are several copies, and some are left: they are sent once more."""
+        """Drop lost copies and return whether any remain to resend, once per learner."""
         if not isinstance(self.update, ReplicatedUpdate) or name in self.again:
             return False
         self.again.add(name)
@@ -72,7 +70,7 @@ class UpdateBroadcast:
         return bool(left)
 
     def order(self) -> tuple[Any, ...]:
-        """The call that gives a learner the update, or the weights that it gave."""
+        """Return the learner method that applies this update, followed by its arguments."""
         if isinstance(self.update, ReplicatedUpdate):
             return "apply", RefList(self.update.payloads), self.update.digest
         if isinstance(self.update, WeightShards):
@@ -81,46 +79,46 @@ class UpdateBroadcast:
 
 
 class Aggregator(Protocol):
-    """One reducer or several."""
+    """The driver's interface to one or more reducers."""
 
     driver: DriverContext
-    nodes: list[ActorHandle]  # those that are there or being started; always the same list
+    nodes: list[ActorHandle]  # running or starting reducers; the list is updated in place
 
     def reduce(self, offered: StepGradients) -> None:
-        """Have `offered.decided` called, sooner or later and once."""
+        """Start aggregating. `offered.decided` is eventually called exactly once."""
         ...
 
     def ready(self) -> Sequence[ActorHandle]:
-        """The nodes that are there and answer, as far as that is known."""
+        """Return the reducers believed to be running and responsive."""
         return self.nodes
 
     def shares(self) -> Sequence[Any]:
-        """Payloads with the optimizer's state, where it is here and not with learners."""
+        """Return references to the optimizer state, if the reducers hold it."""
         return ()
 
     def compare(self, payloads: Sequence[Any], take: Callable[[Array], None]) -> None:
-        """How far gradients lie from each other, as shares of their length."""
+        """Call `take` with the (k, k) pairwise gradient distances, relative to their norms."""
         request_distances(self.driver, self, payloads, take)
 
     def lose(self, node: ActorHandle, error: BillowError) -> None:
-        """A node is gone; another takes its place. One that is none of these changes nothing."""
+        """Replace a failed reducer. Unknown actors are ignored."""
         ...
 
     def watch(self) -> None:
-        """Look after deadlines."""
+        """Check for timeouts."""
         ...
 
     def state(self) -> dict[str, Any]:
-        """What is remembered, as payloads with arrays, by name."""
+        """Return references to the arrays to checkpoint, by name."""
         ...
 
     def load_state(self, saved: Callable[[str], Mapping[str, Array]]) -> None:
-        """Go on from a `state`; `saved` gives the arrays of a name, none if there are none."""
+        """Restore a `state`. `saved(name)` returns the named arrays, or an empty mapping."""
         ...
 
 
 class SingleAggregator(Aggregator):
-    """All offers go to one node, so that a rule sees them all."""
+    """Sends all gradients to one reducer, so that the rule sees them together."""
 
     def __init__(
         self, driver: DriverContext, *, start: Callable[[str], tuple[ActorHandle, ActorFuture]]
@@ -151,7 +149,7 @@ class SingleAggregator(Aggregator):
             self.nodes[0] = start_reducer(self.driver, self._start, node.name, self.lose)
 
     def watch(self) -> None:
-        """The inbox does, for a single call."""
+        """Do nothing: the dispatcher enforces the call's timeout."""
 
     def state(self) -> dict[str, Any]:
         return {"reducer": self.driver.host.call(self.nodes[0], "state").receipt}
@@ -173,7 +171,7 @@ class SingleAggregator(Aggregator):
 def drop_lost_gradients(
     driver: DriverContext, offered: StepGradients, error: BillowError
 ) -> StepGradients:
-    """Without the offers that are gone with a machine, if that is the error."""
+    """Remove lost gradients after a PayloadLost error; return `offered` itself if none is."""
     if not isinstance(error, PayloadLost):
         return offered
     lost = [
@@ -187,7 +185,7 @@ def drop_lost_gradients(
 
 
 def exclude_gradients(offered: StepGradients, names: Sequence[str]) -> StepGradients:
-    """As if nobody had made these offers, or parts."""
+    """Return a copy in which the named gradients are missing."""
     expected = offered.expected
     if isinstance(expected, Mapping):
         expected = {**expected, **dict.fromkeys(names, "")}
@@ -200,7 +198,7 @@ def exclude_gradients(offered: StepGradients, names: Sequence[str]) -> StepGradi
 
 
 def request_reduce(driver: DriverContext, node: ActorHandle, offered: StepGradients) -> ActorFuture:
-    """Have one node make an update of all offers."""
+    """Ask one reducer to aggregate all gradients."""
     names, expected = sorted(offered.payloads), offered.expected
     told = expected, offered.unverified if isinstance(expected, Mapping) else names
     return driver.host.call(
@@ -219,7 +217,10 @@ def request_distances(
     payloads: Sequence[Any],
     take: Callable[[Array], None],
 ) -> None:
-    """Of any reducer; when it is lost, of the next one. What is lost itself is far from all."""
+    """Request pairwise gradient distances, retrying if the reducer dies.
+
+    `take` is called with the (k, k) matrix for the k references; lost gradients get inf.
+    """
     node = reducers.nodes[0]
 
     def again(error: BillowError) -> None:
@@ -248,7 +249,7 @@ def start_reducer(
     lose: Callable[[ActorHandle, BillowError], None],
     joined: Callable[[ActorHandle], None] = lambda node: None,
 ) -> ActorHandle:
-    """A node that is told of in the journal once it is there."""
+    """Start a reducer, and journal it once it is running."""
     node, call = start(name)
 
     def there(about: Mapping[str, Any]) -> None:
@@ -263,7 +264,7 @@ def start_reducer(
 def remove_lost_reducer(
     driver: DriverContext, node: ActorHandle, error: BillowError, *, step: int
 ) -> None:
-    """Take down a node that is lost, and say so."""
+    """Kill a failed reducer, journal the failure and count the restart."""
     driver.host.kill(node)
     driver.journal.write("reducer/lost", node=node.name, why=str(error), step=step)
     driver.restarts.note(node.name, str(error))

@@ -1,6 +1,6 @@
-"""How fast data get from one reducer to another: measured once, between hosts, when all are there.
+"""Measure the bandwidth between reducers once, after all have started.
 
-On one host they share memory, and there is nothing to choose.
+Reducers on the same host share memory, so only links between hosts are measured.
 """
 
 from __future__ import annotations
@@ -17,13 +17,13 @@ from workflow.runtime.dispatcher import DriverContext
 from workflow.runtime.executor import ActorFuture, ActorHandle
 
 PROBE_BYTES = 4 * 2**20
-TIMES = 3  # the quickest counts: the others had to wait for something else
+TIMES = 3  # probes per link; the fastest counts, since the others include unrelated delays
 
 Pair = tuple[int, int]
 
 
 class LinkProbe:
-    """Sends a probe from every host to every other, one after the other."""
+    """Sends probes between all pairs of hosts, one at a time."""
 
     def __init__(
         self,
@@ -51,7 +51,7 @@ class LinkProbe:
             return
         a, b = self._pairs.popleft()
         made = self._ask(a, "probe", PROBE_BYTES, payloads=1)
-        # a new one each time: the target's host keeps what it has fetched
+        # Use a new object each time, because the target's host caches what it fetches.
         self._expect(made, lambda _: self._fetch((a, b), made))
 
     def _fetch(self, pair: Pair, made: ActorFuture) -> None:

@@ -1,14 +1,10 @@
-"""Reducers that check each other: each makes the whole update, and most of them must agree on it.
+"""Replicated aggregation: every replica computes the update, and a majority must agree.
 
-    offers -> all reducers -> digests -> what most of them made -> learners, who check it again
+    gradients -> all replicas -> digests -> majority update -> learners, which verify the digest
 
-So no reducer has to be believed. One that made something else is left out for the rest of the run.
-
-Crews of reducers that check each other: each crew shares the work of a whole update.
-
-    offers -> all crews -> digests -> what most of them made -> learners, who check it again
-
-As in workflow/aggregation/replicated.py, where each is a single reducer.
+No single reducer has to be trusted. A replica that disagrees with the majority is excluded for the
+rest of the run. A replica is one reducer (`ReplicatedAggregator`) or a group of reducers that shard
+the work (`ReplicaGroupAggregator`).
 """
 
 from __future__ import annotations
@@ -39,18 +35,18 @@ from workflow.types import Array
 
 @dataclass(eq=False, kw_only=True)
 class ReplicaPoll:
-    """What several, who are asked for the same update, make of the offers of one step."""
+    """The replicas' results for one step."""
 
     offered: StepGradients
     majority: int
-    words: dict[str, str] = field(default_factory=dict)  # by who said it: see `result_fingerprint`
-    suspects: dict[str, Mapping[str, str]] = field(default_factory=dict)  # likewise
-    updates: dict[str, Any] = field(default_factory=dict)  # likewise: payloads
-    chosen: str = ""  # what most say
-    void: bool = False  # some of its offers are lost: there is another one
+    words: dict[str, str] = field(default_factory=dict)  # `result_fingerprint` by replica
+    suspects: dict[str, Mapping[str, str]] = field(default_factory=dict)  # by replica
+    updates: dict[str, Any] = field(default_factory=dict)  # object references by replica
+    chosen: str = ""  # the majority's fingerprint
+    void: bool = False  # superseded by a new poll because gradients were lost
 
     def hear(self, who: str, receipt: Mapping[str, Any], update: Any) -> bool:
-        """One more has answered; whether that decides it."""
+        """Record a replica's result and return whether it completes a majority."""
         self.words[who], self.updates[who] = result_fingerprint(receipt), update
         self.suspects[who] = receipt.get("suspects", {})
         word, count = Counter(self.words.values()).most_common(1)[0]
@@ -60,38 +56,40 @@ class ReplicaPoll:
         return True
 
     def others(self) -> list[str]:
-        """Those who said something else than what was chosen."""
+        """Return the replicas that disagree with the majority."""
         return [who for who, word in self.words.items() if self.chosen and word != self.chosen]
 
     def conclude(self, receipt: Mapping[str, Any], liars: Mapping[str, str]) -> None:
-        """Hand over what was chosen. Suspects are those whom all name who said it, and `liars`."""
+        """Deliver the result. Suspects are `liars` plus those that the whole majority names."""
         right = [who for who, word in self.words.items() if word == self.chosen]
         told = [self.suspects[who] for who in right]
         agreed = {who: why for who, why in told[0].items() if all(who in one for one in told)}
         updates = [self.updates[who] for who in right]
-        update = updates[0]  # without a digest: there is no update, and the driver itself says so
+        update = updates[0]  # no digest means that the driver itself skipped the step
         if "digest" in receipt:
             update = ReplicatedUpdate(payloads=updates, digest=receipt["digest"])
         self.offered.decided({**receipt, "suspects": agreed | dict(liars)}, update)
 
     def stuck(self) -> QuorumError:
-        """All have answered, and there is no majority."""
+        """Return the error for a poll that ended without a majority."""
         return QuorumError(
-            f"reducer.copies: in training step {self.offered.step} no {self.majority} "
-            f"reducers made the same update, got {dict(self.words)}. Their machines differ, "
-            "or too many of them lie: raise reducer.copies, or look at their hosts."
+            f"reducer.replicas: in training step {self.offered.step}, fewer than {self.majority} "
+            f"reducers computed the same update (results: {dict(self.words)}). Their machines "
+            "differ, or too many are faulty. Raise reducer.replicas, or check their hosts."
         )
 
 
 def result_fingerprint(receipt: Mapping[str, Any]) -> str:
-    """All that a reducer says and the run acts upon; suspects, too, but a new one has yet to learn
-    who they are."""
+    """Serialise the result fields that replicas must agree on.
+
+    Suspects are omitted because a restarted reducer lacks the history to identify them.
+    """
     told = {name: receipt.get(name) for name in ("digest", "reason", "used", "missing", "forged")}
     return json.dumps(told, sort_keys=True)
 
 
 class ReplicatedAggregator(Aggregator):
-    """`copies` reducers; an update is what more than half of them made."""
+    """Runs `copies` reducers and accepts the update that a majority computes."""
 
     def __init__(
         self,
@@ -102,7 +100,7 @@ class ReplicatedAggregator(Aggregator):
     ) -> None:
         self.driver, self._start = driver, start
         self._majority = copies // 2 + 1
-        self._liars: dict[str, str] = {}  # reducers that are left out, and why
+        self._liars: dict[str, str] = {}  # excluded reducer -> reason
         self._poll: ReplicaPoll | None = None
         names = [f"reducer-{i}" for i in range(copies)]
         self.nodes = [start_reducer(driver, start, name, self.lose) for name in names]
@@ -134,7 +132,7 @@ class ReplicatedAggregator(Aggregator):
             self.reduce(left)
 
     def _told(self, poll: ReplicaPoll, call: ActorFuture, receipt: Mapping[str, Any]) -> None:
-        """One more has answered; the first that makes a majority has the word."""
+        """Record a result, exclude dissenters and conclude as soon as there is a majority."""
         if poll.void:
             return
         decides, others = poll.hear(call.node.name, receipt, call.payloads[0]), poll.others()
@@ -146,8 +144,8 @@ class ReplicatedAggregator(Aggregator):
             raise poll.stuck()
 
     def _leave_out(self, node: ActorHandle, step: int) -> None:
-        """It is at fault, whatever it is: most of the others made something else."""
-        why = "made another update than most reducers, or said something else of it"
+        """Permanently exclude a reducer that disagreed with the majority."""
+        why = "its update or metadata differs from that of the majority of reducers"
         self.driver.journal.write("reducer/excluded", node=node.name, why=why, step=step)
         self._liars[node.name] = why
         self.driver.host.kill(node)
@@ -165,15 +163,15 @@ class ReplicatedAggregator(Aggregator):
             self._ask(poll, fresh)
 
     def watch(self) -> None:
-        """The inbox does."""
+        """Do nothing: the dispatcher enforces the calls' timeouts."""
 
     def state(self) -> dict[str, Any]:
-        """Of each, for none is believed."""
+        """Return the state of every reducer, since no single one is trusted."""
         return {node.name: self.driver.host.call(node, "state").receipt for node in self.nodes}
 
     def load_state(self, saved: Callable[[str], Mapping[str, Array]]) -> None:
-        """What most of them remembered; nothing, if there is no such thing."""
-        before = saved("reducer")  # of a single one
+        """Restore the state that a majority saved, or an empty state if there is no majority."""
+        before = saved("reducer")  # from a run with a single reducer
         told = [saved(node.name) or before for node in self.nodes]
         digests = [digest_of(memory) for memory in told]
         most, count = Counter(digests).most_common(1)[0]
@@ -185,12 +183,12 @@ class ReplicatedAggregator(Aggregator):
 
 
 class ReplicaGroupAggregator(Aggregator):
-    """An update is what more than half of the crews made, which are one reducer or more each."""
+    """Runs several groups of reducers and accepts the update that a majority computes."""
 
     def __init__(self, driver: DriverContext, crews: Sequence[ShardedAggregator]) -> None:
         self.driver, self._crews = driver, list(crews)
         self._majority = len(crews) // 2 + 1
-        self._liars: dict[str, str] = {}  # reducers that are left out, and why
+        self._liars: dict[str, str] = {}  # excluded reducer -> reason
         self._poll: ReplicaPoll | None = None
         self.nodes = []
         self._look()
@@ -198,13 +196,13 @@ class ReplicaGroupAggregator(Aggregator):
     def reduce(self, offered: StepGradients) -> None:
         self._poll = poll = ReplicaPoll(offered=offered, majority=self._majority)
         for crew in [*self._crews]:
-            crew.drop()  # it is late with the step before
+            crew.drop()  # it may still be working on the previous step
             crew.reduce(replace(offered, decided=partial(self._told, poll, crew)))
 
     def _told(
         self, poll: ReplicaPoll, crew: ShardedAggregator, receipt: Mapping[str, Any], update: Any
     ) -> None:
-        """One more has answered; the first that makes a majority has the word."""
+        """Record a result, exclude dissenters and conclude as soon as there is a majority."""
         if poll is not self._poll:
             return
         decides, others = poll.hear(_name(crew), receipt, update), poll.others()
@@ -215,21 +213,21 @@ class ReplicaGroupAggregator(Aggregator):
         if decides:
             poll.conclude(receipt, self._liars)
         elif not poll.chosen and len(poll.words) == len(self._crews):
-            lost = PayloadLost("a crew had offers that are gone now")
+            lost = PayloadLost("gradients were lost before all replica groups had read them")
             left = drop_lost_gradients(self.driver, poll.offered, lost)
             if left is poll.offered:
                 raise poll.stuck()
             self.reduce(left)
 
     def _all_there(self, offered: StepGradients) -> bool:
-        """Else crews differ without a lie: one had an offer that was lost before another had it."""
+        """Return whether all gradients still exist. If not, honest groups can disagree."""
         return all(
             object_exists(self.driver.host, payload) for payload in offered.payloads.values()
         )
 
     def _leave_out(self, crew: ShardedAggregator, step: int) -> None:
-        """One of it is at fault, or all are: most other crews made something else."""
-        why = "its crew made another update than most, or said something else of it"
+        """Permanently exclude all reducers of a group that disagreed with the majority."""
+        why = "its replica group's update or metadata differs from the majority's"
         for node in crew.nodes:
             self.driver.journal.write("reducer/excluded", node=node.name, why=why, step=step)
             self._liars[node.name] = why
@@ -238,7 +236,7 @@ class ReplicaGroupAggregator(Aggregator):
         self._look()
 
     def _look(self) -> None:
-        """Crews replace their own."""
+        """Refresh `nodes`, since each group replaces its own reducers."""
         self.nodes[:] = [node for crew in self._crews for node in crew.nodes]
 
     def lose(self, node: Any, error: BillowError) -> None:
@@ -252,10 +250,10 @@ class ReplicaGroupAggregator(Aggregator):
         self._look()
 
     def state(self) -> dict[str, Any]:
-        return {}  # they remember nothing
+        return {}  # replica groups are stateless
 
     def load_state(self, saved: Callable[[str], Mapping[str, Array]]) -> None:
-        """There is none."""
+        """Do nothing: replica groups are stateless."""
 
 
 def _name(crew: ShardedAggregator) -> str:

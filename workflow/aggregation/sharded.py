@@ -1,10 +1,10 @@
-"""Several reducers: each adds up a share of the offers, then they add up pieces among themselves.
+"""Sharded aggregation: each reducer sums a subset of the gradients, followed by an all-reduce.
 
-    shares -> sums, in pieces -> as the plan says (workflow/averaging) -> the mean -> one update
+    shards of gradients -> chunked partial sums -> all-reduce (workflow.averaging) -> update
 
-All calls of a plan are made at once: a reducer begins with a piece when what it needs is there, and
-values go from one to the next without passing the driver. Offers outlive everybody: when a reducer
-is lost or stands still, the others begin again without it, and the update is the same.
+All calls of a plan are submitted at once. Each runs when its inputs are ready, and data moves
+between reducers without passing through the driver. Gradients outlive actors: if a reducer dies or
+hangs, the others redo the step without it and produce the same update.
 """
 
 from __future__ import annotations
@@ -34,15 +34,15 @@ from workflow.runtime.executor import ActorFuture, ActorHandle, RefList, object_
 from workflow.types import Array, Update
 
 FLOAT64 = 8  # bytes
-FIRST_S = 20.0  # patience with a reducer in the first step
-LEAST_S = 0.5  # later, at least
-SPREADS = 10  # and the median of the last steps, and so many times their usual distance from it
+FIRST_S = 20.0  # straggler timeout for the first step
+LEAST_S = 0.5  # minimum timeout for later steps
+SPREADS = 10  # median absolute deviations allowed above the median duration
 REMEMBERED = 50  # steps
 
 
 @dataclass(eq=False)
 class PartialSum:
-    """A piece that a reducer will have; it is asked for once somebody needs it."""
+    """A sum of chunks on one reducer, submitted only when its result is needed."""
 
     cell: int
     of: Sequence[Any]
@@ -51,27 +51,29 @@ class PartialSum:
 
 @dataclass(eq=False, kw_only=True)
 class AggregationAttempt:
-    """One way to an update; given up when somebody is lost on it."""
+    """One attempt to aggregate a step. It is abandoned if a participant fails."""
 
     offered: StepGradients
     plan: AllReducePlan
-    size: int | None  # of an offer [values]; None: not known yet
+    size: int | None  # elements per gradient; None until known
     began: float = field(default_factory=time.monotonic)  # [s]
-    # in the order in which they can be answered
+    # pending calls, in dependency order
     open: list[ActorFuture] = field(default_factory=list)
-    receipts: dict[int, Mapping[str, Any]] = field(default_factory=dict)  # of each share
-    pieces: dict[int, tuple[Any, ...]] = field(default_factory=dict)  # payloads, of each share
-    memory: dict[int, Any] = field(default_factory=dict)  # counts once there is an update
+    receipts: dict[int, Mapping[str, Any]] = field(default_factory=dict)  # by shard
+    pieces: dict[int, tuple[Any, ...]] = field(default_factory=dict)  # chunk references by shard
+    memory: dict[int, Any] = field(default_factory=dict)  # compression state; kept on success
 
     def cell(self, share: int) -> int:
-        """The reducer of a share: its own, or another while that is not there."""
+        """Return a shard's own reducer, or a substitute while that one is unavailable."""
         members = self.plan.members
         return share if share in members else members[share % len(members)]
 
 
 class ShardedAggregator(Aggregator):
-    """For the mean, which is made of `sums`, for a rule that looks at each value by itself, and for
-    one that `compares` offers and weighs them.
+    """Divides aggregation among several reducers.
+
+    Supports the mean (`sums`), rules that weight gradients by comparing them (`compares`), and
+    coordinate-wise rules (neither flag).
     """
 
     def __init__(
@@ -87,22 +89,22 @@ class ShardedAggregator(Aggregator):
         compares: bool = False,
         first: int = 0,
     ) -> None:
-        """They are named from the number `first` on."""
+        """Start `count` reducers, numbered from `first`."""
         self.driver, self._start, self._averaging = driver, start, averaging
         self._quorum = quorum
         self._compressed, self._sums, self._compares = compressed, sums, compares
-        self._memory: dict[int, Any] = {}  # payloads: what each share left out
-        self._links: LinkCosts | None = None  # until all are there
-        self._size: int | None = None  # values of an update
+        self._memory: dict[int, Any] = {}  # references to each shard's compression state
+        self._links: LinkCosts | None = None  # None until all reducers have started
+        self._size: int | None = None  # elements per update
         self._there: set[int] = set()
         self._attempt: AggregationAttempt | None = None
-        self._waiting: StepGradients | None = None  # for the first reducer
+        self._waiting: StepGradients | None = None  # queued until a reducer is ready
         self._took_s: deque[float] = deque(maxlen=REMEMBERED)
-        self._step = self._late = 0  # how often somebody was late in this step
-        self._before: tuple[int, dict[int, Any]] = (-1, {})  # a step, and the memory before it
+        self._step = self._late = 0  # _late: timeouts in this step
+        self._before: tuple[int, dict[int, Any]] = (-1, {})  # (step, _memory before it)
         self.nodes = [self._spawn(f"reducer-{first + i}") for i in range(count)]
 
-    # ------------------------------------------------------------ who is there
+    # ------------------------------------------------------------ membership
 
     def _spawn(self, name: str) -> ActorHandle:
         return start_reducer(self.driver, self._start, name, self.lose, self._joined)
@@ -135,7 +137,7 @@ class ShardedAggregator(Aggregator):
             self._begin_again(self._attempt)
 
     def drop(self) -> None:
-        """Give up the step that is under way, if there is one. Who is late with it is let be."""
+        """Abandon the current step, if any, and suspend the reducer that delayed it."""
         late = self._attempt.open if self._attempt else []
         for call in late:
             self.driver.inbox.forget(call)
@@ -144,14 +146,14 @@ class ShardedAggregator(Aggregator):
             self._leave_alone(late[0].node)
 
     def close(self) -> None:
-        """Take all of them down, for good."""
+        """Kill all reducers without replacing them."""
         self.drop()
         nodes, self.nodes = self.nodes, []  # so that none of them is replaced
         for node in nodes:
             self.driver.host.kill(node)
 
     def watch(self) -> None:
-        """Who stands still is left out until it answers; if it does not, it is taken down."""
+        """Suspend a straggler and redo the step without it."""
         attempt = self._attempt
         if attempt is None or not attempt.open:
             return
@@ -159,13 +161,13 @@ class ShardedAggregator(Aggregator):
         if time.monotonic() - attempt.began < allowed_s or len(self._there) < 2:
             return
         self._late += 1
-        silent = attempt.open[0].node  # all that this call needs is there
+        silent = attempt.open[0].node  # the first pending call has all its inputs
         self.driver.journal.write("reducer/late", node=silent.name, step=self._step)
         self._leave_alone(silent)
         self._begin_again(attempt)
 
     def _leave_alone(self, node: ActorHandle) -> None:
-        """Until it answers; if it never does, it is taken down."""
+        """Suspend a reducer until it responds, and replace it if that times out."""
         self._there.discard(self.nodes.index(node))
         self.driver.inbox.expect(
             self.driver.host.about(node),
@@ -174,14 +176,14 @@ class ShardedAggregator(Aggregator):
             within_s=self.driver.patience_s,
         )
 
-    # ------------------------------------------------------------ shares
+    # ------------------------------------------------------------ shards
 
     def reduce(self, offered: StepGradients, size: int | None = None) -> None:
-        """With the `size` of an offer, where most have one and nobody knows it yet."""
+        """Start aggregating. `size` is the majority's gradient length, passed on a retry."""
         self._step = offered.step
-        if isinstance(offered.expected, Mapping) and offered.unverified:  # sums stand no lie
+        if isinstance(offered.expected, Mapping) and offered.unverified:  # sums are not robust
             offered = exclude_gradients(offered, offered.unverified)
-        if self._before[0] == offered.step:  # its update was lost, and is made again
+        if self._before[0] == offered.step:  # the update was lost and is being recomputed
             self._memory, self._before = self._before[1], (-1, {})
         if not self._there:
             self._waiting, self._attempt = offered, None
@@ -202,7 +204,7 @@ class ShardedAggregator(Aggregator):
         self.reduce(attempt.offered, size or attempt.size)
 
     def _collect(self, attempt: AggregationAttempt, share: int, names: Sequence[str]) -> None:
-        """Have the offers of some learners, or parts, added up."""
+        """Ask a shard's reducer to collect the named gradients."""
         offered, pieces = attempt.offered, attempt.plan.pieces
         expected, came = offered.expected, [name for name in names if name in offered.payloads]
         call = self._ask(
@@ -231,19 +233,19 @@ class ShardedAggregator(Aggregator):
             self._judge(attempt)
 
     def _judge(self, attempt: AggregationAttempt) -> None:
-        """Whether what has come makes an update."""
+        """Decide from the shards' metadata whether to finish, retry or skip the step."""
         about = merge_shard_metadata(attempt)
         sizes = Counter(size for told in attempt.receipts.values() for size in told["sizes"])
         (most, count), (_, next_count) = [*sizes.most_common(2), (0, 0), (0, 0)][:2]
         if about["forged"]:
             self._decide(attempt, about, None)
-        elif attempt.size is None and count > next_count > 0:  # each knew of its own share only
+        elif attempt.size is None and count > next_count > 0:  # each saw only its own shard
             self._begin_again(attempt, size=most)
         elif attempt.size is None and next_count:
-            why = f"wrong shape: offers disagree on it, got {sorted(sizes)} values"
+            why = f"wrong shape: gradient sizes disagree, got {sorted(sizes)}"
             self._decide(attempt, about | {"used": [], "reason": why}, None)
         elif len(about["used"]) < self._quorum:
-            why = f"quorum: {len(about['used'])} usable of {self._quorum} wanted"
+            why = f"quorum: {len(about['used'])} usable of {self._quorum} required"
             self._decide(attempt, about | {"used": [], "reason": why}, None)
         else:
             self._size = attempt.size or most
@@ -252,7 +254,7 @@ class ShardedAggregator(Aggregator):
     # ------------------------------------------------------------ sums
 
     def _conclude(self, attempt: AggregationAttempt, about: Mapping[str, Any]) -> None:
-        """Make an update of all pieces, in the first of the reducers."""
+        """Assemble the update from its chunks on the plan's first reducer."""
         out = about["out"]
         pieces, apart = (self._add_up(attempt), ()) if self._sums else self._apply(attempt, out)
         call = self._ask(
@@ -268,9 +270,10 @@ class ShardedAggregator(Aggregator):
         )
 
     def _apply(self, attempt: AggregationAttempt, out: int) -> tuple[Sequence[Any], Sequence[Any]]:
-        """A piece of all offers goes to each reducer, which makes the same piece of the update.
+        """Apply the rule chunk by chunk, sending one chunk of every gradient to each reducer.
 
-        And tells how far apart they are in it. So many offers are `out`.
+        `out` is the number of rejected gradients. Returns references to the update's chunks and to
+        the gradients' distances within each chunk.
         """
         used = [share for share, told in sorted(attempt.receipts.items()) if told["used"]]
         offers = [
@@ -292,7 +295,7 @@ class ShardedAggregator(Aggregator):
         return made, apart
 
     def _add_up(self, attempt: AggregationAttempt) -> list[Any]:
-        """Make the calls of the plan; the pieces that its first member has in the end."""
+        """Submit the plan's calls and return the final chunks of its first member."""
         plan = attempt.plan
         held: dict[int, list[Any]] = {cell: [None] * plan.pieces for cell in plan.members}
         for share, sums in attempt.pieces.items():
@@ -307,7 +310,7 @@ class ShardedAggregator(Aggregator):
         ]
 
     def _payload(self, attempt: AggregationAttempt, piece: Any) -> Any:
-        """Of a piece; sums that it needs are asked for before."""
+        """Return a reference to a chunk, first submitting the sums that it depends on."""
         if isinstance(piece, PartialSum):
             if piece.payload is None:
                 values = [self._payload(attempt, value) for value in piece.of]
@@ -352,7 +355,7 @@ class ShardedAggregator(Aggregator):
         )
 
     def _failed(self, attempt: AggregationAttempt, node: ActorHandle, error: BillowError) -> None:
-        """A reducer is lost; or it lives, and what it needed was lost with another one."""
+        """Handle a dead reducer, or redo the step if only an input was lost."""
         if not isinstance(error, PayloadLost):
             self.lose(node, error)
         elif attempt is self._attempt:
@@ -373,9 +376,10 @@ class ShardedAggregator(Aggregator):
 
 
 def straggler_timeout(took_s: Sequence[float]) -> float:
-    """For a step, by what the last ones took: median and absolute deviations from it. [s]
+    """Return the straggler timeout in seconds.
 
-    Half as long again at least: the first few say little of how far they may differ.
+    It is max(0.5, 1.5 * median, median + 10 * MAD) of recent durations, or 20 if there are none
+    yet. The factor 1.5 is needed because the first few durations say little about the spread.
     """
     if not took_s:
         return FIRST_S
@@ -385,13 +389,13 @@ def straggler_timeout(took_s: Sequence[float]) -> float:
 
 
 def submit_sum(cell: int, values: Sequence[Any]) -> Any:
-    """The sum of what is there, made by a reducer; None if nothing is."""
+    """Return a deferred sum on reducer `cell`, ignoring None; return None if all are None."""
     there = [value for value in values if value is not None]
     return PartialSum(cell, there) if len(there) > 1 else there[0] if there else None
 
 
 def merge_shard_metadata(attempt: AggregationAttempt) -> dict[str, Any]:
-    """What the reducers of all shares tell, as one reducer would."""
+    """Merge the shards' result metadata into the format of a single reducer."""
     told = [attempt.receipts[share] for share in sorted(attempt.receipts)]
     heard = sorted(name for one in told for name in one["heard"])
     return {
