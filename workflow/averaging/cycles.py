@@ -1,8 +1,8 @@
-"""The longest way round a mesh with holes that visits no cell twice: exact, by dynamic programming.
+"""Find a longest simple cycle in a mesh with holes, by exact dynamic programming.
 
-Cells are looked at row by row. All that matters of those behind is where the way crosses the line
-between seen and unseen cells, and which two crossings belong to one stretch: these are written as
-brackets, one symbol for each place of the line. (Known as broken-profile or plug programming.)
+Cells are processed row by row. The state is the frontier between processed and unprocessed cells:
+where the path crosses it, and which crossings belong to the same segment, encoded as matching
+brackets. The method is known as broken-profile or plug dynamic programming.
 """
 
 from __future__ import annotations
@@ -11,22 +11,22 @@ from collections.abc import Collection, Iterator
 from itertools import product
 
 NONE, OPENS, CLOSES = 0, 1, 2
-MOST_COLUMNS = 8  # of a mesh that is looked at: each more makes three times as many lines
+MOST_COLUMNS = 8  # widest mesh searched; each extra column triples the number of states
 Cell = tuple[int, int]  # row, column
-Line = tuple[int, ...]  # what crosses: below each column, and to the right of the last cell
+Line = tuple[int, ...]  # frontier crossings: below each column, and right of the last cell
 
 
 def longest_cycle(rows: int, columns: int, healthy: Collection[Cell]) -> list[Cell]:
-    """The cells of a longest cycle, in order; none where there is none, or none was looked for."""
+    """Return a longest cycle's cells in order; [] if there is none or the mesh is too wide."""
     if columns > rows:
         turned = longest_cycle(columns, rows, {(j, i) for i, j in healthy})
         return [(i, j) for j, i in turned]
     if columns > MOST_COLUMNS:
         return []
     nothing: Line = (NONE,) * (columns + 1)
-    now: dict[Line, int] = {nothing: 0}  # the most cells that a way with this line has
-    came: list[dict[Line, Line]] = []  # for each cell and line, the line before it
-    best = 0, 0, nothing  # cells of a cycle, and where it was closed
+    now: dict[Line, int] = {nothing: 0}  # frontier -> maximum number of cells visited
+    came: list[dict[Line, Line]] = []  # per cell: frontier -> previous frontier
+    best = 0, 0, nothing  # cycle length, closing cell and frontier
     for at, (i, j) in enumerate(product(range(rows), range(columns))):
         after: dict[Line, int] = {}
         before: dict[Line, Line] = {}
@@ -46,14 +46,14 @@ def longest_cycle(rows: int, columns: int, healthy: Collection[Cell]) -> list[Ce
 
 
 def _closes(line: Line, j: int) -> bool:
-    """Whether both ends of the only stretch meet in this cell."""
+    """Return whether both ends of the only segment meet in this cell."""
     return line[j : j + 2] == (OPENS, CLOSES) and not any(line[:j] + line[j + 2 :])
 
 
 def _next(
     line: Line, j: int, *, there: bool, down: bool, right: bool
 ) -> Iterator[tuple[Line, int]]:
-    """Lines behind the cell in column j, and whether the way visits it."""
+    """Yield each possible frontier after column j, with 1 if it visits the cell and 0 if not."""
     left, up = line[j], line[j + 1]
 
     def put(below: int, beside: int) -> Line:
@@ -68,7 +68,7 @@ def _next(
             yield put(left or up, NONE), 1
         if right:
             yield put(NONE, left or up), 1
-    elif left == up:  # two stretches become one: the far end of one of them changes sides
+    elif left == up:  # two segments merge, which flips the bracket at one far end
         ends = list(put(NONE, NONE))
         ends[_partner(line, j + 1 if up == OPENS else j)] = up
         yield tuple(ends), 1
@@ -77,7 +77,7 @@ def _next(
 
 
 def _partner(line: Line, place: int) -> int:
-    """Where the other end of a stretch crosses."""
+    """Return the position of the matching bracket."""
     step = 1 if line[place] == OPENS else -1
     depth = 0
     while True:
@@ -90,7 +90,7 @@ def _partner(line: Line, place: int) -> int:
 def _walk(
     columns: int, came: list[dict[Line, Line]], cells: int, at: int, line: Line
 ) -> list[Cell]:
-    """The cycle that was closed in cell `at`, coming from this line."""
+    """Reconstruct the cycle that closed in cell `at` from frontier `line`."""
     beside: dict[Cell, list[Cell]] = {}
     for cell in range(at - 1, -1, -1):
         i, j = divmod(cell, columns)

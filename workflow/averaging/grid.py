@@ -1,7 +1,7 @@
 """Averaging in small groups that change from round to round (Moshpit, arXiv 2103.03239).
 
-On a full grid the mean is exact after as many rounds as the grid has dimensions. Groups drawn at
-random only come closer to it: by (groups - 1) / (members - 1) a round, on average.
+On a full grid, the mean is exact after one round per dimension. Random groups only converge to it:
+each round multiplies the expected variance by (groups - 1) / (members - 1).
 """
 
 from __future__ import annotations
@@ -16,13 +16,13 @@ from workflow.averaging.plans import AllReducePlan, Hop, exchange, nonempty_roun
 from workflow.types import Array
 from workflow.votes.placements import shuffled
 
-Line = tuple[int, ...]  # the line of the grid that a member is on: all coordinates but one
+Line = tuple[int, ...]  # a member's group key: all its grid coordinates but one
 
 
 def grid(members: Sequence[int], dimensions: int = 2) -> AllReducePlan:
-    """On the largest grid that they fill, its sides as equal as can be.
+    """Plan an all-reduce on the largest full grid with near-equal sides.
 
-    Who is left over rides: it hands its vector to a member of the grid, and gets the result.
+    Each remaining member sends its vector to a grid member and receives the result from it.
     """
     order = sorted(members)
     lengths = grid_shape(len(order), dimensions)
@@ -43,7 +43,7 @@ def grid(members: Sequence[int], dimensions: int = 2) -> AllReducePlan:
 
 
 def grid_shape(members: int, dimensions: int) -> list[int]:
-    """Of the grid, longest last; riders are fewer than the members of the grid."""
+    """Return the grid's side lengths, longest last. It holds more than half of the members."""
     lengths: list[int] = []
     for left in range(dimensions, 0, -1):
         room = members // math.prod(lengths)
@@ -52,16 +52,16 @@ def grid_shape(members: int, dimensions: int) -> list[int]:
 
 
 def initial_group_keys(lengths: Sequence[int]) -> list[Line]:
-    """Of each place in a grid, counted through, its coordinates but for the last."""
+    """Return all coordinates but the last for each grid position, in row-major order."""
     return [place[:-1] for place in np.ndindex(*lengths)]
 
 
 def regroup(lines: Mapping[int, Line]) -> tuple[list[list[int]], dict[int, Line]]:
-    """The groups of a round, and the lines of the next: the chunk-index rule.
+    """Return this round's groups and the next round's keys, using the chunk-index rule.
 
-    Who is on one line is a group, in which each adds up one chunk. The number of its chunk becomes
-    a member's newest coordinate and the oldest is dropped: so no two meet again for as many rounds
-    as the grid has dimensions. Nobody needs to know more than the own group.
+    Members with the same key form a group, and each sums one chunk. A member appends its chunk
+    index to its key and drops the oldest coordinate, so no pair meets again for as many rounds as
+    the grid has dimensions. A member needs to know only its own group.
     """
     found: dict[Line, list[int]] = defaultdict(list)
     for member in sorted(lines):
@@ -74,17 +74,17 @@ def regroup(lines: Mapping[int, Line]) -> tuple[list[list[int]], dict[int, Line]
     return [found[line] for line in sorted(found)], following
 
 
-# ---------------------------------------------------------------- groups at random
+# ---------------------------------------------------------------- random groups
 
 
 def random_groups(names: Sequence[str], count: int, *, key: str) -> list[list[str]]:
-    """So many groups, their sizes equal or one apart, drawn from a public key."""
+    """Draw `count` groups from a public key. Their sizes differ by at most one."""
     order = shuffled(names, key)
     return [order[i::count] for i in range(count)]
 
 
 def mixing_matrix(names: Sequence[str], groups: Sequence[Sequence[str]]) -> Array:
-    """What a round does to the values (members, ...): a matrix of shares; rows add up to 1."""
+    """Return the row-stochastic (members, members) matrix of one averaging round."""
     place = {name: i for i, name in enumerate(names)}
     matrix = np.eye(len(names))
     for group in groups:
@@ -94,14 +94,14 @@ def mixing_matrix(names: Sequence[str], groups: Sequence[Sequence[str]]) -> Arra
 
 
 def contraction(members: int, groups: int) -> float:
-    """What is left, on average, of the variance among members after a round of equal groups.
+    """Return the expected fraction of variance left after one round with equal groups.
 
-    The variance of a group's mean when its members are drawn without putting them back; exact.
+    This is the exact variance of a group mean under sampling without replacement.
     """
     return (groups - 1) / (members - 1) if members > 1 else 0.0
 
 
 def rounds_until(share: float, *, members: int, groups: int) -> int:
-    """Rounds after which, on average, no more than this share of the variance is left."""
+    """Return the rounds needed to reduce the expected variance to the fraction `share`."""
     left = contraction(members, groups)
     return math.ceil(math.log(share) / math.log(left)) if left > 0 else 1

@@ -1,15 +1,16 @@
-"""All-reduce on a 2-D mesh with dead cells, whatever the holes (after Kumar and Jouppi 2020).
+"""All-reduce on a 2-D mesh with arbitrary dead cells (after Kumar and Jouppi 2020).
 
-A *core* of cells adds up on short ways; the others are *riders*: they hand their vector to a
-neighbour nearer to the core, which adds it to its own, and get the result back the same way.
+A core of cells runs the all-reduce over short paths. Every other cell sends its vector to a
+neighbour closer to the core, which adds it to its own; the result returns along the same path. The
+candidate cores are:
 
-    row pairs   each ring is two rows, out along one and back along the other; then along columns
-    ring        one ring through as many cells as can be: a mesh has two colours like a chess board,
-                so that a single dead cell leaves no ring through all others (arXiv 2011.03605)
-    tree        a single cell, all others ride
+    row pairs   one ring per pair of rows, followed by a reduction along the columns
+    ring        the longest possible ring; a mesh is bipartite, so a single dead cell can rule
+                out a ring through all the others (arXiv 2011.03605)
+    tree        a single cell
 
-The cheapest is taken. It is a pure function of the mesh and its dead cells: everybody who knows
-these has the same plan without asking anybody. Cells are numbered row by row.
+The cheapest is chosen. The plan depends only on the mesh and its dead cells, so all members can
+derive it without communication. Cells are numbered row by row.
 """
 
 from __future__ import annotations
@@ -32,13 +33,13 @@ from workflow.averaging.plans import (
 )
 
 Neighbours = Mapping[int, tuple[int, ...]]
-SIZE = 4 * 10**6  # bytes of the vectors that plans are compared for
+SIZE = 4 * 10**6  # vector size in bytes at which plans are compared
 LINKS = LinkCosts(latency_s=1e-5, bytes_per_s=1e10, switch=False)
 
 
 @cache
 def mesh(rows: int, columns: int, dead: frozenset[int] = frozenset()) -> AllReducePlan:
-    """The cheapest plan; who is cut off from the largest connected part is `left_out`."""
+    """Return the cheapest plan for the largest connected component; the rest is `left_out`."""
     there = neighbours(rows, columns, dead)
     members = max(
         connected_components(there), key=lambda part: (len(part), -min(part)), default=frozenset()
@@ -55,7 +56,7 @@ def mesh(rows: int, columns: int, dead: frozenset[int] = frozenset()) -> AllRedu
 
 
 def neighbours(rows: int, columns: int, dead: Set[int]) -> dict[int, tuple[int, ...]]:
-    """The living neighbours of each living cell."""
+    """Return the live neighbours of each live cell."""
     found = {}
     for cell in range(rows * columns):
         i, j = divmod(cell, columns)
@@ -67,7 +68,7 @@ def neighbours(rows: int, columns: int, dead: Set[int]) -> dict[int, tuple[int, 
 
 
 def connected_components(there: Neighbours) -> Iterator[frozenset[int]]:
-    """The parts of a mesh between which there is no way."""
+    """Yield the connected components of a mesh."""
     left = set(there)
     while left:
         part = frozenset(next_hops(there, [min(left)]))
@@ -76,7 +77,7 @@ def connected_components(there: Neighbours) -> Iterator[frozenset[int]]:
 
 
 def next_hops(there: Neighbours, core: Sequence[int]) -> dict[int, int]:
-    """For each cell the next one on a shortest way to the core; nearest cells come first."""
+    """Map each cell to its next hop on a shortest path to the core, nearest cells first."""
     found = {cell: cell for cell in core}
     line = list(core)
     for cell in line:
@@ -119,12 +120,12 @@ def _ways(rows: int, columns: int, there: Neighbours) -> Iterator[Ways]:
 
 
 def _farthest(there: Neighbours, cell: int) -> int:
-    """Rounds that a tree from this cell takes."""
+    """Return the depth of a shortest-path tree rooted at this cell."""
     return max(_depths(next_hops(there, [cell])).values())
 
 
 def _pairs(there: Neighbours, rings: Sequence[Sequence[int]]) -> Rounds:
-    """Each ring for itself, then equal pieces of all rings towards the middle one and back."""
+    """Reduce-scatter within each ring, sum each chunk via the middle ring, then all-gather."""
     middle, last = len(rings) // 2, len(rings) - 1
     inwards: list[list[Hop]] = []
     for t in range(max(middle, last - middle)):
@@ -140,7 +141,7 @@ def _pairs(there: Neighbours, rings: Sequence[Sequence[int]]) -> Rounds:
 
 
 def _shortest(there: Neighbours, a: int, b: int) -> Way:
-    """A way between two cells round the holes."""
+    """Return a shortest path between two cells that avoids dead cells."""
     nearer, way = next_hops(there, [b]), [a]
     while way[-1] != b:
         way.append(nearer[way[-1]])
@@ -150,7 +151,7 @@ def _shortest(there: Neighbours, a: int, b: int) -> Way:
 def _attach_outer_cells(
     there: Neighbours, core: Sequence[int], pieces: int, rounds: Rounds
 ) -> tuple[tuple[Hop, ...], ...]:
-    """All cells that are not in the core hand in their vector before, and get the result after."""
+    """Add rounds that collect vectors from outside the core and send the result back."""
     nearer = next_hops(there, core)
     depths = _depths(nearer)
     rides = [
@@ -166,7 +167,7 @@ def _attach_outer_cells(
 
 
 def _depths(nearer: Mapping[int, int]) -> dict[int, int]:
-    """Hops from each cell to the core; `nearer` has the nearest cells first."""
+    """Return each cell's hop count to the core. `nearer` must list the nearest cells first."""
     depths: dict[int, int] = {}
     for cell, next_one in nearer.items():
         depths[cell] = 0 if cell == next_one else depths[next_one] + 1

@@ -1,8 +1,8 @@
-"""A plan: who sends which piece to whom, until everybody has the sum of all vectors.
+"""All-reduce plans: schedules of transfers after which every member has the sum of all vectors.
 
-Vectors are cut into pieces. The hops of a round go on at the same time and send what their source
-had when the round began. A plan knows cells by number and no values: the same one adds up arrays
-(`execute_plan`), calls nodes of a run, or is only counted (`seconds`, `traffic`).
+Vectors are split into chunks (`pieces`). The hops of a round are concurrent and send what their
+source held at the start of the round. A plan contains only cell numbers, so it can sum arrays or
+submit actor calls (`execute_plan`), or be analysed (`estimate_seconds`, `traffic`).
 """
 
 from __future__ import annotations
@@ -14,39 +14,54 @@ from itertools import pairwise
 from typing import NamedTuple, TypeVar
 
 Value = TypeVar("Value")
-Way = tuple[int, ...]  # cells from a source, over those that only pass it on, to a target
+Way = tuple[int, ...]  # a path of cells: source, relays, target
 
 
 class Hop(NamedTuple):
-    """One piece on its way."""
+    """The transfer of one chunk along a path."""
 
     way: Way
     piece: int
-    adds: bool  # to what the target has; otherwise it takes the place of that
+    adds: bool  # add to the target's chunk instead of replacing it
 
 
 @dataclass(frozen=True, kw_only=True)
 class AllReducePlan:
-    """An all-reduce among `members`."""
+    """The schedule of one all-reduce.
+
+    Attributes:
+        kind: Name of the algorithm, such as "ring".
+        members: The participating cells, in ascending order.
+        pieces: Number of chunks per vector.
+        rounds: The concurrent hops of each round.
+        left_out: Cells that are alive but unreachable.
+    """
 
     kind: str
-    members: tuple[int, ...]  # in order
+    members: tuple[int, ...]
     pieces: int
     rounds: tuple[tuple[Hop, ...], ...]
-    left_out: tuple[int, ...] = ()  # they live, but no way leads to them
+    left_out: tuple[int, ...] = ()
 
 
 @dataclass(frozen=True, kw_only=True)
 class LinkCosts:
-    """What messages cost. In a mesh each link is by itself; a switch gives each cell one port."""
+    """A latency and bandwidth model of the network.
 
-    latency_s: float = 1e-4  # of a message over one link
+    Attributes:
+        latency_s: Latency per message and link [s].
+        bytes_per_s: Bandwidth of a typical link.
+        slower: Slowdown factors by (source, target); 1 for unlisted links.
+        switch: Whether a cell's links share one port. Otherwise they are independent, as in a mesh.
+    """
+
+    latency_s: float = 1e-4
     bytes_per_s: float = 1e9
-    slower: Mapping[tuple[int, int], float] = field(default_factory=dict)  # by so many times
+    slower: Mapping[tuple[int, int], float] = field(default_factory=dict)
     switch: bool = True
 
     def seconds(self, link: tuple[int, int], size: float) -> float:
-        """For a message of so many bytes."""
+        """Return the time to send `size` bytes over a link."""
         return self.latency_s + size / self.bytes_per_s * self.slower.get(link, 1.0)
 
 
@@ -55,9 +70,12 @@ def execute_plan(
     held: Mapping[int, Sequence[Value]],
     add: Callable[[int, Sequence[Value]], Value],
 ) -> dict[int, list[Value]]:
-    """What every member has in the end, piece by piece, of what each `held` in the beginning.
+    """Run a plan and return the final chunks of each member.
 
-    `add(cell, values)` is the sum, made there.
+    Args:
+        plan: The schedule to run.
+        held: The initial chunks of each member.
+        add: `add(cell, values)` returns the sum of the values, computed on that cell.
     """
     now = {cell: list(held[cell]) for cell in plan.members}
     for hops in plan.rounds:
@@ -75,9 +93,9 @@ def after_round(
     came: Mapping[Hop, Value],
     add: Callable[[int, Sequence[Value]], Value],
 ) -> list[Value]:
-    """The pieces of a cell, once all that is sent to it in a round has come.
+    """Return a cell's chunks after it has received all transfers of a round.
 
-    Values are added in the order of the cells that sent them: no sum depends on who was faster.
+    Values are added in sender order, so that the sum is independent of timing.
     """
     pieces = list(own)
     sent: dict[int, dict[int, Value]] = defaultdict(dict)
@@ -92,16 +110,16 @@ def after_round(
 
 
 def traffic(plan: AllReducePlan) -> Counter[tuple[int, int]]:
-    """Pieces that pass each link, in each direction, from the first round to the last."""
+    """Count the chunks that cross each directed link over all rounds."""
     return Counter(link for hops in plan.rounds for hop in hops for link in pairwise(hop.way))
 
 
 def estimate_seconds(plan: AllReducePlan, size: int, links: LinkCosts) -> float:
-    """How long it takes for vectors of so many bytes, if all wait for the last hop of a round."""
+    """Estimate the duration for vectors of `size` bytes, with a barrier after each round."""
     total = 0.0
     for hops in plan.rounds:
         busy: Counter[tuple[object, object]] = Counter()
-        longest = 0.0  # way: each cell on it has a message whole before it sends it on
+        longest = 0.0  # slowest path, with store-and-forward relays
         for way, pieces in Counter(hop.way for hop in hops).items():
             sent = size * pieces / plan.pieces
             costs = {link: links.seconds(link, sent) for link in pairwise(way)}
@@ -113,18 +131,18 @@ def estimate_seconds(plan: AllReducePlan, size: int, links: LinkCosts) -> float:
     return total
 
 
-# ---------------------------------------------------------------- what plans are made of
+# ---------------------------------------------------------------- building blocks
 
 
 def direct(members: Sequence[int]) -> AllReducePlan:
-    """Each member adds up one piece of all and sends it back: two rounds, all to all."""
+    """Plan two all-to-all rounds, in which each member sums one chunk and broadcasts it."""
     order = tuple(sorted(members))
     rounds = exchange([order], pieces=len(order))
     return AllReducePlan(kind="direct", members=order, pieces=len(order), rounds=rounds)
 
 
 def exchange(groups: Sequence[Sequence[int]], *, pieces: int) -> tuple[tuple[Hop, ...], ...]:
-    """`direct` in all groups at the same time; of so many pieces, members take turns."""
+    """Return the rounds of `direct` in all groups at once, assigning chunks round-robin."""
     up = [
         Hop((cell, owner), piece, adds=True)
         for group in groups
@@ -136,17 +154,17 @@ def exchange(groups: Sequence[Sequence[int]], *, pieces: int) -> tuple[tuple[Hop
 
 
 def reverse_hops(hops: Sequence[Hop]) -> list[Hop]:
-    """The same ways, turned round, with the result."""
+    """Return hops that carry the result back along the same paths."""
     return [Hop(hop.way[::-1], hop.piece, adds=False) for hop in hops]
 
 
 def direct_hop(a: int, b: int) -> Way:
-    """Over one link."""
+    """Return the single-link path from a to b."""
     return a, b
 
 
 def ring(order: Sequence[int], way: Callable[[int, int], Way] = direct_hop) -> AllReducePlan:
-    """Sums go round once, results a second time: the fewest bytes, the most rounds."""
+    """Plan a ring reduce-scatter and all-gather: the fewest bytes, but the most rounds."""
     return AllReducePlan(
         kind="ring",
         members=tuple(sorted(order)),
@@ -158,7 +176,7 @@ def ring(order: Sequence[int], way: Callable[[int, int], Way] = direct_hop) -> A
 def scatter(
     rings: Sequence[Sequence[int]], way: Callable[[int, int], Way] = direct_hop
 ) -> list[list[Hop]]:
-    """Until the i-th member of each ring has the sum of piece i + 1. Rings are equally long."""
+    """Return reduce-scatter rounds for equally long rings; member i gets chunk i + 1."""
     n = len(rings[0])
     return [
         [Hop(way(r[i], r[(i + 1) % n]), (i - t) % n, adds=True) for r in rings for i in range(n)]
@@ -169,7 +187,7 @@ def scatter(
 def gather(
     rings: Sequence[Sequence[int]], way: Callable[[int, int], Way] = direct_hop
 ) -> list[list[Hop]]:
-    """The way back of `scatter`: everybody gets all pieces."""
+    """Return the all-gather rounds that follow `scatter`."""
     n = len(rings[0])
     return [
         [
@@ -182,5 +200,5 @@ def gather(
 
 
 def nonempty_rounds(*rounds: Sequence[Hop]) -> tuple[tuple[Hop, ...], ...]:
-    """Without those in which nothing is sent."""
+    """Return the rounds that contain at least one hop."""
     return tuple(tuple(hops) for hops in rounds if hops)

@@ -1,4 +1,4 @@
-"""How several reducers add up: plug-ins for `reducer.averaging`."""
+"""All-reduce strategies: plug-ins for `reducer.averaging`."""
 
 from __future__ import annotations
 
@@ -14,16 +14,22 @@ from workflow.errors import ConfigError
 
 @runtime_checkable
 class Averaging(Protocol):
-    """A choice of plan. Pure: whoever knows members and links has the same one."""
+    """Chooses an all-reduce plan. The result must depend only on the arguments."""
 
     def plan(self, members: Sequence[int], *, size: int, links: LinkCosts) -> AllReducePlan:
-        """For those who live now, and vectors of `size` bytes."""
+        """Return the plan for one all-reduce.
+
+        Args:
+            members: Indices of the available reducers.
+            size: Size of one vector in bytes; 0 if not yet known.
+            links: The network's cost model.
+        """
         ...
 
 
 @dataclass(frozen=True)
 class Direct:
-    """Everybody adds up one piece of all: two rounds. For few members, or long vectors."""
+    """Two all-to-all rounds, each member summing one chunk. Suits few members or long vectors."""
 
     def plan(self, members: Sequence[int], *, size: int, links: LinkCosts) -> AllReducePlan:
         return direct(members)
@@ -31,7 +37,7 @@ class Direct:
 
 @dataclass(frozen=True)
 class Ring:
-    """From neighbour to neighbour, round slow links as far as there is a way round them."""
+    """Ring all-reduce, ordered to avoid slow links where possible."""
 
     def plan(self, members: Sequence[int], *, size: int, links: LinkCosts) -> AllReducePlan:
         return ring(greedy_ring_order(members, links))
@@ -39,13 +45,17 @@ class Ring:
 
 @dataclass(frozen=True, kw_only=True)
 class Grid:
-    """In small groups, in as many rounds as dimensions: few messages. For many members."""
+    """All-reduce in small groups along each axis of a grid. Sends few messages for many members.
+
+    Attributes:
+        dimensions: Number of grid axes; at least 1.
+    """
 
     dimensions: int = 2
 
     def __post_init__(self) -> None:
         if self.dimensions < 1:
-            raise ConfigError(f"Grid: wanted 1 dimension or more, got {self.dimensions}.")
+            raise ConfigError(f"Grid: dimensions must be at least 1 (got {self.dimensions}).")
 
     def plan(self, members: Sequence[int], *, size: int, links: LinkCosts) -> AllReducePlan:
         return grid(members, self.dimensions)
@@ -53,35 +63,42 @@ class Grid:
 
 @dataclass(frozen=True, kw_only=True)
 class Mesh:
-    """For machines whose network is a mesh: neighbours only, round the cells that are dead."""
+    """All-reduce for 2-D mesh networks. Uses only neighbour links and avoids dead cells.
+
+    Reducers are placed row by row; `plan` raises ConfigError if they do not fit.
+
+    Attributes:
+        rows: Number of rows; at least 1.
+        columns: Number of columns; at least 1.
+    """
 
     rows: int
     columns: int
 
     def __post_init__(self) -> None:
         if min(self.rows, self.columns) < 1:
-            raise ConfigError(f"Mesh: wanted rows and columns of 1 or more, got {self}.")
+            raise ConfigError(f"Mesh: rows and columns must be at least 1 (got {self}).")
 
     def plan(self, members: Sequence[int], *, size: int, links: LinkCosts) -> AllReducePlan:
         cells = set(range(self.rows * self.columns))
         if not set(members) <= cells:
             raise ConfigError(
-                f"Mesh: wanted at most {self.rows} x {self.columns} members, got number "
-                f"{max(members)}. Give it more rows or columns."
+                f"Mesh: member {max(members)} is outside the {self.rows} x {self.columns} mesh. "
+                "Increase rows or columns."
             )
         return mesh(self.rows, self.columns, frozenset(cells - set(members)))
 
 
 @dataclass(frozen=True)
 class Cheapest:
-    """What takes the least time by the links that were measured."""
+    """Chooses the direct, ring or grid plan estimated to be fastest on the measured links."""
 
     def plan(self, members: Sequence[int], *, size: int, links: LinkCosts) -> AllReducePlan:
         return min(candidates(members, links), key=lambda plan: estimate_seconds(plan, size, links))
 
 
 def candidates(members: Sequence[int], links: LinkCosts) -> Iterator[AllReducePlan]:
-    """Plans worth a comparison; of equals the first is taken."""
+    """Yield the plans to compare. Earlier ones win ties."""
     yield direct(members)
     if len(members) > 2:
         yield ring(greedy_ring_order(members, links))
@@ -91,7 +108,7 @@ def candidates(members: Sequence[int], links: LinkCosts) -> Iterator[AllReducePl
 
 
 def greedy_ring_order(members: Sequence[int], links: LinkCosts) -> list[int]:
-    """An order in which each is followed by who is reached soonest; the start is the best one."""
+    """Order members by always following the fastest link, from the best starting member."""
     order = sorted(members)
     rounds = [_from(start, order, links) for start in order]
     return min(rounds, key=lambda way: (max(_costs(way, links)), sum(_costs(way, links)), way))
