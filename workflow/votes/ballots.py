@@ -1,4 +1,4 @@
-"""Ballots: what a learner says about the gradient that it computed, before it sends it."""
+"""Ballots: the digests that a learner reports before it sends a gradient."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from workflow.votes.manifest import Manifest
 
 
 class BallotFault(enum.Enum):
-    """Why a learner has no vote on a part, or lost it."""
+    """The reason why a learner's vote is absent, invalid or overruled."""
 
     LOST = "did not answer"
     WEIGHTS = "weights desynchronised"
@@ -21,17 +21,17 @@ class BallotFault(enum.Enum):
     TWO_BALLOTS = "lie: two unlike ballots for one part"
 
 
-PROVEN = frozenset({BallotFault.PAYLOAD, BallotFault.TWO_BALLOTS})  # no honest learner can do these
+PROVEN = frozenset({BallotFault.PAYLOAD, BallotFault.TWO_BALLOTS})  # impossible for honest learners
 
 
 @dataclass(frozen=True, kw_only=True)
 class Ballot:
-    """One learner on one part. 32 hexadecimal digits stand for each set of arrays."""
+    """One learner's vote on one micro-batch. Digests have 32 hexadecimal digits."""
 
     learner: str
     step: int
     part: int
-    weights: str  # digest of those it used
+    weights: str  # digest of the weights it used
     data: str  # digest of the batch it used
     environment: str
     digest: str  # of the gradient
@@ -39,10 +39,10 @@ class Ballot:
 
 
 def ballot_problem(ballot: Ballot, manifest: Manifest) -> BallotFault | None:
-    """Why a ballot is no vote: it is about something else than what was dealt.
+    """Return why a ballot is invalid, or None if it is valid.
 
-    What was dealt stands in the manifest and not in other ballots, so that a lying majority cannot
-    make an honest learner look as if it had the wrong data.
+    Ballots are checked against the manifest, not against each other, so that a Byzantine majority
+    cannot make an honest learner appear to have used the wrong data.
     """
     if ballot.weights != manifest.weights:
         return BallotFault.WEIGHTS

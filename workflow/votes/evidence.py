@@ -1,10 +1,9 @@
-"""Evidence: who disagreed with whom, who is excluded for it, and how one comes back.
+"""Exclude learners based on their disagreements, and readmit them after probation.
 
-Lost votes prove nothing: liars who lie only where they are the majority make the honest lose them.
-What an honest learner cannot do is to disagree with more learners than there are liars. So, with at
-most q of them, whoever has disagreed with more than q distinct learners lies or is broken; and once
-k of the q are excluded, more than q - k of the others are enough. For the same reason a digest that
-more than q - k learners voted for is right, and whoever voted for another is wrong.
+Losing a vote proves nothing, because Byzantine workers may attack only where they are the majority.
+But with at most q of them, an honest learner disagrees with at most q distinct learners, so one
+that disagrees with more is faulty. After k exclusions the bound is q - k. Likewise, a digest with
+more than q - k votes is correct, and every learner that voted against it is faulty.
 """
 
 from __future__ import annotations
@@ -22,37 +21,43 @@ from workflow.votes.poll import PollStatus, Verdict, disagreements
 
 @dataclass
 class Exclusion:
-    """A learner that is not used."""
+    """The record of an excluded learner."""
 
     why: str
     until: int  # the step from which it is on probation
     times: int = 1
-    agreed: int = 0  # votes in a row, on probation, that agreed with the verified ones
+    agreed: int = 0  # consecutive correct votes on probation
 
 
 class Evidence:
-    """Who disagreed with whom, and what follows from it."""
+    """Tracks disagreements between learners and the resulting exclusions."""
 
     def __init__(self, *, liars: int, memory: int = 1000, away: int = 50, clean: int = 50) -> None:
-        """At most `liars` learners lie or fail within `memory` steps.
+        """Create an empty record.
 
-        An excluded one is left alone for `away` steps, longer each time; then it must agree `clean`
-        times in a row to be used again.
+        Args:
+            liars: Maximum number of Byzantine or faulty learners within `memory` steps.
+            memory: Number of steps for which a disagreement is kept.
+            away: Steps from exclusion to probation; doubles with each repeated exclusion.
+            clean: Consecutive correct votes on probation required for readmission.
+
+        Raises:
+            ConfigError: An argument is less than 1.
         """
         if min(liars, memory, away, clean) < 1:
             raise ConfigError(
-                "Evidence: wanted liars, memory, away and clean of 1 or more, got "
-                f"{liars}, {memory}, {away}, {clean}."
+                "Evidence: 'liars', 'memory', 'away' and 'clean' must be at least 1 "
+                f"(got {liars}, {memory}, {away}, {clean})."
             )
         self._liars, self._memory, self._away, self._clean = liars, memory, away, clean
-        self.pairs: dict[tuple[str, str], int] = {}  # who disagreed with whom, last in which step
+        self.pairs: dict[tuple[str, str], int] = {}  # pair of learners -> step of last disagreement
         self.excluded: dict[str, Exclusion] = {}
-        self._before: dict[str, int] = {}  # how often somebody had been excluded who came back
+        self._before: dict[str, int] = {}  # past exclusion counts of readmitted learners
 
     def take(
         self, manifest: Manifest, verdicts: Sequence[Verdict], heard: Iterable[Ballot] = ()
     ) -> dict[str, str]:
-        """Learn from a step. Returns who is excluded by it, and why."""
+        """Record a step's verdicts and return {learner: reason} for new exclusions."""
         step, before = manifest.step, set(self.excluded)
         for verdict in verdicts:
             for pair in disagreements(verdict.votes):
@@ -67,17 +72,17 @@ class Evidence:
         return {n: e.why for n, e in self.excluded.items() if n not in before}
 
     def exclude(self, name: str, step: int, why: str) -> dict[str, str]:
-        """Exclude a learner for what was found out otherwise. Returns it as `take` does."""
+        """Exclude a learner on external evidence; return {name: why} if it is newly excluded."""
         new = name not in self.excluded
         self._exclude(name, step, why)
         return {name: why} if new else {}
 
     def left(self) -> int:
-        """So many liars at most are still used."""
+        """Return an upper bound on the number of Byzantine workers not yet excluded."""
         return max(0, self._liars - len(self.excluded))
 
     def opponents(self) -> dict[str, set[str]]:
-        """Whom each learner disagreed with, among those that are not excluded."""
+        """Map each learner to those it disagreed with, ignoring excluded learners."""
         found: dict[str, set[str]] = defaultdict(set)
         for one, other in self.pairs:
             if one not in self.excluded and other not in self.excluded:
@@ -86,7 +91,7 @@ class Evidence:
         return found
 
     def at_least(self) -> int:
-        """So many learners at least are at fault and still used: disjoint pairs that disagreed."""
+        """Return a lower bound on active faulty learners: a count of disjoint disagreements."""
         seen: set[str] = set()
         for pair in sorted(self.pairs):
             if not seen & set(pair) and not any(name in self.excluded for name in pair):
@@ -94,15 +99,15 @@ class Evidence:
         return len(seen) // 2
 
     def probation(self, step: int) -> list[str]:
-        """Excluded learners whose work is looked at again in this step."""
+        """Return the excluded learners that are on probation at this step."""
         return sorted(name for name, e in self.excluded.items() if step >= e.until)
 
     def forget(self, name: str) -> None:
-        """A learner begins anew: nothing is held against it, nor against others because of it."""
+        """Discard all disagreements that involve a learner."""
         self.pairs = {pair: step for pair, step in self.pairs.items() if name not in pair}
 
     def state(self) -> dict[str, Any]:
-        """All of it, fit for JSON."""
+        """Return the evidence as JSON-compatible values."""
         return {
             "pairs": [[*pair, step] for pair, step in self.pairs.items()],
             "excluded": {name: vars(exclusion) | {} for name, exclusion in self.excluded.items()},
@@ -110,15 +115,15 @@ class Evidence:
         }
 
     def load_state(self, state: Mapping[str, Any]) -> None:
-        """Go on from a state."""
+        """Restore a saved state."""
         self.pairs = {(one, other): step for one, other, step in state["pairs"]}
         self.excluded = {name: Exclusion(**told) for name, told in state["excluded"].items()}
         self._before = {**state["before"]}
 
-    # ------------------------------------------------------------ inside
+    # ------------------------------------------------------------ internals
 
     def _convict(self, step: int, verdicts: Sequence[Verdict], before: set[str]) -> None:
-        """Who contradicts more learners at once than can lie, beside those found out `before`."""
+        """Exclude learners outvoted by more voters than can be faulty, ignoring `before`."""
         left = self._liars - len(before)
         for verdict in verdicts:
             counted = {n: digest for n, digest in verdict.votes.items() if n not in before}
@@ -145,7 +150,7 @@ class Evidence:
             self.excluded[name] = Exclusion(why=why, until=until, times=times)
 
     def _watch(self, ballot: Ballot, manifest: Manifest, verdict: Verdict) -> None:
-        """What somebody on probation did, beside what is known to be right."""
+        """Check the ballot of a learner on probation against the verified result."""
         exclusion = self.excluded.get(ballot.learner)
         if exclusion is None or verdict.standing is not PollStatus.VERIFIED:
             return

@@ -1,8 +1,8 @@
-"""The deal of one training step, written down: whoever has the manifest can do the step again.
+"""The manifest of a training step: the inputs and assignment needed to reproduce it.
 
-Groups are drawn from a public key: a hash of the run's seed, the step and the digest of the weights
-that the step begins with. Nobody knows a step's groups before the step before it is committed, and
-everybody can check them afterwards (`audit`).
+Groups are drawn from a public key, a hash of the run's seed, the step and the digest of the step's
+initial weights. They cannot be predicted before the previous step is committed, and can be verified
+afterwards with `audit`.
 """
 
 from __future__ import annotations
@@ -21,36 +21,36 @@ from workflow.votes.placements import Placement
 
 @dataclass(frozen=True, kw_only=True)
 class MicroBatchSpec:
-    """A part of a step's batch: its ordered rows, and the digest of rows and data."""
+    """Identifies a micro-batch by its ordered rows and a digest of rows and data."""
 
     data: str
     rows: tuple[tuple[str, int, int], ...] = ()  # (stream, iteration, box)
-    seed: int = 0  # of every random draw that a learner makes on it
+    seed: int = 0  # for all of a learner's random draws on this micro-batch
 
 
 @dataclass(frozen=True, kw_only=True)
 class Manifest:
-    """One training step. Learners are known by name."""
+    """The inputs of one training step and their assignment to named learners."""
 
     step: int
-    weights: str  # digest of those that every gradient is computed with
-    environment: str  # fingerprint that all voters share, "" when not known yet; unlike ones need
-    # not agree bit for bit
-    key: str  # hex: all chance of the deal comes from it
+    weights: str  # digest of the weights that all gradients must use
+    # The voters' common fingerprint, or "" if unknown. Other environments may round differently.
+    environment: str
+    key: str  # hexadecimal seed of the assignment
     parts: tuple[MicroBatchSpec, ...]
-    copies: tuple[int, ...]  # r of each part: a majority is one of r, whoever is there
-    groups: tuple[tuple[str, ...], ...]  # learners of each part; fewer than r where r are not there
-    shadows: Mapping[str, int] = field(default_factory=dict)  # on probation: heard, not counted
+    copies: tuple[int, ...]  # r per micro-batch; majorities refer to r, not to those present
+    groups: tuple[tuple[str, ...], ...]  # learners per micro-batch; under r if too few are up
+    shadows: Mapping[str, int] = field(default_factory=dict)  # on probation: checked, not counted
 
     @cached_property
     def digest(self) -> str:
-        """Of all of the above."""
+        """The digest of all fields."""
         text = json.dumps(asdict(self), sort_keys=True, separators=(",", ":"))
         return hashlib.blake2b(text.encode(), digest_size=DIGEST_BYTES).hexdigest()
 
 
 def step_key(seed: int, step: int, weights: str) -> str:
-    """The public key of a step's draws."""
+    """Return the public key that seeds a step's random assignment."""
     text = f"{seed}/{step}/{weights}"
     return hashlib.blake2b(text.encode(), digest_size=DIGEST_BYTES).hexdigest()
 
@@ -67,11 +67,11 @@ def assign_step(
     placement: Placement,
     probation: Sequence[str] = (),
 ) -> Manifest:
-    """The manifest of a step: a pure function, whatever the order in which learners are given."""
+    """Build a step's manifest deterministically, regardless of the order of `learners`."""
     if len(copies) != len(parts) or not all(r > 0 for r in copies):
         raise DataError(
-            f"deal of step {step}: wanted copies > 0 for each of {len(parts)} parts, got "
-            f"{list(copies)}."
+            f"Cannot assign step {step}: copies must have a positive count for each of the "
+            f"{len(parts)} micro-batches (got {list(copies)})."
         )
     key = step_key(seed, step, weights)
     names = sorted(set(learners) - set(probation))
@@ -92,7 +92,7 @@ def assign_step(
 
 
 def audit(deal: Mapping[str, Any], *, seed: int, placement: Placement) -> bool:
-    """Whether the groups of a deal in the journal (`vote/deal`) are those that its seed gives."""
+    """Return whether the groups in a `vote/deal` journal event follow from the seed."""
     key = step_key(seed, deal["step"], deal["weights"])
     names = sorted({*deal["among"]} - {*deal["shadows"]})
     groups = placement.groups(names, deal["copies"], key=key)

@@ -1,8 +1,9 @@
-"""Placements: which learners compute the same part. Pure functions of (names, copies, key).
+"""Placements: pure functions that choose which learners compute the same micro-batch.
 
-Redrawn   anew every step: liars meet everybody in turn, and so are found out. The default
-Fixed     the same groups for ever, as in DETOX (Rajput et al. 2019): colluders stay together
-Latin     ByzShield (Konstantinidis and Ramamoorthy 2020): any two share one part at most
+Redrawn   new groups at every step, which exposes Byzantine workers over time (default)
+Fixed     constant groups, as in DETOX (Rajput et al. 2019); colluders stay together
+Latin     ByzShield (Konstantinidis and Ramamoorthy 2020); any two learners share at most
+          one micro-batch
 """
 
 from __future__ import annotations
@@ -18,24 +19,30 @@ Groups = tuple[tuple[str, ...], ...]
 
 
 class Placement(Protocol):
-    """A choice of groups."""
+    """A strategy for forming voting groups."""
 
     def groups(self, names: Sequence[str], copies: Sequence[int], *, key: str) -> Groups:
-        """A group of copies[i] learners for part i, or of all where there are fewer.
+        """Assign a group of distinct learners to each micro-batch.
 
-        `names` are sorted; nobody is in a group twice; loads differ by one part at most.
+        Args:
+            names: The available learners, sorted.
+            copies: The group size for each micro-batch, to be capped at `len(names)`.
+            key: The step's public key, the only permitted source of randomness.
+
+        Returns:
+            One group per micro-batch. The learners' loads differ by at most one micro-batch.
         """
         ...
 
 
 def shuffled(names: Sequence[str], key: str) -> list[str]:
-    """The names in an order drawn from `key`: by blake2b of "key/name", in any language."""
+    """Shuffle names portably, by sorting on the BLAKE2b hash of "key/name"."""
     return sorted(names, key=lambda name: hashlib.blake2b(f"{key}/{name}".encode()).digest())
 
 
 @dataclass(frozen=True)
 class Redrawn:
-    """Groups drawn anew every step."""
+    """Draws new random groups at every step."""
 
     def groups(self, names: Sequence[str], copies: Sequence[int], *, key: str) -> Groups:
         return _split_into_groups(names, copies, key=key)
@@ -43,7 +50,7 @@ class Redrawn:
 
 @dataclass(frozen=True)
 class Fixed:
-    """Neighbours in the order of names, the same in every step."""
+    """Groups consecutive learners in name order, identically at every step."""
 
     def groups(self, names: Sequence[str], copies: Sequence[int], *, key: str) -> Groups:
         return _split_into_groups(names, copies, key=None)
@@ -51,10 +58,11 @@ class Fixed:
 
 @dataclass(frozen=True)
 class Latin:
-    """Mutually orthogonal Latin squares: l x l parts for r x l learners, l a prime above r.
+    """Forms groups from mutually orthogonal Latin squares.
 
-    Learner (k, s) has the cells where square k shows the symbol s: (k i + j) mod l = s. Its worth
-    is against liars who know the groups; its price are l parts for each learner in each step.
+    Requires r x l learners and l x l micro-batches, where l is a prime greater than r; otherwise
+    `groups` raises ConfigError. Learner (k, s) computes the cells (i, j) with (k i + j) mod l = s.
+    This resists attackers that know the groups, but costs l micro-batches per learner and step.
     """
 
     def groups(self, names: Sequence[str], copies: Sequence[int], *, key: str) -> Groups:
@@ -63,11 +71,15 @@ class Latin:
         prime = side > 1 and all(side % i for i in range(2, side))
         if set(copies) != {r} or len(names) != r * side or not prime or side <= r:
             raise ConfigError(
-                f"Latin: wanted r x l learners, r of them for each part, l a prime above r; got "
-                f"{len(names)} learners, r {sorted(set(copies))}. With r = 3: 15 or 21 learners."
+                "Latin needs r x l learners, where r is the redundancy of every micro-batch and l "
+                f"is a prime greater than r (got {len(names)} learners, r {sorted(set(copies))}). "
+                "For r = 3, use 15 or 21 learners."
             )
         if len(copies) != side * side:
-            raise ConfigError(f"Latin: wanted {side} x {side} parts, got {len(copies)}.")
+            raise ConfigError(
+                f"Latin needs {side} x {side} micro-batches (got {len(copies)}). "
+                "Change replay.micro_batches."
+            )
         return tuple(
             tuple(names[(k - 1) * side + (k * i + j) % side] for k in range(1, r + 1))
             for i in range(side)
@@ -76,13 +88,13 @@ class Latin:
 
 
 def _split_into_groups(names: Sequence[str], copies: Sequence[int], *, key: str | None) -> Groups:
-    """Groups cut from one long row: all names in some order, again and again."""
+    """Cut consecutive groups from a queue that is refilled with permutations of the names."""
     groups = []
     row: list[str] = []
     rounds = 0
     for size in copies:
         size = min(size, len(names))
-        if len(row) < size:  # who is in the row still comes last in the next round
+        if len(row) < size:  # names still queued go last, to avoid duplicates in a group
             order = list(names) if key is None else shuffled(names, f"{key}/{rounds}")
             left = set(row)
             row += [n for n in order if n not in left] + [n for n in order if n in left]

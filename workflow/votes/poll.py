@@ -1,12 +1,12 @@
-"""The poll of one part: ballots in, in any order; a verdict out.
+"""Count the ballots for one micro-batch, in any order of arrival.
 
-A digest wins with an absolute majority of r, never of those who are there: so a crash can delay a
-right value, and never make a wrong one win. With at most (r - 1) / 2 liars among the learners that
-a part was dealt to, the winner is what an honest learner computes, bit for bit.
+A digest needs an absolute majority of r, not of the learners present, so a crash can delay the
+correct result but cannot make a wrong one win. If at most (r - 1) / 2 of the assigned learners are
+Byzantine, the winner is bitwise equal to the honest gradient.
 
-Where it is said how many may lie (`liars`, q), a contested part is settled: once two ballots differ
-more learners are asked, until q + 1 agree, one of whom must be honest. And who does not answer is
-replaced, as it might have contradicted. Then liars win only a part that was dealt to nobody else.
+Given a bound q on Byzantine workers (`liars`), a contested vote is escalated: more learners are
+asked until q + 1 agree, at least one of which is honest. Unresponsive learners are replaced, since
+they might have disagreed. Attackers then win only micro-batches assigned exclusively to them.
 """
 
 from __future__ import annotations
@@ -22,43 +22,43 @@ NOBODY = ("", 0)  # no digest, no votes
 
 
 class PollStatus(enum.Enum):
-    """What is known of a part's gradient."""
+    """The verification status of a micro-batch's gradient."""
 
-    VERIFIED = "verified"  # a majority of r made it, bit for bit
-    UNVERIFIED = "unverified"  # nobody contradicts it, but too few made it
-    LOST = "lost"  # nobody made it, or those who did disagree
+    VERIFIED = "verified"  # a majority of r agree bitwise
+    UNVERIFIED = "unverified"  # uncontested, but with too few votes
+    LOST = "lost"  # no votes, or an unresolved disagreement
 
 
 @dataclass(frozen=True, kw_only=True)
 class Verdict:
-    """The end of a poll."""
+    """The outcome of a poll."""
 
     part: int
     standing: PollStatus
     digest: str  # of the gradient; empty when lost
-    source: str  # who sent it
+    source: str  # the learner that supplied the gradient
     votes: Mapping[str, str]  # learner -> digest
-    faults: Mapping[str, BallotFault]  # of those without a vote, and of the outvoted
+    faults: Mapping[str, BallotFault]  # learners without a valid vote, or outvoted
 
 
 @dataclass
 class Poll:
-    """Counts. `dealt` are the learners that were asked, in order."""
+    """The vote on one micro-batch. `dealt` lists the learners asked, in order."""
 
     part: int
     copies: int  # r
     dealt: list[str]
-    liars: int = 0  # q; 0: contested parts are not settled, the majority of r is enough
+    liars: int = 0  # q; 0 disables escalation, so a majority of r is enough
     votes: dict[str, str] = field(default_factory=dict)  # learner -> digest
-    faults: dict[str, BallotFault] = field(default_factory=dict)  # who has no vote
-    dumb: set[str] = field(default_factory=set)  # voted, but cannot send what it voted for
-    closing: bool = False  # nobody else will be asked
-    source: str = ""  # who sent it
-    digest: str = ""  # of what was sent
+    faults: dict[str, BallotFault] = field(default_factory=dict)  # learners without a valid vote
+    dumb: set[str] = field(default_factory=set)  # voted, but cannot supply the gradient
+    closing: bool = False  # no more learners will be asked
+    source: str = ""  # the learner that supplied the gradient
+    digest: str = ""  # of the supplied gradient
     standing: PollStatus = PollStatus.LOST
 
     def hear(self, ballot: Ballot, why: BallotFault | None) -> None:
-        """Count a ballot; `why` it is no vote, if it is none. A late one counts like any other."""
+        """Count a ballot, even a late one. `why` is its fault, or None if it is valid."""
         name = ballot.learner
         if name not in self.dealt or self.faults.get(name) in PROVEN:
             return
@@ -71,20 +71,20 @@ class Poll:
             self.votes[name] = ballot.digest
 
     def drop(self, name: str, why: BallotFault) -> None:
-        """It has no vote here (any more)."""
+        """Discard a learner's vote and record the fault."""
         if name in self.dealt and self.faults.get(name) not in PROVEN:
             self.votes.pop(name, None)
             self.faults[name] = why
 
     def lose(self, name: str) -> None:
-        """It is gone or too late. What it voted for stands, but others must send it."""
+        """Mark a learner as dead or late. Its vote counts, but it cannot supply the gradient."""
         if name in self.votes:
             self.dumb.add(name)
         else:
             self.drop(name, BallotFault.LOST)
 
     def settle(self, source: str) -> None:
-        """It was sent. Ballots that come now are evidence, and change the part no more."""
+        """Accept the gradient from `source`. Later ballots serve only as evidence."""
         verified = self.copies > 1 and self.winner() != ""
         self.standing = PollStatus.VERIFIED if verified else PollStatus.UNVERIFIED
         self.source, self.digest = source, self.votes[source]
@@ -92,39 +92,39 @@ class Poll:
     # ------------------------------------------------------------ counting
 
     def pending(self) -> list[str]:
-        """Those that were asked and have not answered."""
+        """Return the learners that were asked and have not replied."""
         return [name for name in self.dealt if name not in self.votes and name not in self.faults]
 
     def winner(self) -> str:
-        """The digest with a majority, or nothing."""
+        """Return the winning digest, or "" if there is none yet."""
         digest, count = self._leader()
         if count < self._needed(0):
             return ""
         return digest if count > self.liars or not (self.pending() or self._missing()) else ""
 
     def wanted(self) -> str:
-        """The digest to be sent: the winner, or at the end one that nobody contradicts."""
+        """Return the digest to fetch: the winner or, when closing, an uncontested one."""
         made = set(self.votes.values())
         return self.winner() or (made.pop() if self.closing and len(made) == 1 else "")
 
     def sources(self) -> list[str]:
-        """Who can send what is wanted."""
+        """Return the learners that can supply the chosen gradient."""
         wanted = self.wanted()
         return [n for n, digest in self.votes.items() if digest == wanted and n not in self.dumb]
 
     def short_of(self) -> int:
-        """How many more learners must be asked, so that there can be a winner that can be sent."""
+        """Return how many more learners are needed for a winner that can be fetched."""
         if self.winner():
             return 0 if self.sources() or self.pending() else 1
         hope, more, missing = self._leader()[1] + len(self.pending()), 0, self._missing()
         while hope + more < self._needed(more) or (hope + more <= self.liars and more < missing):
             more += 1
-        if self.liars and self._contested():  # at once as many as settle it, whoever they vote for
+        if self.liars and self._contested():  # ask enough to decide it however they vote
             more = max(more, 2 * self.liars + 1 - len(self.dealt) + len(self.faults))
         return more
 
     def verdict(self) -> Verdict:
-        """What stands at the end."""
+        """Return the outcome, counting pending learners as lost."""
         against = {n: BallotFault.OUTVOTED for n, d in self.votes.items() if d != self.digest}
         return Verdict(
             part=self.part,
@@ -138,7 +138,7 @@ class Poll:
         )
 
     def _needed(self, more: int) -> int:
-        """Equal votes that a winner must have, if so many more learners were asked."""
+        """Return the votes needed to win if `more` additional learners were asked."""
         needed = majority(max(self.copies, len(self.dealt) - len(self.faults) + more))
         return max(needed, self.liars + 1) if self._contested() else needed
 
@@ -146,9 +146,9 @@ class Poll:
         return len(set(self.votes.values())) > 1
 
     def _missing(self) -> int:
-        """Answers that will not come, and might have contradicted: others are asked in their place.
+        """Count the lost ballots that must be replaced because they might have disagreed.
 
-        Without votes nobody can; and when nobody else is there, those that came are enough.
+        This is 0 without redundancy, or when no other learner is available.
         """
         lost = [*self.faults.values()].count(BallotFault.LOST)
         asked = len(self.dealt) - lost
@@ -166,12 +166,12 @@ def _by_votes(counted: tuple[str, int]) -> tuple[int, str]:
 
 
 def majority(r: int) -> int:
-    """The votes that more than half of r are."""
+    """Return the smallest majority of r voters."""
     return r // 2 + 1
 
 
 def disagreements(votes: Mapping[str, str]) -> Iterator[tuple[str, str]]:
-    """Pairs that voted for unlike digests."""
+    """Yield the pairs of learners that voted for different digests."""
     if len(set(votes.values())) > 1:
         for one, other in itertools.combinations(sorted(votes), 2):
             if votes[one] != votes[other]:

@@ -1,4 +1,4 @@
-"""Redundancy: how many learners compute a part of the next step, by what was measured so far."""
+"""Redundancy policies: how many learners (r) compute each micro-batch."""
 
 from __future__ import annotations
 
@@ -14,28 +14,39 @@ from workflow.votes.poll import majority
 
 @runtime_checkable
 class Redundancy(Protocol):
-    """A choice of r."""
+    """A policy that chooses the number of learners per micro-batch."""
 
     def copies(self, parts: int, evidence: Evidence, *, step: int, key: str) -> Sequence[int]:
-        """r of each part of a step."""
+        """Return the number of learners for each micro-batch of a step.
+
+        Args:
+            parts: Number of micro-batches.
+            evidence: The disagreements and exclusions so far.
+            step: The training step.
+            key: The step's public key, for random choices.
+        """
         ...
 
     def least(self) -> int:
-        """So many learners a majority takes."""
+        """Return the minimum number of learners needed for a majority."""
         ...
 
 
 @dataclass(frozen=True, kw_only=True)
 class Always:
-    """The same r for every part."""
+    """Uses the same redundancy for every micro-batch.
+
+    Attributes:
+        copies_each: Learners per micro-batch; a positive odd number.
+    """
 
     copies_each: int = 3
 
     def __post_init__(self) -> None:
         if self.copies_each < 1 or self.copies_each % 2 == 0:
             raise ConfigError(
-                f"redundancy: wanted an odd number of learners for each part, got "
-                f"{self.copies_each}. An even one costs more and stands no more lies."
+                f"redundancy must be a positive odd number (got {self.copies_each}). An even "
+                "number costs more without tolerating more Byzantine workers."
             )
 
     def copies(self, parts: int, evidence: Evidence, *, step: int, key: str) -> Sequence[int]:
@@ -47,12 +58,16 @@ class Always:
 
 @dataclass(frozen=True, kw_only=True)
 class Adaptive:
-    """One learner for a part while all is quiet, but for audits; three or five once it is not.
+    """Uses one learner per micro-batch with random audits, and more after a disagreement.
 
-    A share `audits` of the parts is computed twice, drawn from the step's key. After a disagreement
-    every part is computed three times until `calm` steps have passed without one, and five times
-    while two learners or more must be at fault. What was not audited is unverified: a lie can get
-    into the weights before it is found, after 1 / (audits x share of lies) of its parts on average.
+    After a disagreement, every micro-batch is computed three times, or five times while at least
+    two learners must be faulty. Unaudited gradients are unverified, so an attack can reach the
+    weights first: a worker that corrupts a fraction p of its gradients is detected after about 1 /
+    (audits * p) micro-batches.
+
+    Attributes:
+        audits: Fraction of micro-batches computed twice, in (0, 1]. Drawn from the step's key.
+        calm: Steps without a disagreement before returning to audits; at least 1.
     """
 
     audits: float = 0.1
@@ -61,7 +76,8 @@ class Adaptive:
     def __post_init__(self) -> None:
         if not 0 < self.audits <= 1 or self.calm < 1:
             raise ConfigError(
-                f"Adaptive: wanted 0 < audits <= 1 and calm >= 1, got {self.audits}, {self.calm}."
+                "Adaptive: audits must be in (0, 1] and calm must be at least 1 "
+                f"(got {self.audits} and {self.calm})."
             )
 
     def copies(self, parts: int, evidence: Evidence, *, step: int, key: str) -> Sequence[int]:

@@ -1,12 +1,11 @@
-"""The votes of one training step: what happened goes in, what is to be done comes out.
+"""The state machine for the votes of one training step.
 
-    round = Round(manifest, learners)
-    tasks()    (learner, part) pairs to be computed: first the deal, later who takes over
-    hear()     a ballot came; lose(): a learner is gone; give_up(): the deadline passed
-    fetches()  (learner, part) pairs to be sent; delivered(): it came, and is what was voted for
-    verdicts() once done()
+    tasks()       (learner, micro-batch) pairs to compute, including reassignments
+    hear()        report a ballot; lose() reports a dead learner and give_up() a timeout
+    fetches()     (learner, micro-batch) pairs to transfer; delivered() reports the outcome
+    verdicts()    the results, once done()
 
-It sends nothing, waits for nothing and knows no time: whoever drives it does.
+The caller is responsible for all communication, waiting and timing.
 """
 
 from __future__ import annotations
@@ -19,13 +18,13 @@ from workflow.votes.manifest import Manifest
 from workflow.votes.placements import shuffled
 from workflow.votes.poll import Poll, PollStatus, Verdict
 
-Task = tuple[str, int]  # learner, part
+Task = tuple[str, int]  # learner, micro-batch
 
 
 class VotingRound:
-    """One step. `learners` are all that may be asked, those of the deal and others.
+    """The polls of one step. `learners` lists all that may be asked, assigned or not.
 
-    With `liars`, contested parts are settled among more learners; see workflow/votes/poll.py.
+    If `liars` is positive, contested votes are escalated; see `workflow.votes.poll`.
     """
 
     def __init__(self, manifest: Manifest, learners: Sequence[str], *, liars: int = 0) -> None:
@@ -43,13 +42,13 @@ class VotingRound:
         self._tasks = [(name, p) for p, group in enumerate(manifest.groups) for name in group]
         self._load = Counter(name for name, _ in self._tasks)
         self._tasks += manifest.shadows.items()
-        self._sending: dict[int, str] = {}  # part -> who was asked to send it
-        self._changed = set(range(len(self.polls)))  # parts that something happened to
+        self._sending: dict[int, str] = {}  # micro-batch -> learner asked to send it
+        self._changed = set(range(len(self.polls)))  # polls to re-examine
 
-    # ------------------------------------------------------------ what is to be done
+    # ------------------------------------------------------------ actions
 
     def tasks(self) -> list[Task]:
-        """Gradients to be computed; each is told once."""
+        """Return the gradients to compute. Each task is returned only once."""
         for part in sorted(self._changed):
             if not self.polls[part].source and not self.polls[part].closing:
                 self._deal_again(self.polls[part])
@@ -57,7 +56,7 @@ class VotingRound:
         return tasks
 
     def fetches(self) -> list[Task]:
-        """Gradients to be sent, one for each part that is decided; ask for tasks before."""
+        """Return one gradient to fetch per newly decided micro-batch. Call `tasks` first."""
         asked = []
         for part in sorted(self._changed):
             if self.polls[part].source or part in self._sending:
@@ -70,17 +69,17 @@ class VotingRound:
         return asked
 
     def done(self) -> bool:
-        """Whether nothing more can come; ask for tasks and fetches before."""
+        """Return whether all polls have finished. Call `tasks` and `fetches` first."""
         return not self._sending and all(p.source or p.closing for p in self.polls)
 
     def verdicts(self) -> list[Verdict]:
-        """Of each part, in order."""
+        """Return the verdict of each micro-batch, in order."""
         return [poll.verdict() for poll in self.polls]
 
-    # ------------------------------------------------------------ what happened
+    # ------------------------------------------------------------ events
 
     def hear(self, ballot: Ballot) -> None:
-        """A ballot came; one of another step or of nobody who was asked changes nothing."""
+        """Record a ballot, unless it is unsolicited or belongs to another step."""
         if ballot.step != self.manifest.step or not 0 <= ballot.part < len(self.polls):
             return
         if self.manifest.shadows.get(ballot.learner) == ballot.part:
@@ -90,7 +89,7 @@ class VotingRound:
             self._changed.add(ballot.part)
 
     def lose(self, name: str) -> None:
-        """A learner is gone: others compute and send what it would have."""
+        """Remove a failed learner, so that its work is reassigned."""
         if name in self._there:
             self._there.remove(name)
         for poll in self.polls:
@@ -101,7 +100,7 @@ class VotingRound:
                     del self._sending[poll.part]
 
     def give_up(self) -> list[str]:
-        """The deadline: who has not answered by now is not waited for. Returns their names."""
+        """Time out the learners that have not replied, and return their names."""
         silent = {name for p in self.polls if not p.source for name in p.pending()}
         given_up = sorted(silent | set(self._sending.values()))
         for name in given_up:
@@ -109,9 +108,9 @@ class VotingRound:
         return given_up
 
     def delivered(self, name: str, part: int, *, right: bool) -> None:
-        """A payload came; `right`: its digest is the one that was voted for.
+        """Record a fetched gradient; `right` is whether it matches the digest voted for.
 
-        That it is not may also turn out later, as long as the step is not committed.
+        A mismatch may also be reported later, until the step is committed.
         """
         poll = self.polls[part]
         if name not in (self._sending.get(part), poll.source):
@@ -125,15 +124,15 @@ class VotingRound:
             poll.standing = PollStatus.LOST
             poll.drop(name, BallotFault.PAYLOAD)
 
-    # ------------------------------------------------------------ inside
+    # ------------------------------------------------------------ internals
 
     def _deal_again(self, poll: Poll) -> None:
-        """Ask as many more as a majority takes, those with the least to do first."""
+        """Assign as many more learners as a majority needs, least loaded first."""
         for _ in range(poll.short_of()):
             free = [name for name in self._there if name not in poll.dealt]
             if not free:
                 break
-            name = min(free, key=lambda n: self._load[n])  # the first in the drawn order
+            name = min(free, key=lambda n: self._load[n])  # ties follow the shuffled order
             self._load[name] += 1
             poll.dealt.append(name)
             self._tasks.append((name, poll.part))

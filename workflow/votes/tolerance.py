@@ -1,7 +1,7 @@
-"""Votes among unlike machines: honest gradients are close to each other, and not equal.
+"""Approximate voting for mixed hardware, where honest gradients are close but not equal.
 
-Only for parts that too few equal machines computed. It costs a lie that is small beside the
-gradient: whoever stays within the tolerance is not told from the honest.
+It is used only for micro-batches computed by too few identical machines. An attack that stays
+within the tolerance is not detected.
 """
 
 from __future__ import annotations
@@ -14,19 +14,22 @@ from workflow.types import Array
 
 @dataclass(frozen=True, kw_only=True)
 class ApproximateMajority:
-    """The gradient that is in the middle of those that agree, by its place."""
+    """A set of gradients that agree, and the index of the most central one."""
 
     chosen: int
-    agreed: tuple[int, ...]  # places, its own among them
-    farthest: float  # distance of one of these from it
+    agreed: tuple[int, ...]  # indices, including `chosen`
+    farthest: float  # their maximum distance from `chosen`
 
 
 def nearest_majority(
     distances: Array, *, tolerance: float, needed: int
 ) -> ApproximateMajority | None:
-    """The one with most others within the tolerance, if with it they are as many as needed.
+    """Find the gradient with the most neighbours, or return None if it has too few.
 
-    `distances` (k, k) are shares of the gradients' length.
+    Args:
+        distances: The (k, k) pairwise distances, relative to the gradients' norms.
+        tolerance: Maximum distance of a neighbour.
+        needed: Minimum number of agreeing gradients, including the chosen one.
     """
 
     def key(place: int) -> tuple[int, float, int]:
