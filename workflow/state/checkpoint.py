@@ -1,14 +1,14 @@
-"""Checkpoints: all that a run needs to go on, written whole or not at all.
+"""Write checkpoints atomically, and verify them when reading.
 
-checkpoints/step-000120/
-    weights.safetensors     the network's arrays by name
-    optimizer.safetensors   the optimizer's
-    moments.safetensors     the running normalisation that the weights were trained with
-    resume.safetensors      replay, batches prepared ahead, held-out samples, ledger, reducer
-    resume.json             counts, and where the stream was; see workflow/driver/resume.py
-    checkpoint.json         step, digest, plug-ins, and of each other file its size and CRC-32
+    checkpoints/step-000120/
+        weights.safetensors     the network's arrays by name
+        optimizer.safetensors   the optimizer state
+        moments.safetensors     the normalisation statistics that the weights were trained with
+        resume.safetensors      replay, prefetched batches, held-out samples, ledger, reducer
+        resume.json             counters and stream position; see workflow/driver/resume.py
+        checkpoint.json         step, digest, plug-ins, and the size and CRC-32 of each other file
 
-Whoever only uses the weights needs neither of the `resume` files.
+Inference needs neither of the `resume` files.
 """
 
 from __future__ import annotations
@@ -38,17 +38,17 @@ T = TypeVar("T")
 FACTS, FOLDER = "checkpoint.json", "checkpoints"
 FORMAT = 2  # 2 lists the iterations read ahead and counts unnumbered boxes; 1 has no version key
 MOMENTS, RESUME = "moments", "resume"
-UNDONE = "undone-"  # before the name of one that a run went back from
-ASIDE = ".old"  # ending of a checkpoint whose place a newer one of the same step takes
+UNDONE = "undone-"  # prefix of a checkpoint that was rolled back
+ASIDE = ".old"  # suffix of a checkpoint being replaced by another of the same step
 CHUNK = 2**20  # bytes
 
 
 @dataclass(frozen=True, kw_only=True)
 class ResumeState:
-    """What a run needs to go on, beside weights, optimizer and moments."""
+    """The state needed to resume a run, besides weights, optimizer and moments."""
 
     arrays: Mapping[str, Array] = field(default_factory=dict)
-    plain: Mapping[str, Any] = field(default_factory=dict)  # fit for JSON
+    plain: Mapping[str, Any] = field(default_factory=dict)  # JSON-compatible
 
 
 def write_checkpoint(
@@ -61,10 +61,19 @@ def write_checkpoint(
     keep: int,
     rest: ResumeState | None = None,
 ) -> Path:
-    """Write a checkpoint under `folder`, where the newest `keep` of them stay.
+    """Write a checkpoint and return its path. The previous one survives any failure or kill.
 
-    Whenever the process is killed, the last whole checkpoint is there. Non-finite weights, and a
-    disk that does not take it, are a CheckpointError, and the last good checkpoint stays.
+    Args:
+        folder: The run's checkpoints folder.
+        step: The training step.
+        state: A learner's state ("weights/..." and "optimizer/...").
+        moments: Normalisation statistics.
+        facts: Metadata for checkpoint.json.
+        keep: Number of recent checkpoints to retain.
+        rest: The state needed for resuming, if any.
+
+    Raises:
+        CheckpointError: `state` has non-finite values, or writing failed.
     """
     parts: dict[str, dict[str, Array]] = {"weights": {}, "optimizer": {}, MOMENTS: dict(moments)}
     for name, array in state.items():
@@ -72,8 +81,8 @@ def write_checkpoint(
         parts.setdefault(kind, {})[inner] = array
         if not np.isfinite(array).all():
             raise CheckpointError(
-                f"{kind} '{inner}' at step {step}: wanted finite numbers, got some that are not. "
-                "The checkpoint is not written; the last good one stays."
+                f"{kind} '{inner}' at step {step} contains NaN or infinite values. "
+                "The checkpoint was not written; the last valid one is kept."
             )
     if rest is not None:
         parts[RESUME] = dict(rest.arrays)
@@ -84,7 +93,8 @@ def write_checkpoint(
     except (OSError, SafetensorError) as e:
         _clear(folder)  # on a full disk, the summary needs the space
         raise CheckpointError(
-            f"{final}: cannot write it: {e}. The last good one stays; free some disk space."
+            f"{final}: cannot write the checkpoint: {e}. The last valid one is kept. "
+            "Free some disk space."
         ) from e
     return final
 
@@ -111,7 +121,7 @@ def _write(
 
 
 def read_checkpoint(path: Path) -> tuple[dict[str, Array], dict[str, Array], dict[str, Any]]:
-    """State, moments and facts of a checkpoint; CheckpointError when it is torn or not one."""
+    """Return a checkpoint's (state, moments, metadata); raise CheckpointError if invalid."""
     facts = _read_metadata(path)
     kinds = [name.partition(".")[0] for name in facts["files"] if name.endswith(".safetensors")]
     loaded = {kind: _arrays(path, kind, facts) for kind in kinds if kind != RESUME}
@@ -121,16 +131,16 @@ def read_checkpoint(path: Path) -> tuple[dict[str, Array], dict[str, Array], dic
 
 
 def read_resume_state(path: Path) -> ResumeState:
-    """What a run needs to go on from a checkpoint; CheckpointError when it is not all there."""
+    """Read the state needed to resume; raise CheckpointError if it is missing or corrupt."""
     facts = _read_metadata(path)
     if f"{RESUME}.json" not in facts["files"]:
-        raise _corrupt_error(path, "only weights")
+        raise _corrupt_error(path, "it has only weights and no state to resume from")
     plain = _checked(path, f"{RESUME}.json", facts)
     return ResumeState(arrays=_arrays(path, RESUME, facts), plain=json.loads(plain.read_text()))
 
 
 def list_checkpoints(place: Path) -> list[Path]:
-    """The checkpoints of a run folder, newest first; of a checkpoint itself, that one."""
+    """List a run folder's checkpoints, newest first, or just `place` if it is a checkpoint."""
     if (place / FACTS).exists():
         return [place]
     found = [p for p in (place / FOLDER).glob("step-*") if p.is_dir()]
@@ -138,39 +148,39 @@ def list_checkpoints(place: Path) -> list[Path]:
 
 
 def read_newest_valid(place: Path, read: Callable[[Path], T]) -> T:
-    """What `read` gives of the newest checkpoint that it can read; torn ones are passed over."""
+    """Return `read(path)` for the newest checkpoint that raises no CheckpointError."""
     found = list_checkpoints(place)
     for path in found:
         try:
             return read(path)
         except CheckpointError as e:
-            log.warning("passed over: %s", e)
+            log.warning("Skipping a checkpoint: %s", e)
     raise CheckpointError(
-        f"{place}: wanted a run folder with a whole checkpoint, got {len(found)} checkpoints, none "
-        "of them whole. Give the folder that `billow run` printed; a run writes its first "
-        "checkpoint after learners.checkpoint_every training steps."
+        f"{place} has no usable checkpoint ({len(found)} checked). Use the run folder that "
+        "`billow run` printed. A run writes its first checkpoint after "
+        "learners.checkpoint_every training steps."
     )
 
 
 def encode_json(value: Any) -> Array:
-    """A value as JSON, in an array of bytes."""
+    """Encode a value as JSON in a uint8 array."""
     return np.frombuffer(_json(value).encode(), dtype=np.uint8)
 
 
 def decode_json(array: Array) -> Any:
-    """The way back."""
+    """Decode an array created by `encode_json`."""
     return json.loads(np.asarray(array, dtype=np.uint8).tobytes())
 
 
 def _json(value: Any) -> str:
-    return json.dumps(value, default=lambda number: number.item())  # NumPy's
+    return json.dumps(value, default=lambda number: number.item())  # NumPy scalars
 
 
-# ---------------------------------------------------------------- whole or not at all
+# ---------------------------------------------------------------- atomic file operations
 
 
 def _put(torn: Path, final: Path) -> None:
-    """Give a whole checkpoint its name; one that has it already goes when the new one is there."""
+    """Rename a finished checkpoint into place, and only then delete the one it replaces."""
     aside = final.with_name(final.name + ASIDE)
     if final.exists():
         _remove(aside)
@@ -180,7 +190,7 @@ def _put(torn: Path, final: Path) -> None:
 
 
 def retire_checkpoints(folder: Path, *, after: int) -> None:
-    """Checkpoints after a step are of a past that the run goes back from; they go with the next."""
+    """Mark the checkpoints after a step as rolled back. The next write deletes them."""
     for path in folder.glob("step-*"):
         if _step(path) > after:
             _remove(folder / f"{UNDONE}{path.name}")
@@ -188,7 +198,7 @@ def retire_checkpoints(folder: Path, *, after: int) -> None:
 
 
 def _prune(folder: Path, *, step: int, keep: int) -> None:
-    """Later steps are of a past that the run went back from; of the others the newest stay."""
+    """Delete rolled-back checkpoints, and all but the newest `keep` up to `step`."""
     for undone in folder.glob(f"{UNDONE}*"):
         _remove(undone)
     there = sorted(folder.glob("step-*"), key=_order)
@@ -199,7 +209,7 @@ def _prune(folder: Path, *, step: int, keep: int) -> None:
 
 
 def _remove(path: Path) -> None:
-    """At one stroke for whoever reads: half of a checkpoint never has a checkpoint's name."""
+    """Rename a checkpoint before deleting it, so that readers never see a partial one."""
     if path.exists():
         half = path.with_name(f".{path.name}.{os.getpid()}")
         path.rename(half)
@@ -207,7 +217,7 @@ def _remove(path: Path) -> None:
 
 
 def _clear(folder: Path) -> None:
-    """Remove what a killed process had not finished, or not finished removing."""
+    """Remove the leftovers of interrupted writes and deletions."""
     for torn in folder.glob(".*step-*"):
         shutil.rmtree(torn, ignore_errors=True)
 
@@ -218,12 +228,12 @@ def _step(path: Path) -> int:
 
 
 def _order(path: Path) -> tuple[int, bool]:
-    """Newer ones last."""
+    """Return a sort key that puts newer checkpoints last."""
     return _step(path), not path.name.endswith(ASIDE)
 
 
 def _on_disk(*paths: Path) -> None:
-    """Not only in the system's memory: a machine that loses power has the checkpoint, too."""
+    """Flush paths to disk, so that they survive a power failure."""
     for path in paths:
         handle = os.open(path, os.O_RDONLY)
         try:
@@ -241,7 +251,7 @@ def _read_metadata(path: Path) -> dict[str, Any]:
     except (OSError, ValueError) as e:
         raise _corrupt_error(path, str(e)) from e
     if not isinstance(facts, dict) or not isinstance(facts.get("files"), dict):
-        raise _corrupt_error(path, f"a {FACTS} that does not say which files there are")
+        raise _corrupt_error(path, f"{FACTS} has no file list")
     if facts.get("format", 1) not in range(1, FORMAT + 1):
         raise CheckpointError(f"{path} has format {facts['format']!r}, which needs a newer Billow.")
     return facts
@@ -256,14 +266,14 @@ def _arrays(path: Path, kind: str, facts: Mapping[str, Any]) -> dict[str, Array]
 
 
 def _checked(path: Path, name: str, facts: Mapping[str, Any]) -> Path:
-    """A file of a checkpoint, if it is as it was written."""
+    """Verify the size and CRC-32 of a checkpoint file and return its path."""
     wanted = facts["files"].get(name)
     try:
         got = _size_and_sum(path / name)
     except OSError as e:
         raise _corrupt_error(path, str(e)) from e
     if got != wanted:
-        raise _corrupt_error(path, f"{name} with (bytes, CRC-32) {got}, not {wanted}")
+        raise _corrupt_error(path, f"{name} has size and CRC-32 {got} instead of {wanted}")
     return path / name
 
 
@@ -281,5 +291,5 @@ def _chunks(data: Any) -> Iterator[bytes]:
 
 def _corrupt_error(path: Path, got: str) -> CheckpointError:
     return CheckpointError(
-        f"{path}: wanted a whole checkpoint, got {got}. Use an older step folder beside it."
+        f"{path} is incomplete or corrupt: {got}. Use an older checkpoint of this run."
     )

@@ -1,8 +1,8 @@
-"""What learners still know of earlier simulation time: the forgetting matrix, while a run goes on.
+"""The forgetting matrix, which tracks the loss on earlier simulation time during a run.
 
-R[i, j] is the loss on held-out window j when the time of window i was over: as last measured before
-window i + 1 came in. It is the matrix of Lopez-Paz and Ranzato (2017, arXiv 1706.08840, section 2),
-with losses in place of accuracies and windows of simulation time in place of tasks.
+R[i, j] is the loss on held-out window j, as last measured before window i + 1 arrived. This is the
+matrix of Lopez-Paz and Ranzato (2017, arXiv 1706.08840, section 2), with losses instead of
+accuracies and windows of simulation time instead of tasks.
 """
 
 from __future__ import annotations
@@ -28,15 +28,18 @@ class ForgettingRow:
 
 
 class ForgettingMatrix:
-    """Rows by the newest window at their time. Bounded: of a window that is given up the column
-    goes, and its time becomes that of the window before."""
+    """Validation losses, with each row keyed by the newest window at the time of measurement.
+
+    The size is bounded: discarding a window removes its column and merges its period into that of
+    the preceding window.
+    """
 
     def __init__(self) -> None:
         self._windows: list[str] = []  # oldest first
         self._rows: dict[str, ForgettingRow] = {}
 
     def add(self, step: int, losses: Mapping[str, float]) -> None:
-        """Take in a measurement of all windows that there are, oldest first."""
+        """Record the losses on all current windows, given oldest first."""
         known = [*self._windows, *(w for w in losses if w not in self._windows)]
         rows: dict[str, ForgettingRow] = {}
         home = ""
@@ -63,17 +66,17 @@ class ForgettingMatrix:
         return tuple(self._rows.values())
 
     def learnt(self, window: str) -> float:
-        """R[j, j]: the loss on a window when its time was over."""
+        """Return R[j, j], the loss on a window at the end of its own period."""
         rows = list(self._rows)
         place = self._windows.index(window)
         later = (self._rows[r] for r in rows if self._windows.index(r) >= place)
         return next(row.losses[window] for row in later if window in row.losses)
 
     def backward_transfer(self) -> float | None:
-        """Mean over all windows j but the newest, T, of R[j, j] - R[T, j]; None with one window.
+        """Return the mean of R[j, j] - R[T, j] over all windows j before the newest, T.
 
-        The BWT of Lopez-Paz and Ranzato, with the sign turned, for these are losses: below zero
-        when what came later made the learners forget, above when it helped.
+        This is the BWT of Lopez-Paz and Ranzato with the sign flipped for losses: negative means
+        forgetting, positive means that later data helped. None with fewer than two windows.
         """
         if len(self._windows) < 2:
             return None
@@ -82,10 +85,10 @@ class ForgettingMatrix:
         return sum(gains) / len(gains)
 
     def forgetting(self) -> float | None:
-        """Mean over all windows j but the newest of R[T, j] less the lowest R[i, j] before; None
-        with one window. 0 or less: every window is known as well as ever.
+        """Return the mean of R[T, j] - min(R[i, j] for i < T) over all windows j < T.
 
-        The forgetting measure of Chaudhry et al. (2018, arXiv 1801.10112), with losses.
+        This is the forgetting measure of Chaudhry et al. (2018, arXiv 1801.10112) for losses. Zero
+        or less means no forgetting on average. None with fewer than two windows.
         """
         if len(self._windows) < 2:
             return None
@@ -97,7 +100,7 @@ class ForgettingMatrix:
         return sum(rises) / len(rises)
 
     def as_dict(self) -> dict[str, Any]:
-        """For summary.json: `losses[i][j]`, None where window j was still to come."""
+        """Return the summary.json entry. `losses[i][j]` is None before window j existed."""
         return {
             "windows": self._windows,
             "steps": [row.step for row in self.rows],
@@ -109,21 +112,19 @@ class ForgettingMatrix:
     # ------------------------------------------------------------ checkpoints
 
     def state(self) -> dict[str, Array]:
-        """The matrix as arrays."""
+        """Return the matrix as arrays for a checkpoint."""
         rows = [[home, row.step, list(row.losses.items())] for home, row in self._rows.items()]
-        text = json.dumps(
-            [self._windows, rows]
-        ).encode()  # repr of a float: it comes back bit-equal
+        text = json.dumps([self._windows, rows]).encode()  # floats round-trip exactly
         return {"matrix": np.frombuffer(text, dtype=np.uint8)}
 
     def load_state(self, state: Mapping[str, Array]) -> None:
-        """Go on from a state; CheckpointError when it is torn."""
+        """Restore a saved state; raise CheckpointError if it is corrupt."""
         try:
             windows, rows = json.loads(np.asarray(state["matrix"]).tobytes())
             self._rows = {home: ForgettingRow(step, dict(losses)) for home, step, losses in rows}
             self._windows = windows
         except (KeyError, ValueError, TypeError) as e:
             raise CheckpointError(
-                f"forgetting matrix: wanted windows and rows, got {sorted(state)} ({e!r}). "
+                f"The forgetting matrix is missing or corrupt (found {sorted(state)}; {e!r}). "
                 "Use an earlier checkpoint."
             ) from e

@@ -1,15 +1,16 @@
 """The journal of a run: append-only JSON lines, one file per process, one event per line.
 
-A line is `{"t": unix time [s], "source": "learner-0", "event": "learner/loss", ...}`; the event's
-name is `area/quantity` with a unit suffix, its number is in `value`, other plain fields follow.
-Every line is handed to the kernel whole and at once, so that killing the writer loses at most one
-torn line; a driver's, which may be a thousand a second, within HOLD_S. Non-finite numbers are the
-strings "NaN", "Infinity" and "-Infinity": every line is valid JSON. Text that came from a stream is
-data here; nothing in a journal is ever executed.
+A line is `{"t": unix time [s], "source": "learner-0", "event": "learner/loss", ...}`. Events are
+named `area/quantity`, with a unit suffix, and carry their number in `value`. Non-finite numbers are
+written as "NaN", "Infinity" and "-Infinity" to keep the JSON valid. Journal content, which may
+include text from a stream, is never executed.
 
-A run that is resumed appends to its journal, and does again what it had done after its checkpoint.
-`run/resume` says `since` which byte that was, and `after` which iteration of its `stream`; readers
-leave these lines out, so that they see one run without a seam.
+Lines are written unbuffered, so killing the writer truncates at most one. The exception is the
+driver, which can emit a thousand events per second and buffers them for up to HOLD_S.
+
+A resumed run appends to its journal and repeats the work done since its checkpoint. The
+`run/resume` event gives the checkpoint's byte offset (`since`) and last iteration (`after`) of its
+`stream`. Readers skip the rolled-back lines and see one continuous run.
 """
 
 from __future__ import annotations
@@ -38,11 +39,11 @@ log = logging.getLogger(__name__)
 Event = dict[str, Any]
 
 FOLDER = "journal"  # in the run folder
-RUN = "run.jsonl"  # of the run's own process, in it
+RUN = "run.jsonl"  # the driver's file in FOLDER
 HEARTBEAT = "run/heartbeat"
 RESUME = "run/resume"
-MAX_T = 1e12  # [s] a time beyond it is damage
-HOLD_S = 0.05  # for which a driver's events wait for others
+MAX_T = 1e12  # [s] larger timestamps indicate corruption
+HOLD_S = 0.05  # how long the driver buffers events
 THREAD = "journal"  # name of the thread that writes them
 
 
@@ -50,28 +51,32 @@ THREAD = "journal"  # name of the thread that writes them
 
 
 class Journal:
-    """Writes the events of one process. Safe to use from several threads.
+    """Writes the events of one process. Thread-safe.
 
-    A journal that cannot be written (a full disk) does not end the run: the events are counted as
-    lost, an error is logged once, and the count is the first thing written when there is room.
+    A write failure, such as a full disk, does not end the run. It is logged once, and the number of
+    lost events is recorded as soon as writing succeeds again.
     """
 
     def __init__(self, path: Path, source: str, *, hold_s: float = 0.0) -> None:
-        """With `hold_s` events wait so long for others, which takes a third of the writer's time.
+        """Open a journal file for appending.
 
-        A thread then writes them, also when the one that said them is stuck. Until then nobody may
-        change a list or mapping among their fields.
+        Args:
+            path: The file, which is created if necessary.
+            source: The `source` field of every event.
+            hold_s: How long to buffer events, which cuts the cost of writing to a third. A
+                background thread flushes them even if the caller hangs. Lists and mappings in their
+                fields must not be modified until then.
         """
         self.path = Path(path)
         self.source = source
-        self.lost = 0  # events that could not be written since the last one that could
+        self.lost = 0  # events lost since the last successful write
         self._lock = threading.Lock()
         self._held: list[tuple[float, str, Event]] = []  # time, event and its other fields
         self.path.parent.mkdir(parents=True, exist_ok=True)
         self._file = os.open(self.path, os.O_RDWR | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o644)
         self._hold_s = 0.0
         torn = _drop_truncated_line(self._file)
-        if torn:  # an earlier process of this name was killed while it wrote
+        if torn:  # an earlier writer was killed mid-line
             self.write("journal/torn", value=torn)
         if hold_s:
             self._hold_s, self._some = hold_s, threading.Event()
@@ -81,7 +86,7 @@ class Journal:
         """Append one event; `fields` are plain values, NumPy numbers or small arrays."""
         with self._lock:
             if self._file < 0:
-                raise ValueError(f"{self.path}: the journal is closed; '{event}' came too late.")
+                raise ValueError(f"{self.path}: cannot write '{event}': the journal is closed.")
             self._held.append((time.time(), event, fields))
             if not self._hold_s:
                 self._let_go()
@@ -98,13 +103,13 @@ class Journal:
                     self._some.clear()
 
     def size(self) -> int:
-        """Bytes so far: what is written from now on stands behind them."""
+        """Flush and return the file size in bytes, which is the offset of the next event."""
         with self._lock:
             self._let_go()
         return os.fstat(self._file).st_size
 
     def heartbeat(self) -> None:
-        """Say that this run is alive; `workflow.state.liveness` reads it."""
+        """Write a heartbeat event for `workflow.state.liveness`."""
         self.write(HEARTBEAT, **process_identity())
 
     def close(self) -> None:
@@ -135,7 +140,7 @@ class Journal:
     def _line(self, t: float, event: str, fields: Event) -> bytes:
         try:
             return encode({"t": t, "source": self.source, "event": event, **fields})
-        except (ValueError, RecursionError, RuntimeError) as e:  # a list that is in itself
+        except (ValueError, RecursionError, RuntimeError) as e:  # such as a circular reference
             log.error("%s: cannot write the event '%s': %r", self.path, event, e)
             self.lost += 1
             return b""
@@ -149,7 +154,7 @@ class Journal:
             while written < len(block):
                 written += os.write(self._file, block[written:])
         except OSError as e:
-            if written:  # half a line would hide every later one
+            if written:  # a partial line would make the rest unreadable
                 os.ftruncate(self._file, os.fstat(self._file).st_size - written)
             if not self.lost:
                 log.error("%s: cannot write the journal: %s. Free some disk space.", self.path, e)
@@ -159,22 +164,22 @@ class Journal:
 
 
 def encode(event: Mapping[str, Any]) -> bytes:
-    """One line of valid JSON, newline included."""
+    """Encode an event as one line of valid JSON, including the newline."""
     try:
         line = orjson.dumps(event, _plain, _FAST)
-        if b"null" not in line:  # as which it would write a non-finite number
+        if b"null" not in line:  # orjson writes non-finite numbers as null
             return line
     except TypeError:
-        pass  # an odd key, text that is no Unicode, a very large number
+        pass  # a non-string key, invalid Unicode or a very large integer
     try:
         text = _STRICT.encode(event)
-    except (ValueError, TypeError):  # a non-finite number or an odd key: the slow way
+    except (ValueError, TypeError):  # a non-finite number or an unsupported key
         text = _STRICT.encode(_clean(event))
     return text.encode("ascii") + b"\n"
 
 
 def number(value: object) -> float | None:
-    """The number in a field of an event, non-finite ones included; None if it is none."""
+    """Return an event field as a float, possibly non-finite, or None if it is not a number."""
     if type(value) is float:  # nearly always
         return value
     if isinstance(value, bool) or value is None:
@@ -187,14 +192,14 @@ def number(value: object) -> float | None:
 
 
 def _plain(value: Any) -> Any:
-    """What JSON has for a value that it does not know."""
+    """Convert a value that JSON does not support."""
     if isinstance(value, np.generic):
         return value.item()
     if isinstance(value, np.ndarray):
         return value.tolist()
     if isinstance(value, enum.Enum):
         return value.value
-    if isinstance(value, tuple):  # a named one
+    if isinstance(value, tuple):  # a named tuple
         return list(value)
     if isinstance(value, set | frozenset):
         return sorted(value, key=str)
@@ -226,7 +231,7 @@ def _clean(value: Any) -> Any:
 
 
 def _drop_truncated_line(file: int) -> int:
-    """Remove what stands behind the last newline; returns how many bytes that was."""
+    """Truncate a file after its last newline and return the number of bytes removed."""
     size = os.fstat(file).st_size
     end = size
     while end > 0:
@@ -245,7 +250,7 @@ def _drop_truncated_line(file: int) -> int:
 
 
 class Events(Iterator[Event]):
-    """The events of one or more files, merged by time. `torn` counts torn last lines by file."""
+    """Iterates over journal files in time order. `torn` counts truncated last lines by file."""
 
     def __init__(self, files: list[Path], *, undone: bool = False) -> None:
         self.torn: dict[str, int] = {}
@@ -262,33 +267,33 @@ class Events(Iterator[Event]):
             for i, line in enumerate(lines, start=1):
                 if broken:
                     raise DataError(
-                        f"{file}, line {i - 1}: wanted a JSON object with t, source and event, "
-                        f"got {broken}. Only a last line may be torn: remove this line, or the "
-                        "file, to read the rest."
+                        f"{file}, line {i - 1} is not a JSON object with t, source and event: "
+                        f"{broken}. Only the last line may be truncated. Remove this line or the "
+                        "file to read the rest."
                     )
                 event, broken = decode(line)
                 if not undone.passes(line, event) and event is not None:
                     yield event
             if broken:
                 self.torn[str(file)] = 1
-                log.info("%s: the last line is torn; its writer was killed.", file)
+                log.info("%s: the last line is truncated; its writer was killed.", file)
 
 
-RESUMED = encode({"event": RESUME})[1:-2]  # in every line of such an event
+RESUMED = encode({"event": RESUME})[1:-2]  # occurs in every `run/resume` line
 
 
 class RollbackFilter:
-    """What a resumed run went back from, in one file. Ask for every line, in order."""
+    """Identifies the lines of a file that a resume rolled back. Feed it every line, in order."""
 
     def __init__(self, resumes: Sequence[tuple[int, Event]] = ()) -> None:
-        self._resumes = resumes  # (its place in bytes, event)
+        self._resumes = resumes  # (byte offset, event)
         self._at = 0
 
     @classmethod
     def of(cls, file: Path) -> RollbackFilter:
         found, at = [], 0
         with file.open("rb") as lines:
-            # in most files: five times as fast as line by line
+            # Most files have no resume, and a block search is five times faster than reading lines.
             if not file_contains(lines, RESUMED):
                 return cls()
             lines.seek(0)
@@ -304,7 +309,7 @@ class RollbackFilter:
         return bool(self._resumes)
 
     def passes(self, line: bytes, event: Event | None) -> bool:
-        """Whether this line, the next one, is undone."""
+        """Advance by one line and return True if that line was rolled back."""
         at, self._at = self._at, self._at + len(line)
         return any(
             at < to
@@ -314,7 +319,7 @@ class RollbackFilter:
 
 
 def _is_of(event: Event | None, resume: Event) -> bool:
-    """Whether it tells of the checkpoint's own weights: learners say so after it was begun."""
+    """Return whether an event is a late digest report for a step that the checkpoint covers."""
     if event is None or event["event"] != "weights/digest":
         return False
     step, until = number(event.get("step")), number(resume.get("step"))
@@ -322,7 +327,7 @@ def _is_of(event: Event | None, resume: Event) -> bool:
 
 
 def file_contains(file: BinaryIO, text: bytes) -> bool:
-    """Whether a text stands anywhere in a file."""
+    """Return whether `text` occurs in the rest of a file."""
     end = b""
     while block := file.read(1 << 20):
         if text in end + block:
@@ -332,7 +337,7 @@ def file_contains(file: BinaryIO, text: bytes) -> bool:
 
 
 def _is_ahead(event: Event | None, resume: Event) -> bool:
-    """Whether it is of an iteration that had come and was not learnt from yet."""
+    """Return whether an event concerns an iteration read ahead of the checkpoint."""
     if event is None or event["event"].partition("/")[0] not in ("stream", "frame"):
         return False
     step = number(event.get("step"))
@@ -343,29 +348,32 @@ def _is_ahead(event: Event | None, resume: Event) -> bool:
 
 
 def read_journal(path: Path, *, undone: bool = False) -> Events:
-    """All events of a run folder, a journal folder or one file, merged by time.
+    """Iterate over journal events in time order. A truncated last line is skipped and counted.
 
-    With `undone` also what a run had done after the checkpoint from which it was resumed. One torn
-    last line per file is passed over and counted; a broken line elsewhere is a DataError that names
-    file and line.
+    Args:
+        path: A run folder, a journal folder or one journal file.
+        undone: Whether to include events that were rolled back by resuming from a checkpoint.
+
+    Raises:
+        DataError: There is no journal or, during iteration, a line other than the last is corrupt.
     """
     path = Path(path)
     files = [path] if path.is_file() else journal_files(path)
     if not files and not (_folder(path).is_dir() and _folder(path).name == FOLDER):
         raise DataError(
-            f"{path}: no journal here. Wanted a run folder (with '{FOLDER}/' in it), a folder of "
+            f"{path}: no journal found. Use a run folder (containing '{FOLDER}/'), a folder of "
             "*.jsonl files or one such file."
         )
     return Events(files, undone=undone)
 
 
 def journal_files(folder: Path) -> list[Path]:
-    """The journal files of a run folder or journal folder, by name."""
+    """List the journal files of a run folder or journal folder, sorted by name."""
     return sorted(_folder(Path(folder)).glob("*.jsonl"))
 
 
 def run_file(folder: Path) -> Path:
-    """The journal file of the run's own process."""
+    """Return the path of the driver's journal file."""
     return _folder(Path(folder)) / RUN
 
 
@@ -375,9 +383,9 @@ def _folder(path: Path) -> Path:
 
 
 def decode(line: bytes) -> tuple[Event | None, str]:
-    """(event, "") or (None, what the line is instead)."""
+    """Parse a line into (event, ""), or (None, description) if it is invalid."""
     if not line.endswith(b"\n"):
-        return None, f"a line without end, {line[:60]!r}"
+        return None, f"unterminated line {line[:60]!r}"
     try:
         event = _parsed(line)
     except (ValueError, RecursionError) as e:
@@ -393,7 +401,7 @@ def _parsed(line: bytes) -> Any:
     try:
         return orjson.loads(line)
     except orjson.JSONDecodeError:
-        return json.loads(line)  # it takes more than the standard has, and says what is wrong
+        return json.loads(line)  # more lenient, and gives better error messages
 
 
 def _time(event: Event) -> float:

@@ -1,8 +1,7 @@
-"""The events of a journal in batches, as fast as JSON is read: for whoever looks at runs.
+"""Fast, batched journal readers for monitoring and analysis.
 
-A look at a run must outlive what it looks at: a torn last line is left out, and a broken line is
-passed over and counted. `workflow.state.journal.read_journal` is strict, and takes one line at a
-time.
+They tolerate damage: a truncated last line is ignored, and corrupt lines are skipped and counted.
+`workflow.state.journal.read_journal` is the strict, line-by-line alternative.
 """
 
 from __future__ import annotations
@@ -32,15 +31,14 @@ from workflow.state.journal import (
 
 log = logging.getLogger(__name__)
 
-TEXTS = ("event", "source")  # fields that every event has, beside t
-BATCH_BYTES = 1 << 18  # what a processor keeps near; with four times as much it takes longer
+TEXTS = ("event", "source")  # string fields of every event
+BATCH_BYTES = 1 << 18  # fits the CPU cache; four times as much is slower
 
 
 class JournalTail:
-    """Follows the journal of a run: each `new()` gives the events since the last call, by time.
+    """Follows a run's journal. `new()` returns the events since the last call, in time order.
 
-    Only complete lines are read; the rest of a line is waited for. A broken complete line is
-    counted in `broken` and passed over, because a view must outlive what it looks at.
+    An incomplete line is left for a later call. Corrupt lines are skipped and counted in `broken`.
     """
 
     def __init__(self, folder: Path) -> None:
@@ -53,25 +51,25 @@ class JournalTail:
         return list(self.each())
 
     def each(self) -> Iterator[Event]:
-        """The same one by one, for journals beyond memory. To be taken to the end."""
+        """Iterate over new events in bounded memory. The iterator must be exhausted."""
         return heapq.merge(*map(self._new_of, journal_files(self.folder)), key=itemgetter("t"))
 
     def size(self) -> int:
-        """Bytes that were read so far."""
+        """Return the number of bytes read so far."""
         return sum(self._read.values())
 
     def unread(self) -> int:
-        """Bytes that were not."""
+        """Return the number of bytes not yet read."""
         return sum(f.stat().st_size for f in journal_files(self.folder)) - self.size()
 
     def places(self) -> dict[str, list[Any]]:
-        """How far each file was read, and by what it is known again; see `go_on`."""
+        """Return each file's offset and the preceding bytes that identify it, for `go_on`."""
         return {f.name: [at, _before(f, at).decode("latin-1")] for f, at in self._read.items()}
 
     def go_on(self, places: Mapping[str, Sequence[Any]]) -> bool:
-        """Read only what stands behind these places.
+        """Continue reading from the offsets returned by `places`.
 
-        False, and nothing, where this is another journal, or the run went back before them.
+        Returns False and changes nothing if the journal differs or the run has since been resumed.
         """
         files = {file.name: file for file in journal_files(self.folder)}
         for name, (place, before) in places.items():
@@ -104,19 +102,19 @@ class JournalTail:
                         continue
                     if event is None:
                         self.broken += 1
-                        log.warning("%s: passed over a broken line: %r", file, line[:60])
+                        log.warning("%s: skipping a corrupt line: %r", file, line[:60])
                     else:
                         yield event
         self._read[file] = position
 
 
 def tail(folder: Path) -> JournalTail:
-    """A follower of a run's journal; the folder may still be empty."""
+    """Start following a run's journal. The folder may still be empty."""
     return JournalTail(folder)
 
 
 def sample_events(folder: Path, *, places: int = 512, size: int = 2**15) -> list[Event]:
-    """Events from evenly spread places of every file, and its end, by time: for a first look."""
+    """Sample events from evenly spaced offsets and the end of each file, in time order."""
     events: list[Event] = []
     for file in journal_files(folder):
         with file.open("rb") as text:
@@ -126,7 +124,7 @@ def sample_events(folder: Path, *, places: int = 512, size: int = 2**15) -> list
             ]
             for place, length in [*spread, (end, 2 * size)]:
                 text.seek(place)
-                lines = text.readlines(length)[1 if place else 0 :]  # the first is cut
+                lines = text.readlines(length)[1 if place else 0 :]  # skip the partial line
                 whole = [line for line in lines if line.endswith(b"\n")]
                 events += [event for event in _decoded(whole) if event is not None]
     events.sort(key=itemgetter("t"))
@@ -134,19 +132,19 @@ def sample_events(folder: Path, *, places: int = 512, size: int = 2**15) -> list
 
 
 def _before(file: Path, place: int) -> bytes:
-    """The last bytes before a place of a file."""
+    """Return up to 200 bytes that precede an offset."""
     with file.open("rb") as text:
         text.seek(max(0, place - 200))
         return text.read(min(place, 200))
 
 
 class EventBatches:
-    """The events of one file in lists, in order, without what a resumed run went back from."""
+    """Iterates over a file's events in ordered batches, omitting rolled-back events."""
 
     def __init__(self, file: Path) -> None:
         self.file = file
-        self.broken = 0  # whole lines that are no events
-        self.torn = False  # the last line has no end: its writer was killed, or is at it
+        self.broken = 0  # complete lines that are not valid events
+        self.torn = False  # the last line is incomplete: its writer was killed or is still writing
 
     def __iter__(self) -> Iterator[list[Event]]:
         undone = RollbackFilter.of(self.file)
@@ -165,18 +163,18 @@ class EventBatches:
 
 
 def require_journal_files(folder: Path) -> list[Path]:
-    """The journal files of a run folder; DataError where there is none."""
+    """List a run folder's journal files; raise DataError if there are none."""
     files = journal_files(folder)
     if not files:
         raise DataError(
-            f"{folder}: wanted a run folder with a journal/ in it, got none. "
-            "Give the folder that `billow run` printed."
+            f"{folder} is not a run folder: it has no journal. "
+            "Use the folder that `billow run` printed."
         )
     return files
 
 
 def iter_events(folder: Path) -> Iterator[Event]:
-    """All events of a run, merged by time. Memory stays bounded."""
+    """Iterate over all events of a run in time order, in bounded memory."""
     each = [
         itertools.chain.from_iterable(EventBatches(file)) for file in require_journal_files(folder)
     ]
@@ -184,7 +182,7 @@ def iter_events(folder: Path) -> Iterator[Event]:
 
 
 def _decoded(lines: Sequence[bytes]) -> Sequence[Event | None]:
-    """An event for each line, None for a broken one. Whole batches are parsed in one go."""
+    """Parse lines into events, in one call if possible. Corrupt lines give None."""
     try:
         events = orjson.loads(b"[" + b",".join(lines) + b"]")
         if len(events) == len(lines) and _are_events(events):
@@ -195,7 +193,7 @@ def _decoded(lines: Sequence[bytes]) -> Sequence[Event | None]:
 
 
 def _are_events(found: Sequence[Event]) -> bool:
-    """What `decode` asks of a line, of all at once."""
+    """Apply the checks of `decode` to a whole batch."""
     texts = {type(text) for name in TEXTS for text in set(map(itemgetter(name), found))}
     times = list(map(itemgetter("t"), found))
     return (

@@ -1,25 +1,21 @@
-"""The ledger: what became of every (stream, iteration, box). Its sums close to zero at the end.
+"""The ledger, which accounts for every (stream, iteration, box) of a run.
 
-Every box that the run heard of ends in exactly one of these:
+Every known box has exactly one outcome:
 
-    before_join   the stream carried it before any reader of ours was there
-    lost          it was produced and never came, or died with its reader (by whom, why)
-    unread        it was still in the stream when the run was stopped
-    dropped       it came and was set aside on purpose (by whom, why)
-    held_out      it became a sample of the held-out window
-    trained       it became a sample that at least one applied update was computed from
-    untrained     it became a sample that no update ever used (why)
+    before_join   published before any of the run's readers connected
+    lost          produced but never received, or lost with its reader (records who and why)
+    unread        still in the stream when the run was stopped
+    dropped       discarded deliberately (records who and why)
+    held_out      became a validation sample
+    trained       became a sample that contributed to at least one applied update
+    untrained     became a sample that no update used (records why)
 
-and on the way it is counted: produced, received, transformed, drawn (rows of batches), replayed
-(rows from the reservoir). A box without an end, or with two, keeps the ledger from closing. So does
-a box that a stream's reader counted and the ledger never heard of.
+The ledger also counts boxes produced, received and transformed, batch rows drawn and replayed from
+the reservoir, and bytes published, read and kept. It does not balance if a box has no outcome or
+several, or if a reader counted boxes that were never entered.
 
-Beside the boxes stands how much data was offered, read and kept.
-
-The ledger as arrays, for checkpoints, and back.
-
-A long run has millions of boxes, of which a few hundred change between two checkpoints: only these
-are entered anew.
+`LedgerTable` and `restore_ledger` convert it to and from arrays for checkpoints. Only changed
+entries are re-encoded: a long run has millions of boxes, but only hundreds change per checkpoint.
 """
 
 from __future__ import annotations
@@ -36,6 +32,7 @@ from workflow.errors import CheckpointError
 from workflow.state.checkpoint import decode_json, encode_json
 from workflow.types import Array, Key
 
+# Checkpoints store this text as a key of `Ledger.unnumbered`, so it must not change.
 PASSED_OVER = "its queue dropped it, or no reader was there"
 
 COLUMNS = 7  # stream, iteration, box, flags, drawn, replayed, ends
@@ -54,9 +51,9 @@ class BoxOutcome(enum.Enum):
 
 @dataclass
 class LedgerEntry:
-    """What is known of one box."""
+    """The history of one box."""
 
-    produced: bool = False  # its producer says so
+    produced: bool = False  # reported by the producer, or implied by receiving it
     received: bool = False
     transformed: bool = False
     drawn: int = 0
@@ -66,11 +63,11 @@ class LedgerEntry:
 
 @dataclass(frozen=True, kw_only=True)
 class ByteCounts:
-    """How much data there was: in the iterations that were seen, and on its way to learners."""
+    """Data volume at each stage of the pipeline, for the iterations seen."""
 
-    offered: int = 0  # all that the iterations published, each counted once
-    read: int = 0  # what crossed the stream, to all transform actors together
-    kept: int = 0  # what became samples
+    offered: int = 0  # published, counting each iteration once
+    read: int = 0  # transferred, summed over all transform actors
+    kept: int = 0  # stored in samples
 
     def __add__(self, other: ByteCounts) -> ByteCounts:
         return ByteCounts(
@@ -89,7 +86,7 @@ class ByteCounts:
 
 
 def format_bytes(size: float) -> str:
-    """So many bytes in words: two digits or more, 3.1 GB."""
+    """Format a byte count with decimal units, such as "3.1 GB"."""
     for unit in ("B", "kB", "MB", "GB", "TB"):
         if size < 999.5 or unit == "TB":
             break
@@ -99,7 +96,7 @@ def format_bytes(size: float) -> str:
 
 @dataclass(frozen=True, kw_only=True)
 class Balance:
-    """The sums of a ledger."""
+    """The totals of a ledger."""
 
     produced: int
     received: int
@@ -108,7 +105,7 @@ class Balance:
     replayed: int
     fates: Mapping[str, int]
     reasons: Mapping[str, int]  # "lost: transform-1: its process died" -> boxes
-    open: tuple[str, ...]  # what does not close, in words; empty when all does
+    open: tuple[str, ...]  # descriptions of discrepancies; empty if the ledger balances
 
     @property
     def closed(self) -> bool:
@@ -128,26 +125,26 @@ class Balance:
 
 
 class Ledger:
-    """Counts boxes; kept by the driver, fed by receipts."""
+    """Tracks every box. The driver updates it from the actors' result metadata."""
 
     def __init__(self) -> None:
         self.entries: dict[Key, LedgerEntry] = {}
-        self.bytes = ByteCounts()  # of the iterations that were handed on
+        self.bytes = ByteCounts()  # of the iterations passed on to training
         # Boxes whose iteration number is unknown or repeated, by (stream, fate, why).
         self.unnumbered: Counter[tuple[str, BoxOutcome, str]] = Counter()
         self._reader_counts: dict[str, int] = {}  # stream -> most boxes that one reader counted
         self._mismatches: list[str] = []
-        self._published: dict[str, dict[int, int]] = {}  # stream -> iteration -> place in it
+        self._published: dict[str, dict[int, int]] = {}  # stream -> iteration -> position
         self._told: dict[Key, tuple[BoxOutcome, str]] = {}
         self._changed: set[Key] = set()  # since the last checkpoint
 
     def take_changed(self) -> set[Key]:
-        """Boxes of which anything was entered since the last time; workflow/state/ledger.py."""
+        """Return and reset the set of boxes changed since the last call."""
         changed, self._changed = self._changed, set()
         return changed
 
     def enter(self, key: Key, entry: LedgerEntry) -> None:
-        """All that is known of a box, from a checkpoint."""
+        """Restore a box's entry from a checkpoint."""
         self._changed.add(key)
         self.entries[key] = entry
 
@@ -186,12 +183,12 @@ class Ledger:
         ]
 
     def told(self, key: Key, fate: BoxOutcome, *, why: str) -> None:
-        """Its producer says that no reader gets it, and why: so it ends if it never comes."""
+        """Record the producer's outcome for an undelivered box, used if it never arrives."""
         self.produced(key)
         self._told[Key(*key)] = fate, why
 
     def received(self, key: Key) -> None:
-        """A transform copied it out of the stream: so it was produced, whoever says what."""
+        """Record that a transform actor read a box, which implies that it was produced."""
         entry = self._entry(key)
         entry.produced = entry.received = True
 
@@ -199,11 +196,11 @@ class Ledger:
         self._entry(key).transformed = True
 
     def end(self, key: Key, fate: BoxOutcome, *, by: str = "", why: str = "") -> None:
-        """The box has come to its end; LOST, DROPPED and UNTRAINED say by whom and why."""
+        """Record a box's outcome. Give `by` and `why` for LOST, DROPPED and UNTRAINED."""
         self._entry(key).fates.append((fate, by, why))
 
     def trained(self, now: Iterable[Key], replayed: Iterable[Key]) -> None:
-        """Rows that an applied update was computed from."""
+        """Record the recent and replayed rows that contributed to an applied update."""
         for keys, again in ((now, 0), (replayed, 1)):
             for key in keys:
                 entry = self._entry(key)
@@ -213,13 +210,13 @@ class Ledger:
                 entry.replayed += again
 
     def untrained(self, keys: Iterable[Key], *, by: str, why: str) -> None:
-        """Samples that left without an update having used them; those that were used stay so."""
+        """Mark discarded samples as untrained, unless they already have an outcome."""
         for key in keys:
             if not self._entry(key).fates:
                 self.end(key, BoxOutcome.UNTRAINED, by=by, why=why)
 
     def without_end(self) -> list[Key]:
-        """Boxes that have not come to an end yet."""
+        """Return the boxes that have no outcome yet."""
         return [key for key, entry in self.entries.items() if not entry.fates]
 
     def settle(
@@ -229,13 +226,15 @@ class Ledger:
         by_stream: Mapping[str, str] | None = None,
         unread: str | None = None,
     ) -> None:
-        """At the end of a run: boxes that were produced but never came, and samples never drawn.
+        """Assign outcomes to unreceived boxes and unused samples at the end of a run.
 
-        `by_stream`, else `default_why`, says why what a stream had after the last received
-        iteration never came ("the producer died"). What the producer told of a box comes first. A
-        box below the first received iteration of its stream was there before we were; one in
-        between was dropped by the stream's queue, or nobody read then. `unread` names the stream
-        that a cleanly stopped run left: its remaining boxes are unread, not lost.
+        Outcomes reported by the producer take precedence. Otherwise, boxes before a stream's first
+        received iteration are BEFORE_JOIN, and those in gaps or after the last one are LOST.
+
+        Args:
+            default_why: The reason for boxes lost after the last received iteration.
+            by_stream: Overrides of `default_why`, by stream name.
+            unread: The stream of a cleanly stopped run. Its remaining boxes are UNREAD, not LOST.
         """
         first: dict[str, int] = {}
         last: dict[str, int] = {}
@@ -256,7 +255,7 @@ class Ledger:
                     why="no update had used it when the run ended",
                 )
             elif entry.received:
-                continue  # no end for a box that came: the ledger stays open and says so
+                continue  # received without an outcome: `balance` reports the discrepancy
             elif key.stream == unread and fate is BoxOutcome.LOST and not gap:
                 self.end(key, BoxOutcome.UNREAD)
             elif key in self._told:
@@ -273,7 +272,7 @@ class Ledger:
         return key.iteration if places is None else places.get(key.iteration, len(places))
 
     def balance(self) -> Balance:
-        """The sums, and every box for which they do not close."""
+        """Compute the totals and list all discrepancies."""
         fates = Counter({fate.value: 0 for fate in BoxOutcome})
         reasons: Counter[str] = Counter()
         wrong = [*self._mismatches]
@@ -302,11 +301,11 @@ class Ledger:
 
 
 def _problem(entry: LedgerEntry) -> str:
-    """Why an entry does not close, or nothing."""
+    """Describe an entry's inconsistency, or return "" if it has none."""
     if not entry.fates:
-        return "has no end"
+        return "has no outcome"
     if len(entry.fates) > 1:
-        return "has several ends: " + ", ".join(fate.value for fate, _, _ in entry.fates)
+        return "has several outcomes: " + ", ".join(fate.value for fate, _, _ in entry.fates)
     fate = entry.fates[0][0]
     made_sample = fate in (BoxOutcome.HELD_OUT, BoxOutcome.TRAINED, BoxOutcome.UNTRAINED)
     if made_sample != entry.transformed:
@@ -319,16 +318,16 @@ def _problem(entry: LedgerEntry) -> str:
 
 
 class LedgerTable:
-    """A row of whole numbers for every box; what is text is numbered."""
+    """Encodes a ledger as one row of integers per box, with lookup tables for text."""
 
     def __init__(self) -> None:
         self._places: dict[Key, int] = {}
         self._rows: Array = np.zeros((1024, COLUMNS), dtype=np.int64)
         self._streams: dict[str, int] = {}
-        self._ends: dict[tuple[tuple[str, str, str], ...], int] = {}  # distinct ends of boxes
+        self._ends: dict[tuple[tuple[str, str, str], ...], int] = {}  # distinct outcomes -> index
 
     def of(self, ledger: Ledger) -> dict[str, Array]:
-        """All of the ledger: "boxes" (n, 7), "streams" and "ends" (JSON as bytes), "bytes" (3,)."""
+        """Return the arrays "boxes" (n, 7), "streams", "ends" (JSON bytes) and "bytes" (3,)."""
         for key in sorted(ledger.take_changed()):
             place = self._places.setdefault(key, len(self._places))
             if place == len(self._rows):
@@ -355,7 +354,7 @@ class LedgerTable:
 def restore_ledger(
     ledger: Ledger, state: Mapping[str, Array], *, until: Callable[[Key], bool]
 ) -> None:
-    """Enter what `LedgerTable.of` gave into an empty ledger, of the boxes that `until` says."""
+    """Load `LedgerTable.of` arrays into an empty ledger, keeping boxes that `until` accepts."""
     try:
         streams, ends = decode_json(state["streams"]), decode_json(state["ends"])
         fates = [[(BoxOutcome(fate), by, why) for fate, by, why in end] for end in ends]
@@ -375,6 +374,6 @@ def restore_ledger(
         )
     except (KeyError, ValueError, IndexError) as e:
         raise CheckpointError(
-            f"ledger: wanted boxes, streams, ends and bytes, got {sorted(state)} ({e!r}). "
-            "Use a checkpoint of this version."
+            "Cannot restore the ledger: 'boxes', 'streams', 'ends' or 'bytes' is missing or "
+            f"invalid (found {sorted(state)}; {e!r}). Use a checkpoint from this Billow version."
         ) from e

@@ -1,9 +1,7 @@
-"""Is a run alive? From its summary, or from the signs of life in its journal alone.
+"""Write a run's heartbeat, and determine its status from its summary or journal.
 
-A run that was killed leaves no summary and no farewell: its heartbeat stops, or its process is
-gone. Then it is `lost`, and never shown as running or as ended.
-
-The heartbeat of a run: a line in its journal every second, so that others know it lives.
+A running driver journals a heartbeat every second. A killed run leaves no summary or end event; it
+is reported as `lost` once its heartbeat stops or its process no longer exists.
 """
 
 from __future__ import annotations
@@ -31,37 +29,37 @@ ENDINGS: tuple[Ending, ...] = ("ended", "stopped", "failed")
 END = "run/end"
 SIGNS = (HEARTBEAT, "run/start", END)
 NAMES = [name.encode() for name in SIGNS]
-MOST = 2**26  # bytes of a journal that are looked through for a sign, from its end
-BLOCK = 2**18  # so many at a time
-LISTEN_S = 5.0  # for a heartbeat of another machine; there is one a second
+MOST = 2**26  # bytes at the end of a journal that are searched for a heartbeat
+BLOCK = 2**18  # bytes per read
+LISTEN_S = 5.0  # how long to wait for a heartbeat from another machine
 
 EVERY_S = 1.0
 
 
 @dataclass(frozen=True, kw_only=True)
 class RunStatus:
-    """What a run is doing, and how that is known."""
+    """The state of a run and the evidence for it."""
 
     state: Literal["running", "ended", "stopped", "failed", "lost"]
     why: str
-    over: bool = True  # nothing more is to come; a silent run whose process lives may come back
+    over: bool = True  # the state is final; an unresponsive run with a live process may recover
 
 
 @dataclass(frozen=True, kw_only=True)
 class HeartbeatRecord:
-    """The newest sign of life of a run's own process."""
+    """A heartbeat, start or end event of the driver."""
 
     t: float  # by the clock of its machine
     pid: int | None = None
     born: str | None = None
     host: str | None = None
     machine: str | None = None
-    end: str | None = None  # the status that it ended with
+    end: str | None = None  # the final status, for an end event
     why: str = ""
 
     @classmethod
     def of(cls, event: Event) -> HeartbeatRecord:
-        """What an event says, whoever wrote it."""
+        """Build a record from an event, ignoring fields of the wrong type."""
         pid = event.get("pid")
         texts = {name: event.get(name) for name in ("born", "host", "machine")}
         return cls(
@@ -73,36 +71,36 @@ class HeartbeatRecord:
         )
 
     def here(self) -> bool:
-        """Whether its process is one of this machine."""
+        """Return whether the driver's process belongs to this machine."""
         if self.machine is not None:
             return self.machine == machine_id()
         return self.host in (None, socket.gethostname())
 
 
 class LivenessMonitor:
-    """What a run is doing, whenever it is asked for: from its summary, else from the newest sign of
-    life, at the end of its journal.
+    """Reports a run's status from its summary or, without one, its latest heartbeat.
 
-    The clock of another machine may be wrong. So who asks again goes by when new signs came.
+    Another machine's clock may be wrong, so repeated queries use the local time at which new
+    heartbeats were observed.
     """
 
     def __init__(self, folder: Path, *, silence_s: float = 30.0) -> None:
         self._folder, self._silence_s = Path(folder), silence_s
         self._sign: HeartbeatRecord | None = None
-        self._read = 0  # bytes of the journal that were looked through
-        self._first_at: float | None = None  # unix time here, when somebody asked first
-        self._new_at: float | None = None  # when a sign came that was not there before
+        self._read = 0  # journal bytes already searched
+        self._first_at: float | None = None  # local Unix time of the first query
+        self._new_at: float | None = None  # when a new heartbeat was last observed
 
     def state(self, now: float) -> RunStatus:
-        """The state at unix time `now`."""
+        """Return the status at Unix time `now`."""
         self._look(now)
         state = self._judge(now)
-        if state.state == "lost":  # unless it wrote its summary and ended between these two looks
+        if state.state == "lost":  # check again: it may just have written its summary and exited
             return self._judge(now)
         return state
 
     def _look(self, now: float) -> None:
-        """Take in the newest sign behind what was read before."""
+        """Read the latest heartbeat written since the last call."""
         sign, self._read = _newest_heartbeat(run_file(self._folder), self._read)
         if sign is not None:
             self._sign = sign
@@ -120,23 +118,23 @@ class LivenessMonitor:
         if sign is None:
             if now - _modified_at(self._folder) <= self._silence_s:
                 return RunStatus(state="running", why="starting", over=False)
-            return RunStatus(state="lost", why="no sign of life in the journal")
+            return RunStatus(state="lost", why="no heartbeat in the journal")
         if sign.end in ENDINGS:
-            return RunStatus(state=sign.end, why=sign.why or "says its journal")
+            return RunStatus(state=sign.end, why=sign.why or "according to the journal")
         return self._here(sign, now) if sign.here() else self._elsewhere(sign, now)
 
     def _here(self, sign: HeartbeatRecord, now: float) -> RunStatus:
         if sign.pid is not None and not is_alive(sign.pid, sign.born):
-            return RunStatus(state="lost", why=f"process {sign.pid} is gone and left no summary")
+            return RunStatus(state="lost", why=f"process {sign.pid} exited without a summary")
         if now - sign.t <= self._silence_s:
             return RunStatus(state="running", why=f"process {sign.pid}", over=False)
         why = f"no heartbeat for {now - sign.t:.0f} s"
         if sign.pid is None:
             return RunStatus(state="lost", why=why)
-        return RunStatus(state="lost", why=f"{why}, though process {sign.pid} lives", over=False)
+        return RunStatus(state="lost", why=f"{why}, but process {sign.pid} is alive", over=False)
 
     def _elsewhere(self, sign: HeartbeatRecord, now: float) -> RunStatus:
-        """By its clock, until we have listened for long enough to do without."""
+        """Assess a remote run, trusting its clock only until local observations suffice."""
         assert self._first_at is not None
         silent_s, listened_s = now - sign.t, now - (self._new_at or self._first_at)
         if listened_s > self._silence_s:
@@ -151,12 +149,12 @@ class LivenessMonitor:
 
 
 def run_status(folder: Path, now: float) -> RunStatus:
-    """The state of the run in a folder at unix time `now`, as far as one look tells."""
+    """Return a run's status at Unix time `now`, from a single check."""
     return LivenessMonitor(folder).state(now)
 
 
 def confirmed_status(folder: Path) -> RunStatus:
-    """The same, for who must not be wrong: listens for a while to one that seems lost."""
+    """Return a run's status, waiting up to 2 * LISTEN_S for a heartbeat if it seems lost."""
     pulse = LivenessMonitor(folder)
     until = time.monotonic() + 2 * LISTEN_S
     while (state := pulse.state(time.time())).state == "lost" and not state.over:
@@ -167,7 +165,7 @@ def confirmed_status(folder: Path) -> RunStatus:
 
 
 def _newest_heartbeat(file: Path, begin: int) -> tuple[HeartbeatRecord | None, int]:
-    """The newest one behind a place of a file, and up to where it was looked through."""
+    """Return the latest heartbeat after offset `begin`, and the offset searched up to."""
     try:
         with file.open("rb") as text:
             size = os.fstat(text.fileno()).st_size
@@ -183,9 +181,11 @@ def _newest_heartbeat(file: Path, begin: int) -> tuple[HeartbeatRecord | None, i
 
 
 def _lines_reversed(text: BinaryIO, begin: int, end: int) -> Iterator[tuple[int, bytes]]:
-    """Whole lines between two places, and where they begin: a block from the end, then the one
-    before it. A torn line at the end is left out: it is looked at once it is whole."""
-    rest = b""  # the end of a line that begins in the block before
+    """Yield (offset, complete lines) blocks, from `end` back to `begin`.
+
+    An incomplete last line is omitted; a later call reads it once it is complete.
+    """
+    rest = b""  # tail of a line that starts in the preceding block
     while end > begin:
         start = max(begin, end - BLOCK)
         text.seek(start)
@@ -207,7 +207,7 @@ def _last_heartbeat(lines: bytes) -> HeartbeatRecord | None:
 
 
 def read_summary(folder: Path) -> dict[str, Any] | None:
-    """The run's summary.json; None if there is none, or none that can be read."""
+    """Return the run's summary.json, or None if it is missing or unreadable."""
     try:
         summary = json.loads((Path(folder) / SUMMARY).read_bytes())
     except FileNotFoundError:
@@ -219,7 +219,7 @@ def read_summary(folder: Path) -> dict[str, Any] | None:
 
 
 def _modified_at(folder: Path) -> float:
-    """When the run folder was last given or rid of something, as unix time; 0 without one."""
+    """Return the folder's modification time as Unix time, or 0 if it does not exist."""
     try:
         return Path(folder).stat().st_mtime
     except OSError:
@@ -227,10 +227,10 @@ def _modified_at(folder: Path) -> float:
 
 
 class Heartbeat:
-    """Beats when the run's loop turns: one that hangs is silent, and is shown as lost.
+    """Writes heartbeats from the run loop, so that a hung run is reported as lost.
 
-    Where there is no loop, while a cluster starts or last answers are waited for, a thread beats
-    `by_itself`.
+    While `by_itself` is set, a background thread writes them. This covers cluster start-up and
+    shutdown, when the loop is not running.
     """
 
     def __init__(self, journal: Journal) -> None:
@@ -241,7 +241,7 @@ class Heartbeat:
         self._thread.start()
 
     def turn(self) -> None:
-        """Beat, if it is time."""
+        """Write a heartbeat if one is due."""
         if time.monotonic() - self._last > EVERY_S:
             self._last = time.monotonic()
             self._journal.heartbeat()

@@ -1,4 +1,4 @@
-"""What the journal of a run says of its training steps: enough to take them again."""
+"""Extract from a run's journal the information needed to replay its training steps."""
 
 from __future__ import annotations
 
@@ -13,26 +13,26 @@ from workflow.state.journal import Event, read_journal
 
 @dataclass(frozen=True)
 class StepLog:
-    """By training step. With votes the names in `updates` are those of parts."""
+    """Journal records by training step. With voting, `updates` names micro-batches."""
 
     parts: Mapping[int, dict[str, int]] = field(default_factory=lambda: defaultdict(dict))
     updates: dict[int, Event] = field(default_factory=dict)
     digests: dict[int, str] = field(default_factory=dict)  # of the weights after the step
-    rewound: set[int] = field(default_factory=set)  # before these steps all weights had been lost
-    deals: dict[int, Event] = field(default_factory=dict)  # with votes: who was dealt what
+    rewound: set[int] = field(default_factory=set)  # steps preceded by a rollback to a checkpoint
+    deals: dict[int, Event] = field(default_factory=dict)  # assignments, when voting
 
     def dealt(self, step: int) -> dict[str, int]:
-        """The part of each learner whose offer came."""
+        """Return the micro-batch index of each learner whose gradient arrived."""
         heard = self.updates[step]["heard"] if step in self.updates else ()
         return {name: self.parts[step][name] for name in sorted(heard) if name in self.parts[step]}
 
     def expected(self, step: int) -> list[str]:
-        """All that had been dealt a part."""
+        """Return the learners that were assigned a micro-batch."""
         return sorted({*self.updates[step]["heard"], *self.updates[step]["missing"]})
 
 
 def read_step_log(folder: Path) -> StepLog:
-    """Of a run folder. All learners that hold the weights have one digest; the last told counts."""
+    """Read a run folder's step log. Learners share one digest, so the last report is used."""
     past = StepLog()
     for event in read_journal(folder):
         step: Any = event.get("step")
