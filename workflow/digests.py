@@ -1,4 +1,4 @@
-"""Digests that prove that two sets of arrays are equal bit for bit."""
+"""Digests for checking that two sets of arrays are bitwise equal."""
 
 from __future__ import annotations
 
@@ -13,10 +13,9 @@ DIGEST_BYTES = 16
 
 
 def digest_of(arrays: Mapping[str, NDArray[Any]], *, label: str = "") -> str:
-    """Over a label and the name, dtype, shape and bytes of each array, sorted by name.
+    """Hash a label and the name, dtype, shape and bytes of each array, in name order.
 
-    BLAKE3, which is fast on every processor: SHA-256 takes ten times as long on one that has no
-    instructions for it.
+    Uses BLAKE3 because SHA-256 is ten times slower on CPUs without SHA instructions.
     """
     hashed = blake3(label.encode())
     for name in sorted(arrays):
@@ -27,5 +26,5 @@ def digest_of(arrays: Mapping[str, NDArray[Any]], *, label: str = "") -> str:
 
 
 def digest_of_weights(state: Mapping[str, NDArray[Any]]) -> str:
-    """Of a learner's state: what the learner gives as the digest of its weights."""
+    """Return the digest of the "weights/..." arrays in a learner's state."""
     return digest_of({name: a for name, a in state.items() if name.startswith("weights/")})

@@ -1,72 +1,76 @@
-"""Every error that Billow raises, in one tree.
+"""Billow's exception hierarchy.
 
     BillowError
-    ├── ConfigError (ValueError)    the config or the command line is wrong: nothing was started
-    ├── DataError (ValueError)      data is not what its reader needs
+    ├── ConfigError (ValueError)    invalid config or command line; nothing was started
+    ├── DataError (ValueError)      missing or malformed data
     ├── StreamError
-    │   ├── StreamBroken            the other side is gone and did not say goodbye
-    │   └── StreamTimeout           the other side did not come within our deadline
-    ├── NodeLost                    a node of the run graph died, or was taken down
-    │   └── PayloadLost             it lives; what it needed is gone with the machine that held it
-    ├── ClusterLost                 the head of the cluster is gone, and all nodes with it
-    ├── QuorumError                 too few learners are left for the run to go on
+    │   ├── StreamBroken            the peer disappeared without closing the stream
+    │   └── StreamTimeout           the peer did not connect or respond in time
+    ├── NodeLost                    an actor died or was killed
+    │   └── PayloadLost             an input of a call was lost with the machine that stored it
+    ├── ClusterLost                 the cluster's head node failed, and all actors with it
+    ├── QuorumError                 too few learners or reducers are available or agree
     ├── RunFailed                   `billow.run` or `billow.resume` ended in failure
-    └── CheckpointError             a checkpoint is missing, torn, or not fit to use
+    └── CheckpointError             a checkpoint is missing, corrupt, incompatible or unwritable
 
-A message gives name, wanted, got, and what to do. Errors of third-party engines are translated
-into these in the one room where that engine lives.
+Messages say what is wrong, where, and what to do. Exceptions from a third-party engine are
+translated in the module that wraps the engine.
 """
 
 from pathlib import Path
 
 
 def sanitise_text(text: object) -> str:
-    """A text that may quote a stream, for a terminal: lines of printable characters."""
+    """Replace unprintable characters with "?", so that text from a stream is safe to print."""
     return "".join(c if c.isprintable() or c in "\n\t" else "?" for c in str(text))
 
 
 class BillowError(Exception):
-    """Any error that Billow itself raises."""
+    """Base class of Billow's exceptions."""
 
 
 class ConfigError(BillowError, ValueError):
-    """The config or the command line is wrong; nothing was started."""
+    """The config or the command line is invalid; nothing was started."""
 
 
 class DataError(BillowError, ValueError):
-    """Data is not what its reader needs."""
+    """Data is missing or malformed, such as an array with the wrong name or shape."""
 
 
 class StreamError(BillowError):
-    """A stream cannot do what was asked."""
+    """A stream operation failed."""
 
 
 class StreamBroken(StreamError):
-    """The other side is gone and did not say goodbye."""
+    """The peer disappeared without closing the stream."""
 
 
 class StreamTimeout(StreamError):
-    """The other side did not come within our deadline."""
+    """The peer did not connect or respond within the timeout."""
 
 
 class NodeLost(BillowError):
-    """A node of the run graph died, or was taken down."""
+    """An actor died or was killed."""
 
 
 class PayloadLost(NodeLost):
-    """A node lives, but what a call of it needed is gone with the machine that held it."""
+    """An input of a call was lost with the machine that stored it; the actor is still alive."""
 
 
 class ClusterLost(BillowError):
-    """The head of the cluster is gone, and all nodes with it."""
+    """The cluster's head node failed, and all actors with it."""
 
 
 class QuorumError(BillowError):
-    """Too few learners are left for the run to go on."""
+    """The run cannot continue because too few learners or reducers are available or agree."""
 
 
 class RunFailed(BillowError):
-    """A run started and failed. `billow.load_run(error.folder)` reads what it left."""
+    """A run started and then failed.
+
+    Attributes:
+        folder: The run folder, if known. Pass it to `billow.load_run` to inspect the run.
+    """
 
     def __init__(self, message: str, folder: Path | None = None) -> None:
         super().__init__(message)
@@ -74,4 +78,4 @@ class RunFailed(BillowError):
 
 
 class CheckpointError(BillowError):
-    """A checkpoint is missing, torn, or not fit to use."""
+    """A checkpoint is missing, corrupt or incompatible, or cannot be written."""

@@ -1,7 +1,10 @@
-"""All seams of Billow on one page. (The learners' inner seams: learners/protocols.py.)
+"""Interfaces of Billow's plug-ins and actors. For models, see `learners.protocols`.
 
-A plug-in is a frozen dataclass or a pure function that fits one of these: picklable, comparable,
-printed into the manifest. A config names it by dotted path; `workflow` imports no plug-in package.
+A plug-in is a frozen dataclass or a pure function that satisfies one of these protocols, so it can
+be pickled, compared and recorded in the run manifest. A config names it as `use:
+package.module:Name`; `workflow` never imports a plug-in package directly.
+
+In shapes, d is the number of model parameters and k the number of gradients.
 """
 
 from __future__ import annotations
@@ -27,75 +30,95 @@ from workflow.types import (
     Update,
 )
 
-# ---------------------------------------------------------------- where frames come from
+# ---------------------------------------------------------------- sources
 
 
 @runtime_checkable
 class Producer(Protocol):
     """A simulation, or a recording of one.
 
-    Optional, for `billow simulate`: `outputs`, the sized sequence of its iterations, and
-    `cold_growth_rate(k)`, the linear theory of a wave of k [1/m] along x [1/s]. Optional, for
-    `billow check`: `iteration_bytes()`, the most that an iteration takes in memory.
+    Optional members:
+        outputs: Sized sequence of the output iterations. Used by `billow simulate`.
+        cold_growth_rate(k): Growth rate [1/s] from linear theory, for wavenumber k [1/m] along x.
+            Used by `billow simulate`.
+        iteration_bytes(): Maximum size of one iteration in memory. Used by `billow check`.
     """
 
     def offers(self) -> tuple[str, ...]:
-        """Names of the records that every iteration has: "e/momentum", "e/weighting", "E", ..."""
+        """Return the records available in every iteration, such as "e/momentum" or "E"."""
         ...
 
     def series(self) -> Series:
-        """What holds for all iterations."""
+        """Return the metadata shared by all iterations."""
         ...
 
     def boxes(self) -> int:
-        """How many boxes an iteration has."""
+        """Return the number of boxes per iteration."""
         ...
 
     def iterations(self, seed: int, *, hosting: Hosting) -> Iterator[tuple[Frame, ...]]:
-        """Yield every output iteration as its frames, one per box, in order of box index.
+        """Run the simulation and yield its output iterations.
 
-        The frames' arrays are valid until the next one is asked for. The same seed gives
-        the same numbers for both hostings. A lost rank raises NodeLost.
+        Args:
+            seed: Random seed. The same seed must give the same data for either `hosting`.
+            hosting: Whether ranks run in the calling thread or in separate processes.
+
+        Yields:
+            One frame per box, ordered by box index. The arrays are valid only until the next
+                iteration is requested.
+
+        Raises:
+            NodeLost: A rank died.
         """
         ...
 
 
-# ---------------------------------------------------------------- how frames travel
+# ---------------------------------------------------------------- streams
 
 
 @runtime_checkable
 class StreamWriter(Protocol):
-    """The producer's end of a stream. One iteration is put whole."""
+    """The producer's end of a stream. Each iteration is published as a unit."""
 
     def put(self, frames: Sequence[Frame]) -> None:
-        """Publish one iteration; waits while the queue is full and the policy is to block."""
+        """Publish one iteration, waiting if the queue is full and the policy is to block.
+
+        Args:
+            frames: The iteration's frames, one per box.
+        """
         ...
 
     def missed(self) -> Sequence[Missed]:
-        """Iterations that no reader gets, and why; each is told once."""
+        """Return the iterations that no reader will receive. Each is reported only once."""
         ...
 
     def stop_waiting(self) -> None:
-        """Wait for no reader that is not there; may be called by a signal handler."""
+        """Stop waiting for absent readers. Safe to call from a signal handler."""
         ...
 
     def close(self) -> None:
-        """Say goodbye: readers then see ENDED. Never called by a producer that failed."""
+        """End the stream normally; readers see ENDED. A failed producer must not call this."""
         ...
 
     def abandon(self) -> None:
-        """Leave without a goodbye: readers then see PRODUCER_LOST."""
+        """Leave the stream without ending it; readers see PRODUCER_LOST."""
         ...
 
     def stats(self) -> Mapping[str, float]:
-        """Counters: iterations, bytes, blocked_s (time spent waiting for readers), ..."""
+        """Return counters such as `iterations`, `bytes` and `blocked_s` (waiting for readers)."""
         ...
 
 
 class Arrival(Protocol):
-    """One iteration that a reader holds open: its metadata, and the boxes' data on request.
+    """An iteration held open by a reader. Its data is transferred only on request.
 
-    Optional: `series()`, what holds for all iterations, or None.
+    The optional method `series()` returns the `Series` metadata, or None.
+
+    Attributes:
+        iteration: The iteration number.
+        time_s: Simulation time [s].
+        dt_s: Simulation time step [s].
+        boxes: The boxes that can be read.
     """
 
     iteration: int
@@ -104,82 +127,101 @@ class Arrival(Protocol):
     boxes: tuple[Box, ...]
 
     def offers(self) -> tuple[str, ...]:
-        """Names of the records that this very iteration has."""
+        """Return the names of the records available in this iteration."""
         ...
 
     def size(self) -> int:
-        """Bytes of all that it publishes; known from metadata, without a transfer."""
+        """Return the iteration's total size in bytes, from metadata alone."""
         ...
 
     def read(
         self, boxes: Sequence[Box], records: Sequence[str], draw: Draw | None = None
     ) -> list[Frame | Dropped]:
-        """The named records of some boxes, copied out; data moves only for these.
+        """Copy records out of the stream, transferring only the requested data.
 
-        Of a species only the particles that `draw` names, the same of all its records.
-        A record that this iteration does not have gives Dropped, reason "missing: <record>".
-        Raises StreamBroken when the producer dies meanwhile.
+        Args:
+            boxes: The boxes to read.
+            records: Record names, such as "e/momentum".
+            draw: Selects the particle ranges to read, which apply to all records of a species. None
+                reads every particle.
+
+        Returns:
+            A `Frame` per box, or `Dropped` with the reason "missing: <record>" if the iteration
+                lacks a record.
+
+        Raises:
+            StreamBroken: The producer died during the read.
         """
         ...
 
     def release(self) -> None:
-        """Close the iteration at once: the simulation may go on."""
+        """Close the iteration immediately, so that the simulation can continue."""
         ...
 
 
 @runtime_checkable
 class StreamReader(Protocol):
-    """A consumer's end of a stream. Never blocks, never computes."""
+    """A consumer's end of a stream. It never blocks and does not process the data."""
 
     name: str
 
     def poll(self) -> Arrival | None:
-        """The next iteration if one is there; the state says what None means."""
+        """Return the next iteration, or None if there is none; `state` then tells why."""
         ...
 
     def state(self) -> StreamState:
-        """RUNNING, STALLED, ENDED or PRODUCER_LOST, after the last poll."""
+        """Return the state of the stream as of the last `poll`."""
         ...
 
     def close(self) -> None:
-        """Leave the stream."""
+        """Disconnect from the stream."""
         ...
 
     def stats(self) -> Mapping[str, float]:
-        """Counters: iterations, bytes_read, gaps, last_iteration, ..."""
+        """Return counters such as `iterations`, `bytes_read`, `gaps` and `last_iteration`."""
         ...
 
 
 @runtime_checkable
 class Assignment(Protocol):
-    """Who reads which boxes of an iteration; plug-ins: workflow/ingest/assignments.py.
+    """A strategy for assigning the boxes of an iteration to readers.
 
-    Pure, and independent of the order of what it is given: who deals the same boxes to the same
-    readers in the same iteration deals the same.
+    The result must depend only on the arguments, and not on the order of boxes or readers. Built-in
+    strategies are in `workflow.ingest.assignments`.
     """
 
     def deal(
         self, boxes: Sequence[Box], readers: Mapping[str, str | None], *, iteration: int
     ) -> Mapping[str, Sequence[Box]]:
-        """Boxes of each reader (name -> host, None: not known): each box once, or all to all.
+        """Assign each box to exactly one reader, or every box to every reader.
 
-        `Box.particles` is known without any transfer of data, or None. DataError without a reader.
+        Args:
+            boxes: The iteration's boxes. `Box.particles` comes from metadata and may be None.
+            readers: Host of each reader by name; None if the host is unknown.
+            iteration: The iteration number.
+
+        Returns:
+            The boxes to read, by reader name.
+
+        Raises:
+            DataError: There are no readers.
         """
         ...
 
 
 class Survey(Protocol):
-    """Looks at iterations that somebody holds open anyway, for who watches the run."""
+    """Collects monitoring data from iterations that a reader already has open."""
 
     def look(self, arrival: Arrival) -> Sequence[Frame]:
-        """Copy out what is wanted of this iteration, if anything; it is released by the caller.
+        """Copy any data needed from an iteration. The caller releases the iteration.
 
-        Returns the copies, whose size the ledger counts as read.
+        Returns:
+            The copied frames. The ledger counts their size as bytes read.
         """
         ...
 
     def told(self) -> Sequence[tuple[str, Mapping[str, Any]]]:
-        """What was found since, as events of the journal: names and fields."""
+        """Return the results since the last call, as (name, fields) journal events."""
         ...
 
 
@@ -188,82 +230,124 @@ class Survey(Protocol):
 
 @runtime_checkable
 class Transform(Protocol):
-    """One stage of the chain in transit. The arrays that the chain makes become the Sample."""
+    """One stage of the transform chain. The arrays that the stages produce form the `Sample`.
+
+    Optional methods (see `workflow.ingest.chain`):
+        fixes(): {species: count} for the species whose particle count this stage fixes.
+        takes(): {array: shape} for the outputs of earlier stages that this stage uses.
+        remembers(): Number of earlier iterations to show this stage again when a run resumes.
+        selects(box): Whether to read a box at all.
+        reads(): {species: RangeSampling} for the species to read only partially.
+        units(): {array: text} describing the outputs' units to users of the trained model.
+    """
 
     def needs(self) -> tuple[str, ...]:
-        """Records that must be in the stream: "e/momentum", ... (not what earlier stages make)."""
+        """Return the stream records required, such as "e/momentum"; omit earlier outputs."""
         ...
 
     def makes(self) -> Mapping[str, tuple[int, ...]]:
-        """Arrays that this stage adds for the sample, with their shapes.
+        """Return the shapes of the arrays that this stage adds to the sample, by name.
 
-        An axis of -1 is as long as the stage's `species` is by then; see workflow/ingest/chain.py,
-        also for the optional methods `fixes()`, `selects(box)` and `reads()`. Optional, too:
-        `units() -> {array: text}`, what its numbers are, for who uses the trained model.
+        An axis of -1 stands for the particle count of the stage's `species`, which an earlier stage
+        must fix.
         """
         ...
 
     def apply(self, frame: Frame, rng: np.random.Generator) -> Frame | Dropped:
-        """The frame with what this stage did to it, or why it was set aside."""
+        """Transform one frame.
+
+        Args:
+            frame: The output of the previous stage. Its arrays are read-only.
+            rng: The generator to use for all random draws.
+
+        Returns:
+            The transformed frame, or `Dropped` with the reason for discarding it.
+        """
         ...
 
 
 @runtime_checkable
 class Normaliser(Protocol):
-    """Running statistics of samples: measured in transit, merged in order, applied to batches.
+    """Normalises batches using running statistics (moments) of the samples.
 
-    `Moments` are arrays by name, so that they travel and are kept like any other state.
+    Moments are measured in transform actors and merged in a fixed order. They are named arrays, so
+    they can be transferred and checkpointed like any other state.
     """
 
     def measure(self, sample: Sample) -> Mapping[str, Array]:
-        """Moments of one sample; made inside a transform actor."""
+        """Return the moments of one sample. Runs in a transform actor."""
         ...
 
     def merge(self, old: Mapping[str, Array], new: Mapping[str, Array]) -> Mapping[str, Array]:
-        """Moments of both together ({} is the empty set)."""
+        """Return the combined moments of two sets of samples; {} represents the empty set."""
         ...
 
     def normalise(self, name: str, stacked: Array, moments: Mapping[str, Array]) -> Array:
-        """One stacked array (rows, ...) of a batch, normalised."""
+        """Return a normalised array of the same shape.
+
+        Args:
+            name: The array's name in the sample.
+            stacked: Raw values of shape (rows, ...).
+            moments: Statistics returned by `merge`.
+        """
         ...
 
     def denormalise(self, name: str, stacked: Array, moments: Mapping[str, Array]) -> Array:
-        """The way back."""
+        """Invert `normalise` for an array of shape (rows, ...)."""
         ...
 
 
-# ---------------------------------------------------------------- the run graph
+# ---------------------------------------------------------------- training
 
 
 class ReplayShard(Protocol):
-    """Serves one part of every training batch, from a now-buffer and a reservoir."""
+    """Serves one micro-batch per training step from recent samples and a reservoir."""
 
     def insert(self, samples: Sequence[Sample]) -> Mapping[str, Any]:
-        """Take new samples in this order; returns fill counters and the keys evicted unseen."""
+        """Insert samples in the given order.
+
+        Returns:
+            The counters `now`, `reservoir` and `seen`; `evicted_unseen`, the keys of samples
+                evicted before being drawn; and `refused`, (key, reason) pairs of rejected samples.
+        """
         ...
 
     def batch(self, step: int, moments: Mapping[str, Array]) -> tuple[Mapping[str, Any], Batch]:
-        """Part of training step `step`: a pure function of (seed, step, contents).
+        """Draw a micro-batch, determined only by the seed, the step and the shard's contents.
 
-        Returns (manifest, batch); the manifest has rows, from_now, bytes. Where a choice of
-        replay has a `lag`, a third argument has [(rows, loss), ...] of the batch so long ago.
+        If the replay strategy has a `lag`, a third argument gives [(rows, loss), ...] for the
+        micro-batch drawn `lag` steps earlier.
+
+        Args:
+            step: The training step.
+            moments: Statistics for normalising the arrays.
+
+        Returns:
+            A manifest (including `rows`, `from_now` and `bytes`) and the micro-batch.
         """
         ...
 
 
 class Learner(Protocol):
-    """Weights and optimizer; holds no samples, so any learner can take any part."""
+    """Holds weights and an optimizer but no samples, so it can compute any micro-batch."""
 
     def gradient(self, batch: Batch) -> tuple[Mapping[str, Any], Gradient]:
-        """Returns (receipt, offer); the receipt has learner, step, part, loss terms, busy_s.
+        """Compute the gradient of one micro-batch deterministically.
 
-        One that takes a further argument `name` can make the offer of another learner, which has
-        died or is late: it goes by that name.
+        An implementation that accepts a further argument `name` can recompute the micro-batch of a
+        dead or slow learner. The gradient is then credited to that name.
+
+        Args:
+            batch: Normalised arrays of shape (rows, ...).
+
+        Returns:
+            Metrics and the gradient. The metrics include `learner`, `step`, `part`, `busy_s` and
+                `loss`, a mapping of loss terms that contains "total".
         """
         ...
 
     def apply(self, update: Update) -> Mapping[str, Any]:
-        """Apply one update (nothing when its values are None); returns step and digest."""
+        """Apply an update, unless its `values` is None; return `step` and the weight `digest`."""
         ...
 
     def evaluate_windows(
@@ -271,83 +355,114 @@ class Learner(Protocol):
         windows: Mapping[str, Mapping[str, Array]],
         state: Mapping[str, Array] | None = None,
     ) -> Mapping[str, Any]:
-        """On normalised held-out arrays by window, with own weights or those of `state`: `losses`,
-        the loss terms by window, `rows` by window, and `busy_s`.
+        """Compute validation losses. The same arrays and weights must give identical results.
 
-        No random draws: the same arrays and weights give the same bits.
+        Args:
+            windows: Normalised held-out arrays of shape (rows, ...), by window and array name.
+            state: A state whose weights to evaluate; None uses the current weights.
+
+        Returns:
+            `losses` (loss terms by window), `rows` (sample count by window) and `busy_s`.
         """
         ...
 
     def state(self) -> Mapping[str, Array]:
-        """Weights ("weights/...") and optimizer ("optimizer/...") as arrays."""
+        """Return the weights ("weights/...") and optimizer state ("optimizer/...") as arrays."""
         ...
 
     def load_state(self, state: Mapping[str, Array]) -> str:
-        """Take over a peer's state; returns the weights' digest."""
+        """Load the `state` of a peer or checkpoint and return the digest of its weights."""
         ...
 
     def digest(self) -> str:
-        """`workflow.digests.digest_of_weights` of its state."""
+        """Return `workflow.digests.digest_of_weights` of the current state."""
         ...
 
 
 class Imagines(Protocol):
-    """What a learner may have besides; without it a run has no pictures of what it has learnt."""
+    """Optional learner interface, required for previews of the model's output."""
 
     def imagine(self, arrays: Mapping[str, Array]) -> Mapping[str, Any]:
-        """Particles as the model has them, in place of those in normalised arrays: `clouds`, which
-        `array` they stand for, and `way`; only `way`, in words, if it makes none."""
+        """Generate the model's version of the particles in some samples.
+
+        Args:
+            arrays: Normalised arrays of shape (rows, ...).
+
+        Returns:
+            `clouds`, normalised particles of shape (rows, points, features); `array`, the name of
+                the corresponding input; and `way`, a description of how they were generated. If the
+                model generates no particles, only `way`, giving the reason.
+        """
         ...
 
 
 class Rule(Protocol):
-    """(k, d) offers -> (d,) update; pure."""
+    """An aggregation rule: a pure function from (k, d) gradients to a (d,) update."""
 
     def __call__(self, offers: Array) -> Array: ...
 
 
 @runtime_checkable
 class Weighing(Protocol):
-    """A rule whose update is a weighted sum of the offers; several reducers can share its work."""
+    """A rule that returns a weighted sum of the gradients, and can therefore be sharded."""
 
     def weights(self, gram: Array) -> Array:
-        """Weights (k,) for offers with these scalar products (k, k), as seen from amidst them.
+        """Return the (k,) weights of the gradients.
 
-        DataError with too few offers.
+        Args:
+            gram: The (k, k) inner products of the centred gradients.
+
+        Raises:
+            DataError: There are too few gradients for this rule.
         """
         ...
 
 
 @runtime_checkable
 class Compression(Protocol):
-    """What several reducers leave out of the sums that they send each other."""
+    """Sparsifies the partial sums that sharded reducers exchange."""
 
     def compress(
         self, values: Array, memory: Mapping[str, Array], *, step: int
     ) -> tuple[Array, Mapping[str, Array]]:
-        """Ascending places of the values (d,) that travel, and what to remember for the next step.
+        """Select the values to send.
 
-        `memory` is {} at first. What it has under "left" is added to the next values.
+        Args:
+            values: A partial sum of shape (d,).
+            memory: The state returned at the previous step; initially {}.
+            step: The training step.
+
+        Returns:
+            The ascending indices of the values to send, and the new state. The state's "left"
+                array, if any, is added to the next step's values (error feedback).
         """
         ...
 
 
 class Attack(Protocol):
-    """What a lying learner sends instead of its gradient; for experiments.
+    """Simulates a Byzantine worker by mapping its (d,) gradient to the values that it sends.
 
-    Optional, before it computes one: `misread(arrays)`, what it takes the arrays of a batch for,
-    and `weights(state, *, step)`, the weights ("weights/...") that it computes with.
+    Optional methods, called before the gradient is computed:
+        misread(arrays): Return the arrays to use instead of the micro-batch's.
+        weights(state, *, step): Return the weights ("weights/...") to compute with.
     """
 
     def __call__(self, values: Array, *, step: int, rng: np.random.Generator) -> Array: ...
 
 
 class Collusion(Protocol):
-    """What liars send who see all honest offers of a step and know the rule; for experiments.
+    """A simulated attack by Byzantine workers that know the rule and all honest gradients.
 
-    No learner of a run sees them: these work on offers at hand (`learners.collusion:apply_attack`).
+    Learners in a run never see each other's gradients, so these attacks are applied to collected
+    gradients with `learners.collusion.apply_attack`.
     """
 
     def lie(self, honest: Array, *, liars: int, rule: Rule) -> Array:
-        """(d,), which all `liars` send, for honest offers (h, d)."""
+        """Return the (d,) vector that every Byzantine worker sends.
+
+        Args:
+            honest: The honest gradients, of shape (h, d).
+            liars: The number of Byzantine workers.
+            rule: The aggregation rule under attack.
+        """
         ...

@@ -1,8 +1,8 @@
-"""Which particles of a box are read where not all are wanted: a few ranges, spread over the box.
+"""Stratified sampling of particle ranges, for reading only some particles of a box.
 
-A stream moves contiguous ranges, a request each, and particles lie sorted by cell or supercell: one
-range alone is one place in the box. Many short ones, drawn by strata, are nearly a uniform draw.
-How nearly, and what a request costs: `billow bench ranges`.
+A stream transfers one contiguous range per request. Particles are sorted by cell or supercell, so a
+single range covers only one region of the box, while many short, stratified ranges approximate a
+uniform sample. `billow bench ranges` measures the sampling error and the cost per request.
 """
 
 from __future__ import annotations
@@ -15,14 +15,19 @@ import numpy as np
 from workflow.errors import ConfigError
 from workflow.types import Array, Key
 
-Ranges = Sequence[tuple[int, int]]  # first particle and how many: ascending, apart
-# box, species, its particles there; None: all. Picklable: it may be asked in another process
+Ranges = Sequence[tuple[int, int]]  # (start, length) pairs, ascending and disjoint
+# (box, species, particle count) -> ranges, or None for all. Pickled for use in other processes.
 Draw = Callable[[Key, str, int], Ranges | None]
 
 
 @dataclass(frozen=True, kw_only=True)
 class RangeSampling:
-    """So many `particles` of a species in a box, in so many `ranges`."""
+    """Selects a subset of a species in a box as contiguous ranges.
+
+    Attributes:
+        particles: Number of particles to read.
+        ranges: Number of ranges, from 1 to `particles`.
+    """
 
     particles: int
     ranges: int
@@ -30,15 +35,15 @@ class RangeSampling:
     def __post_init__(self) -> None:
         if not 1 <= self.ranges <= self.particles:
             raise ConfigError(
-                f"ranges: wanted from 1 to as many as there are particles to read "
-                f"({self.particles}), got {self.ranges}."
+                "ranges must be between 1 and the number of particles to read, "
+                f"{self.particles} (got {self.ranges})."
             )
 
     def draw(self, count: int, rng: np.random.Generator) -> Ranges | None:
-        """Ranges of `count` particles; None where the box has no more than are wanted.
+        """Draw ranges from `count` particles; return None if all of them are needed.
 
-        The particles, as a ring, are cut into equal strata, and each has a range at a random place.
-        Then the ring is turned by a random angle: every particle is drawn equally often.
+        The indices form a ring of equal strata, each with one randomly placed range. A random
+        rotation of the ring gives every particle the same probability of being selected.
         """
         if count <= self.particles:
             return None
@@ -49,13 +54,13 @@ class RangeSampling:
         starts = (strata + rng.integers(spare + 1) + rng.integers(count)) % count
         parts = []
         for start, length in zip(starts.tolist(), wanted.tolist(), strict=True):
-            over = max(start + length - count, 0)  # what lies beyond the end lies at the beginning
+            over = max(start + length - count, 0)  # wrap around to the start
             parts += [(start, length - over), (0, over)]
         return sorted(part for part in parts if part[1])
 
 
 def select_ranges(array: Array, ranges: Ranges | None) -> Array:
-    """The particles of these ranges; a constant component stays one."""
+    """Return the given ranges of an array, without materialising a constant component."""
     if ranges is None:
         return array
     if not any(array.strides):

@@ -1,10 +1,12 @@
-"""What flows through a run: frozen, keyword-only dataclasses of NumPy arrays.
+"""The data types of the pipeline: frozen, keyword-only dataclasses of NumPy arrays.
 
     Frame ──transforms──▶ Sample ──replay──▶ Batch ──learner──▶ Gradient ──reducer──▶ Update
 
-Constructors mark every array read-only, because Ray delivers arrays so and a one-thread run must
-not differ. Axis order: `offset`, `extent`, `shape` and `spacing` of boxes and grids are in physics
-order x, y(, z); mesh arrays are C-ordered as openPMD stores them, (y, x) or (z, y, x).
+Constructors make all arrays read-only, because Ray delivers read-only arrays and inline runs must
+behave the same.
+
+`offset`, `extent`, `shape` and `spacing_m` of boxes and grids use the axis order x, y(, z). Mesh
+arrays are C-ordered as openPMD stores them: (y, x) or (z, y, x).
 """
 
 from __future__ import annotations
@@ -34,23 +36,23 @@ PER_TIME = (0.0, 0.0, -1.0, 0.0, 0.0, 0.0, 0.0)
 
 
 class StreamState(enum.Enum):
-    """The four states of a stream; they are never mixed up."""
+    """The state of a stream, as seen by a reader."""
 
     RUNNING = "running"
-    STALLED = "stalled"  # nothing new for longer than the configured silence
+    STALLED = "stalled"  # no new data within the idle timeout
     ENDED = "ended"  # the producer closed it
-    PRODUCER_LOST = "producer_lost"  # it broke: a crash never looks like an end
+    PRODUCER_LOST = "producer_lost"  # the producer disappeared without closing it
 
 
 class Hosting(enum.Enum):
-    """Where the parts of a run live: all in the caller's thread, or each in its own process."""
+    """Whether components run in the calling thread or each in its own process."""
 
     INLINE = "inline"
     PROCESSES = "processes"
 
 
 class Key(NamedTuple):
-    """The name of one box of one iteration of one stream: what the ledger counts."""
+    """Identifies a box by stream name, iteration number and box index, as in the ledger."""
 
     stream: str
     iteration: int
@@ -58,15 +60,18 @@ class Key(NamedTuple):
 
 
 def offsets_are_lengths(offsets: Array) -> bool:
-    """Whether particles' `positionOffset` is none in cells: codes that tell places as lengths have
-    zeros there."""
+    """Return whether `positionOffset` values are lengths rather than cell indices.
+
+    This holds for floats that are fractional or all zero: codes that store positions as lengths
+    write zero offsets.
+    """
     if offsets.dtype.kind in "iu" or not offsets.size:
         return False
     return bool(not offsets.any() or (offsets % 1).any())
 
 
 def _freeze(arrays: Mapping[str, Array]) -> dict[str, Array]:
-    """The same arrays as read-only views (the caller's own array stays writable)."""
+    """Return read-only views of the arrays; the originals stay writable."""
     frozen = {}
     for name, array in arrays.items():
         view = np.asarray(array).view()
@@ -76,7 +81,7 @@ def _freeze(arrays: Mapping[str, Array]) -> dict[str, Array]:
 
 
 class _ReadOnlyArrays:
-    """Mixed into the dataclasses below: marks each array field, bare or in a mapping, read-only."""
+    """Dataclass mixin that makes array fields and the values of `arrays` read-only."""
 
     def __post_init__(self) -> None:
         for f in fields(self):  # type: ignore[arg-type]
@@ -89,73 +94,113 @@ class _ReadOnlyArrays:
 
 @dataclass(frozen=True, kw_only=True)
 class Unit:
-    """How the numbers of one record component become SI: value * si, per openPMD."""
+    """The openPMD unit metadata of one record component.
+
+    Attributes:
+        si: Conversion factor: the value in SI units is `value * si`.
+        dimension: Powers of m, kg, s, A, K, mol and cd.
+        macro_weighted: Whether values describe a whole macro-particle.
+        weighting_power: Power of `weighting` that scales a particle's value to the macro-particle.
+        time_offset: Offset from the iteration's time, in time steps.
+    """
 
     si: float
-    dimension: tuple[float, ...] = DIMENSIONLESS  # powers of m, kg, s, A, K, mol, cd
-    macro_weighted: bool = False  # the number is for the whole macro-particle
+    dimension: tuple[float, ...] = DIMENSIONLESS
+    macro_weighted: bool = False
     weighting_power: float = 0.0
-    time_offset: float = 0.0  # in units of dt
+    time_offset: float = 0.0
 
 
 @dataclass(frozen=True, kw_only=True)
 class Box:
-    """One rank's chunk of one iteration. `offset` and `extent` are in cells, x, y(, z)."""
+    """One rank's chunk of one iteration.
+
+    Attributes:
+        index: Index of the box within the iteration.
+        offset: Lower corner in cells, in the order x, y(, z).
+        extent: Size in cells, in the order x, y(, z).
+        host: The writer's host, if the stream reports it.
+        particles: Particle count over all species, if reported. Ignored in comparisons.
+    """
 
     index: int
     offset: tuple[int, ...]
     extent: tuple[int, ...]
-    host: str | None = None  # where its writer runs, if the stream says so
-    particles: int | None = field(default=None, compare=False)  # of all species, if it says so
+    host: str | None = None
+    particles: int | None = field(default=None, compare=False)
 
 
 @dataclass(frozen=True, kw_only=True)
 class Grid:
-    """The mesh of a simulation, x, y(, z)."""
+    """The global mesh of a simulation.
 
-    shape: tuple[int, ...]  # cells
-    spacing_m: tuple[float, ...]  # [m]
+    Attributes:
+        shape: Number of cells along x, y(, z).
+        spacing_m: Cell size [m] along x, y(, z).
+    """
+
+    shape: tuple[int, ...]
+    spacing_m: tuple[float, ...]
 
 
 @dataclass(frozen=True, kw_only=True)
 class Series:
-    """What holds for every iteration of a simulation's output; openPMD's root attributes."""
+    """Metadata shared by all iterations of a simulation, like openPMD's root attributes.
+
+    Attributes:
+        grid: The global mesh.
+        dt_s: Simulation time step [s].
+        software: Name of the simulation code.
+        software_version: Version of the simulation code.
+        units: Units by component path, keyed like `Frame.arrays`.
+        meshes: Names of the mesh records, such as "E" and "B".
+        mesh_position: Position of each mesh component within a cell, in fractions of a cell.
+        constants: Values shared by all particles of a species, such as "e/mass". NumPy scalars keep
+            their dtype; other numbers are stored as float64.
+        attributes: Extra attributes, written unchanged to every iteration. Names that start with
+            "/" belong to the series instead.
+    """
 
     grid: Grid
-    dt_s: float  # [s] one simulation step
+    dt_s: float
     software: str
     software_version: str = ""
-    units: Mapping[str, Unit] = field(default_factory=dict)  # by component path, as in Frame
-    meshes: frozenset[str] = frozenset()  # names of records that are meshes: "E", "B", ...
-    mesh_position: Mapping[str, tuple[float, ...]] = field(default_factory=dict)  # in the cell
-    # "e/mass": same for all particles; a NumPy scalar keeps its type, other numbers are float64
+    units: Mapping[str, Unit] = field(default_factory=dict)
+    meshes: frozenset[str] = frozenset()
+    mesh_position: Mapping[str, tuple[float, ...]] = field(default_factory=dict)
     constants: Mapping[str, float] = field(default_factory=dict)
-    # of every iteration, as they are; a name that begins with "/" is of the series as a whole
     attributes: Mapping[str, Any] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, kw_only=True)
 class Frame(_ReadOnlyArrays):
-    """One box of one iteration of one stream.
+    """The data of one box of one iteration of one stream.
 
-    `arrays` is keyed by openPMD path without the base path: particle components
-    "e/momentum/x" (n,), scalar records "e/weighting" (n,), mesh components "E/x" (y, x) or
-    (z, y, x) restricted to the box. Constant components arrive expanded (zero strides).
-    Transforms add what they derive under plain names ("particles").
-
-    `particles` says how many particles of each species the box has. The arrays have fewer where
-    only some were read or kept; `weighting` is still that of one macro-particle, so a sum over the
-    box is the sum over the arrays times particles["e"] / len(arrays["e/weighting"]).
+    Attributes:
+        stream: Name of the stream.
+        iteration: The iteration number.
+        time_s: Time since the start of the simulation [s].
+        dt_s: Simulation time step [s].
+        box: The region that the frame covers.
+        arrays: Data by openPMD path, without the base path. Particle data ("e/momentum/x",
+            "e/weighting") has shape (n,). Mesh components ("E/x") are restricted to the box and
+            have shape (y, x) or (z, y, x). Constant components are broadcast with zero strides.
+            Transforms add their outputs under plain names, such as "particles".
+        units: Units, keyed like `arrays`.
+        particles: Total particle count of each species in the box, set by readers. The arrays are
+            shorter after a partial read or subsampling, and `weighting` is not rescaled. To
+            estimate a sum over the box, multiply the sum over the arrays by the sampling ratio
+            `particles["e"] / len(arrays["e/weighting"])`.
     """
 
     stream: str
     iteration: int
-    time_s: float  # [s] since the start of the simulation
-    dt_s: float  # [s]
+    time_s: float
+    dt_s: float
     box: Box
     arrays: Mapping[str, Array]
     units: Mapping[str, Unit] = field(default_factory=dict)
-    particles: Mapping[str, int] = field(default_factory=dict)  # filled in by readers
+    particles: Mapping[str, int] = field(default_factory=dict)
 
     @property
     def key(self) -> Key:
@@ -164,7 +209,13 @@ class Frame(_ReadOnlyArrays):
 
 @dataclass(frozen=True, kw_only=True)
 class Dropped:
-    """An item that was set aside on purpose, and why. Lands in the ledger."""
+    """A box that was discarded deliberately. It is recorded in the ledger.
+
+    Attributes:
+        key: The discarded box.
+        by: Name of the component that discarded it.
+        reason: Why it was discarded.
+    """
 
     key: Key
     by: str
@@ -173,23 +224,39 @@ class Dropped:
 
 @dataclass(frozen=True, kw_only=True)
 class Missed:
-    """An iteration that no reader will get, and why. Lands in the ledger."""
+    """An iteration that no reader will receive. It is recorded in the ledger.
+
+    Attributes:
+        iteration: The iteration number.
+        boxes: Indices of its boxes.
+        fate: "dropped" if it was discarded deliberately, otherwise "lost".
+        why: The reason.
+    """
 
     iteration: int
     boxes: tuple[int, ...]
-    fate: Literal["dropped", "lost"]  # on purpose, or not
+    fate: Literal["dropped", "lost"]
     why: str
 
 
 @dataclass(frozen=True, kw_only=True)
 class Sample(_ReadOnlyArrays):
-    """One training example made from one frame: `particles (n, 6)`, `spectrum (512,)`, ..."""
+    """One training example, produced from one frame.
+
+    Attributes:
+        stream: Name of the frame's stream.
+        iteration: The frame's iteration number.
+        time_s: Simulation time [s].
+        box: The frame's box.
+        arrays: Float32 arrays, such as "particles" (n, 6) and "spectrum" (512,). They are not
+            normalised until a batch is drawn.
+    """
 
     stream: str
     iteration: int
     time_s: float
     box: Box
-    arrays: Mapping[str, Array]  # float32, raw: normalised when a batch is made
+    arrays: Mapping[str, Array]
 
     @property
     def key(self) -> Key:
@@ -197,11 +264,11 @@ class Sample(_ReadOnlyArrays):
 
 
 class _DigestOnDemand:
-    """Of a batch, computed when somebody asks for it: it takes longer than to make the batch."""
+    """Computes `Batch.digest` on first access, since hashing costs more than building a batch."""
 
     def __get__(self, batch: Batch | None, owner: type[Batch]) -> str:
         if batch is None:
-            return ""  # the default of the field: not known yet
+            return ""  # the field's default: not computed yet
         known = vars(batch)
         if not known["digest"]:
             known["digest"] = digest_of(batch.arrays, label=json.dumps(batch.rows))
@@ -213,36 +280,66 @@ class _DigestOnDemand:
 
 @dataclass(frozen=True, kw_only=True)
 class Batch(_ReadOnlyArrays):
-    """What one gradient is computed from: part `part` of training step `step`."""
+    """A micro-batch: the input for one gradient.
+
+    Attributes:
+        step: The training step.
+        part: Index of the micro-batch within the step.
+        arrays: Stacked, normalised samples of shape (rows, ...).
+        rows: The key of each row's sample.
+        from_now: Number of leading rows that are recent samples. The rest are replayed.
+        seed: Seed for all of the learner's random draws on this micro-batch.
+        digest: Digest of `rows` and `arrays`, computed on first access.
+    """
 
     step: int
     part: int
-    arrays: Mapping[str, Array]  # stacked, normalised: (rows, ...)
-    rows: tuple[Key, ...]  # in order
-    from_now: int  # the first so many rows are from the now-buffer, the others are replayed
-    seed: int  # of every random draw that the learner makes on this batch
-    digest: str = _DigestOnDemand()  # type: ignore[assignment]  # of rows and data
+    arrays: Mapping[str, Array]
+    rows: tuple[Key, ...]
+    from_now: int
+    seed: int
+    digest: str = _DigestOnDemand()  # type: ignore[assignment]
 
 
 @dataclass(frozen=True, kw_only=True)
 class Gradient(_ReadOnlyArrays):
-    """One learner's offer for one training step."""
+    """The gradient of one micro-batch.
+
+    Attributes:
+        learner: Name of the learner that it is credited to.
+        step: The training step.
+        part: Index of the micro-batch within the step.
+        values: The flattened gradient: (d,) float32 for d model parameters.
+        rows: Keys of the micro-batch's samples.
+        digest: Digest of `values`, as reported by the learner.
+    """
 
     learner: str
     step: int
     part: int
-    values: Array  # (d,) float32
+    values: Array
     rows: tuple[Key, ...]
     digest: str
 
 
 @dataclass(frozen=True, kw_only=True)
 class Update(_ReadOnlyArrays):
-    """The reducer's answer. A lost, slow or lying peer is data in it, never an exception."""
+    """The aggregated gradient of one training step.
+
+    Dead, slow and Byzantine learners are reported in the fields and raise no exception.
+
+    Attributes:
+        step: The training step.
+        values: (d,) float32, or None if the step is skipped.
+        heard: Learners (with voting, micro-batches) whose gradients arrived.
+        missing: Those whose gradients were expected but did not arrive.
+        suspects: Why a gradient was rejected or is distrusted, by learner.
+        reason: Why the step is skipped; empty if there are `values`.
+    """
 
     step: int
-    values: Array | None  # (d,) float32; None: nothing to apply, see reason
+    values: Array | None
     heard: tuple[str, ...]
     missing: tuple[str, ...]
-    suspects: Mapping[str, str]  # learner -> why its offer was set aside, or is not trusted
-    reason: str  # empty when values is given
+    suspects: Mapping[str, str]
+    reason: str
