@@ -1,21 +1,21 @@
-"""Whether the files of a BP5 folder are whole, by what they say of themselves and of each other.
+"""Consistency checks for the files of a BP5 folder.
 
-ADIOS2 trusts them. It waits for ever for data that were cut off, ends the process on metadata that
-make no sense, and takes a shortened index for a shorter series. So this is looked at before it
-opens a folder. Layout (numbers are uint64, little-endian):
+ADIOS2 does not validate them: it hangs on truncated data, aborts on corrupt metadata, and reads a
+truncated index as a shorter series. These checks therefore run before it opens a folder.
 
-    md.idx   64 bytes, of them [39] whether it is still being written; then records of a letter, a
-             length and so many bytes:
-               w   writers, aggregators, subfiles; then the subfile of each writer
-               s   place and length of a step in md.0; number of flushes; then for each writer the
-                   place and length of each flush in its subfile, and the place of the rest
-    md.0     of each step the length of what follows, then of each writer's metadata, then of its
-             attributes; then these. Each begins with the name of its format (12 bytes), its own
-             length less 24 (uint32) and two numbers more; in metadata the size of all data follows
-    mmd.0    of each format the lengths of name and content, then both; the name has a checksum
+File layout (numbers are little-endian uint64):
 
-What nobody can find out: a changed bit in data and, if the writer was not ours, in md.0. Our
-writers leave checksums of the metadata in their note.
+- md.idx: a 64-byte header, in which byte 39 flags an active writer, then records of a letter, a
+  length and a body. A "w" record holds the numbers of writers, aggregators and subfiles, then each
+  writer's subfile. An "s" record holds a step's offset and length in md.0, the number of flushes,
+  then per writer the offset and length of each flush in its subfile and the offset of the rest.
+- md.0: per step, the length of what follows, the lengths of each writer's metadata and then
+  attributes, then those blocks. A block starts with its format name (12 bytes), its length minus 24
+  (uint32) and two more numbers. In metadata blocks the total data size follows.
+- mmd.0: per format, the lengths of its name and content, then both. The name contains a checksum.
+
+Flipped bits in data are undetectable. In md.0 they are detected only for Billow's writers, which
+store metadata checksums in their status file.
 """
 
 from __future__ import annotations
@@ -28,22 +28,24 @@ from pathlib import Path
 from workflow.errors import DataError
 
 HEADER, ACTIVE = 64, 39  # bytes
-NAME, BLOCK = 12, 24  # bytes: of a format's name; of a block before its first number
-HASHED = 1 << 20  # bytes of formats whose checksums are looked at: a quarter of a second
+NAME, BLOCK = 12, 24  # bytes in a format name, and in a block before its first number
+HASHED = 1 << 20  # bytes of formats to verify; takes about 0.25 s
 METADATA = ("md.idx", "md.0", "mmd.0")
-WORD = 0xFFFFFFFF  # of 32 bits
+WORD = 0xFFFFFFFF  # 32-bit mask
 
 
 def checksums(folder: Path) -> dict[str, int]:
-    """Of the metadata of a folder that is closed."""
+    """Return the CRC-32 of each metadata file in a closed folder."""
     files = [folder / name for name in METADATA if (folder / name).exists()]
     return {file.name: zlib.crc32(file.read_bytes()) for file in files}
 
 
 def check_integrity(folder: Path, *, known: Mapping[str, int]) -> None:
-    """Raise DataError if the files of a BP5 folder are damaged or cut off.
+    """Raise DataError if a BP5 folder is damaged or truncated.
 
-    `known`: the checksums that its writer left, if it did.
+    Args:
+        folder: The folder to check. BP4 is not checked.
+        known: Checksums stored by the writer, by file name; may be empty.
     """
     if not (folder / "mmd.0").exists():
         return  # BP4
@@ -53,23 +55,23 @@ def check_integrity(folder: Path, *, known: Mapping[str, int]) -> None:
             if known.get(name, found) != found:
                 raise _damaged(
                     folder / name,
-                    "its checksum is not the one that its writer left in billow.writer (if another "
-                    "program has changed it on purpose, remove that note)",
+                    "its checksum does not match the one in billow.writer (remove billow.writer "
+                    "if another program changed the recording on purpose)",
                 )
     except (OSError, ValueError, IndexError, OverflowError, MemoryError) as e:
         if isinstance(e, DataError):
             raise
-        raise _damaged(folder / "md.idx", f"it makes no sense ({e})") from e
+        raise _damaged(folder / "md.idx", f"it cannot be parsed ({e})") from e
 
 
 def _damaged(file: Path, why: str) -> DataError:
-    return DataError(f"{file}: wanted a whole file, got a damaged one: {why}. Copy it again.")
+    return DataError(f"{file} is damaged: {why}. Copy it again.")
 
 
 def _truncated_error(file: Path, *, wanted: int, got: int) -> DataError:
     return DataError(
-        f"{file}: wanted at least {wanted} bytes, as the index says, got {got}. The copy or the "
-        "write was cut off: copy it again."
+        f"{file} is truncated: the index requires at least {wanted} bytes, but the file has "
+        f"{got}. The copy or the write was interrupted; copy it again."
     )
 
 
@@ -79,7 +81,7 @@ def _numbers(content: bytes) -> list[int]:
 
 @dataclass
 class _Folder:
-    """One look through the index of a folder, and what it needs the other files to have."""
+    """State of one pass over the index, including the sizes it implies for the other files."""
 
     path: Path
     subfiles: list[int] = field(default_factory=lambda: [0])  # of each writer
@@ -101,7 +103,7 @@ class _Folder:
         if closed and have > self.metadata:
             raise _damaged(
                 self.path / "md.idx",
-                f"it has the steps of the first {self.metadata} bytes of md.0, of {have}",
+                f"it covers only the first {self.metadata} of the {have} bytes of md.0",
             )
         for number, wanted in self.data.items():
             file = self.path / f"data.{number}"
@@ -118,12 +120,12 @@ class _Folder:
                     raise _truncated_error(
                         self.path / "md.idx", wanted=at + 9 + size, got=len(index)
                     )
-                return  # its writer is at it, or was killed while it was
+                return  # still being written, or the writer was killed mid-record
             yield chr(index[at]), _numbers(index[at + 9 : at + 9 + size])
             at += 9 + size
 
     def _step(self, numbers: list[int], step: bytes, formats: set[bytes]) -> None:
-        """What one step needs. Raises DataError if its metadata do not hang together."""
+        """Record the file sizes that a step requires; raise DataError if it is inconsistent."""
         place, length, flushes, *parts = numbers
         file, writers = self.path / "md.0", len(self.subfiles)
         if place < self.metadata:
@@ -136,12 +138,14 @@ class _Folder:
             raise _damaged(file, f"the sizes of a step at byte {place} do not add up")
         each, at = 2 * flushes + 1, 8 + 16 * writers
         if len(parts) != each * writers:
-            raise _damaged(self.path / "md.idx", f"a step has {len(parts)} places of data")
+            raise _damaged(
+                self.path / "md.idx", f"a step has the wrong number of data offsets ({len(parts)})"
+            )
         spans: dict[int, list[tuple[int, int]]] = {}
         for i, size in enumerate(sizes):
             block, at = step[at : at + size], at + size
             if size and block[:NAME] not in formats:
-                raise _damaged(file, f"a step at byte {place} has a format that mmd.0 has not")
+                raise _damaged(file, f"a step at byte {place} uses a format missing from mmd.0")
             if i < writers and size:
                 mine = spans.setdefault(self.subfiles[i], [])
                 mine += _byte_ranges(parts[i * each : (i + 1) * each], block)
@@ -153,7 +157,7 @@ class _Folder:
 
 
 def _byte_ranges(flushed: list[int], block: bytes) -> list[tuple[int, int]]:
-    """Begin and end of what one writer wrote in a step: in each flush, and then the rest."""
+    """Return (begin, end) of one writer's data in a step: each flush, then the remainder."""
     *flushed, last = flushed
     spans = [(p, p + n) for p, n in zip(flushed[::2], flushed[1::2], strict=True) if n]
     rest = _numbers(block[BLOCK : BLOCK + 24])[2] - sum(flushed[1::2])
@@ -161,7 +165,7 @@ def _byte_ranges(flushed: list[int], block: bytes) -> list[tuple[int, int]]:
 
 
 def _formats(file: Path) -> set[bytes]:
-    """Names of all formats. Raises DataError if a content does not fit its name, or is cut off."""
+    """Return all format names; raise DataError on truncation or a wrong checksum."""
     content, names, at, hashed = file.read_bytes(), set(), 0, 0
     while at < len(content):
         name_size, size = _numbers(content[at : at + 16])
@@ -172,7 +176,7 @@ def _formats(file: Path) -> set[bytes]:
         about = content[at - size : at][: 4 * int.from_bytes(name[2:4], "big")]
         hashed += len(about)
         if hashed < HASHED and name[0] == 2 and _hash(about) != name[4:]:
-            raise _damaged(file, f"the format that ends at byte {at} is not the one it was")
+            raise _damaged(file, f"the format that ends at byte {at} has a wrong checksum")
         names.add(name)
     return names
 
@@ -192,5 +196,5 @@ def _hash(content: bytes) -> bytes:
 
 
 def _rotate_left(word: int, bits: int) -> int:
-    """Rotated to the left."""
+    """Rotate a 32-bit word left."""
     return (word << bits | word >> (32 - bits)) & WORD

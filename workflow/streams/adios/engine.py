@@ -1,20 +1,17 @@
-"""The room of the ADIOS2 engine: what writer and reader share, and the step a reader holds open.
+"""ADIOS2 bindings, shared engine settings, and access to a reader's open step.
 
-Only this package knows adios2; its errors become ours here. What was measured
-with adios2 2.12.1 and shapes this code:
+This package translates ADIOS2 errors into Billow's. It relies on the following behaviour, measured
+with adios2 2.12.1:
 
-- Open, EndStep and PerformGets of the Python bindings hold the interpreter lock while they wait:
-  no other thread of the process runs. So an end of an SST stream lives in its own process.
-- An attribute cannot be changed, but it can be removed and defined anew; readers see the new value.
-- By default SST sends every reader the whole step as soon as it is there, whatever the reader wants
-  of it. With `SpeculativePreloadMode` OFF, which the reader decides, a range of a variable crosses
-  when it is asked for, and nothing else: a request per contiguous range, many under way at once.
-- SST binds its port on all interfaces; `NetworkInterface` chooses which address it tells readers.
+- Open, EndStep and PerformGets hold the GIL while they wait, so each end of an SST stream needs its
+  own process.
+- An attribute cannot be modified, but it can be removed and redefined; readers see the new value.
+- By default SST pushes the entire step to every reader. If the reader sets `SpeculativePreloadMode`
+  OFF, only requested data are sent: one request per contiguous range, with many in flight.
+- SST binds its port on all interfaces; `NetworkInterface` selects only the advertised address.
 
-ADIOS2, imported without PyTorch.
-
-adios2 imports torch where it is installed, for arrays that we never give it: half a second and some
-200 MiB in every process that opens a stream, and a slow exit. A missing torch is fine with it.
+adios2 is imported with PyTorch hidden. Its optional torch import is of no use here, and costs each
+process 0.5 s, about 200 MiB and a slow exit.
 """
 
 from __future__ import annotations
@@ -43,9 +40,9 @@ DTYPES = {
     **{f"uint{bits}_t": f"u{bits // 8}" for bits in (8, 16, 32, 64)},
 }
 
-WRITER_GONE = "Writer failed before returning data"  # SST's words for it
+WRITER_GONE = "Writer failed before returning data"  # SST's error text
 AT_ONCE = (
-    256  # requests under way: SST seeks each answer's among all, so 12,000 take 4 times longer
+    256  # requests in flight; SST searches them all for each reply, so 12,000 are 4 times slower
 )
 ROUTES = ("NetworkInterface", "DataInterface", "ControlInterface")
 
@@ -67,13 +64,13 @@ adios2, bindings = _import_without_torch()
 
 
 def loopback() -> str:
-    """Name of the interface that stays on this machine."""
+    """Return the name of the loopback interface."""
     names = [name for _, name in socket.if_nameindex()]
     return next((name for name in names if name.startswith("lo")), "lo")
 
 
 def sst_parameters(parameters: Mapping[str, str], *, writer: bool) -> dict[str, str]:
-    """ADIOS2's own parameter names, with our defaults; refuses a queue without bound."""
+    """Add Billow's defaults to SST parameters, and validate a writer's queue limit."""
     chosen = {str(k): str(v) for k, v in parameters.items()}
     chosen.setdefault("DataTransport", "WAN")
     if writer:
@@ -83,42 +80,42 @@ def sst_parameters(parameters: Mapping[str, str], *, writer: bool) -> dict[str, 
         queue_limit(chosen, 2)
     else:
         chosen.setdefault("SpeculativePreloadMode", "OFF")
-    chosen.pop("unbounded", None)  # a word of ours
+    chosen.pop("unbounded", None)  # Billow's option, unknown to ADIOS2
     if not any(name in chosen for name in ROUTES):
         chosen["NetworkInterface"] = loopback()
     return chosen
 
 
 def error_message(error: Exception) -> str:
-    """An engine's error in one line without its colours."""
+    """Return an engine error as one line without colour codes."""
     text = re.sub(r"\x1b\[[0-9;]*m", "", str(error))
     return " ".join(text.split())[:300]
 
 
 class EngineStep:
-    """The step that an open engine is in; see `step.StreamStep`.
+    """The `StreamStep` of an open ADIOS2 engine.
 
-    `recall`: what is known from the steps before; one for every stream.
+    `recall` caches metadata from earlier steps; use one per stream.
     """
 
     def __init__(self, io: Any, engine: Any, notices: StreamWarnings, recall: IndexCache) -> None:
-        self._io, self._engine, self._notices, self._recall = io, engine, notices, recall
+        self._io, self._engine, self._notices, self._cache = io, engine, notices, recall
         self.bytes_read = 0
         self._small: dict[str, Array] = {}  # variables whose values are known without a transfer
         self._spans: dict[str, list[Span]] = {}
         self._writers: dict[str, list[int]] = {}
-        self._solid: dict[str, bool] = {}  # whether every number of a variable was written
-        recall.turn(engine.CurrentStep(), self._ask(CHANGED))
-        found = recall.read(self._ask(INDEX))
+        self._fully_written: dict[str, bool] = {}  # whether every element of a variable was written
+        recall.turn(engine.CurrentStep(), self._query_attribute(CHANGED))
+        found = recall.read(self._query_attribute(INDEX))
         if found is None:
-            self._variables = self._look()
-            found = recall.read(self._ask(INDEX))
+            self._variables = self._query_shapes()
+            found = recall.read(self._query_attribute(INDEX))
         self._indexed = found is not None
         if found is not None:
             self._variables, self._small = found
 
-    def _look(self) -> dict[str, tuple[int, ...]]:
-        """Shapes of all variables that hold numbers."""
+    def _query_shapes(self) -> dict[str, tuple[int, ...]]:
+        """Query the engine for the shapes of all numeric variables."""
         shapes: dict[str, tuple[int, ...]] = {}
         types: dict[str, np.dtype[Any]] = {}
         for name, facts in self._io.AvailableVariables().items():
@@ -126,63 +123,63 @@ class EngineStep:
             if facts["Type"] not in DTYPES:
                 self._notices.say(
                     name,
-                    f"{name} is of type {facts['Type']}, which is no number of "
-                    "NumPy's: it is left out",
+                    f"{name} is of type {facts['Type']}, which is not a NumPy numeric type; it is "
+                    "skipped",
                 )
             elif not shape and facts["SingleValue"] != "true":
                 self._notices.say(
                     name,
-                    f"{name} is local to its writers, with no place in a whole: it is left out",
+                    f"{name} is a local array with no global shape; it is skipped",
                 )
             else:
                 shapes[name], types[name] = shape, np.dtype(DTYPES[facts["Type"]])
-        self._recall.learn(types, shapes)
+        self._cache.learn(types, shapes)
         return shapes
 
     def variables(self) -> Collection[str]:
         return self._variables.keys()
 
     def attributes(self) -> Collection[str]:
-        if not self._recall.names:
-            self._recall.names.update(self._io.AvailableAttributes())
-        return self._recall.names
+        if not self._cache.names:
+            self._cache.names.update(self._io.AvailableAttributes())
+        return self._cache.names
 
     def attribute(self, name: str) -> Any:
-        said = self._recall.said
+        said = self._cache.said
         if name not in said:
-            said[name] = self._ask(name)
+            said[name] = self._query_attribute(name)
         return said[name]
 
-    def _ask(self, name: str) -> Any:
+    def _query_attribute(self, name: str) -> Any:
         attribute = self._io.InquireAttribute(name)
         if not attribute:
             return None
         if attribute.Type() == "string":
             texts = attribute.DataString()
             return texts[0] if len(texts) == 1 else list(texts)
-        if attribute.Type() == "long double":  # the bindings cannot hand it over, only its text
+        if attribute.Type() == "long double":  # the bindings expose it only as text
             self._notices.say(
                 name,
-                f"{name} is a long double, of which ADIOS2's Python side tells "
-                "six digits: write it as double",
+                f"{name} is a long double, which the ADIOS2 Python bindings read to only six "
+                "digits; write it as double",
             )
             text = self._io.AvailableAttributes()[name]["Value"]
             return np.array([float(word) for word in text.strip("{} ").split(",")])
-        data = np.array(attribute.Data())  # a copy: the engine's memory is gone with the step
-        data.flags.writeable = False  # whoever asks next gets the same
+        data = np.array(attribute.Data())  # copy: the engine frees its memory after the step
+        data.flags.writeable = False  # cached and shared between callers
         return data.reshape(()) if attribute.SingleValue() else data
 
     def shape(self, variable: str) -> tuple[int, ...]:
         return self._variables[variable]
 
     def itemsize(self, variable: str) -> int:
-        return self._recall.itemsize(variable)
+        return self._cache.itemsize(variable)
 
     def spans(self, variable: str) -> list[Span]:
         if variable not in self._spans:
             try:
                 blocks = self._engine.BlocksInfo(variable, self._engine.CurrentStep())
-            except UnicodeDecodeError:  # of bytes the bindings take the extremes for text
+            except UnicodeDecodeError:  # the bindings decode min and max of byte arrays as text
                 blocks = []
             except Exception as e:
                 raise DataError(f"{variable}: its blocks are unreadable: {error_message(e)}") from e
@@ -194,24 +191,24 @@ class EngineStep:
         self.spans(variable)
         return self._writers[variable]
 
-    def _room_for(self, name: str, start: Sequence[int], count: Sequence[int], kind: str) -> Array:
-        """Memory for a part of a variable. What nobody wrote is not a number, nor any other."""
-        if not count or 0 in count or self._is_solid(name):
+    def _allocate(self, name: str, start: Sequence[int], count: Sequence[int], kind: str) -> Array:
+        """Allocate the buffer for a selection, filled with NaN if any of it was not written."""
+        if not count or 0 in count or self._is_fully_written(name):
             return np.empty(count, DTYPES[kind])
         if is_covered(start, count, self.spans(name)):
             return np.empty(count, DTYPES[kind])
         nothing = fill_unwritten(name, count, np.dtype(DTYPES[kind]))
-        self._notices.say(f"holes {name}", f"{name}: some of it was never written, and is NaN")
+        self._notices.say(f"holes {name}", f"{name}: elements never written are read as NaN")
         return nothing
 
-    def _is_solid(self, name: str) -> bool:
-        """Known of a step with an index: its writer gives none to one that has holes."""
+    def _is_fully_written(self, name: str) -> bool:
+        """Return whether a variable is fully written, as is always true in an indexed step."""
         if self._indexed:
             return True
-        if name not in self._solid:
+        if name not in self._fully_written:
             shape, blocks = self._variables[name], self.spans(name)
-            self._solid[name] = not blocks or is_covered((0,) * len(shape), shape, blocks)
-        return self._solid[name]
+            self._fully_written[name] = not blocks or is_covered((0,) * len(shape), shape, blocks)
+        return self._fully_written[name]
 
     def fetch(self, wanted: Sequence[tuple[str, Span]]) -> list[Array]:
         if all(name in self._small for name, _ in wanted):
@@ -223,10 +220,10 @@ class EngineStep:
                 if not variable:
                     raise DataError(f"missing: {name}")
                 if variable.Type() not in DTYPES:
-                    raise DataError(f"{name} is of type {variable.Type()}, which is no number")
-                array = self._room_for(name, start, count, variable.Type())
+                    raise DataError(f"{name} has the non-numeric type {variable.Type()}")
+                array = self._allocate(name, start, count, variable.Type())
                 arrays.append(array)
-                if array.size:  # a transfer of nothing is an error to the engine
+                if array.size:  # the engine rejects empty transfers
                     if count:
                         variable.SetSelection((start, count))
                     self._engine.Get(variable, array, bindings.Mode.Deferred)
@@ -242,8 +239,9 @@ class EngineStep:
                 ) from e
             if packed := re.search(r"didn't compile with (\w+) library", str(e)):
                 raise DataError(
-                    f"{wanted[0][0]}: compressed with {packed[1]}, which this ADIOS2 cannot undo. "
-                    "Have it written without; a file is copied so by openPMD-api's openpmd-pipe"
+                    f"{wanted[0][0]}: compressed with {packed[1]}, which this ADIOS2 build cannot "
+                    "decompress. Write it uncompressed, or make an uncompressed copy with "
+                    "openPMD-api's openpmd-pipe"
                 ) from e
             raise DataError(error_message(e)) from e
         self.bytes_read += sum(a.nbytes for a in arrays)
@@ -251,7 +249,7 @@ class EngineStep:
 
 
 def _shape(text: str) -> tuple[int, ...]:
-    """ "48, 40" -> (48, 40); a single value has shape ()."""
+    """Parse "48, 40" as (48, 40); a scalar has shape ()."""
     return tuple(int(n) for n in text.split(",") if n.strip())
 
 

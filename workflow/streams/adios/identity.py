@@ -1,13 +1,11 @@
-"""Tells the readers of one SST stream apart, where the engine does not.
+"""Give each reader of an SST stream a unique connection ID.
 
-SST knows a process by a number that it draws at first use, from a seed that is the process's id
-plus the time in seconds (EVPath in ADIOS2 2.12.1). So of readers that start together two may have
-the same one, and in containers, where ids are the same, they often have. The writer then sends one
-of them what the other has asked for: the one dies of it, the other waits for ever.
+SST draws a process's ID on first use, seeded with the PID plus the time in seconds (EVPath in
+ADIOS2 2.12.1). Readers that start together can collide, and often do in containers, where PIDs
+repeat. The writer then sends one reader the other's data: one crashes and the other hangs.
 
-So a process that is to read uses SST first for a writer of which nobody knows, whose contact has
-the number in it. If another reader of the stream has that number, it lets go of SST and tries again
-in another second. `STREAM.numbers` beside the stream says who has which.
+A reader therefore first opens a dummy writer, whose contact file reveals the ID. If the ID is
+taken, it shuts SST down and retries in the next second. `STREAM.numbers` lists the claimed IDs.
 """
 
 from __future__ import annotations
@@ -27,13 +25,13 @@ from workflow.utils.processes import machine_id, start_time
 
 log = logging.getLogger(__name__)
 
-NUMBERS = ".numbers"  # behind the stream's name
+NUMBERS = ".numbers"  # suffix of the stream name
 NUMBER = 0xC490E7DE  # the engine's attribute CM_CMANAGER_ID
-TRIES = 5  # a process that reads another SST stream, too, cannot let go of its number
+TRIES = 5  # a process that also reads another SST stream cannot change its ID
 
 
 class ReaderId:
-    """The number of this process, which it has as long as it uses SST: so it does."""
+    """This process's SST ID, kept stable by holding a dummy writer open."""
 
     def __init__(self) -> None:
         self._adios = bindings.ADIOS()
@@ -43,18 +41,23 @@ class ReaderId:
         with tempfile.TemporaryDirectory(prefix="billow-number-") as folder:
             self._engine = self._io.Open(f"{folder}/number", bindings.Mode.Write)
             value = id_in_contact(Path(folder, "number.sst").read_text())
-        assert value is not None, "a contact of this engine has a number"
+        assert value is not None, "an SST contact always contains an ID"
         self.value = value
 
     def let_go(self) -> None:
-        """Takes 0.1 s. A stream that was opened meanwhile keeps the number."""
+        """Close the dummy writer (takes 0.1 s). Streams opened in the meantime keep the ID."""
         self._engine.Close()
 
 
 def unique_reader_id(stream: str, writer: str) -> ReaderId:
-    """A number that no other reader of the stream has, nor its writer; open the stream with it.
+    """Acquire an ID that differs from the writer's and the other readers'.
 
-    stream: its base name, beside which notes can be left; writer: the text of its contact.
+    Open the stream before releasing the ID. After `TRIES` collisions, a duplicate is returned with
+    a warning.
+
+    Args:
+        stream: Base path of the stream.
+        writer: Text of the writer's contact file.
     """
     for _ in range(TRIES):
         own = ReaderId()
@@ -63,15 +66,15 @@ def unique_reader_id(stream: str, writer: str) -> ReaderId:
         own.let_go()
         time.sleep(1.0 - time.time() % 1.0)
     own = ReaderId()
-    log.warning("%s: another reader has SST's number %d, too", stream, own.value)
+    log.warning("%s: another reader also has the SST ID %d", stream, own.value)
     return own
 
 
 def id_in_contact(contact: str) -> int | None:
-    """The number of the process that wrote a contact; None if it says none.
+    """Return the ID in the text of a contact file, or None.
 
-    For the format see `contact.contact_problem`: the integers are an attribute and a value of 4
-    bytes each.
+    See `contact.contact_problem` for the format. An integer entry is a 4-byte attribute name and a
+    4-byte value.
     """
     data = base64.b64decode(contact.rpartition(":")[2])
     for at in range(4, 4 + 8 * data[1], 8) if len(data) > 4 else ():
@@ -81,7 +84,7 @@ def id_in_contact(contact: str) -> int | None:
 
 
 def claim(stream: str, number: int) -> bool:
-    """Whether no other living reader of the stream has the number; from now on this one has it."""
+    """Claim an ID for this process; return False if another live reader has it."""
     mine = {
         "number": number,
         "pid": os.getpid(),
@@ -97,10 +100,10 @@ def claim(stream: str, number: int) -> bool:
                 return False
             file.write(json.dumps(mine) + "\n")
     except (OSError, ValueError, KeyError) as e:
-        log.debug("%s: no telling who has which number: %s", stream, e)
+        log.debug("%s: cannot check which SST IDs are in use: %s", stream, e)
     return True
 
 
 def _is_alive(facts: dict[str, Any]) -> bool:
-    """A reader of another machine counts as living."""
+    """Return whether a reader is alive. Readers on other machines are assumed to be."""
     return bool(facts["host"] != machine_id() or start_time(facts["pid"]) == facts["born"])

@@ -1,9 +1,9 @@
-"""An index of a step, for readers of ours: two attributes that save them most questions.
+"""A per-step index that saves Billow's readers most metadata queries.
 
-A reader has to ask the engine for the shape of every variable, for every attribute, and for a
-transfer of the particle patches, though little of that differs from step to step. So our writers
-say in each step which attributes are new, how many numbers every variable has, and the values of
-small ones. Other readers need not know; and streams of other writers have no index.
+Without it, a reader queries every shape and attribute and transfers the particle patches in every
+step, although little changes. Billow's writers add two attributes that list the changed attributes,
+all shapes, and the values of small variables. Other readers can ignore them; other writers' streams
+have no index.
 """
 
 from __future__ import annotations
@@ -18,33 +18,33 @@ import numpy as np
 from workflow.streams.openpmd.schema import GROUPS, PATCHES, RANK_TABLE, GlobalArray
 from workflow.types import Array
 
-CHANGED = "__billow_changed"  # names of attributes: those that are others than in the step before
-INDEX = "__billow_index"  # step, names, how many small numbers; all shapes; the small numbers
+CHANGED = "__billow_changed"  # names of the attributes that changed since the previous step
+INDEX = "__billow_index"  # step, hash of names, count of small values; all shapes; small values
 HEAD = 3
-PASSING = {"time", "dt", "iteration", "snapshot", "shape"}  # of an iteration, and of constants
-MOST = 10_000  # small numbers in an index
+PASSING = {"time", "dt", "iteration", "snapshot", "shape"}  # expected to change in every step
+MOST = 10_000  # maximum number of small values in an index
 
 
 Shape = tuple[int, ...]
 
 
 def is_small(name: str, dtype: np.dtype[Any]) -> bool:
-    """Whether the index has the values of a variable."""
+    """Return whether a variable's values are stored in the index."""
     return dtype.kind in "iu" and (f"/{PATCHES}/" in name or name == RANK_TABLE)
 
 
 def encode_changed(names: Iterable[str]) -> str:
-    """Names of attributes as one text."""
+    """Join attribute names into one string."""
     return "\n".join(sorted(names))
 
 
 def has_holes(array: GlobalArray) -> bool:
-    """Whether some of its numbers are not written: readers must look for them, and get no index."""
+    """Return whether any elements are unwritten. Steps with such arrays get no index."""
     return sum(block.size for _, block in array.blocks) < math.prod(array.shape)
 
 
 def build_index(step: int, variables: Mapping[str, GlobalArray]) -> Array:
-    """The index of a step, int64 (n,)."""
+    """Return the index of a step as int64 of shape (n,)."""
     names = sorted(variables)
     shapes = [n for name in names for n in variables[name].shape]
     small = [
@@ -59,25 +59,25 @@ def build_index(step: int, variables: Mapping[str, GlobalArray]) -> Array:
 
 
 def hash_names(names: Collection[str]) -> int:
-    """Of sorted names: others have another one."""
+    """Return the CRC-32 of sorted variable names."""
     return zlib.crc32("\n".join(names).encode())
 
 
 class IndexCache:
-    """What a reader still knows of a stream from the step before."""
+    """Metadata that a reader carries over from the previous step."""
 
     def __init__(self) -> None:
         self._step: int | None = None
-        self.said: dict[str, Any] = {}  # attributes that were asked for; None: there is none
-        self.names: set[str] = set()  # of all attributes, once they were asked for
+        self.said: dict[str, Any] = {}  # cached attributes; None if absent
+        self.names: set[str] = set()  # all attribute names, filled on first use
         self._types: dict[str, np.dtype[Any]] = {}  # of the variables, by sorted name
         self._axes: dict[str, int] = {}
-        self.mark = -1  # of their names
-        self._groups: list[str] = []  # that the last step has
-        self.alike = False  # its attributes to those of the step before, but for sizes and times
+        self.mark = -1  # hash of the variable names
+        self._groups: list[str] = []  # groups in the previous step
+        self.alike = False  # attributes match the previous step's, except for sizes and times
 
     def turn(self, step: int, changed: str | None) -> None:
-        """The next step: forget what has changed, or all, if nobody says what has."""
+        """Advance to a step, invalidating the changed attributes, or all if those are unknown."""
         if changed is None or self._step is None or step != self._step + 1:
             self.said.clear()
             self.names.clear()
@@ -95,17 +95,17 @@ class IndexCache:
         self._step = step
 
     def learn(self, types: Mapping[str, np.dtype[Any]], shapes: Mapping[str, Shape]) -> None:
-        """The variables of a step, as the engine knows them."""
+        """Store the dtypes and dimensions reported by the engine."""
         self._types = {name: types[name] for name in sorted(types)}
         self._axes = {name: len(shapes[name]) for name in self._types}
         self.mark = hash_names(self._types)
 
     def itemsize(self, variable: str) -> int:
-        """Bytes of one number of a variable of the last step."""
+        """Return a variable's element size in bytes."""
         return self._types[variable].itemsize
 
     def read(self, index: Array | None) -> tuple[dict[str, Shape], dict[str, Array]] | None:
-        """Shapes of all variables, and the values of small ones; None: the engine must be asked."""
+        """Decode an index into shapes and small values; return None if it is absent or stale."""
         if index is None or index[0] != self._step or index[1] != self.mark:
             return None
         numbers, at, shapes = index.tolist(), HEAD, {}

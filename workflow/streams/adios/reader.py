@@ -1,14 +1,12 @@
-"""The reader's end of an ADIOS2 stream: SST, a BP file being written, or a recording.
+"""Open and read SST streams and finished or growing BP files.
 
-Only `begin_step` with time-out 0 is used: a positive one can crash the process when a step arrives
-near it. The four states are never mixed up: EndOfStream is ENDED, OtherError is PRODUCER_LOST,
-NotReady is neither, and becomes STALLED after a silence.
+BeginStep never gets a positive timeout, which can crash the process if a step arrives as it
+expires. EndOfStream maps to ENDED and OtherError to PRODUCER_LOST. NotReady becomes STALLED after
+the idle timeout.
 
-Two waits remain inside the engine. A reader that joins late is let in when the writer ends its
-next step. And after steps were thrown away (QueueFullPolicy Discard) even a `begin_step` with
-time-out 0 waits for the next one that is kept, or the end: poll() then blocks that long.
-
-Opening an ADIOS2 stream for reading, within our own deadline.
+The engine can still block in two cases. A late reader is admitted only when the writer ends its
+next step. After steps were discarded (QueueFullPolicy Discard), `poll` blocks until the next kept
+step or the end, even with timeout 0.
 """
 
 from __future__ import annotations
@@ -58,15 +56,20 @@ log = logging.getLogger(__name__)
 Status = bindings.StepStatus
 PER_STEP = 2**16  # positions reserved for the iterations of one engine step
 
-PAUSE_S = 0.02  # between looks at a contact file or a folder
-REFUSED_S = 0.3  # a contact that was handed over and refuses us for so long has no writer
+PAUSE_S = 0.02  # polling interval for a contact file or folder
+REFUSED_S = 0.3  # a supplied contact that refuses connections this long has no writer
 
 
 class AdiosReader:
-    """One consumer's end; see `StreamReader`. Holds one iteration at a time.
+    """A `StreamReader` for ADIOS2 that holds one iteration at a time.
 
-    `waits`: `poll` and the opening of a live stream take as long as they take. `seat`: the note
-    that says who reads, if that is not this process.
+    See `open_reader` for the other arguments.
+
+    Args:
+        engine: "SST" or "BP".
+        waits: Block without a timeout in `poll` and while being admitted to a live stream.
+        seat: Status file to use when reading on behalf of another process.
+        clock: Returns monotonic time in seconds.
     """
 
     def __init__(
@@ -95,17 +98,17 @@ class AdiosReader:
         self._held: Iteration | None = None
         self._waiting: list[tuple[int, str]] = []  # further iterations of the open step
         self._step: EngineStep | None = None
-        self._is_first = False  # of the engine's steps
+        self._is_first = False  # whether this is the engine's step 0
         self._inside = False  # between the engine's BeginStep and EndStep
-        self._notices, self._recall = StreamWarnings(name), IndexCache()
-        self._last: tuple[int, Contents | None] = -1, None  # mark of its names, what it had
+        self._notices, self._cache = StreamWarnings(name), IndexCache()
+        self._last: tuple[int, Contents | None] = -1, None  # previous hash of names, contents
         self._hosts: list[str] = []
         self._last_step: int | None = None
         self._empty_steps = 0  # since the last iteration
         self._stats = dict.fromkeys(("iterations", "bytes_read", "gaps", "missed_before_join"), 0.0)
         self._stats["last_iteration"] = -1.0
-        self._wait_s = -1.0 if waits else 0.0  # of a begin_step: for ever, or not at all
-        self._seat = seat or ReaderStatusFile.of(contact_name(path), name)
+        self._wait_s = -1.0 if waits else 0.0  # BeginStep timeout: infinite or zero
+        self._status_file = seat or ReaderStatusFile.of(contact_name(path), name)
         if self._live:
             keep_freed_memory()
             self._opened: OpenEngine | None = self._join(path, contact)
@@ -116,8 +119,8 @@ class AdiosReader:
             self._opened = self._open_file()
 
     def _join(self, path: Path | str, contact: Contact | None) -> OpenEngine:
-        """Open a live stream; its writer finds our note beside it."""
-        self._seat.write(ReaderPhase.COMING)
+        """Open a live stream and announce this reader in its status file."""
+        self._status_file.write(ReaderPhase.COMING)
         try:
             opened = open_sst(
                 path,
@@ -128,9 +131,9 @@ class AdiosReader:
                 watched=not self._wait_s,
             )
         except BaseException:
-            self._seat.remove()
+            self._status_file.remove()
             raise
-        self._seat.write(ReaderPhase.INSIDE)
+        self._status_file.write(ReaderPhase.INSIDE)
         if opened.number is not None:
             opened.number.let_go()
         return opened
@@ -146,7 +149,7 @@ class AdiosReader:
     # ------------------------------------------------------------ the next iteration
 
     def poll(self) -> Iteration | None:
-        """The next iteration if one is there. Raises DataError on a step that is not openPMD."""
+        """Return the next iteration, or None. Raise DataError if a step is not openPMD."""
         if self._held is not None:
             raise StreamError(
                 f"{self.name}: iteration {self._held.iteration} is still held; release() it before "
@@ -171,17 +174,17 @@ class AdiosReader:
                     on_release=self._released,
                     notices=self._notices,
                     fresh=self._is_first,
-                    like=self._like(base),
+                    like=self._reusable_contents(base),
                 )
-                self._last = self._recall.mark, self._held.contents
+                self._last = self._cache.mark, self._held.contents
             except StreamBroken as e:
                 self._break_off(e)
                 return None
-            except Exception as e:  # ours, the engine's, or of data that no check foresaw
+            except Exception as e:  # includes engine errors and unforeseen malformed data
                 self._released()
                 raise DataError(
-                    f"{self.name}: iteration {number} is not laid out as openPMD asks: "
-                    f"{error_message(e)}. Leave it out, or check that its file is whole."
+                    f"{self.name}: iteration {number} is not valid openPMD: {error_message(e)}. "
+                    "Skip it, or check that its file is complete."
                 ) from e
             self._stats["iterations"] += 1
             self._stats["last_iteration"] = float(number)
@@ -200,10 +203,10 @@ class AdiosReader:
             number, empty = int(step.attribute(GROUPS + "/")), 0
         self._stats["step"], self._stats["empty_steps"] = float(number), float(empty)
 
-    def _like(self, base: str) -> Contents | None:
-        """What the last iteration had, if this one has the same."""
+    def _reusable_contents(self, base: str) -> Contents | None:
+        """Return the previous iteration's contents if the structure is unchanged."""
         mark, last = self._last
-        same = self._recall.alike and self._recall.mark == mark and not self._waiting
+        same = self._cache.alike and self._cache.mark == mark and not self._waiting
         return last if same and last is not None and last.base == base else None
 
     def _begin(self, opened: OpenEngine) -> bool:
@@ -212,13 +215,13 @@ class AdiosReader:
         try:
             status = opened.engine.BeginStep(bindings.StepMode.Read, self._wait_s)
         except Exception as e:
-            status, why = Status.OtherError, f"the engine reads no further: {error_message(e)}"
+            status, why = Status.OtherError, f"the engine failed to read: {error_message(e)}"
         if status == Status.OK:
             self._quiet_since, self._state, self._inside = None, StreamState.RUNNING, True
             if self._live:
                 opened.sockets.turn()
             try:
-                self._look_into(opened)
+                self._parse_step(opened)
             except StreamBroken as e:
                 self._break_off(e)
                 return False
@@ -228,52 +231,51 @@ class AdiosReader:
                 if isinstance(e, DataError):
                     raise
                 raise DataError(
-                    f"{self.name}: a step cannot be read: {error_message(e)}. Check that its "
-                    "file is "
-                    "whole, and that all its texts are UTF-8."
+                    f"{self.name}: a step cannot be read: {error_message(e)}. Check that its file "
+                    "is complete and that all its strings are UTF-8."
                 ) from e
             return True
         if status == Status.EndOfStream:
             return self._at_end(opened)
         if status == Status.NotReady:
-            self._be_quiet(opened)
+            self._handle_idle(opened)
         else:
-            self._lose(why)
+            self._mark_lost(why)
         return False
 
-    def _look_into(self, opened: OpenEngine) -> None:
+    def _parse_step(self, opened: OpenEngine) -> None:
         number = opened.engine.CurrentStep()
         self._is_first = number == 0
         self._note_gap(number)
-        self._step = EngineStep(opened.io, opened.engine, self._notices, self._recall)
+        self._step = EngineStep(opened.io, opened.engine, self._notices, self._cache)
         self._waiting = list_iterations(self._step, name=self.name)
         self._read_hosts()
 
     def _at_end(self, opened: OpenEngine) -> bool:
-        """The engine says the end: believe it, unless the writer's note says otherwise."""
+        """Handle EndOfStream, trusting the status file first. Return True if a file follows."""
         if opened.note.life() is WriterState.LOST:
-            self._lose("its writer ended without a goodbye")
+            self._mark_lost("its writer exited without closing it")
             return False
-        if self._files or self._written_meanwhile():
+        if self._files or self._find_new_files():
             opened.engine.Close()
-            self._opened, self._recall = self._open_file(), IndexCache()
+            self._opened, self._cache = self._open_file(), IndexCache()
             return True
         self._state = StreamState.ENDED
         return False
 
-    def _written_meanwhile(self) -> bool:
-        """Whether a series has files that were not there before."""
+    def _find_new_files(self) -> bool:
+        """Queue the files added to the series and return whether there are any."""
         if self._live:
             return False
         try:
             series = list_series_files(self._path) or []
-        except (ConfigError, DataError):  # those that were read are gone
+        except (ConfigError, DataError):  # the files already read were removed
             return False
         self._files = [file for file in series if file not in self._known]
         self._known.update(self._files)
         return bool(self._files)
 
-    def _be_quiet(self, opened: OpenEngine) -> None:
+    def _handle_idle(self, opened: OpenEngine) -> None:
         now = self._clock()
         if self._quiet_since is None:
             self._quiet_since = now
@@ -281,21 +283,21 @@ class AdiosReader:
         if quiet_s > self._silence_s:
             self._state = StreamState.STALLED
         if self._live:
-            return  # the engine tells when an SST writer is gone
+            return  # the engine itself detects a dead SST writer
         life = opened.note.life()
         if life is WriterState.LOST:
-            self._lose("its writer is gone and did not close it")
+            self._mark_lost("its writer is gone and did not close it")
         elif not self._follow:
-            self._lose("the file is truncated: its writer did not close it")
+            self._mark_lost("the file is truncated: its writer did not close it")
         elif (
             life is WriterState.UNKNOWN
             and self._state is StreamState.STALLED
             and (silent_s := opened.note.silent_s()) > self._lost_s
         ):
-            self._lose(f"nothing was written to it for {silent_s:.0f} s")
+            self._mark_lost(f"nothing was written to it for {silent_s:.0f} s")
 
-    def _lose(self, why: str) -> None:
-        """The stream is over: broken, unless its writer had said goodbye before the line went."""
+    def _mark_lost(self, why: str) -> None:
+        """Mark the producer lost, unless it closed the stream before the connection dropped."""
         if (
             self._live
             and self._opened is not None
@@ -309,14 +311,14 @@ class AdiosReader:
         )
 
     def _break_off(self, error: StreamBroken) -> None:
-        """The writer died while a step was looked into: not a fault of the step."""
+        """Handle a writer that died while a step was being parsed; this is not a data error."""
         self._waiting.clear()
         self._end_step()
         if self._state is not StreamState.PRODUCER_LOST:
-            self._lose(str(error))
+            self._mark_lost(str(error))
 
     def _note_gap(self, step: int) -> None:
-        """Steps that the queue's policy discarded leave a gap in the engine's count."""
+        """Count discarded steps from gaps in the engine's step numbers."""
         if not self._live:
             return
         if self._last_step is None:
@@ -326,7 +328,7 @@ class AdiosReader:
         self._last_step = step
 
     def _read_hosts(self) -> None:
-        """openPMD-api writes the table of hosts once, in the first step."""
+        """Read the rank table if present. openPMD-api writes it only in the first step."""
         assert self._step is not None
         if RANK_TABLE in self._step.variables():
             shape = self._step.shape(RANK_TABLE)
@@ -347,34 +349,37 @@ class AdiosReader:
         try:
             self._opened.engine.EndStep()
         except Exception as e:
-            self._lose(f"it broke at the end of a step ({error_message(e)})")
+            self._mark_lost(f"ending a step failed ({error_message(e)})")
 
-    # ------------------------------------------------------------ the rest
+    # ------------------------------------------------------------ state and shutdown
 
     def software(self) -> tuple[str, str]:
-        """Name and version of what wrote the iteration that is held."""
+        """Return the name and version of the software that wrote the held iteration."""
         return read_software(self._step, self.name)
 
     def state(self) -> StreamState:
-        """After the last poll."""
+        """Return the state as of the last poll."""
         return self._state
 
     def close(self) -> None:
-        """Leave the stream; a held iteration is released."""
+        """Release any held iteration and close the reader."""
         if self._held is not None:
             self._held.release()
         self._end_step()
         opened, self._opened = self._opened, None
         self._last = -1, None
         if opened is not None:
-            self._seat.remove()
+            self._status_file.remove()
             try:
                 opened.engine.Close()
             except Exception as e:
                 log.warning("%s: closing failed: %s", self.name, error_message(e))
 
     def stats(self) -> Mapping[str, float]:
-        """iterations, bytes_read, gaps, missed_before_join, last_iteration (-1: none), quiet_s.
+        """Return the reader's counters.
+
+        The keys are iterations, bytes_read, gaps, missed_before_join, last_iteration (-1 if none)
+        and quiet_s.
 
         A live stream adds, for the last iteration: its `position`, the writer's `step`, and the
         `empty_steps` directly before it.
@@ -386,14 +391,14 @@ class AdiosReader:
 
 @dataclass(frozen=True, kw_only=True)
 class OpenEngine:
-    """An open engine and what keeps it alive."""
+    """An open engine and the objects that must outlive it."""
 
     adios: Any
     io: Any
     engine: Any
     note: WriterStatusFile
     sockets: NoDelaySockets
-    number: ReaderId | None = None  # to let go of once the writer knows that somebody is inside
+    number: ReaderId | None = None  # release after the reader has announced its admission
 
 
 def open_sst(
@@ -405,12 +410,15 @@ def open_sst(
     deadline_s: float,
     watched: bool = True,
 ) -> OpenEngine:
-    """Join a stream; a missing or stale contact file is tried again until the deadline.
+    """Connect to a stream, retrying a missing or stale contact file until the deadline.
 
-    With a contact, the file is not looked for here; StreamBroken if nobody answers there. Open
-    itself cannot be interrupted: a process that hangs in it past the deadline is killed by its
-    watchdog, after saying why, unless it is not `watched`. A writer known to be dead or suspended
-    is not called at all.
+    ADIOS2's Open cannot be interrupted. If `watched`, a watchdog prints the reason and kills a
+    process that hangs past the deadline. A contact file whose writer is known to be dead or
+    suspended is not used.
+
+    Raises:
+        StreamBroken: `contact` was given in place of the file, and its writer is unreachable.
+        StreamTimeout: No writer appeared within `deadline_s`.
     """
     chosen = {**sst_parameters(parameters, writer=False), "OpenTimeoutSecs": "1"}
     ends = time.monotonic() + (deadline_s if contact is None else REFUSED_S)
@@ -424,27 +432,27 @@ def open_sst(
                     with private_contact_file(found) as file:
                         return _open_with_unique_id(file, chosen, path, found.text)
                 except RuntimeError as e:
-                    why = f"nobody answers at its contact: {error_message(e)}"
+                    why = f"cannot connect to its contact address: {error_message(e)}"
             if time.monotonic() > ends:
                 break
             time.sleep(PAUSE_S)
     if contact is not None:
         raise StreamBroken(
-            f"stream '{name}' ({path}): {why}. Its writer is gone, or is not to be reached from "
-            f"{socket.gethostname()}: between machines, give both ends the interface that they "
-            "share, as in stream.parameters: {NetworkInterface: eth0}."
+            f"stream '{name}' ({path}): {why}. Its writer has exited or is unreachable from "
+            f"{socket.gethostname()}. Across machines, set a shared network interface on both "
+            f"ends, e.g. source.stream.parameters: {{NetworkInterface: eth0}}."
         )
     raise StreamTimeout(
-        f"stream '{name}': wanted a writer at {path} within {deadline_s} s, got none ({why}). "
-        "Start the writer, check the path, and that both sides use one version of ADIOS2: SST of "
-        f"2.10 and of 2.11 or later refuse each other (this side: {adios2.__version__})."
+        f"stream '{name}': no writer appeared at {path} within {deadline_s} s ({why}). Start the "
+        "writer, check the path, and use the same ADIOS2 version on both sides: SST 2.10 is "
+        f"incompatible with 2.11 and later (this side: {adios2.__version__})."
     )
 
 
 def _open_with_unique_id(
     file: str, parameters: Mapping[str, str], path: Path | str, contact: str
 ) -> OpenEngine:
-    """Open an SST stream as a process that the engine can tell from its other readers."""
+    """Open an SST stream with an ID that no other reader has."""
     number = unique_reader_id(contact_name(path), contact)
     try:
         return replace(_open("SST", file, parameters, writer_note_path(path)), number=number)
@@ -463,8 +471,8 @@ def open_bp(
         index = path / "md.idx"
         if path.exists() and not path.is_dir():
             raise DataError(
-                f"stream '{name}': wanted a BP5 or BP4 folder, got the file {path}. Give the "
-                "folder that ADIOS2 writes (it has md.idx in it), or a pattern of such."
+                f"stream '{name}': {path} is a file, not a BP5 or BP4 folder. Give the folder "
+                "that contains md.idx, or a pattern matching such folders."
             )
         if index.exists() and index.stat().st_size:
             kind = "BP5" if (path / "mmd.0").exists() else "BP4"
@@ -478,11 +486,12 @@ def open_bp(
         if time.monotonic() > ends:
             if why:
                 raise DataError(
-                    f"stream '{name}': {path} cannot be read as BP: {why}. Is it whole?"
+                    f"stream '{name}': {path} cannot be read as BP: {why}. Check that it is "
+                    "complete."
                 )
             raise StreamTimeout(
-                f"stream '{name}': wanted a BP folder at {path} within {deadline_s} s, got "
-                "none. Check the path, and that its writer has started."
+                f"stream '{name}': no BP folder appeared at {path} within {deadline_s} s. Check "
+                "the path and that the writer has started."
             )
         time.sleep(PAUSE_S)
 
@@ -494,7 +503,7 @@ def _open(
     adios = bindings.ADIOS()
     io = adios.DeclareIO("reader")
     io.SetEngine(engine)
-    quiet = {} if engine == "SST" else {"Profile": "Off"}  # it leaves files in the temporary folder
+    quiet = {} if engine == "SST" else {"Profile": "Off"}  # profiling leaves temporary files
     io.SetParameters({**quiet, **{k: str(v) for k, v in parameters.items()}})
     opened = io.Open(path, bindings.Mode.Read)
     return OpenEngine(adios=adios, io=io, engine=opened, note=note, sockets=sockets)

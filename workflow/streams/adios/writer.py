@@ -1,8 +1,7 @@
-"""The writer's end of an ADIOS2 stream: SST between processes, or a BP5 file.
+"""Write SST streams and BP5 files.
 
-The attributes of a stream that is written: defined anew only where their value is another one.
-
-With a step in which one changes, such as the time, the engine sends all of them again.
+Attributes are redefined only when their value changes. The engine still resends all of them in any
+step in which one changes, such as the time.
 """
 
 from __future__ import annotations
@@ -41,17 +40,22 @@ from workflow.types import Array, Frame, Missed, Series
 
 log = logging.getLogger(__name__)
 OK = bindings.StepStatus.OK
-LOOK_S = 0.02  # between two looks for a reader
-DOOR_S = 0.2  # between two steps that only let readers in
+LOOK_S = 0.02  # polling interval while waiting for a reader
+DOOR_S = 0.2  # interval between empty steps that admit readers
 NOTHING = GlobalArray(dtype=np.dtype(np.uint8), shape=(1,), blocks=(((0,), np.zeros(1, np.uint8)),))
 
 
 class AdiosWriter(WriterContext):
-    """Puts whole iterations; see `StreamWriter`.
+    """A `StreamWriter` for ADIOS2.
 
-    Opening an SST stream waits until `RendezvousReaderCount` readers have come, and holds the
-    whole process meanwhile. A producer that failed calls `abandon`, or just ends: only `close`
-    says goodbye. As a context manager it closes after success and abandons after an error.
+    Opening an SST stream blocks the whole process until `RendezvousReaderCount` readers connect.
+    Only `close` ends the stream cleanly; a failed producer calls `abandon` or just exits. The
+    context manager does whichever applies. See `open_writer` for the other arguments.
+
+    Args:
+        engine: "SST" or "BP5".
+        series: May be None if only `put_layout` is used.
+        waits_for_reader: Block in `put` while no reader is connected.
     """
 
     def __init__(
@@ -74,17 +78,17 @@ class AdiosWriter(WriterContext):
         if engine == "SST":
             name = contact_name(path)
             self._io.SetParameters(sst_parameters(parameters, writer=True))
-            self._note = writer_note_path(path)
+            self._status_file = writer_note_path(path)
         else:
             self._io.SetParameters({k: str(v) for k, v in parameters.items()})
-            self._note = WriterStatusFile(file=Path(name) / "billow.writer")
+            self._status_file = WriterStatusFile(file=Path(name) / "billow.writer")
         self._is_file = engine != "SST"
         try:
             Path(name).parent.mkdir(parents=True, exist_ok=True)
-            self._note.file.unlink(missing_ok=True)
-            self._audience = ReaderRegistry(name)
+            self._status_file.file.unlink(missing_ok=True)
+            self._readers = ReaderRegistry(name)
             if not self._is_file:
-                self._note.write("open")
+                self._status_file.write("open")
         except OSError as e:
             raise StreamError(f"{path}: cannot be opened for writing: {e}") from e
         if not self._is_file:
@@ -92,9 +96,9 @@ class AdiosWriter(WriterContext):
         self._sockets = NoDelaySockets()
         self._waits, self._missed = waits_for_reader, list[Missed]()
         self._attributes = AttributeWriter(self._io)
-        self._variables: dict[str, tuple[Any, np.dtype[Any], int]] = {}  # the engine's, type, axes
+        self._variables: dict[str, tuple[Any, np.dtype[Any], int]] = {}  # handle, dtype, ndim
         self._last: Layout | None = None
-        self._step = self._puts = 0  # the engine counts steps that only let readers in, too
+        self._step = self._puts = 0  # _step also counts empty steps that admit readers
         self._began = time.monotonic()
         self._stats = dict.fromkeys(("iterations", "bytes", "blocked_s", "no_reader_s"), 0.0)
         self._stats["last_iteration"] = -1.0
@@ -103,46 +107,46 @@ class AdiosWriter(WriterContext):
         except Exception as e:
             raise StreamError(f"{path}: cannot be opened for writing: {error_message(e)}") from e
         if self._is_file:  # the engine makes the folder
-            self._note.write("open")
+            self._status_file.write("open")
         else:
-            self._audience.opened(int(self._io.Parameters()["RendezvousReaderCount"]))
+            self._readers.opened(int(self._io.Parameters()["RendezvousReaderCount"]))
         self._stats["rendezvous_s"] = time.monotonic() - self._began
 
     def put(self, frames: Sequence[Frame]) -> None:
-        """Publish one iteration: one block per box, boxes without particles too.
+        """Publish one iteration with one block per box, including boxes without particles.
 
-        A box whose host is "" says nothing of it; with None it is this machine.
+        A box's host may be "" (unknown) or None (this machine).
         """
-        assert self._series is not None, "frames are put with a series"
+        assert self._series is not None, "put() requires a series"
         self._last = build_layout(self._series, frames, self._encoding, last=self._last)
         self.put_layout(self._last, date=self._date)
 
     def put_layout(self, layout: Layout, *, date: str | None = None) -> None:
-        """Publish one iteration as it is laid out: every name, block and attribute.
+        """Publish one iteration with exactly the names, blocks and attributes of a layout.
 
-        `date`: of the series, where the layout has none.
+        `date` is the date of the series, used if the layout has none.
         """
         if self._engine is None:
-            raise StreamError("the stream is closed; put is possible until close().")
+            raise StreamError("the stream is closed; put() cannot be called after close().")
         variables = dict(layout.variables)
         if layout.hosts:
             hosts = [self._host if host is None else host for host in layout.hosts]
             variables[RANK_TABLE] = rank_table(hosts)
         more = {} if date is None else {"/date": date}
         news = self._attributes.prepare(layout, step=self._puts, more=more)
-        self._check(variables)  # from here on nothing of ours can fail inside a step
+        self._check(variables)  # validate first, so that no check fails inside a step
         self._await_reader()
         if not self._is_file:
             news[CHANGED] = encode_changed(news)
             if not any(map(has_holes, variables.values())):
                 news[INDEX] = build_index(self._step, variables)
-        heard = self._audience.inside()
+        had_reader = self._readers.inside()
         self._begin_step()
         self._attributes.define(news, layout.said)
         alive = [self._put(name, array) for name, array in variables.items()]
         self._wait(self._engine.EndStep)
         del alive  # the engine reads deferred blocks until the step has ended
-        if not (heard and self._audience.inside()):
+        if not (had_reader and self._readers.inside()):
             boxes = tuple(range(layout.boxes))
             self._missed.append(
                 Missed(iteration=layout.iteration, boxes=boxes, fate="lost", why=NOBODY)
@@ -164,27 +168,27 @@ class AdiosWriter(WriterContext):
         try:
             status = call(*arguments)
         except Exception as e:
-            raise StreamError(f"the stream broke while it was written: {error_message(e)}") from e
+            raise StreamError(f"writing to the stream failed: {error_message(e)}") from e
         finally:
             self._stats["blocked_s"] += time.monotonic() - began
         if status not in (None, OK):
-            raise StreamError(f"the engine does not take another step: {status}.")
+            raise StreamError(f"the engine rejected the next step: {status}.")
 
     def _await_reader(self) -> None:
-        """If that is the choice, wait while nobody reads, and let in who comes."""
+        """Block until a reader is connected, if configured to, admitting any that arrive."""
         began, door_s = time.monotonic(), -DOOR_S
-        while self._waits and not self._audience.inside():
-            if self._audience.coming() and time.monotonic() - door_s > DOOR_S:
+        while self._waits and not self._readers.inside():
+            if self._readers.coming() and time.monotonic() - door_s > DOOR_S:
                 self.let_in()
                 door_s = time.monotonic()
             time.sleep(LOOK_S)
         self._stats["no_reader_s"] += time.monotonic() - began
 
     def let_in(self) -> None:
-        """Publish a step without an iteration, for readers that wait to be let in.
+        """Publish an empty step to admit waiting readers.
 
-        The engine lets them in when a step ends, and that step is not for them: so it must not
-        be one that anybody misses.
+        The engine admits readers at the end of a step, which they do not receive. That step must
+        therefore carry no iteration.
         """
         self._begin_step()
         alive = self._put(DOOR, NOTHING)
@@ -192,26 +196,27 @@ class AdiosWriter(WriterContext):
         del alive
 
     def stop_waiting(self) -> None:
-        """Nobody is waited for any more: what is put while nobody reads is lost, and counted."""
+        """Stop waiting for readers. Iterations written without one are counted as lost."""
         self._waits = False
 
     def missed(self) -> list[Missed]:
-        """Iterations that no reader gets, each told once."""
-        told, self._missed = self._missed, []
-        return told
+        """Return the iterations dropped or lost since the last call."""
+        missed, self._missed = self._missed, []
+        return missed
 
     def _check(self, variables: Mapping[str, GlobalArray]) -> None:
-        """A variable keeps its type and its number of dimensions."""
+        """Raise DataError if a variable's dtype or number of dimensions changed."""
         for name, array in variables.items():
             _, dtype, dimensions = self._variables.get(name, (None, array.dtype, len(array.shape)))
             if dtype != array.dtype or dimensions != len(array.shape):
                 raise DataError(
-                    f"{name}: wanted {dimensions} dimensions of {dtype} as in the first iteration, "
-                    f"got shape {array.shape} of {array.dtype}. Both are fixed."
+                    f"{name} had {dimensions} dimensions of {dtype} in the first iteration, but "
+                    f"now has shape {array.shape} of {array.dtype}. The dtype and the number of "
+                    "dimensions must not change."
                 )
 
     def _put(self, name: str, array: GlobalArray) -> list[Array]:
-        """Put all blocks of one variable; returns what must live until the step ends."""
+        """Put a variable's blocks and return the buffers to keep alive until the step ends."""
         shape = array.shape
         if name not in self._variables:
             nothing, zeros = np.zeros(0, array.dtype), (0,) * len(shape)
@@ -222,61 +227,64 @@ class AdiosWriter(WriterContext):
             variable.SetShape(shape)
         alive = []
         for start, block in array.blocks:
-            content = np.ascontiguousarray(block, array.dtype)  # of a single number: (1,)
+            content = np.ascontiguousarray(block, array.dtype)  # a scalar becomes shape (1,)
             if shape:
                 variable.SetSelection((start, content.shape))
-            # by address: frames are read-only, and the bindings take only arrays they could change
+            # Pass the address: frames are read-only, and the bindings require writable arrays.
             address = content.__array_interface__["data"][0]
             self._engine.Put(variable, address, bindings.Mode.Deferred)
             alive.append(content)
         return alive
 
     def close(self) -> None:
-        """Say goodbye: readers then see ENDED. Waits until they have taken what is queued."""
+        """Wait for readers to drain the queue, then close. Readers see ENDED."""
         if self._engine is None:
             return
         self._wait(self._engine.Close)
-        sums = checksums(self._note.file.parent) if self._is_file else {}
-        self._note.write("closed", checksums=sums)
+        sums = checksums(self._status_file.file.parent) if self._is_file else {}
+        self._status_file.write("closed", checksums=sums)
         self._forget()
 
     def break_off(self) -> None:
-        """End as a stream whose producer was lost, once readers have taken what is queued."""
-        self._note.write("abandoned")  # readers believe it, and not the engine's goodbye
+        """Wait for readers to drain the queue, then end the stream as PRODUCER_LOST."""
+        self._status_file.write("abandoned")  # readers trust this over the engine's EndOfStream
         self._wait(self._engine.Close)
         self._forget()
 
     def abandon(self) -> None:
-        """Leave without a goodbye: readers then see PRODUCER_LOST.
+        """Abort the stream. Readers see PRODUCER_LOST.
 
-        An SST stream breaks at once. Ending the process by `os._exit`, by an uncaught error or by
-        a signal has the same effect: no destructor says goodbye in place of `close`.
+        An SST stream breaks immediately. `os._exit`, an uncaught exception or a fatal signal has
+        the same effect, because no destructor marks the stream as closed.
         """
         if self._engine is None:
             return
-        self._note.write("abandoned")
+        self._status_file.write("abandoned")
         self._forget()
 
     def _forget(self) -> None:
         self._engine = self._io = self._adios = None
 
     def stats(self) -> Mapping[str, float]:
-        """iterations, bytes, blocked_s (in the engine), no_reader_s (waited for one), rendezvous_s,
-        last_iteration, wall_s."""
+        """Return the writer's counters.
+
+        The keys are iterations, bytes, blocked_s (in the engine), no_reader_s (waiting for a
+        reader), rendezvous_s, last_iteration and wall_s.
+        """
         return {**self._stats, "wall_s": time.monotonic() - self._began}
 
 
 class AttributeWriter:
-    """What was said so far. `prepare` may refuse a value; `define` does not fail."""
+    """Writes changed attributes. `prepare` validates them so that `define` cannot fail."""
 
     def __init__(self, io: Any) -> None:
         self._io = io
         self._known: dict[str, bytes] = {}
-        self._said: AttributeSet | None = None  # nothing of it has changed since
+        self._static: AttributeSet | None = None  # static attributes already defined
 
     def prepare(self, layout: Layout, *, step: int, more: Mapping[str, Any]) -> dict[str, Any]:
-        """What this iteration has to define; `more` where the layout says nothing else."""
-        same = layout.said is not None and layout.said is self._said
+        """Return the new or changed attributes; `more` supplies defaults."""
+        same = layout.said is not None and layout.said is self._static
         attributes = layout.passing if same else {**more, **layout.attributes}
         contents = {
             n: content for name, value in attributes.items() for n, content in _content(name, value)
@@ -286,13 +294,13 @@ class AttributeWriter:
         return {n: c for n, c in contents.items() if self._known.get(n) != _key(c)}
 
     def define(self, contents: Mapping[str, Any], said: AttributeSet | None) -> None:
-        """Say what was prepared, within a step."""
+        """Define the prepared attributes. Call this inside a step."""
         for name, content in contents.items():
             if name in self._known:
                 self._io.RemoveAttribute(name)
             self._io.DefineAttribute(name, content)
             self._known[name] = _key(content)
-        self._said = said
+        self._static = said
 
 
 def _key(content: Any) -> bytes:
@@ -302,14 +310,14 @@ def _key(content: Any) -> bytes:
 
 
 def _content(name: str, value: Any) -> list[tuple[str, Any]]:
-    """An attribute as the engine takes it; a list of texts also goes out as one text."""
+    """Convert an attribute for the engine, adding a JSON copy of a string list."""
     if isinstance(value, str):
         return [(name, value)]
     if isinstance(value, (list, tuple)) and value and isinstance(value[0], str):
         return [(name, list(value)), (name + JSON_SUFFIX, list_as_json(value))]
-    content = np.array(value)  # of our own: the bindings take no array that is read-only
+    content = np.array(value)  # copy: the bindings reject read-only arrays
     if content.dtype.kind not in "iufcb" or not content.size:
         raise ConfigError(
-            f"attribute {name}: wanted text, a list of texts or numbers, got {value!r}."
+            f"attribute {name} must be a string, a list of strings or numeric, got {value!r}."
         )
     return [(name, content.astype(np.uint8) if content.dtype.kind == "b" else content)]
