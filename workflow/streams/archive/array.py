@@ -1,18 +1,12 @@
-"""One growing array of an archive: zarr v3 on disk, appended to without ever rewriting a shard.
+"""Direct I/O on sharded Zarr v3 arrays.
 
-A shard file is an index of (offset, length) per chunk, then chunks one after the other. New chunks
-go to its end and then their entries into the index, so appending costs the bytes appended; zarr's
-own writer puts a whole shard anew each time. The elements are those of the array in C order: a
-chunk is a run of them, whatever the array's dimensions.
+`GrowingArray` appends to an archive array and `StoredArray` reads it. A shard is an index of
+(offset, length) per chunk, followed by the chunks. Appending writes only the new chunks and then
+their index entries, whereas zarr rewrites the whole shard. A chunk is a run of elements in C order
+with a CRC-32C, so corruption raises an error. The last chunk is zero-padded.
 
-Each chunk carries its CRC-32C, so that what a disk or a copy damaged is an error and never a wrong
-number. What the last chunk lacks in elements is zero.
-
-Rows of one shape on disk, written and read in any order, again and again: a zarr v3 array.
-
-Its one shard is an index and then every row in its place, uncompressed: a row is a run of bytes
-that goes between the file and the caller's array without a copy in between. What is read often
-stays in the system's page cache, which gives way when memory is needed elsewhere.
+`StoredRows` gives random access to uncompressed rows in a single shard, without intermediate
+copies. Frequently read rows stay in the page cache, which the system can reclaim.
 """
 
 from __future__ import annotations
@@ -39,12 +33,12 @@ from zarr.storage import MemoryStore
 from workflow.errors import DataError
 from workflow.types import Array
 
-KINDS = "iufc"  # of numbers; anything else, above all objects, is neither written nor read
-ABSENT = 2**64 - 1  # in an index: no such chunk
+KINDS = "iufc"  # numeric only; other dtypes, especially objects, are never written or read
+ABSENT = 2**64 - 1  # index entry of a missing chunk
 ENTRY = np.dtype("<u8")
 CHUNKS_PER_SHARD = 1024
 SMALLEST, LARGEST = 2**10, 2**14  # elements of a chunk of a one-dimensional array
-SLAB = 2**18  # elements of a chunk of a mesh, at most, where a plane is not larger
+SLAB = 2**18  # maximum elements in a mesh chunk, unless one plane is larger
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -55,7 +49,7 @@ class ChunkCompression:
     level: int = 1
 
     def encode(self, chunk: Array) -> bytes:
-        """A chunk as it lies on disk, with its checksum."""
+        """Compress a chunk and append its checksum."""
         if self.name == "none":
             body = chunk.tobytes()
         else:
@@ -66,7 +60,7 @@ class ChunkCompression:
         return body + int(google_crc32c.value(body)).to_bytes(4, "little")
 
     def codecs(self, dtype: np.dtype[Any]) -> list[Any]:
-        """The same in zarr's words."""
+        """Return the equivalent zarr codec chain."""
         chain: list[Any] = [BytesCodec(endian="little")]
         if self.name != "none":
             chain.append(
@@ -81,15 +75,15 @@ class ChunkCompression:
 
 
 def checked_type(dtype: Any, name: str) -> np.dtype[Any]:
-    """The little-endian type of an array of numbers; DataError for anything else."""
+    """Return the little-endian form of a numeric dtype; raise DataError if unsupported."""
     found: np.dtype[Any] = np.dtype(dtype)
     if found.kind not in KINDS or found.itemsize > 16 or found.char in "gG":
-        raise DataError(f"{name}: wanted numbers of up to 64 bits, got {found}.")
+        raise DataError(f"{name} must have a numeric dtype of up to 64 bits, got {found}.")
     return found.newbyteorder("<")
 
 
 class GrowingArray:
-    """The one writer of one array. `row` is the shape of one iteration's part, None: particles."""
+    """The sole writer of an array. `row` is the shape per iteration, or None for particles."""
 
     def __init__(
         self,
@@ -120,7 +114,7 @@ class GrowingArray:
         self._settled = False
         self.settle()
         self._size = 0  # elements
-        self._tail = np.zeros(0, dtype)  # of the last chunk, while that is not full
+        self._tail = np.zeros(0, dtype)  # contents of the last, partial chunk
 
     def extend(self, values: Array) -> tuple[int, int]:
         """Append particles; returns where they start, and the bytes written."""
@@ -131,7 +125,7 @@ class GrowingArray:
         return at, written
 
     def put_row(self, ordinal: int, values: Array) -> tuple[int, int]:
-        """Write the part of one iteration; those that are left out stay empty, and cost nothing."""
+        """Write one iteration's row; return its offset and bytes written. Gaps use no space."""
         assert self._row is not None
         at = ordinal * math.prod(self._row)
         written = self._write(at, values.ravel())
@@ -159,7 +153,7 @@ class GrowingArray:
         return written
 
     def _append(self, shard: int, place: int, bodies: Sequence[bytes]) -> int:
-        """Chunks first, then their entries: an entry never points to what is not there."""
+        """Write chunks before their index entries, so that no entry points to missing data."""
         file = shard_file(self._folder, shard, 1 if self._row is None else len(self._row) + 1)
         written = sum(len(body) for body in bodies)
         if not file.exists():
@@ -179,7 +173,7 @@ class GrowingArray:
         self._about["shape"] = [*shape]
 
     def settle(self) -> None:
-        """Tell zarr how long the array is now; our own reader has it from the log."""
+        """Update the shape in zarr.json. Billow's reader uses the log instead."""
         if not self._settled:
             new = self._folder / "zarr.json.new"
             new.write_text(json.dumps(self._about))
@@ -194,7 +188,7 @@ def _metadata(
     shard: tuple[int, ...],
     compression: ChunkCompression,
 ) -> str:
-    """What zarr itself writes into the zarr.json of such an array; asked once for each kind."""
+    """Return the zarr.json that zarr would write for such an array."""
     is_mesh = len(chunk) > 1
     made = zarr.create_array(
         store=MemoryStore(),
@@ -215,7 +209,7 @@ def _metadata(
 
 
 class StoredArray:
-    """The same array for a reader: runs of elements, decoded and checked. Holds no file open."""
+    """Reads and verifies element ranges of a `GrowingArray`. Keeps no file open."""
 
     def __init__(self, root: Path, name: str) -> None:
         self._folder, self._name = root / name, name
@@ -232,14 +226,14 @@ class StoredArray:
             raise DataError(f"{self._folder}: its zarr.json is unreadable: {e!r}") from e
         self._packed = "blosc" in codecs
         if [c for c in codecs if c != "blosc"] != ["bytes", "crc32c"] or self._per_shard < 1:
-            raise DataError(f"{self._folder}: wanted an array that Billow wrote, got {codecs}.")
+            raise DataError(f"{self._folder} was not written by Billow: its codecs are {codecs}.")
 
     def read(self, first: int, count: int) -> Array:
-        """So many elements from `first` on. Raises DataError where they are not, or not whole."""
+        """Read `count` elements from `first`; raise DataError if they are missing or damaged."""
         try:
             values = np.empty(count, self.dtype)
         except (MemoryError, ValueError) as e:
-            raise DataError(f"{self._folder}: wanted {count} elements: {e}") from e
+            raise DataError(f"{self._folder}: cannot allocate {count} elements: {e}") from e
         done = 0
         while done < count:
             chunk, skip = divmod(first + done, self._chunk)
@@ -260,10 +254,12 @@ class StoredArray:
                 raw = os.pread(source.fileno(), count * 2 * ENTRY.itemsize, place * 16)
                 entries = np.frombuffer(raw, ENTRY).reshape(-1, 2)
                 if len(entries) < count or (entries == ABSENT).any():
-                    raise DataError(f"{file}: wanted {count} chunks from {place}, some are missing")
+                    raise DataError(
+                        f"{file}: some of the {count} chunks from index {place} are missing"
+                    )
                 starts, ends = entries[:, 0], entries.sum(axis=1)
                 if (ends > size).any() or (ends < starts).any():
-                    raise DataError(f"{file}: cut off: its index names bytes up to {ends.max()}")
+                    raise DataError(f"{file} is truncated: its index refers to byte {ends.max()}")
                 low = int(starts.min())
                 if int(ends.max()) - low <= 2 * int(entries[:, 1].sum()):  # one run, or nearly so
                     run = memoryview(os.pread(source.fileno(), int(ends.max()) - low, low))
@@ -275,12 +271,12 @@ class StoredArray:
     def _decode(self, body: memoryview, out: Array, skip: int) -> None:
         content, told = body[:-4], int.from_bytes(body[-4:], "little")
         if len(body) < 4 or int(google_crc32c.value(bytes(content))) != told:
-            raise DataError(f"{self._name}: a chunk is damaged: its checksum is another")
+            raise DataError(f"{self._name}: a chunk is damaged: its checksum does not match")
         whole = out if len(out) == self._chunk else np.empty(self._chunk, self.dtype)
         try:
             if self._packed:
                 if int.from_bytes(content[4:8], "little") != whole.nbytes:  # of Blosc's header
-                    raise ValueError("a chunk of another size")
+                    raise ValueError("unexpected chunk size")
                 blosc.decompress(content, whole)
             else:
                 whole[:] = np.frombuffer(content, self.dtype)
@@ -291,12 +287,12 @@ class StoredArray:
 
 
 def shard_file(folder: Path, shard: int, dimensions: int) -> Path:
-    """Where zarr keeps a shard: shards follow each other along the first axis."""
+    """Return the path of a shard. Shards are split along the first axis."""
     return folder.joinpath("c", str(shard), *["0"] * (dimensions - 1))
 
 
 def _planes(row: Sequence[int]) -> int:
-    """How many planes of a mesh make a chunk: the most that divide it and are not too large."""
+    """Return the planes per chunk: the largest divisor of the first axis that fits in `SLAB`."""
     plane = math.prod(row[1:])
     fitting = [n for n in range(1, row[0] + 1) if row[0] % n == 0 and n * plane <= SLAB]
     return max(fitting, default=1)
@@ -310,7 +306,7 @@ def _write_all(descriptor: int, content: bytes, at: int) -> None:
 
 
 class StoredRows:
-    """`count` rows of float32, all zero at first. What the folder held before is removed."""
+    """`count` zero-initialised float32 rows on disk. Replaces the folder's contents."""
 
     def __init__(self, folder: Path, *, count: int, row: Sequence[int]) -> None:
         self._file = shard_file(folder, 0, len(row) + 1)
@@ -338,7 +334,7 @@ class StoredRows:
             starts = self._start + self._row * np.arange(count)
             index = np.stack([starts, np.full(count, self._row)], axis=1).astype(ENTRY)
             self._file.write_bytes(index.tobytes())
-            os.truncate(self._file, self._start + self._row * count)  # takes no disk yet
+            os.truncate(self._file, self._start + self._row * count)  # sparse file
             self._descriptor = os.open(self._file, os.O_RDWR)
         except OSError as e:
             raise self._failed(e) from e
@@ -354,19 +350,19 @@ class StoredRows:
             raise self._failed(OSError(errno.ENOSPC, os.strerror(errno.ENOSPC)))
 
     def read(self, place: int, out: Array) -> None:
-        """One row, into a contiguous float32 array of its shape."""
+        """Read one row into a contiguous float32 array of the row's shape."""
         try:
             found = os.preadv(self._descriptor, [out.reshape(-1).data], self._at(place))
         except OSError as e:
             raise self._failed(e) from e
         if found < self._row:
-            raise DataError(f"{self._file}: wanted row {place}, the file is cut off.")
+            raise DataError(f"{self._file}: cannot read row {place}: the file is truncated.")
 
     def _at(self, place: int) -> int:
         return self._start + place * self._row
 
     def _failed(self, error: OSError) -> DataError:
         return DataError(
-            f"replay.memory_mb: samples cannot lie in {self._file}: {error}. Free some disk space, "
-            "or give replay more memory."
+            f"replay.memory_mb: cannot store samples in {self._file}: {error}. Free some disk "
+            "space, or increase replay.memory_mb."
         )

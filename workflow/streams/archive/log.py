@@ -1,8 +1,8 @@
-"""The log of an archive: one JSON line per iteration, appended last and in one write.
+"""The log of an archive, with one JSON line per iteration.
 
-An iteration is there when its line is. A line holds what of the openPMD attributes changed since
-the line before, the small tables (particle patches, hosts) in full, and for each array where this
-iteration's part of it starts:
+The line is appended last, in a single write, and commits the iteration. It holds the openPMD
+attributes that changed, the small tables (particle patches, hosts) in full, and the iteration's
+offset in each array:
 
     {"iteration": 600, "written_s": 1764..., "attributes": {name: value, ...}, "gone": [name, ...],
      "tables": {variable: value, ...}, "spans": [[[start, count], ...], ...],
@@ -38,7 +38,7 @@ READ_BYTES = 1 << 20
 
 @dataclass(frozen=True, kw_only=True)
 class VariableExtent:
-    """Where one variable of one iteration lies: elements from `at` on of an array."""
+    """The location of one iteration of a variable, starting at element `at` of `array`."""
 
     array: str
     at: int
@@ -48,24 +48,25 @@ class VariableExtent:
 
 @dataclass(frozen=True, kw_only=True)
 class LogEntry:
-    """One iteration."""
+    """The metadata of one archived iteration."""
 
     iteration: int
-    written_s: float  # [s] since 1970, by the clock of the writer; NaN (null): nobody knows
-    attributes: Mapping[str, Any]  # all of them
+    written_s: float  # Unix time on the writer's clock; NaN (null in JSON) if unknown
+    attributes: Mapping[str, Any]  # all attributes, not only the changed ones
     tables: Mapping[str, Array]
     arrays: Mapping[str, VariableExtent]
     spans: tuple[tuple[Span, ...], ...]
 
 
 def safe_path(name: str) -> str:
-    """A variable's name as a path inside the archive; DataError if it could lead elsewhere."""
+    """Convert a variable name to a relative path; raise DataError if it is unsafe."""
     parts = name.strip("/").split("/")
     wrong = [part for part in parts if not SAFE.fullmatch(part) or part == "zarr.json"]
     if wrong or len(name) > 512:
         raise DataError(
-            f"{name!r}: wanted names of letters, digits, '_', '.', '+' and '-', got {wrong}. An "
-            "archive keeps each record in a folder of its name, and no name leads out of it."
+            f"{name!r} cannot be archived because of the path components {wrong}. Names are used "
+            "as folders inside the archive: use only letters, digits, '_', '.', '+' and '-', and "
+            "at most 512 characters."
         )
     return "/".join(parts)
 
@@ -74,7 +75,7 @@ def safe_path(name: str) -> str:
 
 
 class LogWriter:
-    """Appends lines; remembers the attributes of the last one."""
+    """Appends log entries, storing only the attributes that changed."""
 
     def __init__(self, root: Path) -> None:
         flags = os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_EXCL
@@ -82,7 +83,7 @@ class LogWriter:
         self._said: dict[str, Any] = {}
 
     def append(self, row: LogEntry) -> int:
-        """The line of one iteration, in one write; returns its length."""
+        """Append an entry in a single write and return its size in bytes."""
         now = {name: to_json_value(value) for name, value in row.attributes.items()}
         line = {
             "iteration": row.iteration,
@@ -95,7 +96,7 @@ class LogWriter:
         }
         content = json.dumps(line, allow_nan=False, separators=(",", ":")).encode() + b"\n"
         if os.write(self._descriptor, content) != len(content):
-            raise OSError("the log could not be written whole: is the disk full?")
+            raise OSError("the log entry was only partly written; check for a full disk")
         self._said = now
         return len(content)
 
@@ -104,7 +105,7 @@ class LogWriter:
 
 
 def to_json_value(value: Any) -> Any:
-    """Text, a list of texts, or numbers, as JSON."""
+    """Encode a string, string list or numeric value for JSON."""
     if isinstance(value, str):
         return value
     if isinstance(value, (list, tuple)) and value and isinstance(value[0], str):
@@ -124,7 +125,7 @@ def to_json_value(value: Any) -> Any:
 
 
 class LogReader:
-    """Follows a log that may be growing; a line counts once its end is there."""
+    """Reads complete lines from a log that may still be growing."""
 
     def __init__(self, root: Path) -> None:
         self._file = (root / LOG).open("rb")
@@ -135,11 +136,11 @@ class LogReader:
 
     @property
     def torn(self) -> int:
-        """Bytes after the last whole line."""
+        """Number of bytes after the last complete line."""
         return len(self._rest)
 
     def next(self) -> LogEntry | None:
-        """The next row, if it is there. Raises DataError on a line that is not one."""
+        """Return the next entry, or None. Raise DataError if its line is malformed."""
         line = next(self._whole, None)
         while line is None:
             new = self._file.read(READ_BYTES)
@@ -185,7 +186,7 @@ class LogReader:
 def _part(told: Mapping[str, Any], spans: int) -> VariableExtent:
     at, span = int(told["at"]), int(told["spans"])
     if at < 0 or not 0 <= span < spans:
-        raise ValueError(f"a part at {at} with spans {span} of {spans}")
+        raise ValueError(f"invalid extent: offset {at}, span index {span} of {spans}")
     return VariableExtent(
         array=safe_path(told["array"]), at=at, shape=_as_ints(told["shape"]), spans=span
     )
@@ -199,7 +200,7 @@ def _as_ints(numbers: Any) -> tuple[int, ...]:
 
 
 def _value(told: Any) -> Any:
-    """The way back from `to_json_value`."""
+    """Invert `to_json_value`."""
     if isinstance(told, str):
         return told
     if isinstance(told, list):

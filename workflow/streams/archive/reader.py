@@ -1,4 +1,4 @@
-"""The reader's end of an archive, finished or growing: an openPMD step per line of its log."""
+"""Read a finished or growing archive as one openPMD step per log line."""
 
 from __future__ import annotations
 
@@ -31,11 +31,11 @@ from workflow.types import Array, StreamState
 
 log = logging.getLogger(__name__)
 
-PAUSE_S = 0.02  # between looks for an archive that is not there yet
+PAUSE_S = 0.02  # polling interval while waiting for an archive
 
 
 class ArchiveStep:
-    """One iteration; see `step.StreamStep`."""
+    """The `StreamStep` of one archived iteration."""
 
     def __init__(self, root: Path, row: LogEntry, arrays: dict[str, StoredArray]) -> None:
         self._root, self._row, self._arrays = root, row, arrays
@@ -112,9 +112,10 @@ class ArchiveStep:
 
 
 class ArchiveReader:
-    """One consumer's end; see `StreamReader`. Holds one iteration at a time.
+    """A `StreamReader` for archives that holds one iteration at a time.
 
-    A last line without its end, as a killed writer leaves it, is no iteration; it is said so.
+    A partial last log line, left by a killed writer, is ignored with a warning. See `open_reader`
+    for the arguments.
     """
 
     def __init__(
@@ -131,7 +132,7 @@ class ArchiveReader:
         self.name, self._root = name, Path(path)
         self._silence_s, self._lost_s = silence_s, lost_s
         self._follow, self._clock = follow, clock
-        self._note = WriterStatusFile(file=self._root / NOTE)
+        self._status_file = WriterStatusFile(file=self._root / NOTE)
         self._log: LogReader | None = _wait_for(self._root, name=name, deadline_s=deadline_s)
         self._arrays: dict[str, StoredArray] = {}
         self._notices = StreamWarnings(name)
@@ -141,10 +142,10 @@ class ArchiveReader:
         self._held: Iteration | None = None
         self._stats = dict.fromkeys(("iterations", "bytes_read", "gaps"), 0.0)
         self._stats["last_iteration"] = -1.0
-        self.written_s = math.nan  # [s] since 1970: when the iteration that is held was recorded
+        self.written_s = math.nan  # Unix time at which the held iteration was recorded
 
     def poll(self) -> Iteration | None:
-        """The next iteration if one is there. Raises DataError where the log is damaged."""
+        """Return the next iteration, or None. Raise DataError if the log is damaged."""
         if self._held is not None:
             raise StreamError(
                 f"{self.name}: iteration {self._held.iteration} is still held; release() it before "
@@ -152,10 +153,12 @@ class ArchiveReader:
             )
         if self._log is None or self._state in (StreamState.ENDED, StreamState.PRODUCER_LOST):
             return None
-        life = self._note.life()  # before the log: what was written until then is seen below
+        life = (
+            self._status_file.life()
+        )  # check before reading the log, so that no final entry is missed
         row = self._log.next()
         if row is None:
-            self._be_quiet(self._log, life)
+            self._handle_idle(self._log, life)
             return None
         self._quiet_since, self._state = None, StreamState.RUNNING
         self._step = ArchiveStep(self._root, row, self._arrays)
@@ -174,36 +177,41 @@ class ArchiveReader:
         except (ValueError, KeyError, TypeError, IndexError) as e:
             self._step = None
             raise DataError(
-                f"{self.name}: iteration {row.iteration} is not laid out as openPMD asks: {e!r}"
+                f"{self.name}: iteration {row.iteration} is not valid openPMD: {e!r}"
             ) from e
         self.written_s = row.written_s
         self._stats["iterations"] += 1
         self._stats["last_iteration"] = float(number)
         return self._held
 
-    def _be_quiet(self, log_reader: LogReader, life: WriterState) -> None:
-        """There is nothing new: the end, a lost writer, or just a silence."""
+    def _handle_idle(self, log_reader: LogReader, life: WriterState) -> None:
+        """Update the state when the log has no new entry."""
         now = self._clock()
         self._quiet_since = now if self._quiet_since is None else self._quiet_since
         quiet_s = now - self._quiet_since
         if life is WriterState.CLOSED and log_reader.lines < (whole := _iterations(self._root)):
-            self._lose(f"its log was cut off: {log_reader.lines} of {whole} iterations", log_reader)
+            self._mark_lost(
+                f"its log is truncated: {log_reader.lines} of {whole} iterations", log_reader
+            )
         elif life is WriterState.CLOSED:
             self._state = StreamState.ENDED
         elif life is WriterState.LOST:
-            self._lose("its writer ended without a goodbye", log_reader)
+            self._mark_lost("its writer exited without closing it", log_reader)
         elif not self._follow:
-            self._lose("its writer has not closed it", log_reader)
+            self._mark_lost("its writer has not closed it", log_reader)
         elif quiet_s > self._silence_s:
             self._state = StreamState.STALLED
-            if life is WriterState.UNKNOWN and (silent_s := self._note.silent_s()) > self._lost_s:
-                self._lose(f"nothing was written to it for {silent_s:.0f} s", log_reader)
+            if (
+                life is WriterState.UNKNOWN
+                and (silent_s := self._status_file.silent_s()) > self._lost_s
+            ):
+                self._mark_lost(f"nothing was written to it for {silent_s:.0f} s", log_reader)
 
-    def _lose(self, why: str, log_reader: LogReader) -> None:
+    def _mark_lost(self, why: str, log_reader: LogReader) -> None:
         self._state = StreamState.PRODUCER_LOST
-        torn = f"; {log_reader.torn} bytes of a torn line are ignored" if log_reader.torn else ""
+        torn = f"; {log_reader.torn} bytes of a partial line are ignored" if log_reader.torn else ""
         last = self._stats["last_iteration"]
-        log.warning("%s: %s; the last whole iteration is %d%s", self.name, why, last, torn)
+        log.warning("%s: %s; the last complete iteration is %d%s", self.name, why, last, torn)
 
     def _released(self) -> None:
         if self._step is not None:
@@ -211,15 +219,15 @@ class ArchiveReader:
         self._held = self._step = None
 
     def software(self) -> tuple[str, str]:
-        """Name and version of what wrote the iteration that is held."""
+        """Return the name and version of the software that wrote the held iteration."""
         return read_software(self._step, self.name)
 
     def state(self) -> StreamState:
-        """After the last poll."""
+        """Return the state as of the last poll."""
         return self._state
 
     def close(self) -> None:
-        """Leave; a held iteration is released."""
+        """Release any held iteration and close the reader."""
         if self._held is not None:
             self._held.release()
         if self._log is not None:
@@ -227,14 +235,14 @@ class ArchiveReader:
             self._log = None
 
     def stats(self) -> Mapping[str, float]:
-        """iterations, bytes_read, gaps (always 0), last_iteration (-1: none), quiet_s."""
+        """Return iterations, bytes_read, gaps (always 0), last_iteration (or -1) and quiet_s."""
         quiet = 0.0 if self._quiet_since is None else self._clock() - self._quiet_since
         now = 0 if self._step is None else self._step.bytes_read
         return {**self._stats, "bytes_read": self._stats["bytes_read"] + now, "quiet_s": quiet}
 
 
 def _iterations(root: Path) -> int:
-    """How many iterations a closed archive has, as zarr knows it; 0 where it does not tell."""
+    """Return a closed archive's iteration count from zarr.json, or 0 if that is unreadable."""
     try:
         return int(json.loads((root / "iterations" / "zarr.json").read_text())["shape"][0])
     except (OSError, ValueError, KeyError, TypeError, IndexError):
@@ -255,13 +263,13 @@ def _wait_for(root: Path, *, name: str, deadline_s: float) -> LogReader:
     while not (root / LOG).is_file():
         if root.is_file() or (root / "md.idx").exists():
             raise DataError(
-                f"stream '{name}': wanted an archive that Billow recorded, got {root}, which is "
-                "none: it has no log of iterations in it."
+                f"stream '{name}': {root} is not an archive that Billow recorded: it has no "
+                "iteration log."
             )
         if time.monotonic() > ends:
             raise StreamTimeout(
-                f"stream '{name}': wanted an archive at {root} within {deadline_s} s, got none. "
-                "Check the path, and that its writer has started."
+                f"stream '{name}': no archive appeared at {root} within {deadline_s} s. Check the "
+                "path and that the writer has started."
             )
         time.sleep(PAUSE_S)
     return LogReader(root)

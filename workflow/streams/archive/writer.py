@@ -1,4 +1,4 @@
-"""The writer's end of an archive: a folder that plain zarr opens, growing by whole iterations."""
+"""Append iterations to an archive that plain zarr can open."""
 
 from __future__ import annotations
 
@@ -33,14 +33,23 @@ log = logging.getLogger(__name__)
 
 COMPRESSIONS = ("lz4", "zstd", "none")  # zstd: a tenth smaller for twice the time
 MARK = {"billow_archive": 1}  # in the root's attributes
-SETTLE_S = 1.0  # so far behind may zarr be in how long arrays are
+SETTLE_S = 1.0  # interval between updates of the shapes in zarr.json
 
 
 class ArchiveWriter(WriterContext):
-    """Puts whole iterations; see `StreamWriter`. The path must be new: an archive has one writer.
+    """A `StreamWriter` for Zarr archives.
 
-    Only `close` says goodbye. As a context manager it closes after success and abandons after an
-    error. `parameters`: compression ("lz4", "zstd", "none"), level (1 to 9).
+    Only `close` marks the archive complete. The context manager closes on success and abandons on
+    error.
+
+    Args:
+        path: Folder to create. It must not exist, because an archive has a single writer.
+        series: Metadata shared by all iterations; may be None if only `put_layout` is used.
+        parameters: compression ("lz4", "zstd" or "none") and level ("1" to "9").
+
+    Raises:
+        ConfigError: The path exists or a parameter is invalid.
+        StreamError: The folder cannot be written.
     """
 
     def __init__(
@@ -50,12 +59,11 @@ class ArchiveWriter(WriterContext):
         self._compression = _compression(parameters)
         if self._root.exists():
             raise ConfigError(
-                f"{path}: wanted a new path for the archive, this one is taken. Give another one, "
-                "or remove it."
+                f"{path} already exists. Choose a new path for the archive, or remove it."
             )
         self._arrays: dict[tuple[str, np.dtype[Any], tuple[int, ...] | None], GrowingArray] = {}
         self._names: dict[Any, str] = {}
-        self._groups: set[Path] = set()  # that have their attributes
+        self._groups: set[Path] = set()  # groups whose attributes are written
         self._settled_at = -math.inf  # time.monotonic()
         self._began = time.monotonic()
         self._stats = dict.fromkeys(("iterations", "bytes", "bytes_on_disk", "blocked_s"), 0.0)
@@ -73,24 +81,26 @@ class ArchiveWriter(WriterContext):
                 compression=self._compression,
                 attributes={},
             )
-            self._note = WriterStatusFile(file=self._root / NOTE)
-            self._note.write("open")
+            self._status_file = WriterStatusFile(file=self._root / NOTE)
+            self._status_file.write("open")
             self._log: LogWriter | None = LogWriter(self._root)
         except OSError as e:
             raise StreamError(f"{path}: cannot be opened for writing: {e}") from e
 
     def put(self, frames: Sequence[Frame]) -> None:
-        """Keep one iteration; readers see it when this returns, and not before."""
-        assert self._series is not None, "frames are put with a series"
+        """Append one iteration. Readers see it only once it is complete."""
+        assert self._series is not None, "put() requires a series"
         self.put_layout(build_layout(self._series, frames, "variable_based"))
 
     def put_layout(self, layout: Layout, *, written_s: float | None = None) -> None:
-        """Keep one iteration as it is laid out, under the names of a variable-based series.
+        """Append one iteration from its layout.
 
-        written_s: when it came, in seconds since 1970; NaN: nobody knows; default: now.
+        Args:
+            layout: The iteration, with the names of a variable-based series.
+            written_s: Unix time of its arrival, or NaN if unknown. Defaults to now.
         """
         if self._log is None:
-            raise StreamError("the archive is closed; put is possible until close().")
+            raise StreamError("the archive is closed; put() cannot be called after close().")
         began = time.monotonic()
         for name, array in layout.variables.items():
             checked_type(array.dtype, safe_path(name))
@@ -98,7 +108,7 @@ class ArchiveWriter(WriterContext):
         if layout.hosts:
             tables[RANK_TABLE] = rank_table([host or "" for host in layout.hosts])
         try:
-            arrays, spans = self._keep(layout, tables)
+            arrays, spans = self._append_arrays(layout, tables)
             written = self._iterations.extend(np.array([layout.iteration], "<u8"))[1]
             written += self._log.append(
                 LogEntry(
@@ -123,10 +133,10 @@ class ArchiveWriter(WriterContext):
         )
         self._stats["blocked_s"] += time.monotonic() - began
 
-    def _keep(
+    def _append_arrays(
         self, layout: Layout, tables: Collection[str]
     ) -> tuple[dict[str, VariableExtent], tuple[tuple[Span, ...], ...]]:
-        """Append the data of all variables but the tables; where it lies, and in which blocks."""
+        """Append all variables except tables; return their extents and block spans."""
         parts: dict[str, VariableExtent] = {}
         known: dict[tuple[Span, ...], int] = {}
         ordinal = int(self._stats["iterations"])
@@ -149,7 +159,7 @@ class ArchiveWriter(WriterContext):
     def _array(
         self, name: str, variable: GlobalArray, attributes: Mapping[str, Any]
     ) -> tuple[str, GrowingArray]:
-        """The array of a variable; one whose type or mesh is another now goes on in another."""
+        """Return a variable's path and array. A new dtype or mesh shape starts a new array."""
         dtype = checked_type(variable.dtype, name)
         row = None if len(variable.shape) == 1 else variable.shape
         key = (name, dtype, row)
@@ -172,9 +182,9 @@ class ArchiveWriter(WriterContext):
         return self._names[key], self._arrays[key]
 
     def _describe_groups(self, name: str, folder: Path, attributes: Mapping[str, Any]) -> None:
-        """Give the groups above a new array their attributes, for those who read with plain zarr.
+        """Write the attributes of a new array's parent groups for plain zarr readers.
 
-        They, and those of arrays, are of the first iteration; the log has them of each.
+        Groups and arrays keep their first iteration's attributes; the log has every iteration's.
         """
         while folder != self._root:
             name, folder = name.rpartition("/")[0], folder.parent
@@ -184,24 +194,24 @@ class ArchiveWriter(WriterContext):
                 _write_group(folder, mark | _below(name, attributes))
 
     def _settle(self) -> None:
-        """Have plain zarr see all that is there."""
+        """Make all appended data visible to plain zarr."""
         for array in (self._iterations, *self._arrays.values()):
             array.settle()
         self._settled_at = time.monotonic()
 
     def missed(self) -> Sequence[Missed]:
-        """None: an archive keeps every iteration."""
+        """Return an empty sequence: an archive keeps every iteration."""
         return ()
 
     def stop_waiting(self) -> None:
-        """A disk is never waited for."""
+        """Do nothing: an archive never waits for readers."""
 
     def close(self) -> None:
-        """Say goodbye: readers then see ENDED."""
+        """Close the archive. Readers see ENDED."""
         self._end("closed")
 
     def abandon(self) -> None:
-        """Leave without a goodbye: readers then see PRODUCER_LOST. So does a killed process."""
+        """Abort the archive. Readers see PRODUCER_LOST, as if the process had been killed."""
         self._end("abandoned")
 
     def _end(self, how: str) -> None:
@@ -210,12 +220,12 @@ class ArchiveWriter(WriterContext):
             self._log = None
             try:
                 self._settle()
-                self._note.write(how)
+                self._status_file.write(how)
             except OSError as e:  # its readers see PRODUCER_LOST when this process is gone
-                log.warning("%s: its end cannot be written: %s", self._root, e)
+                log.warning("%s: cannot finalise the archive: %s", self._root, e)
 
     def stats(self) -> Mapping[str, float]:
-        """iterations, bytes, bytes_on_disk, blocked_s (in put), last_iteration, wall_s."""
+        """Return iterations, bytes, bytes_on_disk, blocked_s (in put), last_iteration, wall_s."""
         return {**self._stats, "wall_s": time.monotonic() - self._began}
 
 
@@ -224,14 +234,14 @@ def _compression(parameters: Mapping[str, str]) -> ChunkCompression:
     name, level = parameters.get("compression", "lz4"), parameters.get("level", "1")
     if unknown or name not in COMPRESSIONS or level not in "123456789":
         raise ConfigError(
-            f"archive: wanted compression of {', '.join(COMPRESSIONS)} and level 1 to 9, got "
-            f"{dict(parameters)}."
+            f"archive: the valid parameters are compression ({', '.join(COMPRESSIONS)}) and level "
+            f"(1 to 9), got {dict(parameters)}."
         )
     return ChunkCompression(name=name, level=int(level))
 
 
 def drop_unsupported(layout: Layout) -> dict[str, str]:
-    """Take out of a layout what no archive can hold; its names, and why."""
+    """Remove the entries that an archive cannot store, and return {name: reason}."""
     reasons = {}
     for name, array in list(layout.variables.items()):
         try:
@@ -249,13 +259,13 @@ def drop_unsupported(layout: Layout) -> dict[str, str]:
 
 
 def _is_table(name: str, array: GlobalArray) -> bool:
-    """Small, and kept in the log: patches, single numbers, meshes without a cell."""
+    """Return whether a variable is stored in the log: patches, scalars and empty meshes."""
     no_cells = len(array.shape) > 1 and 0 in array.shape
     return "/particlePatches/" in name or not array.shape or no_cells
 
 
 def _below(path: str, attributes: Mapping[str, Any]) -> dict[str, Any]:
-    """The attributes of a group or array as JSON has them; without what it has not."""
+    """Return the JSON-representable attributes of a group or array."""
     found = {n.rpartition("/")[2]: v for n, v in attributes.items() if n.rpartition("/")[0] == path}
     plain = {n: v if isinstance(v, (str, list)) else np.asarray(v) for n, v in found.items()}
     return {
@@ -272,7 +282,7 @@ def _write_group(folder: Path, attributes: Mapping[str, Any]) -> None:
 
 
 def assemble_blocks(variable: GlobalArray) -> Array:
-    """A variable in one piece; where no block lies it is zero."""
+    """Assemble a variable's blocks into one array, filling gaps with zeros."""
     dtype = variable.dtype.newbyteorder("<")
     if len(variable.blocks) == 1 and variable.blocks[0][1].shape == variable.shape:
         return np.ascontiguousarray(variable.blocks[0][1], dtype).reshape(variable.shape)
