@@ -1,13 +1,11 @@
-"""An object with large arrays in memory that another process can map: copied once, not sent.
+"""Pass objects with large arrays between processes through shared memory (Linux only).
 
-The memory has no name and no file: it is gone when the last process that holds it is. Linux only.
-Objects travel by pickle: only a process and the child that it started share such a line.
+`SharedMemoryBuffer` copies an object once into anonymous memory, which is freed with its last user.
+`SharedMemoryChannel` exchanges buffers in both directions and maps each only once. Received arrays
+are read-only views of the sender's memory. When they are no longer referenced, the next message
+back releases the buffer for reuse.
 
-Objects both ways between two processes: large arrays are shared memory, mapped once.
-
-What is received is a view of the sender's memory, read-only. That memory is used again once nothing
-refers to it any more, which the next message back tells. Objects travel by pickle: only a process
-and the one that it started share such a line.
+Objects are pickled, so use this only between a process and a helper that it started.
 """
 
 from __future__ import annotations
@@ -25,13 +23,13 @@ import numpy as np
 
 from workflow.errors import ConfigError, StreamBroken
 
-ALIGN = 64  # [bytes] where an array begins
-HEAD = struct.Struct("<4sQQ")  # what it is, where its table is, how long that is
+ALIGN = 64  # array alignment in bytes
+HEAD = struct.Struct("<4sQQ")  # message kind, table offset, table length
 PUT, DOOR, END = b"put ", b"door", b"end "
 
 
 class _Pickler(pickle.Pickler):
-    """Arrays of one repeated number stay small."""
+    """Pickles broadcast scalars without expanding them."""
 
     def reducer_override(self, value: Any) -> Any:
         if isinstance(value, np.ndarray) and value.ndim and value.size and not any(value.strides):
@@ -40,7 +38,7 @@ class _Pickler(pickle.Pickler):
 
 
 class SharedMemoryBuffer:
-    """Memory for one object after another; grows when it must. Used by one thread at a time."""
+    """A reusable, growing buffer for one object at a time. Not thread-safe."""
 
     def __init__(self) -> None:
         if not hasattr(os, "memfd_create"):
@@ -48,13 +46,13 @@ class SharedMemoryBuffer:
                 "on_full: a queue in front of the stream needs Linux (memfd_create). Use block."
             )
         self._file = os.memfd_create("billow", os.MFD_CLOEXEC)
-        self._close = weakref.finalize(self, os.close, self._file)  # also where nobody closes it
-        self.number = os.fstat(self._file).st_ino  # the same for whoever has the file
+        self._close = weakref.finalize(self, os.close, self._file)  # also runs if never closed
+        self.number = os.fstat(self._file).st_ino  # identical in every process
         self._map: mmap.mmap | None = None
         self._table = (0, 0)
 
     def pack(self, value: Any) -> None:
-        """Copy an object in; what was there before is gone."""
+        """Copy an object into the buffer, replacing the previous one."""
         views: list[memoryview] = []
         text = io.BytesIO()
         _Pickler(text, protocol=5, buffer_callback=lambda b: views.append(b.raw())).dump(value)
@@ -63,8 +61,8 @@ class SharedMemoryBuffer:
             spans.append((at, view.nbytes))
             at += -(-view.nbytes // ALIGN) * ALIGN
         table = pickle.dumps((text.getvalue(), spans))
-        room = self._room(at + len(table))
-        target = np.frombuffer(room, np.uint8)
+        mapping = self._room(at + len(table))
+        target = np.frombuffer(mapping, np.uint8)
         for (start, size), view in zip(spans, views, strict=True):
             if size:
                 target[start : start + size] = np.frombuffer(view, np.uint8)
@@ -72,11 +70,11 @@ class SharedMemoryBuffer:
         self._table = (at, len(table))
 
     def send(self, line: socket.socket) -> None:
-        """Tell the other process where it is; it must not change before the answer."""
+        """Send the buffer's descriptor. Do not modify the buffer until the peer replies."""
         socket.send_fds(line, [HEAD.pack(PUT, *self._table)], [self._file])
 
     def close(self) -> None:
-        """Give the memory back."""
+        """Free the memory."""
         self._map = None  # unmapped with its last view
         self._close()
         self._file = -1
@@ -90,53 +88,54 @@ class SharedMemoryBuffer:
 
 
 def receive(line: socket.socket) -> tuple[bytes, Any]:
-    """What is to be done, and for PUT the object, as views of the sender's memory.
+    """Return the next command and, for PUT, its object as views of the sender's memory.
 
-    Raises StreamBroken when the sender is gone.
+    Raises:
+        StreamBroken: The sender has exited.
     """
     message, files, _, _ = socket.recv_fds(line, HEAD.size, 1)
     if not message:
-        raise StreamBroken("the producer is gone and did not say goodbye.")
+        raise StreamBroken("the producer exited without closing the stream.")
     kind, at, size = HEAD.unpack(message)
     if kind != PUT:
         return kind, None
     (file,) = files
     try:
-        room = memoryview(mmap.mmap(file, at + size, prot=mmap.PROT_READ))
+        mapping = memoryview(mmap.mmap(file, at + size, prot=mmap.PROT_READ))
     finally:
         os.close(file)
-    text, spans = pickle.loads(room[at : at + size])
-    return kind, pickle.loads(text, buffers=[room[start : start + n] for start, n in spans])
+    text, spans = pickle.loads(mapping[at : at + size])
+    return kind, pickle.loads(text, buffers=[mapping[start : start + n] for start, n in spans])
 
 
 def send_command(line: socket.socket, kind: bytes) -> None:
-    """Ask for something that needs no object."""
+    """Send a command that carries no object."""
     line.send(HEAD.pack(kind, 0, 0))
 
 
 class SharedMemoryChannel:
-    """One end of a line of kind SOCK_SEQPACKET. Used by one thread."""
+    """One end of a two-way channel over a SOCK_SEQPACKET socket. Not thread-safe."""
 
     def __init__(self, line: socket.socket) -> None:
         self._line = line
-        self._parcels: dict[int, SharedMemoryBuffer] = {}
-        self._free: list[int] = []  # of the parcels
-        self._maps: dict[int, mmap.mmap] = {}  # the other side's parcels
-        self._done: list[int] = []  # of those, what nothing refers to any more
+        self._buffers: dict[int, SharedMemoryBuffer] = {}
+        self._free: list[int] = []  # local buffers available for reuse
+        self._maps: dict[int, mmap.mmap] = {}  # the peer's buffers
+        self._done: list[int] = []  # the peer's buffers that are no longer referenced
 
     def send(self, value: Any) -> None:
-        """Raises OSError when the other side is gone."""
+        """Send an object. Raise OSError if the peer has disconnected."""
         if self._free:
-            packed = self._parcels[self._free.pop()]
+            packed = self._buffers[self._free.pop()]
         else:
             packed = SharedMemoryBuffer()
-            self._parcels[packed.number] = packed
+            self._buffers[packed.number] = packed
         done = [self._done.pop() for _ in range(len(self._done))]
         packed.pack((done, value))
         packed.send(self._line)
 
     def receive(self) -> Any:
-        """The next object; waits for it. Raises EOFError when the other side is gone."""
+        """Wait for the next object. Raise EOFError if the peer has disconnected."""
         try:
             message, files, _, _ = socket.recv_fds(self._line, HEAD.size, 1)
         except ConnectionError as e:
@@ -144,8 +143,8 @@ class SharedMemoryChannel:
         if not message:
             raise EOFError
         _, at, size = HEAD.unpack(message)
-        number, room = self._map(files[0], at + size)
-        whole = np.frombuffer(room, np.uint8)
+        number, mapping = self._map(files[0], at + size)
+        whole = np.frombuffer(mapping, np.uint8)
         weakref.finalize(whole, self._done.append, number).atexit = False
         text, spans = pickle.loads(whole[at : at + size].data)
         done, value = pickle.loads(text, buffers=[whole[start : start + n] for start, n in spans])
@@ -153,7 +152,7 @@ class SharedMemoryChannel:
         return value
 
     def _map(self, file: int, size: int) -> tuple[int, mmap.mmap]:
-        """Number and memory of the parcel behind a file, which is closed."""
+        """Map a buffer, close its descriptor, and return its inode and mapping."""
         try:
             facts = os.fstat(file)
             known = self._maps.get(facts.st_ino)
@@ -168,8 +167,8 @@ class SharedMemoryChannel:
         return self._line.fileno()
 
     def close(self) -> None:
-        """Hang up. What was received stays as long as something refers to it."""
+        """Close the channel. Received arrays remain valid."""
         self._line.close()
-        for packed in self._parcels.values():
+        for packed in self._buffers.values():
             packed.close()
         self._maps.clear()

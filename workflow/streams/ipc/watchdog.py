@@ -1,9 +1,9 @@
-"""A deadline for a call into foreign code that cannot be interrupted.
+"""A timeout for uninterruptible native calls.
 
-ADIOS2's Open waits for ever when the writer is suspended, or speaks another version of the
-protocol, and holds the interpreter lock: no signal handler and no thread of this process runs. The
-only cure is from outside: a tiny child that, past the deadline, says why and kills its parent.
-A receiver lives in its own process, so that its death is an event with a reason, not a hung run.
+ADIOS2's Open hangs if the writer is suspended or uses another protocol version. It holds the GIL,
+so no signal handler or thread can intervene. A small child process therefore prints the reason and
+kills its parent at the deadline. Readers have their own processes, so the run sees a failure
+instead of hanging.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ if not ready and os.getppid() == pid:
 
 @contextmanager
 def kill_on_timeout(seconds: float, *, words: str) -> Iterator[None]:
-    """Run the body; if it is not done after so many seconds, print words and die of SIGKILL."""
+    """Print `words` and SIGKILL this process if the body takes longer than `seconds`."""
     child = subprocess.Popen(
         [sys.executable, "-I", "-S", "-c", CHILD, str(os.getpid()), str(seconds), words],
         stdin=subprocess.PIPE,
