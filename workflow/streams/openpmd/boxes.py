@@ -1,9 +1,9 @@
-"""The boxes of an openPMD iteration, and which particles lie in each.
+"""Find the boxes of an openPMD iteration and the particles in each.
 
-From the particle patches where a species has right ones; else from the blocks in which a mesh was
-written; else from those of a species, which then lie nowhere in particular. A species without
-right patches is divided by its blocks, if there is one for each box. If not, nobody can say whose
-particles they are without reading them: the whole iteration is then one box.
+Boxes come from valid particle patches, otherwise from the blocks of a mesh, otherwise from the
+blocks of a species (with unknown positions). A species without valid patches is split by its blocks
+if it has one per box. If not, its particles cannot be assigned without reading them, and the whole
+iteration becomes one box.
 """
 
 from __future__ import annotations
@@ -20,30 +20,36 @@ from workflow.streams.openpmd.schema import AXES, OFF_GRID, PATCHES, RANK
 from workflow.streams.openpmd.step import Span
 from workflow.types import Box
 
-Part = tuple[int, int]  # first particle, how many
+Part = tuple[int, int]  # first particle, count
 
 
 @dataclass(frozen=True, kw_only=True)
 class BoxLayout:
-    """`parts`: of a species, the particles of each box; `axes`: of offsets, None if not known."""
+    """The domain decomposition of an iteration.
+
+    Attributes:
+        boxes: The boxes in index order.
+        axes: Axis names of the box offsets, or None if unknown.
+        parts: For each species, the (start, count) of each box's particles.
+    """
 
     boxes: tuple[Box, ...]
     axes: tuple[str, ...] | None
     parts: dict[str, list[Part]]
 
     def particles(self, species: str, component: str) -> list[Part]:
-        """Start and count of each box's particles. Raises DataError if nobody can say."""
+        """Return (start, count) of each box's particles; raise DataError if unknown."""
         if species not in self.parts:
             raise DataError(
-                f"{component}: {species} has no valid patches and not one block for each of "
-                f"{len(self.boxes)} boxes: whose particles they are is not known"
+                f"{component}: cannot assign particles to boxes: {species} has neither valid "
+                f"patches nor one block for each of {len(self.boxes)} boxes"
             )
         return self.parts[species]
 
 
 @dataclass(frozen=True, kw_only=True)
 class Patches:
-    """Right particle patches of one species."""
+    """Validated particle patches of one species."""
 
     axes: tuple[str, ...]
     spans: list[Span]  # of the boxes, x, y(, z)
@@ -51,7 +57,7 @@ class Patches:
 
 
 def find_boxes(meshes: Meshes, hosts: Sequence[str]) -> BoxLayout:
-    """The boxes of an iteration; `hosts` are those of the ranks, if the stream says so."""
+    """Find an iteration's boxes. `hosts` lists each rank's host and may be empty."""
     contents = meshes.contents
     patches = {k: p for k in sorted(contents.patched) if (p := read_patches(contents, k))}
     first = next(iter(patches.values()), None)
@@ -64,8 +70,9 @@ def find_boxes(meshes: Meshes, hosts: Sequence[str]) -> BoxLayout:
         if spans and not all(_blocks(contents, k, len(spans), writers) for k in written):
             contents.notice(
                 "whole",
-                f"a species has other blocks than the mesh, and no right {PATCHES} say whose "
-                "particles they are: the whole iteration is one box. Have the code write patches.",
+                "the blocks of a species differ from those of the mesh and it has no valid "
+                f"{PATCHES}, so the whole iteration is one box. Make the simulation write "
+                "particle patches.",
             )
             low = np.min([start for start, _ in spans], axis=0)
             high = np.max([np.add(*span) for span in spans], axis=0)
@@ -78,8 +85,8 @@ def find_boxes(meshes: Meshes, hosts: Sequence[str]) -> BoxLayout:
         if own is not None and part is None:
             contents.notice(
                 f"other {kind}",
-                f"{PATCHES} of {kind} name other boxes than those of {next(iter(patches))}; "
-                "ignored",
+                f"{PATCHES} of {kind} describe different boxes from those of "
+                f"{next(iter(patches))} and are ignored",
             )
         part = part or _blocks(contents, kind, len(spans))
         if part is not None:
@@ -100,7 +107,7 @@ def find_boxes(meshes: Meshes, hosts: Sequence[str]) -> BoxLayout:
 
 
 def _in_order(own: Patches, spans: list[Span], axes: tuple[str, ...]) -> list[Part] | None:
-    """The particles of each box, if the patches are of just these boxes, in whatever order."""
+    """Return the particle ranges in box order, or None if the patches describe other boxes."""
     if own.axes != axes or sorted(own.spans) != sorted(spans) or len(set(spans)) != len(spans):
         return own.parts if own.axes == axes and own.spans == spans else None
     place = {span: i for i, span in enumerate(own.spans)}
@@ -108,7 +115,7 @@ def _in_order(own: Patches, spans: list[Span], axes: tuple[str, ...]) -> list[Pa
 
 
 def read_patches(contents: Contents, species: str) -> Patches | None:
-    """Boxes and particle ranges that the patches of a species tell, if they are right."""
+    """Return the patches of a species, or None if they are empty or invalid."""
     try:
         return _valid_patches(contents, species)
     except (DataError, ValueError) as e:
@@ -131,9 +138,11 @@ def _valid_patches(contents: Contents, species: str) -> Patches | None:
     for name, column in zip(names, columns, strict=True):
         whole = column.dtype.kind in "iu"
         if not whole and (column.dtype.kind != "f" or not np.array_equal(np.rint(column), column)):
-            raise DataError(f"{name} has values that are no whole numbers")
+            raise DataError(f"{name} has non-integer values")
         if column.ndim != 1 or len(column) != len(columns[0]):
-            raise DataError(f"columns of {[c.shape for c in columns]} patches")
+            raise DataError(
+                f"columns must be 1-D and of equal length, got {[c.shape for c in columns]}"
+            )
     sizes, starts, *places = (column.astype(np.int64) for column in columns)
     total = contents.count(species)
     if int(sizes.sum()) != total:
@@ -152,7 +161,7 @@ def _valid_patches(contents: Contents, species: str) -> Patches | None:
 
 
 def _covers(parts: Sequence[Part], total: int) -> bool:
-    """Whether the parts are all particles, each once."""
+    """Return whether the ranges cover every particle exactly once."""
     at = 0
     for start, count in sorted((s, n) for s, n in parts if n):
         if start != at or count < 0:
@@ -164,9 +173,9 @@ def _covers(parts: Sequence[Part], total: int) -> bool:
 def _blocks(
     contents: Contents, species: str, boxes: int, writers: Sequence[int] = ()
 ) -> list[Part] | None:
-    """One part for each box: of the blocks of a species, in their order.
+    """Return one particle range per box from a species' blocks, or None if they do not match.
 
-    `writers`: the rank that wrote each box; others may not have written its particles.
+    `writers` gives the rank that wrote each box. The same rank must have written its particles.
     """
     total = contents.count(species)
     if boxes == 1 or total == 0:
@@ -183,7 +192,7 @@ def _blocks(
 
 
 def _of_meshes(meshes: Meshes) -> tuple[list[Span], tuple[str, ...] | None, list[int]]:
-    """Blocks of the mesh with the most dimensions, then the most cells; its axes; its writers."""
+    """Return the blocks, axes and writer ranks of the largest mesh (see `Lattice.size`)."""
     contents = meshes.contents
     best: tuple[str, Lattice] | None = None
     for mesh in sorted(contents.meshes):
@@ -208,7 +217,7 @@ def _of_meshes(meshes: Meshes) -> tuple[list[Span], tuple[str, ...] | None, list
 
 
 def _rows(contents: Contents) -> list[Span]:
-    """Of a stream of nothing but lists by rank, such as radiation: a box for each row."""
+    """Return one box per row for streams with only per-rank meshes, such as radiation."""
     if any(contents.components_of(kind) for kind in contents.species()):
         return []
     for mesh in sorted(contents.meshes):
@@ -218,7 +227,7 @@ def _rows(contents: Contents) -> list[Span]:
 
 
 def _of_species(contents: Contents) -> list[Span]:
-    """One box per block of the first particle variable; where it lies is not known."""
+    """Return one box of unknown position per block of the first particle variable."""
     for kind in contents.species():
         for component in contents.components_of(kind):
             spans = contents.step.spans(contents.full(component))

@@ -1,7 +1,7 @@
-"""What one openPMD iteration has: its records, their shapes and units. Pure; see `StreamStep`.
+"""List the records, shapes and units of an openPMD iteration from a `StreamStep`.
 
-Nothing is remembered from earlier iterations, because shapes, counts, records and species may
-change in every one. What does not fit is named and left out, and the rest is read.
+Shapes, counts, records and species may change in any iteration, so nothing is reused unless the
+caller asks for it with `again`. Malformed records are skipped with a warning.
 """
 
 from __future__ import annotations
@@ -27,9 +27,14 @@ from workflow.types import DIMENSIONLESS, Array, Unit
 
 
 class Contents:
-    """Records by name, as in a Frame: "e/momentum", "E"; components "e/momentum/x", "E/x".
+    """The records ("e/momentum", "E") and components ("e/momentum/x", "E/x") of an iteration.
 
-    `fresh`: nothing can have been left over from earlier steps.
+    Args:
+        step: The open step.
+        base: Path prefix of the iteration, e.g. "/data/100/".
+        iteration: The iteration number.
+        notices: Receives warnings about malformed records.
+        fresh: True if no attributes can be left over from earlier steps.
     """
 
     def __init__(
@@ -52,7 +57,7 @@ class Contents:
         self._counts = {kind: self._count(kind) for kind in self._species}
 
     def again(self, step: StreamStep, *, iteration: int) -> Contents:
-        """What the next iteration has, if only sizes and times are other ones: step.alike()."""
+        """Return a copy for a later iteration in which only sizes and times changed."""
         new = copy(self)
         new.step, new.iteration = step, iteration
         new._shapes = {
@@ -68,7 +73,7 @@ class Contents:
         name = f"{self.full(component)}/shape"
         return tuple(int(n) for n in as_vector(step.attribute(name), name=name))
 
-    # ------------------------------------------------------------ what is there
+    # ------------------------------------------------------------ records
 
     def _list_variables(self) -> None:
         for variable in sorted(self.step.variables()):
@@ -82,13 +87,14 @@ class Contents:
             elif not mesh and len(shape) != 1:
                 self.notice(
                     path,
-                    f"{path} has shape {shape}: a particle record has one axis. It is left out.",
+                    f"{path} has shape {shape}, but a particle record must have one axis. It is "
+                    "skipped.",
                 )
             else:
                 self._add(path, shape, mesh=mesh)
 
     def placed(self, full: str) -> tuple[str, bool] | None:
-        """Path below meshes or particles, and which; None for anything else."""
+        """Return (relative path, is mesh) for a mesh or particle path, otherwise None."""
         if not full.startswith(self.base):
             return None
         path = full[len(self.base) :]
@@ -104,7 +110,7 @@ class Contents:
         return (path, False) if depth in (1, 2) or f"/{PATCHES}/" in path else None
 
     def _list_constants(self) -> None:
-        """Constant components have no variable, only the attributes `value` and `shape`."""
+        """Find constant components, which have `value` and `shape` attributes but no variable."""
         species = {r.split("/")[0] for r in self.records if r not in self.meshes} | self.patched
         for name in sorted(self.step.attributes()):
             if not name.endswith("/value"):
@@ -120,7 +126,8 @@ class Contents:
             value = np.asarray(self.step.attribute(name))
             if value.size != 1 or value.dtype.kind not in "iufcb":
                 self.notice(
-                    path, f"{path} is constant, but no number: {value.tolist()!r}. It is left out."
+                    path,
+                    f"{path} is a constant but not a number: {value.tolist()!r}. It is skipped.",
                 )
                 continue
             self.constants[path] = value.reshape(())
@@ -128,10 +135,10 @@ class Contents:
             self._add(path, tuple(int(n) for n in lengths), mesh=mesh)
 
     def _is_current(self, full: str, path: str, mesh: bool, species: set[str]) -> bool:
-        """Whether a constant is of this step: attributes of earlier steps stay visible.
+        """Return whether a constant belongs to this step; earlier attributes stay visible.
 
-        Below a number they are of that iteration, whatever the group table says: in BP4 it is that
-        of the last step from the start.
+        An iteration number in the path overrides the group table, because BP4 shows the last step's
+        table from the start.
         """
         if self.base.rstrip("/").rpartition("/")[2].isdigit():
             return True
@@ -149,9 +156,9 @@ class Contents:
         self.records.setdefault(record, []).append(component)
 
     def _leave_out_namesakes(self) -> None:
-        """A mesh with the name of a species cannot be told from it in a Frame."""
+        """Skip meshes named like a species, which would be ambiguous in a Frame."""
         for mesh in self.meshes & {r.split("/")[0] for r in self.records if "/" in r}:
-            self.notice(mesh, f"the mesh '{mesh}' has the name of a species and is left out.")
+            self.notice(mesh, f"the mesh '{mesh}' has the name of a species and is skipped.")
             self.meshes.discard(mesh)
             for component in self.records.pop(mesh):
                 self.constants.pop(component, None)
@@ -159,11 +166,11 @@ class Contents:
                     del self._shapes[component]
 
     def species(self) -> list[str]:
-        """Names of species with records, in order."""
+        """Return the sorted names of the species that have records."""
         return list(self._species)
 
     def components_of(self, species: str) -> list[str]:
-        """Components of a species that have a variable."""
+        """Return the non-constant components of a species."""
         return self._species.get(species, [])
 
     def _kinds(self) -> list[str]:
@@ -178,18 +185,18 @@ class Contents:
             if c not in self.constants
         ]
 
-    # ------------------------------------------------------------ how much
+    # ------------------------------------------------------------ sizes
 
     def shape(self, component: str) -> tuple[int, ...]:
-        """Global shape of a component, variable or constant."""
+        """Return the global shape of a variable or constant component."""
         return self._shapes[component]
 
     def count(self, species: str) -> int:
-        """Particles of a species."""
+        """Return the particle count of a species."""
         return self._counts.get(species, 0)
 
     def _count(self, species: str) -> int:
-        """What most variables say, and of constants only if there are none."""
+        """Return the most common variable length, using constants if there are no variables."""
         variables = self.components_of(species)
         lengths = [self.shape(c)[0] for c in variables]
         if not lengths:
@@ -206,28 +213,28 @@ class Contents:
         return component.split("/")[0] in self.meshes
 
     def full(self, component: str) -> str:
-        """The whole path of a component."""
+        """Return the full path of a component."""
         return self.base + self._root(component) + component
 
     def _root(self, component: str) -> str:
         return self.meshes_path if self.is_mesh(component) else self.particles_path
 
     def record(self, component: str) -> str:
-        """The whole path of the record of a component."""
+        """Return the full path of a component's record."""
         parts = component.split("/")
         name = parts[0] if self.is_mesh(component) else "/".join(parts[:2])
         return self.base + self._root(component) + name
 
     def vector(self, name: str) -> Array:
-        """An attribute by its whole path as numbers (n,)."""
+        """Read the attribute at a full path as floats of shape (n,)."""
         return as_vector(self.step.attribute(name), name=name)
 
     def number(self, name: str, otherwise: float) -> float:
-        """An attribute by its whole path as a number."""
+        """Read the attribute at a full path as a float, defaulting to `otherwise`."""
         return as_number(self.step.attribute(name), otherwise, name=name)
 
     def unit(self, component: str) -> Unit:
-        """Of one component, from the attributes of this iteration."""
+        """Return the unit of a component in this iteration."""
         if component not in self._units:
             self._units[component] = self._unit(component)
         return self._units[component]
@@ -244,7 +251,7 @@ class Contents:
         )
 
     def below(self) -> Mapping[str, Any]:
-        """All attributes of this iteration by name without base path, lists restored."""
+        """Return this iteration's attributes by relative path, with string lists restored."""
         start = len(self.base)
         names = sorted(n for n in self.step.attributes() if n.startswith(self.base))
         return {
@@ -252,11 +259,11 @@ class Contents:
         }
 
     def notice(self, about: str, words: str) -> None:
-        """Warn once in a stream."""
+        """Log a warning once per stream."""
         self._notices.say(about, words, iteration=self.iteration)
 
     def whole(self, variables: list[str]) -> list[Array]:
-        """Small variables by their whole paths."""
+        """Fetch small variables in full, given their full paths."""
         there = self.step.variables()
         if missing := [v for v in variables if v not in there]:
             raise DataError(f"missing: {missing[0]}")

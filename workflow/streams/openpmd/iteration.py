@@ -1,14 +1,10 @@
-"""One openPMD iteration as a reader sees it: boxes, records, units, and what to transfer.
+"""Read frames from an openPMD iteration, or copy it unchanged.
 
-Pure: the engine stands behind `StreamStep`. What the iteration has is in `Contents`, where its
-boxes lie in `find_boxes`, and how meshes are cut in `meshes`.
+The engine is accessed only through `StreamStep`. `Contents` lists the records, `find_boxes` finds
+the boxes, and `Meshes` splits meshes among them.
 
-An iteration as it stands, laid out to be written again: what recordings keep and replays put.
-
-A frame has what a transform can use of one box, in one order of axes. Here every variable keeps its
-type and the blocks that it was written in, and every attribute its value, whatever they mean: so a
-reader finds in the copy what it found in the original. Only the encoding is another one: names are
-those of a variable-based series.
+A frame holds one box's data in a fixed axis order. `copy_iteration`, used for recording and replay,
+instead preserves every dtype, block and attribute. It changes only the encoding, to variable-based.
 """
 
 from __future__ import annotations
@@ -39,21 +35,21 @@ from workflow.streams.openpmd.series import read_series
 from workflow.streams.openpmd.step import Span, StreamStep, StreamWarnings, read_attribute
 from workflow.types import Array, Box, Dropped, Frame, Key, Series, Unit
 
-BOOLEAN = "__is_boolean__"  # before an attribute's name: openPMD-api's mark of one that is a truth
-BOOKKEEPING = ("__openPMD_", "__billow_")  # attributes that every writer makes anew
+BOOLEAN = "__is_boolean__"  # prefix with which openPMD-api marks boolean attributes
+BOOKKEEPING = ("__openPMD_", "__billow_")  # attributes that every writer regenerates
 BASE = base_path("variable_based", 0)
 
 
 @dataclass(frozen=True, kw_only=True)
 class ComponentSelection:
-    """What of a component is read for a box, and how to hand it on; see `Meshes.part`."""
+    """The spans of a component to read for a box, and their conversion; see `Meshes.part`."""
 
-    spans: Sequence[Span]  # several only of particles
+    spans: Sequence[Span]  # only particles have more than one
     how: Lattice | bool = False
     constant: Array | None = None
 
     def hand_on(self, transferred: Iterator[Array]) -> Array:
-        """What was transferred as a frame has it; a constant is not."""
+        """Build the frame's array from the fetched spans, or broadcast the constant."""
         if self.constant is not None:
             array: Array = np.broadcast_to(self.constant, self.spans[0][1])
         else:
@@ -79,7 +75,7 @@ class Iteration:
         on_release: Callable[[], None],
         notices: StreamWarnings,
         fresh: bool,
-        like: Contents | None = None,  # those of the last iteration, if only sizes are other ones
+        like: Contents | None = None,  # previous contents, if only sizes and times changed
     ) -> None:
         self._step, self._stream = step, stream
         self._on_release: Callable[[], None] | None = on_release
@@ -97,15 +93,15 @@ class Iteration:
         self.boxes = self._found.boxes
 
     def offers(self) -> tuple[str, ...]:
-        """Records of this very iteration."""
+        """Return the names of the records in this iteration."""
         return tuple(sorted(self.contents.records))
 
     def series(self) -> Series:
-        """What holds for all iterations, as far as this one tells."""
+        """Return the series metadata derived from this iteration."""
         return read_series(self, "", "")
 
     def size(self) -> int:
-        """Bytes of all records; constant components take none."""
+        """Return the total size of all non-constant components in bytes."""
         there = {c for components in self.contents.records.values() for c in components}
         return sum(
             math.prod(self.contents.shape(c)) * self._step.itemsize(self.contents.full(c))
@@ -115,7 +111,21 @@ class Iteration:
     def read(
         self, boxes: Sequence[Box], records: Sequence[str], draw: Draw | None = None
     ) -> list[Frame | Dropped]:
-        """The named records of some boxes, copied out; one transfer for all of them."""
+        """Read records for several boxes in one transfer.
+
+        Args:
+            boxes: A subset of `self.boxes`.
+            records: Record or component names, e.g. "e/momentum" or "E/x".
+            draw: Selects the particle ranges to read; None reads all particles.
+
+        Returns:
+            For each box, a Frame that stays valid after `release`, or Dropped if a record is
+                missing or unreadable.
+
+        Raises:
+            StreamError: The iteration was already released.
+            StreamBroken: The producer died during the transfer.
+        """
         if self._on_release is None:
             raise StreamError(
                 f"{self._stream}: iteration {self.iteration} is released; read before release()."
@@ -136,7 +146,7 @@ class Iteration:
         ]
 
     def _choose(self, records: Sequence[str]) -> tuple[list[str], str]:
-        """Components of the records, and the first record that is not there."""
+        """Return (components, ""), or ([], name) for the first missing record."""
         there = self.contents.records
         components: list[str] = []
         for record in records:
@@ -162,7 +172,7 @@ class Iteration:
             return self._dropped(box, f"unreadable: {e}")
 
     def _particles(self, components: Iterable[str], box: Box) -> dict[str, int]:
-        """How many a box has of each species that these components are of."""
+        """Return a box's particle count for each species among the components."""
         of_species = [c for c in components if not self.contents.is_mesh(c)]
         return {
             kind: self._found.particles(kind, c)[box.index][1]
@@ -171,7 +181,7 @@ class Iteration:
         }
 
     def _piece(self, component: str, box: Box, ranges: Ranges | None) -> ComponentSelection:
-        """Starts and counts, in this component's global shape, of what is read for a box."""
+        """Select a box's spans in the component's global array."""
         contents = self.contents
         constant = contents.constants.get(component)
         if contents.is_mesh(component):
@@ -183,7 +193,7 @@ class Iteration:
             raise DataError(f"{component} has {shape[0]} values, for {count} particles of {kind}")
         if constant is not None and int(np.prod(shape)) != count:
             contents.notice(
-                component, f"the constant {component} says shape {shape}, for {count} particles"
+                component, f"the constant {component} has shape {shape}, for {count} particles"
             )
         start, n = self._found.particles(kind, component)[box.index]
         parts = [(0, n)] if ranges is None else ranges
@@ -229,27 +239,33 @@ class Iteration:
         )
 
     def copy(self, records: Collection[str] | None = None) -> Layout:
-        """All that the iteration has, or the chosen records, to be written again as it stands."""
+        """Copy all or selected records for rewriting; see `copy_iteration`."""
         return copy_iteration(self, records)
 
     def release(self) -> None:
-        """End the step: the writer may go on. Twice is once."""
+        """Release the iteration so that the writer can continue. Idempotent."""
         if self._on_release is not None:
             on_release, self._on_release = self._on_release, None
             on_release()
 
 
 def copy_iteration(arrival: Iteration, records: Collection[str] | None = None) -> Layout:
-    """All that an iteration has; or of records the chosen ones, and the constants beside them.
+    """Copy an iteration into a variable-based layout in one transfer.
 
-    One transfer. Raises DataError if data cannot be read, StreamBroken if the producer dies.
+    Args:
+        arrival: The open iteration.
+        records: Records to copy, along with their species' constants and patches. None copies all.
+
+    Raises:
+        DataError: The data cannot be read.
+        StreamBroken: The producer died during the transfer.
     """
     contents, step = arrival.contents, arrival.contents.step
     copy = Layout(iteration=arrival.iteration, hosts=arrival.hosts, boxes=len(arrival.boxes))
     places = {
         name: place
         for name in sorted(step.variables())
-        if name not in (RANK_TABLE, contents.base + "snapshot")  # hosts and an attribute say it
+        if name not in (RANK_TABLE, contents.base + "snapshot")  # kept as hosts and an attribute
         and (place := _target_path(name, arrival))
         and _is_chosen(contents, name, records)
     }
@@ -275,7 +291,7 @@ def copy_iteration(arrival: Iteration, records: Collection[str] | None = None) -
 
 
 def _target_path(name: str, arrival: Iteration) -> str:
-    """Where a name of this iteration goes; nowhere, if it is of another one."""
+    """Return a name's path in the copy, or "" if it belongs to another iteration."""
     mark = BOOLEAN if name.startswith(BOOLEAN) else ""
     path, base = name[len(mark) :], arrival.contents.base
     if path.startswith(base):
@@ -284,16 +300,16 @@ def _target_path(name: str, arrival: Iteration) -> str:
 
 
 def _spans(contents: Contents, variable: str) -> list[Span]:
-    """The blocks of a variable; particle patches, a number for each rank, are read in one piece."""
+    """Return a variable's blocks. Particle patches, with one value per rank, are one block."""
     shape = contents.step.shape(variable)
     whole = [((0,) * len(shape), shape)]
     if f"/{PATCHES}/" in variable or not shape:
         return whole
-    return contents.step.spans(variable) or whole  # of bytes the engine cannot tell them
+    return contents.step.spans(variable) or whole  # the engine cannot list blocks of byte arrays
 
 
 def _is_chosen(contents: Contents, full: str, records: Collection[str] | None) -> bool:
-    """Whether a variable or constant is to be copied."""
+    """Return whether to copy a variable or constant."""
     if records is None:
         return True
     found = contents.placed(full)
@@ -306,9 +322,9 @@ def _is_chosen(contents: Contents, full: str, records: Collection[str] | None) -
 
 
 def _is_left_out(contents: Contents, name: str, records: Collection[str] | None) -> bool:
-    """Bookkeeping, twins of lists, and the values of constants that this iteration does not have.
+    """Return whether an attribute is bookkeeping, a JSON copy, or a stale or unused constant.
 
-    In a stream the attributes of earlier iterations stay visible: a copy must not revive them.
+    Attributes of earlier iterations stay visible in a stream and must not be copied as current.
     """
     known = contents.step.attributes()
     twin = name.endswith(JSON_SUFFIX) and name.removesuffix(JSON_SUFFIX) in known

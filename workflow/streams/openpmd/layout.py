@@ -1,7 +1,4 @@
-"""Frames laid out as PIConGPU writes them: the variables and blocks of one iteration.
-
-Pure: nothing here knows an engine.
-"""
+"""Convert frames to variables and blocks in PIConGPU's layout, independent of the engine."""
 
 from __future__ import annotations
 
@@ -36,10 +33,16 @@ Blocks = tuple[tuple[tuple[int, ...], Array], ...]
 def build_layout(
     series: Series, frames: Sequence[Frame], encoding: Encoding, *, last: Layout | None = None
 ) -> Layout:
-    """One iteration as variables, attributes and groups. Raises DataError on frames that differ.
+    """Convert the frames of one iteration to variables, attributes and groups.
 
-    `last`: the layout of an earlier iteration, which this one shares its standing attributes with
-    where they are the same.
+    Args:
+        series: Metadata shared by all iterations.
+        frames: One frame per box, with box indices 0 to n - 1.
+        encoding: The openPMD iteration encoding.
+        last: An earlier layout whose static attributes are reused if unchanged.
+
+    Raises:
+        DataError: The frames are inconsistent, or a component has no unit.
     """
     frames = sorted(frames, key=lambda frame: frame.box.index)
     first = _check(frames)
@@ -84,17 +87,18 @@ def _check(frames: Sequence[Frame]) -> Frame:
     for index, frame in enumerate(frames):
         if frame.iteration != first.iteration or frame.box.index != index:
             raise DataError(
-                f"frames of one put: wanted iteration {first.iteration}, boxes 0 to "
-                f"{len(frames) - 1}, got iteration {frame.iteration}, box {frame.box.index}. "
-                "Put all boxes of one iteration together."
+                f"put() expected iteration {first.iteration}, boxes 0 to {len(frames) - 1}, but "
+                f"got iteration {frame.iteration}, box {frame.box.index}. Put all boxes of one "
+                "iteration together."
             )
     return first
 
 
 def _times(base: str, first: Frame, series: Series, encoding: Encoding) -> dict[str, Attribute]:
-    """time and dt in steps, as PIConGPU has them: seconds = time * timeUnitSI.
+    """Return time and dt in steps, as in PIConGPU: seconds = time * timeUnitSI.
 
-    Always double: a float ends at 2^24 steps, and in a stream an attribute keeps its type for ever.
+    Both are float64, because float32 is exact only to 2^24 steps and a stream attribute cannot
+    change type.
     """
     times = {
         base + "time": np.float64(_in_steps(first.time_s, series.dt_s, first.iteration)),
@@ -107,7 +111,7 @@ def _times(base: str, first: Frame, series: Series, encoding: Encoding) -> dict[
 
 
 def _in_steps(seconds: float, step_s: float, likely: int) -> float:
-    """A time in steps such that a reader, who multiplies, gets the same bits if that can be."""
+    """Convert seconds to steps such that multiplying back is bit-exact where possible."""
     if likely * step_s == seconds:
         return float(likely)
     steps = seconds / step_s
@@ -118,7 +122,7 @@ def _in_steps(seconds: float, step_s: float, likely: int) -> float:
 
 
 def _mesh(name: str, series: Series, frames: Sequence[Frame]) -> GlobalArray:
-    """One component of a mesh: of the grid; or a row per box; or one array that all boxes share."""
+    """Lay out a mesh component as grid blocks, one row per box, or one shared array."""
     kind = name.split("/")[0]
     first = next(frame.arrays[name] for frame in frames if name in frame.arrays)
     if kind in OFF_GRID and OFF_GRID[kind][0] != RANK:
@@ -136,7 +140,7 @@ def _mesh(name: str, series: Series, frames: Sequence[Frame]) -> GlobalArray:
 
 
 def _cut(name: str, frames: Sequence[Frame], shift: Array) -> Blocks:
-    """Each box's part of the grid, less `shift` cells (z, y, x)."""
+    """Return each box's grid block, with its offset reduced by `shift` cells (z, y, x)."""
     return tuple(
         (
             tuple((np.array(frame.box.offset[::-1]) - shift).tolist()),
@@ -147,7 +151,7 @@ def _cut(name: str, frames: Sequence[Frame], shift: Array) -> Blocks:
 
 
 def _rows(name: str, frames: Sequence[Frame], shape: tuple[int, ...]) -> Blocks:
-    """A row per box."""
+    """Return one row per box."""
     return tuple(
         ((frame.box.index, *(0,) * len(shape)), _of_mesh(name, frame, shape)[np.newaxis])
         for frame in frames
@@ -158,9 +162,9 @@ def _of_mesh(name: str, frame: Frame, wanted: tuple[int, ...]) -> Array:
     array = frame.arrays.get(name)
     if array is None or array.shape != wanted:
         raise DataError(
-            f"{name}: wanted shape {wanted} of box {frame.box.index} in iteration "
-            f"{frame.iteration}, got {'nothing' if array is None else array.shape}. A mesh is "
-            "put by every box."
+            f"{name} must have shape {wanted} in box {frame.box.index} of iteration "
+            f"{frame.iteration}, got {'nothing' if array is None else array.shape}. Every box "
+            "must provide the mesh."
         )
     return array
 
@@ -178,7 +182,7 @@ def _species(
     total = sum(counts)
     for name in names:
         if name in series.constants:
-            continue  # goes out as a constant
+            continue  # written as a constant
         found = [frame.arrays[name] for frame in frames if name in frame.arrays]
         nothing = np.zeros(0, found[0].dtype) if len(found) < len(frames) else found[0]
         layout.variables[root + name] = GlobalArray(
@@ -196,12 +200,12 @@ def _species(
 
 
 def _count(kind: str, names: Sequence[str], frame: Frame) -> int:
-    """Particles of a species in a box."""
+    """Return the particle count of a species in a box."""
     lengths = {name: len(frame.arrays[name]) for name in names if name in frame.arrays}
     if len(set(lengths.values())) > 1 or (lengths and len(lengths) < len(names)):
         raise DataError(
-            f"{kind} in box {frame.box.index} of iteration {frame.iteration}: wanted all of "
-            f"{', '.join(names)} with one length, got {lengths}."
+            f"{kind} in box {frame.box.index} of iteration {frame.iteration}: {', '.join(names)} "
+            f"must all be present and of equal length, got {lengths}."
         )
     return next(iter(lengths.values()), 0)
 
@@ -209,7 +213,7 @@ def _count(kind: str, names: Sequence[str], frame: Frame) -> int:
 def _patches(
     layout: Layout, path: str, counts: Sequence[int], starts: Sequence[int], frames: Sequence[Frame]
 ) -> None:
-    """One patch per box: how many particles, where they start, and the box in cells."""
+    """Add one patch per box: particle count and start, and box offset and extent in cells."""
     places = (
         zip(*(f.box.offset for f in frames), strict=True),
         zip(*(f.box.extent for f in frames), strict=True),
@@ -225,7 +229,7 @@ def _patches(
 
 
 def rank_table(hosts: Sequence[str]) -> GlobalArray:
-    """Host of each rank, as rows of zero-ended characters: (ranks, longest + 1) int8."""
+    """Encode each rank's host as NUL-terminated int8 rows of shape (ranks, longest + 1)."""
     width = max(len(host.encode()) for host in hosts) + 1
     rows = [np.frombuffer(h.encode().ljust(width, b"\0"), np.int8)[np.newaxis] for h in hosts]
     return GlobalArray(

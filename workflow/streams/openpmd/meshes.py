@@ -1,13 +1,12 @@
-"""Meshes of an openPMD iteration: where their cells lie, and which part of one belongs to a box.
+"""Mesh geometry, the selection of each box's cells, and a check of particle positions.
 
-Boxes are in physics order x, y(, z), frames have arrays (z,) y, x. A mesh says by its axisLabels
-how it is stored; one that is stored in another order is turned round. With dataOrder "F" the
-attributes of a mesh are in the other order than its array; the array itself is the same.
+Boxes use the axis order x, y(, z) and frame arrays use (z,) y, x. Meshes whose axisLabels give
+another order are transposed. With dataOrder "F", the attributes are in reverse order and the array
+is unchanged.
 
-Whether particles lie where the mesh is: a warning for data whose positions mean another thing.
-
-PIConGPU wrote positionOffset relative to the moving window until its IO version 2.0, and wrongly
-at times: particles then leave the mesh as soon as the window moves.
+`check_positions` warns about particles outside the mesh. Before IO version 2.0, PIConGPU wrote
+positionOffset relative to the moving window, sometimes incorrectly, so particles appear to leave
+the mesh once the window moves.
 """
 
 from __future__ import annotations
@@ -30,7 +29,7 @@ SLACK = 1e-3  # cells: single precision rounds a particle at the border into the
 
 @dataclass(frozen=True, kw_only=True)
 class Lattice:
-    """Cells of a mesh on the grid; everything is in the frame's order z, y, x but `turn`."""
+    """The geometry of a Cartesian mesh in frame order (z, y, x); `turn` maps it to storage."""
 
     axes: tuple[str, ...]
     shape: tuple[int, ...]
@@ -41,12 +40,12 @@ class Lattice:
 
     @property
     def size(self) -> tuple[int, float, int]:
-        """Dimensions, volume, cells: the greatest is the grid of a simulation."""
+        """Sort key (dimensions, volume, cells). The largest mesh is the simulation grid."""
         return len(self.shape), float(f"{self.volume:.3g}"), math.prod(self.shape)
 
     @property
     def volume(self) -> float:
-        """That it covers [m^dimensions]; 0 if it does not tell."""
+        """Covered volume in m^dimensions, or 0 if unknown."""
         volume = math.prod(
             n * s * self.unit_m for n, s in zip(self.shape, self.spacing, strict=True)
         )
@@ -54,25 +53,25 @@ class Lattice:
 
     @property
     def corner(self) -> tuple[int, ...]:
-        """First cell in the full grid: not zero where a range was written, or the origin is."""
+        """First cell in the full grid; nonzero for a subrange or a shifted origin."""
         if not all(0 < s < np.inf for s in self.spacing) or not np.isfinite(self.offset).all():
             return (0,) * len(self.shape)
         return tuple(int(n) for n in np.rint(np.array(self.offset) / self.spacing))
 
     def grid(self) -> Grid:
-        """As a grid, x, y(, z), in metres."""
+        """Return the Grid in x, y(, z) order, with spacing in metres."""
         spacing = np.array(self.spacing[::-1]) * self.unit_m
         return Grid(shape=self.shape[::-1], spacing_m=tuple(spacing.tolist()))
 
     def stored(self, spans: Sequence[int]) -> tuple[int, ...]:
-        """From the order z, y, x to that of the stored array."""
+        """Reorder per-axis values from z, y, x to storage order."""
         out = [0] * len(spans)
         for place, axis in enumerate(self.turn):
             out[axis] = int(spans[place])
         return tuple(out)
 
     def turned(self, array: Array) -> Array:
-        """A stored array in the order z, y, x."""
+        """Transpose a stored array to z, y, x order."""
         if self.turn == tuple(range(len(self.turn))):
             return array
         return np.ascontiguousarray(array.transpose(self.turn))
@@ -84,24 +83,26 @@ class Meshes:
     def __init__(self, contents: Contents) -> None:
         self.contents = contents
         self._lattices: dict[str, Lattice | None] = {}
-        self._volume: float | None = None  # of what the boxes divide
+        self._volume: float | None = None  # volume of the domain that the boxes partition
 
     def lattice(self, component: str) -> Lattice | None:
-        """Where the cells of a component lie; None for one that is not on a cartesian grid."""
+        """Return a component's geometry, or None if it is not on a Cartesian grid."""
         if component not in self._lattices:
             self._lattices[component] = _lattice_of(self.contents, component)
         return self._lattices[component]
 
     def first(self, mesh: str) -> tuple[str, Lattice | None]:
-        """The first component of a mesh."""
+        """Return a mesh's first component and its geometry."""
         component = self.contents.records[mesh][0]
         return component, self.lattice(component)
 
     def is_divided(
         self, lattice: Lattice, boxes: Sequence[Box], axes: tuple[str, ...] | None
     ) -> bool:
-        """Whether each box has its part of a mesh: a refined one, of a corner, may have as many
-        cells."""
+        """Return whether the boxes partition a mesh.
+
+        Volume is compared too, because a refined subregion can have as many cells as the domain.
+        """
         if not is_partitioned(lattice, boxes, axes):
             return False
         if self._volume is None:
@@ -115,10 +116,14 @@ class Meshes:
     def part(
         self, component: str, box: Box, boxes: Sequence[Box], axes: tuple[str, ...] | None
     ) -> tuple[Span, Lattice | bool]:
-        """What of a mesh to transfer for a box; and how to hand it on.
+        """Select the region of a mesh component to read for a box.
 
-        That is the lattice of a mesh that is cut, True for one row of a list by rank, False for
-        an array that all boxes share. Raises DataError if the box leaves the mesh.
+        Returns:
+            The span and its conversion: the Lattice for a partitioned mesh, True for one row of a
+                per-rank mesh, or False for an array shared by all boxes.
+
+        Raises:
+            DataError: The box starts outside the mesh.
         """
         shape = self.contents.shape(component)
         lattice = self.lattice(component)
@@ -161,7 +166,7 @@ def _lattice_of(contents: Contents, component: str) -> Lattice | None:
 
 
 def _labels(contents: Contents, path: str, dimensions: int) -> list[str] | None:
-    """Names of the axes; z, y, x where they were lost on the way; None if they are others."""
+    """Return the axis labels (z, y, x if missing), or None if they are not Cartesian."""
     labels = read_attribute(contents.step, f"{path}/axisLabels")
     names = [labels] if isinstance(labels, str) else labels
     is_list = isinstance(names, list) and all(isinstance(n, str) for n in names)
@@ -173,15 +178,15 @@ def _labels(contents: Contents, path: str, dimensions: int) -> list[str] | None:
     usual = list(AXES[:dimensions])[::-1]
     contents.notice(
         "axisLabels",
-        f"{path}/axisLabels: wanted {dimensions} names, got {labels!r}; taken as "
-        f"{', '.join(usual)}. SST loses lists of texts unless the writer sets MarshalMethod: BP.",
+        f"{path}/axisLabels should have {dimensions} names, got {labels!r}; assuming "
+        f"{', '.join(usual)}. SST loses string lists unless the writer sets MarshalMethod: BP.",
     )
     order = contents.step.attribute(f"{path}/dataOrder")
     return usual[::-1] if order == "F" else usual
 
 
 def is_partitioned(lattice: Lattice, boxes: Sequence[Box], axes: tuple[str, ...] | None) -> bool:
-    """Whether the boxes cover just this mesh, so that each has its part of it."""
+    """Return whether the axes and overall extent of the boxes match the mesh."""
     if len(lattice.shape) != len(boxes[0].offset):
         return False
     if axes is not None and lattice.axes != axes[::-1]:
@@ -191,11 +196,11 @@ def is_partitioned(lattice: Lattice, boxes: Sequence[Box], axes: tuple[str, ...]
 
 
 def is_per_box(contents: Contents, component: str, boxes: Sequence[Box]) -> bool:
-    """Whether a mesh that is not cut has a row for each box: PIConGPU's lists by rank."""
+    """Return whether an unpartitioned mesh has one row per box, like PIConGPU's per-rank data."""
     mesh, shape = component.split("/")[0], contents.shape(component)
     if OFF_GRID.get(mesh, (RANK,))[0] != RANK or not shape or shape[0] != len(boxes):
         return False
-    if mesh in OFF_GRID or mesh == ID_PROVIDER:  # HDF5 does not tell the blocks
+    if mesh in OFF_GRID or mesh == ID_PROVIDER:  # HDF5 does not report blocks
         return True
     if component in contents.constants:
         return False
@@ -204,7 +209,7 @@ def is_per_box(contents: Contents, component: str, boxes: Sequence[Box]) -> bool
 
 
 def check_positions(meshes: Meshes, arrays: Mapping[str, Array], units: Mapping[str, Unit]) -> None:
-    """Warn, once for each species, of particles outside the mesh; looks at what was read."""
+    """Warn once per species if particles in `arrays` lie outside the mesh."""
     for path in arrays:
         kind, _, rest = path.partition("/")
         axis = rest.removeprefix("position/")
@@ -229,7 +234,7 @@ def _check(
         low, high = low + more[0], high + more[1]
     first, last, cell = edges
     if low >= first - SLACK * cell and high <= last + SLACK * cell:
-        return  # so much is sure without adding up each particle
+        return  # the bounds suffice; no per-particle check is needed
     metres = arrays[place].astype(np.float64) * units[place].si
     if offset in arrays:
         metres = metres + arrays[offset].astype(np.float64) * units[offset].si
@@ -244,7 +249,7 @@ def _check(
 
 
 def _advice(contents: Contents) -> str:
-    """What the writer's version says about positions."""
+    """Return advice on misplaced particles for the writer's software and version."""
     major = contents.step.attribute("/picongpuIOVersionMajor")
     if contents.step.attribute("/software") != "PIConGPU":
         return "Check position, positionOffset and their unitSI."
@@ -254,7 +259,7 @@ def _advice(contents: Contents) -> str:
             f"PIConGPU's IO version {version} wrote positionOffset relative to the moving window; "
             "use PIConGPU 0.7 or later, or add the window's offset."
         )
-    return f"PIConGPU's IO version {version} should write them right."
+    return f"PIConGPU's IO version {version} should write positions correctly."
 
 
 def _range(array: Array, unit: Unit) -> tuple[float, float]:
@@ -263,7 +268,7 @@ def _range(array: Array, unit: Unit) -> tuple[float, float]:
 
 
 def _edges(meshes: Meshes, axis: str) -> tuple[float, float, float] | None:
-    """Where the meshes begin and end along an axis, and the size of a cell [m]."""
+    """Return the largest mesh's start, end and cell size along an axis, in metres."""
     found = [meshes.first(mesh)[1] for mesh in sorted(meshes.contents.meshes)]
     on_grid = [lattice for lattice in found if lattice is not None and axis in lattice.axes]
     if not on_grid:

@@ -1,14 +1,11 @@
-"""The openPMD layout as PIConGPU writes it: its names, and what one iteration consists of.
+"""Names, data types and static attributes of PIConGPU's openPMD layout.
 
-Pure: nothing here knows an engine. Names follow the openPMD standard 1.1.0 and its ED-PIC
-extension. Order of axes: `Box` and `Grid` are x, y(, z); whatever belongs to a mesh is z, y, x,
-except `position` of a component, which PIConGPU writes as x, y(, z).
+This module is engine-independent. Names follow openPMD 1.1.0 and its ED-PIC extension. `Box` and
+`Grid` use the axis order x, y(, z). Mesh data and attributes use z, y, x, except a component's
+`position`, which PIConGPU writes as x, y(, z).
 
-What an iteration says of itself, as PIConGPU writes it: its attributes and groups.
-
-Nearly all of them are the same in every iteration: they follow from a `IterationStructure`, and are
-made once as long as that stays the same. The others, such as the time, are made by
-workflow/streams/ layout.py.
+Most attributes depend only on the `IterationStructure` and are reused until it changes. `layout.py`
+adds the others, such as the time.
 """
 
 from __future__ import annotations
@@ -32,10 +29,10 @@ GROUPS = "__openPMD_groups"
 RANK_TABLE = "/rankTable"
 PATCHES = "particlePatches"
 SNAPSHOT = "/data/snapshot"
-JSON_SUFFIX = "_json"  # twin of a list of strings, which SST loses
+JSON_SUFFIX = "_json"  # marks the JSON copy of a string list, since SST loses such lists
 AXES = ("x", "y", "z")
-# Meshes of PIConGPU's radiation plugin lie on no grid: names of their axes. With a first axis
-# RANK each box has a row of its own; the others are the same for all boxes.
+# Axis names of PIConGPU's radiation meshes, which are not on the grid. If the first axis is
+# RANK, each box has its own row; otherwise all boxes share the mesh.
 RANK, DIRECTION, FREQUENCY = "rank", "detector direction index", "detector frequency index"
 OFF_GRID = {
     "Amplitude": (DIRECTION, FREQUENCY, "None"),
@@ -57,72 +54,72 @@ class GlobalArray:
 
 @dataclass(frozen=True, kw_only=True)
 class Layout:
-    """All that one iteration puts: full paths of variables, attributes and groups."""
+    """The variables, attributes and groups of one iteration, by full path."""
 
     iteration: int
-    hosts: tuple[str | None, ...]  # of the ranks; None: the writer's own, "": not known
+    hosts: tuple[str | None, ...]  # per rank; None is the writer's host, "" is unknown
     boxes: int
     variables: dict[str, GlobalArray] = field(default_factory=dict)
     attributes: dict[str, Attribute] = field(default_factory=dict)
     groups: set[str] = field(default_factory=set)
-    said: AttributeSet | None = None  # those of the attributes that other iterations have, too
-    passing: dict[str, Attribute] = field(default_factory=dict)  # and the others, if so
+    said: AttributeSet | None = None  # static attributes shared with other iterations
+    passing: dict[str, Attribute] = field(default_factory=dict)  # the rest, if `said` is set
 
     def group(self, path: str) -> None:
-        """Mark a group and all groups above it."""
+        """Add a group and its ancestors."""
         parts = path.strip("/").split("/")
         self.groups.update("/" + "/".join(parts[:i]) for i in range(1, len(parts) + 1))
 
 
 def check_encoding(encoding: str) -> Encoding:
-    """The encoding, if it is one."""
+    """Return the encoding, or raise ConfigError if it is unknown."""
     if encoding not in get_args(Encoding):
         raise ConfigError(
-            f"encoding: '{encoding}' is not known; wanted one of {', '.join(get_args(Encoding))}."
+            f"encoding: '{encoding}' is not known. Use one of {', '.join(get_args(Encoding))}."
         )
     return encoding  # type: ignore[return-value]
 
 
 def base_path(encoding: Encoding, iteration: int) -> str:
-    """Where an iteration's names begin."""
+    """Return the path prefix of an iteration."""
     return "/data/" if encoding == "variable_based" else f"/data/{iteration}/"
 
 
 def record_of(component: str, meshes: frozenset[str] | set[str]) -> str:
-    """The record that a component path belongs to: "e/momentum/x" -> "e/momentum"."""
+    """Return the record of a component path: "e/momentum/x" -> "e/momentum"."""
     parts = component.split("/")
     return parts[0] if parts[0] in meshes else "/".join(parts[:2])
 
 
 def preserve_scalar_type(value: Any) -> Any:
-    """A NumPy scalar of its own type, which it keeps for ever; any other number as double."""
+    """Return NumPy scalars unchanged and other numbers as float64."""
     return value if isinstance(value, np.generic) else np.float64(value)
 
 
 def parse_rank_table(table: Array) -> list[str]:
-    """The way back from a rank table."""
+    """Decode a rank table into host names."""
     rows = np.ascontiguousarray(table).view(np.uint8)
     return [bytes(row).split(b"\0")[0].decode(errors="replace") for row in rows]
 
 
 def list_as_json(values: Sequence[str]) -> str:
-    """A list of strings in one string."""
+    """Encode a string list as JSON."""
     return json.dumps(list(values))
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class IterationStructure:
-    """All that the standing attributes of an iteration follow from."""
+    """The inputs that determine an iteration's static attributes."""
 
     series: Series
     encoding: Encoding
     base: str
     units: Mapping[str, Unit]
-    components: Mapping[str, int]  # dimensions of their arrays
-    dimensions: int  # of space
+    components: Mapping[str, int]  # component -> ndim
+    dimensions: int  # spatial dimensions
 
     def same(self, other: IterationStructure) -> bool:
-        """Whether the other one leads to the same attributes."""
+        """Return whether `other` yields the same attributes."""
         return (
             self.series is other.series
             and self.base == other.base
@@ -132,11 +129,11 @@ class IterationStructure:
         )
 
     def unit(self, name: str) -> Unit:
-        """Of one component; DataError if nobody gave it."""
+        """Return a component's unit, or raise DataError if it has none."""
         if name not in self.units:
             raise DataError(
-                f"{name}: wanted its unit, got units of "
-                f"{', '.join(sorted(self.units)) or 'nothing'}. Add it to Series.units."
+                f"Record '{name}' has no unit (units are defined for "
+                f"{', '.join(sorted(self.units)) or 'nothing'}). Add it to Series.units."
             )
         return self.units[name]
 
@@ -150,13 +147,13 @@ class AttributeSet:
     groups: set[str] = field(default_factory=set)
 
     def group(self, path: str) -> None:
-        """Mark a group and all groups above it."""
+        """Add a group and its ancestors."""
         parts = path.strip("/").split("/")
         self.groups.update("/" + "/".join(parts[:i]) for i in range(1, len(parts) + 1))
 
 
 def static_attributes(form: IterationStructure) -> AttributeSet:
-    """The standing attributes of iterations of this form."""
+    """Build the attributes shared by all iterations with this structure."""
     said, series = AttributeSet(form=form), form.series
     said.attributes.update(root_attributes(series, form.encoding))
     said.attributes[form.base + "timeUnitSI"] = np.float64(series.dt_s)
@@ -168,7 +165,7 @@ def static_attributes(form: IterationStructure) -> AttributeSet:
             _mesh(said, form, name, dimensions)
             continue
         species[kind] = None
-        if name not in series.constants:  # which go out below
+        if name not in series.constants:  # constants are handled below
             _record(said, form, name)
             said.group((form.base + PARTICLES + name).rsplit("/", 1)[0])
     for name, value in series.constants.items():
@@ -185,7 +182,7 @@ def static_attributes(form: IterationStructure) -> AttributeSet:
 
 
 def root_attributes(series: Series, encoding: Encoding) -> dict[str, Attribute]:
-    """What stands at the root of the series, once; a path only when something lies there."""
+    """Return the root attributes, with meshesPath and particlesPath only if they are used."""
     paths = {}
     if series.meshes:
         paths["/meshesPath"] = MESHES
@@ -205,7 +202,7 @@ def root_attributes(series: Series, encoding: Encoding) -> dict[str, Attribute]:
 
 
 def encoding_attributes(encoding: Encoding) -> dict[str, Attribute]:
-    """What the root says of where iterations are found."""
+    """Return the root attributes that describe the iteration encoding."""
     varies = encoding == "variable_based"
     return {
         "/basePath": "/data" if varies else "/data/%T/",
@@ -218,20 +215,20 @@ def encoding_attributes(encoding: Encoding) -> dict[str, Attribute]:
 
 
 def grid_spacing(series: Series) -> tuple[Array, float]:
-    """Of the grid, z, y, x, in the series' unit of length; and that unit [m]."""
+    """Return the spacing (z, y, x) in the series' length unit, and that unit in metres."""
     unit_length = float(series.attributes.get("unit_length", 1.0))
     return np.array(series.grid.spacing_m[::-1]) / unit_length, unit_length
 
 
 def _single(value: float | tuple[float, ...]) -> Array:
-    """As float, PIConGPU's choice, where that loses nothing; else as double."""
+    """Convert to float32, as PIConGPU does, if that is lossless; otherwise to float64."""
     exact = np.asarray(value, np.float64)
     single = exact.astype(np.float32)
     return single if np.array_equal(single, exact) else exact
 
 
 def _mesh(said: AttributeSet, form: IterationStructure, name: str, dimensions: int) -> None:
-    """Of one component of a mesh, and of the mesh."""
+    """Add the attributes of a mesh component and its mesh."""
     kind, series = name.split("/")[0], form.series
     mesh, path, unit = form.base + MESHES + kind, form.base + MESHES + name, form.unit(name)
     labels = list(OFF_GRID.get(kind, ("x",)))
@@ -258,7 +255,7 @@ def _mesh(said: AttributeSet, form: IterationStructure, name: str, dimensions: i
 
 
 def _record(said: AttributeSet, form: IterationStructure, name: str) -> None:
-    """Of one component of a particle record, and of the record."""
+    """Add the attributes of a particle component and its record."""
     record, unit = form.base + PARTICLES + "/".join(name.split("/")[:2]), form.unit(name)
     said.attributes.update(
         {
@@ -272,7 +269,7 @@ def _record(said: AttributeSet, form: IterationStructure, name: str) -> None:
 
 
 def patch_columns(dimensions: int) -> Iterable[str]:
-    """Names of the columns of particle patches."""
+    """Yield the column names of particle patches."""
     yield from ("numParticles", "numParticlesOffset")
     for axis in AXES[:dimensions]:
         yield from (f"offset/{axis}", f"extent/{axis}")
@@ -287,7 +284,7 @@ def _patches(said: AttributeSet, path: str, dimensions: int) -> None:
 
 
 def _others(said: AttributeSet, form: IterationStructure) -> None:
-    """What the series says below an iteration; of a mesh or species only where that is there."""
+    """Add the series' non-root attributes, except those of absent meshes and species."""
     meshes = {form.base + MESHES + n for n in form.components if n in form.series.meshes}  # scalar
     there = said.groups | meshes
     for name, value in form.series.attributes.items():

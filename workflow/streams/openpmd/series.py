@@ -13,7 +13,7 @@ from workflow.streams.openpmd.schema import JSON_SUFFIX, MESHES, PARTICLES
 from workflow.streams.openpmd.step import as_number, read_attribute
 from workflow.types import Array, Box, Grid, Series
 
-# attributes that the writer makes anew from a Series; all others are carried as they are
+# Attributes that the writer regenerates from a Series. All others are copied unchanged.
 MADE_ANEW = {"time", "dt", "timeUnitSI", "iteration", "snapshot"}
 ROOT_ANEW = {
     "openPMD", "openPMDextension", "basePath", "iterationEncoding", "iterationFormat",
@@ -38,7 +38,7 @@ class IterationMetadata(Protocol):
 
 
 def read_series(arrival: IterationMetadata, software: str, version: str) -> Series:
-    """The Series that one iteration tells."""
+    """Derive a Series from one iteration."""
     contents, meshes = arrival.contents, arrival.meshes
     below = contents.below()
     components = [c for cs in contents.records.values() for c in cs]
@@ -57,7 +57,7 @@ def read_series(arrival: IterationMetadata, software: str, version: str) -> Seri
         meshes=frozenset(contents.meshes),
         mesh_position=positions,
         constants={
-            c: v.reshape(-1)[0]  # of its own type
+            c: v.reshape(-1)[0]  # preserves the dtype
             for c, v in contents.constants.items()
             if not contents.is_mesh(c) and not np.iscomplexobj(v)
         },
@@ -80,7 +80,7 @@ def _is_carried(name: str) -> bool:
 
 
 def _of_root(contents: Contents) -> dict[str, Any]:
-    """What the series says of itself: author, date, ..., under names that begin with "/"."""
+    """Return root attributes such as "/author" and "/date"."""
     step = contents.step
     names = {n for n in step.attributes() if n.startswith("/") and "/" not in n[1:]}
     names = {n for n in names if n[1:] not in ROOT_ANEW and not n.endswith(JSON_SUFFIX)}
@@ -88,7 +88,7 @@ def _of_root(contents: Contents) -> dict[str, Any]:
 
 
 def _renamed(name: str, contents: Contents) -> str:
-    """An attribute where our writer puts meshes and particles."""
+    """Map an attribute name to Billow's mesh and particle paths."""
     for path, ours in ((contents.meshes_path, MESHES), (contents.particles_path, PARTICLES)):
         if name.startswith(path):
             return ours + name[len(path) :]
@@ -96,7 +96,7 @@ def _renamed(name: str, contents: Contents) -> str:
 
 
 def _offset(meshes: Meshes, mesh: str, below: Mapping[str, Any]) -> Array:
-    """Where a mesh begins, z, y, x, in the unit of length of the series."""
+    """Return a mesh's origin (z, y, x) in the series' length unit."""
     _, lattice = meshes.first(mesh)
     if lattice is None:
         return np.zeros(0)
@@ -105,7 +105,7 @@ def _offset(meshes: Meshes, mesh: str, below: Mapping[str, Any]) -> Array:
 
 
 def _grid(arrival: IterationMetadata, below: Mapping[str, Any]) -> Grid:
-    """From the mesh that the boxes are of; else from the boxes, with cells of size 1 m."""
+    """Derive the grid from a partitioned mesh, or from the boxes (default cell size: 1 m)."""
     for mesh in sorted(arrival.contents.meshes):
         _, lattice = arrival.meshes.first(mesh)
         if lattice is not None and arrival.meshes.is_divided(lattice, arrival.boxes, None):
@@ -122,7 +122,7 @@ def _scalar(value: Any, otherwise: float) -> float:
 
 
 def _plain(value: Any) -> str | list[str] | float | int | Array:
-    """One number as a number of its own dtype, the rest as it is."""
+    """Convert a one-element array to a NumPy scalar; return other values unchanged."""
     if isinstance(value, np.ndarray) and value.size == 1:
         return value.ravel()[0]  # type: ignore[no-any-return]
     return value  # type: ignore[no-any-return]

@@ -1,9 +1,7 @@
-"""What the openPMD reader asks of an engine's open step, and what a step says at its root.
+"""The interface to an engine's open step, with helpers for attributes and block coverage.
 
-Whether the blocks that writers put cover a part of an array, and what is elsewhere. Pure.
-
-A mesh may be written in part only: refined patches, absorbing layers, a rank that put nothing. An
-engine leaves the rest of a reader's memory as it is.
+A mesh may be only partly written (refined patches, absorbing layers, ranks without data). Engines
+leave the rest of the read buffer untouched, so readers must detect and fill the gaps.
 """
 
 from __future__ import annotations
@@ -21,66 +19,77 @@ from workflow.streams.openpmd.schema import GROUPS, JSON_SUFFIX
 from workflow.types import Array
 
 log = logging.getLogger(__name__)
-DOOR = "/door"  # a step with this variable lets readers in and has no iteration
+DOOR = "/door"  # this variable marks an empty step that only admits readers
 
 Span = tuple[tuple[int, ...], tuple[int, ...]]  # start, count
 
 
 class StreamStep(Protocol):
-    """What an engine holds open."""
+    """Engine-independent access to an open step. All names are full paths."""
 
     def variables(self) -> Collection[str]:
-        """Names of the variables of this step that hold numbers."""
+        """Return the names of the numeric variables in this step."""
         ...
 
     def attributes(self) -> Collection[str]: ...
     def attribute(self, name: str) -> Any:
-        """A string, a list of them, or an array, () or (n,); None if there is none."""
+        """Return a string, string list or array of shape () or (n,); None if absent."""
         ...
 
     def shape(self, variable: str) -> tuple[int, ...]: ...
     def itemsize(self, variable: str) -> int:
-        """Bytes of one number."""
+        """Return the element size in bytes."""
         ...
 
     def spans(self, variable: str) -> list[Span]:
-        """Start and count of every block; none if the engine cannot tell."""
+        """Return (start, count) of every block, or an empty list if unknown."""
         ...
 
     def writers(self, variable: str) -> list[int]:
-        """The rank that wrote each block; none if the engine cannot tell."""
+        """Return the rank that wrote each block, or an empty list if unknown."""
         ...
 
     def fetch(self, wanted: Sequence[tuple[str, Span]]) -> list[Array]:
-        """Transfer parts of variables, all at once. Raises DataError if that is impossible."""
+        """Read several selections in one transfer.
+
+        Args:
+            wanted: (variable, (start, count)) pairs, in elements per axis.
+
+        Returns:
+            One array of shape `count` per selection, in order.
+
+        Raises:
+            DataError: A variable is missing or unreadable.
+            StreamBroken: The producer died during the transfer.
+        """
         ...
 
 
 class StreamWarnings:
-    """Warnings about one stream: what is odd in every iteration is said once."""
+    """Logs each warning about a stream only once."""
 
     def __init__(self, stream: str) -> None:
         self._stream = stream
         self._said: set[str] = set()
 
     def say(self, about: str, words: str, *, iteration: int | None = None) -> None:
-        """Warn, unless `about` was warned of before."""
+        """Log `words` unless a warning with the key `about` was already logged."""
         if about in self._said:
             return
         self._said.add(about)
         where = "" if iteration is None else f", iteration {iteration}"
-        log.warning("%s%s: %s (said once)", self._stream, where, words)
+        log.warning("%s%s: %s (reported once)", self._stream, where, words)
 
 
 def list_iterations(step: StreamStep, *, name: str) -> list[tuple[int, str]]:
-    """Number and base path of every iteration in this step: never the engine's step number."""
+    """Return the openPMD number (not the step number) and base path of each iteration."""
     if DOOR in step.variables():
         return []
     if step.attribute("/openPMD") is None:
         known = ", ".join(sorted(step.variables())[:5]) or "no variables"
         raise DataError(
-            f"{name}: wanted openPMD data (root attribute /openPMD), got {known}. Give the path "
-            "of an openPMD series, as PIConGPU or openPMD-api write it."
+            f"{name} is not openPMD data: it has no root attribute /openPMD (found {known}). Give "
+            "the path of an openPMD series, as written by PIConGPU or openPMD-api."
         )
     head, tail = _base_path(step)
     if step.attribute("/iterationEncoding") == "variableBased":
@@ -89,7 +98,7 @@ def list_iterations(step: StreamStep, *, name: str) -> list[tuple[int, str]]:
 
 
 def _base_path(step: StreamStep) -> tuple[str, str]:
-    """What stands before and after the iteration's number: "/data/", "/"."""
+    """Return the path before and after the iteration number, e.g. ("/data/", "/")."""
     path = step.attribute("/basePath")
     if not isinstance(path, str) or not path.strip("/"):
         path = "/data/%T/"
@@ -98,7 +107,7 @@ def _base_path(step: StreamStep) -> tuple[str, str]:
 
 
 def _snapshot(step: StreamStep, head: str, name: str) -> int:
-    """The number of a variable-based iteration."""
+    """Return the number of a variable-based iteration."""
     for place in (head + "snapshot", head + "iteration"):
         value = step.attribute(place)
         if value is None and place in step.variables():
@@ -107,20 +116,20 @@ def _snapshot(step: StreamStep, head: str, name: str) -> int:
         if value is not None:
             return _count(np.asarray(value).ravel()[:1], place, name)
     raise DataError(
-        f"{name}: wanted the iteration number in {head}snapshot, got neither an attribute nor a "
-        "variable of that name. Was the series written to its end?"
+        f"{name}: the iteration number is missing: there is no attribute or variable "
+        f"{head}snapshot. Check that the series was written completely."
     )
 
 
 def _count(value: Array, place: str, name: str) -> int:
     whole = value.dtype.kind in "iu" or (value.dtype.kind == "f" and np.all(value == value // 1))
     if value.size != 1 or not whole:
-        raise DataError(f"{name}: {place}: wanted an iteration number, got {value.tolist()}.")
+        raise DataError(f"{name}: {place} must be an iteration number, got {value.tolist()}.")
     return int(value[0])
 
 
 def _named_iterations(step: StreamStep, head: str, tail: str) -> list[tuple[int, str]]:
-    """Iterations whose number stands in the path: of variables, else of what else tells."""
+    """Find iteration numbers in variable paths, falling back to attributes."""
     named = re.compile(re.escape(head) + r"(\d+)" + re.escape(tail))
 
     def numbers(paths: Collection[str]) -> dict[int, str]:
@@ -141,10 +150,10 @@ def _named_iterations(step: StreamStep, head: str, tail: str) -> list[tuple[int,
 
 
 def is_marked(step: StreamStep, full: str, base: str) -> bool | None:
-    """Whether the group table says that a path is of this step; None: it does not say.
+    """Return whether the group table assigns a path to this step, or None if unknown.
 
-    openPMD-api leaves, for every group, the step in which it was last written; a path that has no
-    entry is judged by the group that it lies in.
+    openPMD-api records the step in which each group was last written. A path without an entry
+    inherits its parent's.
     """
     root = step.attribute(GROUPS + "/")
     if root is None:
@@ -159,57 +168,57 @@ def is_marked(step: StreamStep, full: str, base: str) -> bool | None:
 
 
 def read_attribute(step: StreamStep, name: str) -> Any:
-    """An attribute; a list of strings comes from its JSON twin, where there is one."""
+    """Read an attribute, preferring the JSON copy of a string list."""
     twin = step.attribute(name + JSON_SUFFIX)
     if twin is None:
         return step.attribute(name)
     try:
         return json.loads(twin)
     except (TypeError, ValueError) as e:
-        raise DataError(f"{name}{JSON_SUFFIX}: wanted a list as JSON, got {twin!r}.") from e
+        raise DataError(f"{name}{JSON_SUFFIX} must be a JSON list, got {twin!r}.") from e
 
 
 def as_number(value: Any, otherwise: float, *, name: str = "attribute") -> float:
-    """An attribute as a number, whatever type it was written with. Raises DataError on text."""
+    """Convert an attribute to a float (`otherwise` if absent). Raise DataError on text."""
     if value is None:
         return otherwise
     flat = np.asarray(value).ravel()
     if not flat.size:
         return otherwise
     if flat.dtype.kind not in "iufb":
-        raise DataError(f"{name}: wanted a number, got {flat[0]!r}.")
+        raise DataError(f"{name} must be a number, got {flat[0]!r}.")
     return float(flat[0])
 
 
 def as_vector(value: Any, *, name: str = "attribute") -> Array:
-    """An attribute as numbers (n,), n = 0 if there is none. Raises DataError on text."""
+    """Convert an attribute to floats of shape (n,), empty if absent. Raise DataError on text."""
     if value is None:
         return np.zeros(0)
     flat = np.asarray(value).ravel()
     if flat.dtype.kind not in "iufb":
-        raise DataError(f"{name}: wanted numbers, got {flat[:3].tolist()}.")
+        raise DataError(f"{name} must be numeric, got {flat[:3].tolist()}.")
     return flat.astype(float)
 
 
 def read_software(step: StreamStep | None, stream: str) -> tuple[str, str]:
-    """Name and version of what wrote the iteration that a reader holds."""
+    """Return the name and version of the software that wrote a step."""
     if step is None:
-        raise StreamError(f"{stream}: no iteration is held; ask between poll and release.")
+        raise StreamError(f"{stream}: no iteration is held; call this between poll and release.")
     found = [step.attribute(name) for name in ("/software", "/softwareVersion")]
     return str(found[0] or "unknown"), str(found[1] or "")
 
 
 def path_of(value: Any, otherwise: str) -> str:
-    """Where meshes or particles lie below an iteration: "fields/"."""
+    """Normalise a meshesPath or particlesPath value, e.g. to "fields/"."""
     return str(value).strip("/") + "/" if isinstance(value, str) and value.strip("/") else otherwise
 
 
 def is_covered(start: Sequence[int], count: Sequence[int], blocks: Sequence[Span]) -> bool:
-    """Whether every element from `start` on, `count` along each axis, lies in a block."""
+    """Return whether the blocks cover every element of the selection (start, count)."""
     if (tuple(start), tuple(count)) in blocks:
         return True
     inside = _shared(start, count, blocks)
-    # blocks end at few places along each axis: what lies between two of these is covered or not
+    # Block edges cut the selection into a few regions, each fully covered or not at all.
     edges = [
         np.unique([0, size, *(corner[i] for pair in inside for corner in pair)])
         for i, size in enumerate(count)
@@ -224,14 +233,14 @@ def is_covered(start: Sequence[int], count: Sequence[int], blocks: Sequence[Span
 
 
 def fill_unwritten(name: str, shape: Sequence[int], dtype: np.dtype[Any]) -> Array:
-    """Numbers that nobody wrote are none; DataError for a type that has no such thing."""
+    """Return a NaN-filled array, or raise DataError if the dtype has no NaN."""
     if dtype.kind not in "fc":
-        raise DataError(f"{name}: some of its numbers were never written")
+        raise DataError(f"{name}: some of its elements were never written")
     return np.full(shape, np.nan, dtype)
 
 
 def copy_blocks(found: Array, whole: Array, start: Sequence[int], blocks: Sequence[Span]) -> None:
-    """Copy from one array into another what lies in a block; both begin at `start`."""
+    """Copy the regions covered by blocks from `found` to `whole`; both begin at `start`."""
     for low, high in _shared(start, found.shape, blocks):
         inside = tuple(map(slice, low, high))
         whole[inside] = found[inside]
@@ -240,7 +249,7 @@ def copy_blocks(found: Array, whole: Array, start: Sequence[int], blocks: Sequen
 def _shared(
     start: Sequence[int], count: Sequence[int], blocks: Sequence[Span]
 ) -> list[tuple[Array, Array]]:
-    """First and last corner, from `start` on, of what each block has of a part; if it has any."""
+    """Return the corners of each block's nonempty overlap with a selection, relative to it."""
     corners = [
         (np.maximum(np.subtract(begin, start), 0), np.minimum(np.add(begin, size) - start, count))
         for begin, size in blocks
