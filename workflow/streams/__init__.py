@@ -1,12 +1,17 @@
-"""How frames travel: one door for all engines.
+"""Open readers and writers of frames with any engine.
 
     writer = open_writer("sst", path, series)       reader = open_reader("sst", path, name="a")
     writer.put(frames)            ──────▶           arrival = reader.poll()
     writer.close()                                  arrival.read(arrival.boxes, ["e/momentum"])
 
-Engines: `sst` between processes, `bp5` a file (finished, growing, or a series of files), `zarr` an
-archive (finished or growing, docs/recording.md), to be read also `hdf5` and `json` (finished files,
-extra `hdf5`), and `MemoryStream` inside one process.
+Engines:
+
+- `sst`: a live stream between processes.
+- `bp5`: a finished or growing file, or a series of files (`bp4` is read-only).
+- `zarr`: a finished or growing archive (see docs/recording.md).
+- `hdf5`, `json`: finished files, read-only; they require the `hdf5` extra.
+
+Within one process, use `MemoryStream`.
 """
 
 from __future__ import annotations
@@ -49,12 +54,23 @@ def open_writer(
     encoding: str = "variable_based",
     pressure: Backpressure | None = None,
 ) -> AdiosWriter | QueuedWriter | ArchiveWriter:
-    """The producer's end. `parameters` keep ADIOS2's names; see `engine.sst_parameters`.
+    """Open a stream for writing. With sst, block until the initial readers connect.
 
-    Defaults for sst: QueueFullPolicy Block, DataTransport WAN, RendezvousReaderCount 1,
-    NetworkInterface the loopback; QueueLimit is the `queue` of `pressure`. Waits for the readers
-    to come. Without a `pressure` a full queue blocks, and with no reader left what is put is lost.
-    For zarr: compression ("lz4", "zstd" or "none") and level; `encoding` plays no part.
+    Args:
+        engine: "sst", "bp5" or "zarr".
+        path: Name of the SST stream, or the folder to write.
+        series: Metadata shared by all iterations.
+        parameters: ADIOS2 engine parameters. The sst defaults are QueueFullPolicy Block,
+            DataTransport WAN, RendezvousReaderCount 1, the loopback as NetworkInterface, and
+            `pressure.queue` as QueueLimit. For zarr: compression ("lz4", "zstd" or "none") and
+            level (1 to 9).
+        encoding: "variable_based" or "group_based". Ignored by zarr.
+        pressure: Policy for slow or absent sst readers. If None, a full queue blocks, and
+            iterations written while there is no reader are lost.
+
+    Raises:
+        ConfigError: An argument is invalid, or the archive already exists.
+        StreamError: The path cannot be opened for writing.
     """
     kind = _engine(engine, WRITERS)
     if kind == "zarr":
@@ -97,19 +113,32 @@ def open_reader(
     follow: bool = True,
     apart: bool = False,
 ) -> AdiosReader | ProxyReader | ArchiveReader | ApiReader:
-    """A consumer's end; its frames carry `name` as their stream.
+    """Open a stream or recording for reading.
 
-    Waits at most `deadline_s` for the stream to be there, else StreamTimeout. After `silence_s`
-    without an iteration the state is STALLED. For bp5, `path` is a BP folder, a pattern such as
-    "simData_%06T.bp5" or a folder of BP folders; a file without an end is followed, or, with
-    follow=False, is PRODUCER_LOST at its last whole step. A followed file of a foreign writer
-    is PRODUCER_LOST when nothing was written to it for `lost_s`. The same holds for an archive
-    (zarr). For hdf5 and json, `path` is a finished file, a pattern or a folder, read by openPMD-api
-    (else ConfigError); parameters, silence_s and follow say nothing to it. For sst, a `contact`
-    that somebody looked up elsewhere is used in place of the file at `path`; StreamBroken if its
-    writer is gone. A process that may be killed at any moment reads sst `apart`: its death does no
-    harm to the writer, also while it waits to be let in (with a contact and deadline_s None: for
-    ever).
+    The hdf5 and json engines read finished files and use only `path`, `name` and `deadline_s`.
+
+    Args:
+        engine: "sst", "bp5", "bp4", "zarr", "hdf5" or "json".
+        path: The stream or recording. BP, HDF5 and JSON also accept a pattern such as
+            "simData_%06T.bp5", or a folder that contains a series.
+        name: Value of `Frame.stream` in the frames that are read.
+        contact: SST contact information to use instead of the contact file at `path`.
+        parameters: ADIOS2 engine parameters.
+        silence_s: Seconds without an iteration until the state becomes STALLED.
+        deadline_s: Seconds to wait for the stream to appear. With sst, `apart` and a `contact`,
+            None waits indefinitely.
+        lost_s: Seconds without a write until a followed file becomes PRODUCER_LOST. Applies only if
+            the writer's state is unknown, e.g. because it is another program.
+        follow: Wait for more data in an unclosed BP file or archive. If False, the state becomes
+            PRODUCER_LOST after the last complete step.
+        apart: Read sst in a helper process, so that killing the caller cannot crash the writer,
+            even while the reader waits to be admitted.
+
+    Raises:
+        ConfigError: The engine is unknown, or needs openPMD-api, which is not installed.
+        DataError: The recording is damaged or has another format.
+        StreamTimeout: The stream did not appear within `deadline_s`.
+        StreamBroken: The writer of `contact` cannot be reached.
     """
     kind = _engine(engine, READERS)
     if kind == "SST" and apart:
@@ -123,7 +152,7 @@ def open_reader(
             silence_s=silence_s,
             deadline_s=deadline_s,
         )
-    assert deadline_s is not None, "only a reader of sst that is apart waits for ever"
+    assert deadline_s is not None, "deadline_s=None requires engine sst and apart=True"
     if kind == "zarr":
         from workflow.streams.archive.reader import ArchiveReader
 
@@ -155,11 +184,20 @@ def open_reader(
 
 
 def describe(path: Path | str, engine: str = "bp5") -> RecordingInfo:
-    """What a recording holds: its Series, records, boxes, iterations. Raises DataError.
+    """Scan a recording for its Series, records, boxes and iterations.
 
-    A BP series is looked through in a process apart: a damaged file may crash the engine.
+    BP is scanned in a subprocess, because a damaged file can crash ADIOS2.
+
+    Args:
+        path: The recording, as in `open_reader`.
+        engine: "bp5", "bp4", "zarr", "hdf5" or "json".
+
+    Raises:
+        ConfigError: The engine does not read recordings.
+        DataError: The recording is damaged, empty or not openPMD.
+        StreamTimeout: The recording does not exist.
     """
-    if engine.lower() in ("zarr", "hdf5", "json"):  # read safely already
+    if engine.lower() in ("zarr", "hdf5", "json"):  # safe in this process
         from workflow.streams.probe import describe as describe_in_process
 
         return describe_in_process(path, engine)
@@ -171,7 +209,7 @@ def describe(path: Path | str, engine: str = "bp5") -> RecordingInfo:
 def _engine(engine: str, known: Mapping[str, str]) -> str:
     if engine.lower() not in known:
         raise ConfigError(
-            f"engine: wanted one of {', '.join(known)}, got '{engine}'. (In one process use "
-            "MemoryStream.)"
+            f"engine must be one of {', '.join(known)}, got '{engine}'. Within one process, use "
+            "MemoryStream."
         )
     return known[engine.lower()]

@@ -1,13 +1,12 @@
-"""What a stream does when its readers are slower than the simulation: a choice, always stated.
+"""Policies for streams whose readers are slower than the simulation.
 
-    block        the simulation waits for room
-    drop_oldest  the iteration that waits longest goes; the newest always stay
-    drop_newest  the new iteration goes; what waits is delivered without gaps
-    latest       one iteration waits, always the newest
-    spill        what finds no room in memory waits on disk, in order; when the disk's share is
-                 full too, the simulation waits
+- block: the simulation waits for space in the queue.
+- drop_oldest: the oldest queued iteration is dropped.
+- drop_newest: the new iteration is dropped; queued ones are all delivered.
+- latest: only the newest iteration is queued.
+- spill: overflow is queued on disk, in order; at the disk limit the simulation waits.
 
-`Backlog` is the choice as plain logic: no data, no threads, no clock.
+`Backlog` implements the policies without I/O, threads or clocks.
 """
 
 from __future__ import annotations
@@ -24,27 +23,32 @@ from workflow.errors import ConfigError
 
 OnFull = Literal["block", "drop_oldest", "drop_newest", "latest", "spill"]
 OnNoReader = Literal["wait", "drop", "spill"]
-NOBODY = "nobody read the stream"  # why an iteration is lost
+NOBODY = "the stream had no reader"  # loss reason
 BROKE = "the stream broke while it waited in the producer's queue"
-IN_AN_ARCHIVE = 8  # iterations of a spool that leave the disk together
+IN_AN_ARCHIVE = 8  # iterations per spool archive; they are deleted together
 T = TypeVar("T")
 
 
 @dataclass(frozen=True, kw_only=True)
 class Backpressure:
-    """How a writer meets readers that are slow, or not there.
+    """A writer's policy for slow or absent readers.
 
-    queue:         iterations that may wait in memory.
-    max_stall_s:   block and spill: a put waits for so long at most; then the newest are dropped
-                   until readers go on. None: for as long as it takes.
-    max_end_stall_s: at the end, readers may take nothing for so long; then what waits is lost.
-                   None: for as long as it takes. Apart from max_stall_s, because a simulation that
-                   has ended is not held up, and a frozen reader needs time to be replaced.
-    on_no_reader:  wait: nothing is published while nobody reads (what then becomes full is
-                   on_full's business); drop: it is published to nobody, as ADIOS2 does by itself,
-                   and counted lost; spill: as wait, and what finds no room goes to disk.
-    spill_bytes:   at most so much waits on disk; what was drained last may still lie there, too.
-    spool:         folder for it; needed by spill.
+    Attributes:
+        on_full: What to do when the queue is full; see the module docstring.
+        queue: Maximum number of iterations queued in memory.
+        max_stall_s: With block or spill, the seconds that `put` may wait. After that, new
+            iterations are dropped until readers resume. None means no limit.
+        max_end_stall_s: Seconds that readers may stall during `close` before queued iterations are
+            lost. None means no limit. This is separate from `max_stall_s` because waiting no longer
+            delays the simulation, and replacing an unresponsive reader takes time.
+        on_no_reader: "wait" publishes nothing without a reader, and `on_full` applies as the queue
+            fills. "drop" publishes anyway, as ADIOS2 does, and counts the iterations as lost.
+            "spill" is like "wait", but overflows to disk.
+        spill_bytes: Maximum bytes queued on disk, excluding drained data awaiting deletion.
+        spool: Folder for spilled iterations; required for spill. Its contents are deleted.
+
+    Raises:
+        ConfigError: A value is out of range, or the policies conflict.
     """
 
     on_full: OnFull = "block"
@@ -58,26 +62,26 @@ class Backpressure:
     def __post_init__(self) -> None:
         if self.on_full not in get_args(OnFull) or self.on_no_reader not in get_args(OnNoReader):
             raise ConfigError(
-                f"on_full: wanted one of {', '.join(get_args(OnFull))}; on_no_reader: one of "
+                f"on_full must be one of {', '.join(get_args(OnFull))} and on_no_reader one of "
                 f"{', '.join(get_args(OnNoReader))}; got '{self.on_full}' and "
                 f"'{self.on_no_reader}'."
             )
         if self.on_no_reader == "spill" and not self.waits:
             raise ConfigError(
-                f"on_no_reader: spill keeps everything, and on_full: {self.on_full} does not: with "
-                "it, wanted wait or drop. Or give on_full: spill or block."
+                "on_no_reader: spill keeps every iteration, which conflicts with on_full: "
+                f"{self.on_full}. Set on_no_reader to wait or drop, or on_full to spill or block."
             )
         if self.queue < 1 or self.spill_bytes < 1:
             raise ConfigError(
-                f"queue: wanted 1 iteration or more, got {self.queue}; room on disk: wanted 1 "
-                f"byte or more, got {self.spill_bytes}."
+                f"queue must be at least 1 iteration (got {self.queue}) and the spill limit at "
+                f"least 1 byte (got {self.spill_bytes})."
             )
         for name in ("max_stall_s", "max_end_stall_s"):
             limit = getattr(self, name)
             if limit is not None and not limit > 0:
-                raise ConfigError(f"{name}: wanted more than 0 s, got {limit}.")
+                raise ConfigError(f"{name} must be more than 0 s, got {limit}.")
         if self.spills and self.spool is None:
-            raise ConfigError("spill: wanted a folder for the spool, got none.")
+            raise ConfigError("spill requires a spool folder. Set Backpressure.spool.")
 
     @property
     def spills(self) -> bool:
@@ -85,7 +89,7 @@ class Backpressure:
 
     @property
     def limit(self) -> int:
-        """Iterations that may wait in memory."""
+        """Maximum number of iterations queued in memory."""
         return 1 if self.on_full == "latest" else self.queue
 
     @property
@@ -95,45 +99,46 @@ class Backpressure:
 
     @property
     def queued_by_us(self) -> bool:
-        """Whether this needs a queue of our own: ADIOS2 itself can only block."""
+        """Whether the policy needs Billow's queue in front of ADIOS2's blocking one."""
         limits = (self.max_stall_s, self.max_end_stall_s)
         return self.on_full != "block" or self.spills or limits != (None, None)
 
 
 def queue_limit(parameters: Mapping[str, str], otherwise: int) -> int | None:
-    """Iterations that may wait in ADIOS2's own queue; None: without bound, which must be stated.
+    """Return the capacity of ADIOS2's queue in iterations, or None if it is unbounded.
 
-    Raises ConfigError for a QueueLimit of 0 without `unbounded: 'true'`.
+    Raises:
+        ConfigError: QueueLimit is malformed, or is 0 without `unbounded: 'true'`.
     """
     limit = str(parameters.get("QueueLimit", otherwise))
     unbounded = str(parameters.get("unbounded", "false")).lower() in ("true", "1", "yes")
     if not re.fullmatch(r"\d+", limit) or (limit == "0" and not unbounded):
         raise ConfigError(
-            f"QueueLimit: wanted a number of steps from 1, got '{limit}'. 0 lets the queue eat "
-            "the simulation's memory; if you want that, add unbounded: 'true'."
+            f"QueueLimit must be a positive number of steps, got '{limit}'. With 0 the queue can "
+            "exhaust the simulation's memory; to allow that, add unbounded: 'true'."
         )
     return int(limit) or None
 
 
 def check_backpressure(pressure: Backpressure, parameters: Mapping[str, str]) -> None:
-    """Refuse a queue without bound, and parameters of ADIOS2's own queue beside one of ours."""
+    """Reject an invalid QueueLimit, and ADIOS2 queue parameters if Billow's queue is used."""
     queue_limit(parameters, pressure.queue)
     theirs = [name for name in ("QueueLimit", "QueueFullPolicy") if name in parameters]
     if pressure.queued_by_us and theirs:
         raise ConfigError(
-            f"parameters: {' and '.join(theirs)} are of ADIOS2's own queue, but on_full "
-            f"{pressure.on_full} with these limits has a queue of ours in front of it. Give "
-            "`queue` instead, and take them out."
+            f"parameters: {' and '.join(theirs)} cannot be set, because on_full "
+            f"{pressure.on_full} with these limits uses Billow's queue in front of ADIOS2's own "
+            "queue. Set `queue` instead."
         )
 
 
 class Destination(enum.Enum):
-    """Where an iteration that is put has to go."""
+    """Where to store a new iteration."""
 
     MEMORY = "memory"
     DISK = "disk"
     NOWHERE = "nowhere"  # it is dropped
-    FULL = "full"  # there is no place: wait, or drop it
+    FULL = "full"  # no space: the caller waits or drops it
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -146,10 +151,10 @@ class BacklogEntry(Generic[T]):
 
 
 class Backlog(Generic[T]):
-    """Iterations that wait for their turn, oldest first: their order and their bounds.
+    """A bounded FIFO queue of iterations.
 
-    `admit` says where a new one has to go, and takes out what has to make room for it; `add` puts
-    it there; `take` gives the oldest. At any time, admitted = taken + dropped + waiting.
+    `admit` chooses a destination and evicts if necessary, `add` enqueues, and `take` dequeues. At
+    any time, admitted = taken + dropped + waiting.
     """
 
     def __init__(self, pressure: Backpressure) -> None:
@@ -165,9 +170,11 @@ class Backlog(Generic[T]):
     def admit(
         self, size: int, *, may_spill: bool = True
     ) -> tuple[Destination, BacklogEntry[T] | None]:
-        """Where an iteration of so many bytes goes now, and the one that goes in its stead.
+        """Return the destination of a new iteration and the entry evicted for it, if any.
 
-        `may_spill`: whether the disk may be used at this moment, if the choice has one.
+        Args:
+            size: Size of the iteration in bytes.
+            may_spill: Whether `on_no_reader: spill` currently applies.
         """
         on_full = self._pressure.on_full
         if self.in_memory < self._pressure.limit:
@@ -182,14 +189,14 @@ class Backlog(Generic[T]):
         return Destination.FULL, None
 
     def full(self, size: int) -> bool:
-        """Whether there is no place at all for an iteration of so many bytes."""
+        """Return whether an iteration of `size` bytes would have to wait."""
         if not self._pressure.waits or self.in_memory < self._pressure.limit:
             return False
         room = self._pressure.spill_bytes - self.disk_bytes
         return self._pressure.on_full == "block" or room < size
 
     def counters(self) -> dict[str, float]:
-        """spilled, drained (taken), waiting, high_water (most that waited at once)."""
+        """Return spilled, drained (dequeued), waiting and high_water (peak queue length)."""
         return {
             "spilled": self.spilled,
             "drained": self.taken,
@@ -198,7 +205,7 @@ class Backlog(Generic[T]):
         }
 
     def add(self, item: T, size: int, place: Destination) -> None:
-        """Put it behind all others, in the place that `admit` said."""
+        """Enqueue an item at the destination that `admit` returned."""
         assert place in (Destination.MEMORY, Destination.DISK), place
         self._waiting.append(BacklogEntry(item=item, size=size, place=place))
         if place is Destination.MEMORY:
@@ -210,14 +217,14 @@ class Backlog(Generic[T]):
         self.high_water = max(self.high_water, len(self._waiting))
 
     def take(self) -> BacklogEntry[T] | None:
-        """The oldest, if there is one."""
+        """Remove and return the oldest entry, or None."""
         if not self._waiting:
             return None
         self.taken += 1
         return self._pop()
 
     def clear(self) -> list[BacklogEntry[T]]:
-        """All that wait; the backlog is empty then."""
+        """Remove and return all entries."""
         return [self._pop() for _ in range(len(self._waiting))]
 
     def _pop(self) -> BacklogEntry[T]:

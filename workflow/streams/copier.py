@@ -1,4 +1,4 @@
-"""A stream taken whole: each iteration copied as it stands, and released at once."""
+"""Copy a stream's iterations unchanged, releasing each one immediately."""
 
 from __future__ import annotations
 
@@ -16,49 +16,54 @@ from workflow.types import StreamState
 
 log = logging.getLogger(__name__)
 
-POLL_S = 0.001  # between two looks for the next iteration
-UNREADABLE = 4  # iterations in a row that are passed over; more are an error
-MISSING = {  # counters of iterations that do not come, in words
+POLL_S = 0.001  # polling interval for the next iteration
+UNREADABLE = 4  # consecutive unreadable iterations to skip before raising
+MISSING = {  # descriptions of the counters of missing iterations
     "gaps": "dropped by the stream's queue",
-    "missed_before_join": "gone by before the stream was joined",
+    "missed_before_join": "published before the stream was joined",
     "unreadable": "not readable",
 }
 
 
 @dataclass(frozen=True, kw_only=True)
 class IterationCopy:
-    """One iteration; written_s: when it was recorded, in seconds since 1970, NaN if not known."""
+    """A copied iteration and the Unix time at which it was recorded (NaN if unknown)."""
 
     layout: Layout
     written_s: float
 
 
 class StreamCopier:
-    """What a reader gets, whole, or of `records` only the chosen ones. Tells what it leaves out."""
+    """Copies all records, or only `records`, from a reader, and warns about anything skipped."""
 
     def __init__(self, reader: Any, *, records: Collection[str] | None = None) -> None:
         self._reader, self._records = reader, records
         self._notices = StreamWarnings(reader.name)
-        self._passed_over = 0  # iterations in a row
+        self._skipped = 0  # consecutive skipped iterations
         self.unreadable = 0
 
     def next(self) -> IterationCopy | None:
-        """The next iteration, if one is there; what cannot be read is told and passed over."""
+        """Return the next iteration, or None if there is none or it is unreadable.
+
+        Raises:
+            ConfigError: The iteration has none of the selected records.
+            DataError: More than `UNREADABLE` consecutive iterations were unreadable.
+        """
         arrival: Any = None
         try:
             if (arrival := self._reader.poll()) is None:
                 return None
             layout: Layout = arrival.copy(self._chosen(arrival))
         except StreamBroken as e:
-            log.warning("%s: an iteration did not come whole: %s", self._reader.name, e)
+            log.warning("%s: an iteration arrived incomplete: %s", self._reader.name, e)
             return None
         except DataError as e:
-            self._pass_over(e)
+            self._skip(e)
             return None
         finally:
             if arrival is not None:
-                arrival.release()  # the simulation may go on
-        self._passed_over = 0
+                arrival.release()  # unblocks the simulation
+        self._skipped = 0
         return IterationCopy(layout=layout, written_s=getattr(self._reader, "written_s", math.nan))
 
     def _chosen(self, arrival: Any) -> Collection[str] | None:
@@ -68,28 +73,28 @@ class StreamCopier:
         missing = sorted(set(self._records) - set(offers))
         if len(missing) == len(self._records):
             raise ConfigError(
-                f"--records: wanted {', '.join(missing)}, got a stream of {', '.join(offers)}. "
-                "Name records of the stream, as in e/momentum,e/weighting,E."
+                f"--records: the stream has no {', '.join(missing)}. Available records: "
+                f"{', '.join(offers)}. Separate names with commas, e.g. e/momentum,e/weighting,E."
             )
         if missing:
-            words = f"it has no {', '.join(missing)}; the others are taken"
+            words = f"the stream has no {', '.join(missing)}; copying the other records"
             self._notices.say(f"no {missing}", words, iteration=arrival.iteration)
         return self._records
 
-    def _pass_over(self, error: DataError) -> None:
+    def _skip(self, error: DataError) -> None:
         self.unreadable += 1
-        self._passed_over += 1
-        log.warning("%s: an iteration is left out: %s", self._reader.name, error)
-        if self._passed_over > UNREADABLE:
+        self._skipped += 1
+        log.warning("%s: skipping an iteration: %s", self._reader.name, error)
+        if self._skipped > UNREADABLE:
             raise error
 
     def notice(self, name: str, words: str, iteration: int) -> None:
-        """Warn once in a stream."""
+        """Log a warning once per stream."""
         self._notices.say(name, words, iteration=iteration)
 
     @property
     def state(self) -> StreamState:
-        """Of the stream."""
+        """The state of the stream."""
         state: StreamState = self._reader.state()
         return state
 

@@ -1,4 +1,4 @@
-"""How a stream that somebody else writes is reached."""
+"""Locate a stream written by an external producer."""
 
 from __future__ import annotations
 
@@ -9,25 +9,25 @@ from workflow.streams.series_files import series_exists
 
 
 class StreamEndpoint:
-    """In one epoch after the other."""
+    """Tracks a stream's contact information across producer restarts."""
 
     def __init__(self, path: str, engine: str) -> None:
         self.path, self.engine = path, engine
         self.live = engine == "sst"
-        self.found: Contact | None = None  # of this epoch
+        self.found: Contact | None = None  # in the current restart generation
         self._before: Contact | None = None  # of the writer that was lost
 
     def look(self) -> tuple[Contact | None, str]:
-        """The contact of a live writer, or a file; None and why not, in words."""
+        """Return (contact, "") for a live writer or existing file, otherwise (None, reason)."""
         if not self.live:
             there = series_exists(Path(self.path), self.engine)
             return (Contact(path=self.path), "") if there else (None, "there is no such file yet")
         found, why = read_contact(self.path)
         if found is not None and found == self._before:
-            return None, "its contact file is that of the writer that was lost"
+            return None, "its contact file still belongs to the writer that was lost"
         self.found = found or self.found
         return found, why
 
     def again(self) -> None:
-        """For the next epoch."""
+        """Start the next restart generation, ignoring the previous writer's contact."""
         self._before, self.found = self.found or self._before, None

@@ -1,16 +1,16 @@
-"""The room of openPMD-api: a process that reads HDF5 and JSON files for one reader.
+"""Helper process that reads HDF5 and JSON files with openPMD-api.
 
     python -m workflow.streams.hdf5_main FD
 
-Answers requests on a connection (`hdf5_reader.py` asks). It is a process of its own because a
-damaged file can take it down: the reader then has an error with a name, and lives on.
+It serves requests from `hdf5_reader.py`. A damaged file can crash openPMD-api; with a separate
+process the reader survives and raises DataError.
 
     ("open", path)               -> ("opened",)
-    ("next",)                    -> ("iteration", Contents) or ("end",)
+    ("next",)                    -> ("iteration", ApiContents) or ("end",)
     ("spans", variable)          -> ("spans", [(start, count), ...])
-    ("fetch", [(variable, start, count), ...]) -> ("arrays", [(shape, dtype), ...]), then the bytes
+    ("fetch", [(variable, span), ...]) -> ("arrays", [(shape, dtype), ...]), then the bytes
     ("release",), ("close",)     -> ("done",)
-    whatever fails               -> ("error", words)
+    any failure                  -> ("error", message)
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ SCALAR = io.Mesh_Record_Component.SCALAR
 
 
 class ApiServer:
-    """The file that is open and the iteration that is held."""
+    """Serves requests for the open file and its current iteration."""
 
     def __init__(self) -> None:
         self._series: Any = None
@@ -82,7 +82,7 @@ class ApiServer:
             full = path if name == SCALAR else f"{path}/{name}"
             _collect_attributes(contents, full + "/", component)
             if getattr(component, "constant", False):
-                continue  # the attributes `value` and `shape` say it all
+                continue  # fully described by the attributes `value` and `shape`
             contents.variables[full] = tuple(int(n) for n in component.shape)
             contents.itemsizes[full] = component.dtype.itemsize
             self._components[full] = component
@@ -98,7 +98,7 @@ class ApiServer:
             if 0 in count:
                 loads.append(np.zeros(count, component.dtype))
             elif isinstance(component, io.Patch_Record_Component):
-                loads.append(component.load())  # always whole
+                loads.append(component.load())  # patches load only in full
             else:
                 loads.append(component.load_chunk(list(start), list(count)))
         self._series.flush()
@@ -123,7 +123,7 @@ class ApiServer:
 
 
 def _part(loaded: Array, component: Any, span: Span) -> Array:
-    """What was asked for, of what was loaded: of particle patches that is everything."""
+    """Extract the requested span; particle patches were loaded in full."""
     start, count = span
     if isinstance(component, io.Patch_Record_Component):
         loaded = loaded[start[0] : start[0] + count[0]]
@@ -131,14 +131,14 @@ def _part(loaded: Array, component: Any, span: Span) -> Array:
 
 
 def _folder(series: Any, kind: str) -> str:
-    """Where meshes or particles lie below an iteration."""
+    """Return the path of meshes or particles relative to an iteration."""
     attribute = f"{kind}Path"
     said = series.get_attribute(attribute) if attribute in series.attributes else kind
     return str(said).strip("/") + "/"
 
 
 def _collect_attributes(contents: ApiContents, prefix: str, thing: Any) -> None:
-    """Attributes with the type that the file gives them: text, a list of text, or an array."""
+    """Copy attributes into `contents` as strings, string lists or arrays of their own dtype."""
     dtypes = thing.attribute_dtypes
     for name in thing.attributes:
         value = thing.get_attribute(name)
@@ -147,15 +147,15 @@ def _collect_attributes(contents: ApiContents, prefix: str, thing: Any) -> None:
 
 
 def serve(connection: Connection) -> None:
-    """Answer until the other end is gone."""
-    room = ApiServer()
+    """Serve requests until the connection closes."""
+    server = ApiServer()
     calls: dict[str, Callable[..., Any]] = {
-        "open": room.open,
-        "next": room.next,
-        "spans": room.spans,
-        "fetch": room.fetch,
-        "release": room.release,
-        "close": room.close,
+        "open": server.open,
+        "next": server.next,
+        "spans": server.spans,
+        "fetch": server.fetch,
+        "release": server.release,
+        "close": server.close,
     }
     while True:
         try:
@@ -164,7 +164,7 @@ def serve(connection: Connection) -> None:
             return
         try:
             answer = calls[name](*arguments)
-        except Exception as e:  # of a foreign library, whatever it is: the reader gives it a name
+        except Exception as e:  # the reader turns any library error into a DataError
             connection.send(("error", f"{type(e).__name__}: {e}"))
             continue
         if name != "fetch":

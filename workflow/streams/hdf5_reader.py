@@ -1,9 +1,8 @@
-"""The reader's end of a recording in HDF5 or JSON, read by openPMD-api in a process of its own.
+"""Read HDF5 and JSON recordings through openPMD-api in a helper process.
 
-A finished file has no producer that could be lost: its state is RUNNING, then ENDED. A file that is
-cut off or damaged is a DataError of `poll`, whatever it does to the process that reads it; the
-next `poll` goes on with the next file, and the end is then PRODUCER_LOST and not ENDED. Nothing is
-followed: a series is the files that are there when it is opened.
+The state is normally RUNNING, then ENDED. A truncated or damaged file makes `poll` raise DataError,
+even if it crashes the helper. The next `poll` continues with the next file, and the final state is
+then PRODUCER_LOST. Files added after opening are not read.
 """
 
 from __future__ import annotations
@@ -31,14 +30,14 @@ from workflow.utils.processes import PYTHON, python_environment
 
 log = logging.getLogger(__name__)
 
-PAUSE_S = 0.02  # between looks for a file that is not there yet
-ANSWER_S = 30.0  # a damaged file may have its reader run in circles
-DATA_S = 300.0  # for the data of one iteration
+PAUSE_S = 0.02  # polling interval while waiting for a file
+ANSWER_S = 30.0  # request timeout; a damaged file can cause an infinite loop
+DATA_S = 300.0  # timeout for the data of one iteration
 
 
 @dataclass(kw_only=True)
 class ApiContents:
-    """What an iteration holds, under the full names that ADIOS2 would show."""
+    """The metadata of an iteration, under the full names that ADIOS2 would use."""
 
     number: int
     base: str
@@ -49,13 +48,13 @@ class ApiContents:
 
 
 class ApiClient:
-    """Our end of the process that knows openPMD-api; started when first asked."""
+    """Client of the openPMD-api process, which starts on the first request."""
 
     def __init__(self) -> None:
         if find_spec("openpmd_api") is None:
             raise ConfigError(
-                "engines hdf5 and json: wanted the package openpmd-api, got none. Install it: "
-                f"Run: {install_command('hdf5')}"
+                "engines hdf5 and json require the package openpmd-api. Run: "
+                f"{install_command('hdf5')}"
             )
         self._process: subprocess.Popen[bytes] | None = None
 
@@ -73,7 +72,7 @@ class ApiClient:
         self._connection = Connection(ours.detach())
 
     def ask(self, *request: Any, within_s: float = ANSWER_S) -> Any:
-        """The answer without its first word. Raises DataError with what went wrong."""
+        """Send a request and return the body of the reply. Raise DataError on failure."""
         if self._process is None:
             self._start()
         try:
@@ -82,13 +81,13 @@ class ApiClient:
                 raise DataError(f"nothing was read within {within_s:g} s: {self._end()}")
             word, *answer = self._connection.recv()
         except (EOFError, OSError) as e:
-            raise DataError(f"reading it killed the process that did: {self._end()}") from e
+            raise DataError(f"the reader process died: {self._end()}") from e
         if word == "error":
             raise DataError(" ".join(str(answer[0]).split())[:300])
         return answer[0] if answer else None
 
     def arrays(self, wanted: Sequence[tuple[str, Span]]) -> list[Array]:
-        """Parts of variables."""
+        """Fetch spans of variables."""
         told = self.ask("fetch", list(wanted), within_s=DATA_S)
         arrays = [np.zeros(shape, dtype) for shape, dtype in told]
         try:
@@ -96,17 +95,17 @@ class ApiClient:
                 if array.size:
                     self._connection.recv_bytes_into(array.reshape(-1).view(np.uint8).data)
         except (EOFError, OSError) as e:
-            raise DataError(f"reading it killed the process that did: {self._end()}") from e
+            raise DataError(f"the reader process died: {self._end()}") from e
         return arrays
 
     def _end(self) -> str:
-        """Take the process down, if it is still there; how it ended."""
+        """Stop the process and describe how it exited."""
         process, self._process = self._process, None
         if process is None:
-            return "it was gone"
+            return "it had already exited"
         self._connection.close()
         try:
-            code = process.wait(1.0)  # it is on its way, or it runs in circles
+            code = process.wait(1.0)  # it is either exiting or hung
         except subprocess.TimeoutExpired:
             process.kill()
             process.wait()
@@ -114,13 +113,13 @@ class ApiClient:
         return f"killed by signal {-code}" if code < 0 else f"exit code {code}"
 
     def close(self) -> None:
-        """The process ends when nobody is at the other end."""
+        """Close the connection, which ends the process."""
         if self._process is not None:
             self._end()
 
 
 class ApiStep:
-    """One iteration that the room holds open; see `step.StreamStep`."""
+    """The `StreamStep` of the iteration that is open in the helper process."""
 
     def __init__(self, room: ApiClient, contents: ApiContents) -> None:
         self._room, self._contents = room, contents
@@ -157,7 +156,10 @@ class ApiStep:
 
 
 class ApiReader:
-    """One consumer's end; see `StreamReader`. Holds one iteration at a time."""
+    """A `StreamReader` for HDF5 and JSON that holds one iteration at a time.
+
+    See `open_reader` for the arguments.
+    """
 
     def __init__(self, engine: str, path: Path | str, *, name: str, deadline_s: float) -> None:
         self.name = name
@@ -182,13 +184,13 @@ class ApiReader:
                 return files
             if time.monotonic() > ends:
                 raise StreamTimeout(
-                    f"stream '{self.name}': wanted a file at {path} within {deadline_s} s, got "
-                    "none. Check the path."
+                    f"stream '{self.name}': no file appeared at {path} within {deadline_s} s. "
+                    "Check the path."
                 )
             time.sleep(PAUSE_S)
 
     def poll(self) -> Iteration | None:
-        """The next iteration. Raises DataError where a file cannot be read."""
+        """Return the next iteration, or None at the end. Raise DataError on unreadable files."""
         if self._held is not None:
             raise StreamError(
                 f"{self.name}: iteration {self._held.iteration} is still held; release() it before "
@@ -216,7 +218,7 @@ class ApiReader:
             except (ValueError, KeyError, TypeError) as e:
                 self._released()
                 raise DataError(
-                    f"{self.name}: iteration {contents.number} is not laid out as openPMD asks: {e}"
+                    f"{self.name}: iteration {contents.number} is not valid openPMD: {e}"
                 ) from e
             self._stats["iterations"] += 1
             self._stats["last_iteration"] = float(contents.number)
@@ -238,8 +240,8 @@ class ApiReader:
         except DataError as e:
             file, self._file, self._damaged = self._file, None, True
             raise DataError(
-                f"stream '{self.name}': {file} cannot be read by openPMD-api: {e}. Is it whole, "
-                "and an openPMD file?"
+                f"stream '{self.name}': {file} cannot be read by openPMD-api: {e}. Check that it "
+                "is a complete openPMD file."
             ) from e
 
     def _released(self) -> None:
@@ -253,20 +255,20 @@ class ApiReader:
                 self._file, self._damaged = None, True
 
     def software(self) -> tuple[str, str]:
-        """Name and version of what wrote the iteration that is held."""
+        """Return the name and version of the software that wrote the held iteration."""
         return read_software(self._step, self.name)
 
     def state(self) -> StreamState:
-        """After the last poll."""
+        """Return the state as of the last poll."""
         return self._state
 
     def close(self) -> None:
-        """Leave the recording; a held iteration is released."""
+        """Release any held iteration and close the reader."""
         if self._held is not None:
             self._held.release()
         self._room.close()
 
     def stats(self) -> Mapping[str, float]:
-        """iterations, bytes_read, gaps (always 0), last_iteration (-1: none)."""
+        """Return iterations, bytes_read, gaps (always 0) and last_iteration (-1 if none)."""
         now = 0 if self._step is None else self._step.bytes_read
         return {**self._stats, "bytes_read": self._stats["bytes_read"] + now}

@@ -1,7 +1,7 @@
-"""A stream inside one process, for one-thread runs: the same seams, without an engine.
+"""An in-process stream for single-threaded runs.
 
-One thread does everything, so `put` never waits: the loop asks `full()` and steps the producer
-only when there is room. Arrays are copied once, when put; readers share the frozen copies.
+`put` never blocks: the caller steps the producer only while `full()` is false. Arrays are copied
+once in `put`, and readers share the read-only copies.
 """
 
 from __future__ import annotations
@@ -28,13 +28,17 @@ ROOMY = Backpressure(on_full="block")
 
 
 class MemoryStream:
-    """The writer's end (see `StreamWriter`), and a bounded queue for each of its readers.
+    """An in-process `StreamWriter` with a bounded queue per reader.
 
-    Every reader gets every iteration that is not dropped. With no reader yet, iterations wait for
-    the first ones: `readers` is how many must have come before anything is forgotten.
-    Under `block`, each reader's queue holds `queue` iterations. Under the other choices of
-    `pressure` they wait together, and readers get the next when each has room for one: as between
-    processes. `full()` is true while a put would have to wait; putting then raises.
+    Every reader receives every iteration that is not dropped. With `block`, each reader's queue
+    holds `pressure.queue` iterations. Other policies use a shared backlog that advances when all
+    readers are ready, as between processes.
+
+    Args:
+        name: Name of the stream.
+        pressure: Policy for a full queue.
+        readers: Number of initial readers. Iterations stay queued until all have joined.
+        series: Metadata shared by all iterations; required for spill.
     """
 
     def __init__(
@@ -48,18 +52,18 @@ class MemoryStream:
         self.name, self._pressure = name, pressure
         self._wanted_readers, self._series = readers, series
         self._queues: list[deque[Frames]] = []
-        self._early: deque[Frames] = deque()  # block: put before all readers came
-        self._backlog: Backlog[Frames | Path] = Backlog(pressure)  # the other choices
+        self._early: deque[Frames] = deque()  # block policy: put before all readers joined
+        self._backlog: Backlog[Frames | Path] = Backlog(pressure)  # all other policies
         self._spool: Spool | None = None
         self.delivered = 0  # iterations put into the readers' queues
-        self._size = 0  # of the newest iteration
+        self._size = 0  # bytes in the newest iteration
         self._missed: list[Missed] = []
         self.ending: StreamState | None = None
         self._stats = dict.fromkeys(("iterations", "bytes", "blocked_s", "dropped"), 0.0)
         self._stats["last_iteration"] = -1.0
 
     def full(self) -> bool:
-        """Whether the producer should rest: what it puts next would find no room."""
+        """Return whether the producer must wait before the next `put`."""
         if self._pressure.on_full == "block":
             return any(len(queue) >= self._pressure.queue for queue in self._all_queues())
         return self._backlog.full(self._size)
@@ -69,16 +73,23 @@ class MemoryStream:
         return [*self._queues, *early]
 
     def put(self, frames: Sequence[Frame]) -> None:
-        """Publish one iteration, copied. Raises StreamError where waiting would be for ever."""
+        """Publish a copy of one iteration, given as one frame per box.
+
+        Raises:
+            StreamError: The stream is closed or full.
+            DataError: `frames` is empty.
+        """
         if self.ending is not None:
-            raise StreamError(f"stream '{self.name}' is closed; put is possible until close().")
+            raise StreamError(
+                f"stream '{self.name}' is closed; put() cannot be called after close()."
+            )
         if not frames:
             raise DataError("an iteration needs at least one frame, got none: put one per box.")
         self._size = sum(a.nbytes for f in frames for a in f.arrays.values())
         if self.full():
             raise StreamError(
-                f"stream '{self.name}': wanted room in the queue of {self._pressure.queue}, got "
-                "none, and waiting in the only thread would be for ever. Ask full() before put()."
+                f"stream '{self.name}': the queue of {self._pressure.queue} is full, and waiting "
+                "in the only thread would deadlock. Check full() before put()."
             )
         copies = tuple(
             replace(f, stream=self.name, arrays={k: np.array(a) for k, a in f.arrays.items()})
@@ -97,7 +108,7 @@ class MemoryStream:
             self._miss(copies, "lost", NOBODY)
 
     def _queue(self, copies: Frames) -> None:
-        """Put it where the choice says, and what had to make room for it nowhere."""
+        """Queue an iteration according to the policy and record any drop."""
         place, gone = self._backlog.admit(self._size)
         why = f"on_full {self._pressure.on_full}"
         if gone is not None:
@@ -109,7 +120,7 @@ class MemoryStream:
         if place is Destination.DISK:
             assert self._pressure.spool is not None
             assert self._series is not None, "a spool needs the series"
-            from workflow.streams.spool import Spool  # loads zarr, which others do without
+            from workflow.streams.spool import Spool  # imports zarr, so load it lazily
 
             self._spool = self._spool or Spool(self._pressure.spool, self._series)
             item = self._spool.put(copies)
@@ -117,7 +128,7 @@ class MemoryStream:
         self.deliver()
 
     def deliver(self) -> None:
-        """Give readers the next that waits, when each has taken what it had."""
+        """Deliver the next queued iteration once every reader's queue is empty."""
         while (
             len(self._queues) >= self._wanted_readers
             and not any(self._queues)
@@ -131,7 +142,7 @@ class MemoryStream:
             self.leave_disk()
 
     def leave_disk(self) -> None:
-        """What waits on disk is removed: nobody wants it any more."""
+        """Delete the spool."""
         if self._spool is not None:
             self._spool.close()
             self._spool = None
@@ -148,15 +159,15 @@ class MemoryStream:
         self._missed.append(Missed(iteration=frames[0].iteration, boxes=boxes, fate=fate, why=why))
 
     def missed(self) -> list[Missed]:
-        """Iterations that no reader gets, each told once."""
+        """Return the iterations dropped or lost since the last call."""
         told, self._missed = self._missed, []
         return told
 
     def stop_waiting(self) -> None:
-        """Nothing here ever waits."""
+        """Do nothing: this stream never blocks."""
 
     def reader(self, name: str | None = None) -> MemoryReader:
-        """One more reader; it sees what was put before, if not all awaited readers had come."""
+        """Add a reader. Initial readers also receive the iterations put before they joined."""
         late = len(self._queues) >= self._wanted_readers
         queue: deque[Frames] = deque() if late else deque(self._early)
         self._queues.append(queue)
@@ -166,37 +177,39 @@ class MemoryStream:
         return MemoryReader(self, queue, name or self.name, self._series)
 
     def leave(self, queue: deque[Frames]) -> None:
-        """A reader goes; nothing waits for it any more."""
+        """Remove a reader's queue and stop waiting for it."""
         self._queues = [q for q in self._queues if q is not queue]
         self._wanted_readers = min(self._wanted_readers, len(self._queues))
         if self._queues:
             self.deliver()
 
     def close(self) -> None:
-        """Say goodbye: readers see ENDED once they have taken what is queued."""
+        """Close the stream. Readers see ENDED after draining the queue."""
         self.ending = self.ending or StreamState.ENDED
         self.deliver()
 
     def abandon(self) -> None:
-        """Leave without a goodbye: readers see PRODUCER_LOST."""
+        """Abort the stream. Readers see PRODUCER_LOST."""
         self.ending = self.ending or StreamState.PRODUCER_LOST
         for waiting in self._backlog.clear():
             self._miss(self._frames(waiting.item), "lost", BROKE)
         self.leave_disk()
 
     def waiting(self) -> bool:
-        """Whether something still waits for all readers to have room."""
+        """Return whether the backlog has undelivered iterations."""
         return len(self._backlog) > 0
 
     def stats(self) -> Mapping[str, float]:
-        """iterations, bytes, blocked_s (always 0), dropped, last_iteration; and, but for block,
-        spilled, drained, waiting, high_water."""
+        """Return iterations, bytes, blocked_s (always 0), dropped and last_iteration.
+
+        Policies other than block add spilled, drained, waiting and high_water.
+        """
         queue = {} if self._pressure.on_full == "block" else self._backlog.counters()
         return {**self._stats, **queue}
 
 
 class MemoryArrival:
-    """One iteration; see `Arrival`."""
+    """The `Arrival` of a `MemoryStream`."""
 
     def __init__(self, frames: Sequence[Frame], reader: MemoryReader) -> None:
         self._frames, self._reader = {f.box.index: f for f in frames}, reader
@@ -227,24 +240,25 @@ class MemoryArrival:
         )
 
     def offers(self) -> tuple[str, ...]:
-        """Records of this very iteration."""
+        """Return the names of the records in this iteration."""
         return tuple(sorted(self._components))
 
     def series(self) -> Series | None:
-        """What holds for all iterations, if the writer said so."""
+        """Return the series metadata, if the writer supplied it."""
         return self._reader.series
 
     def size(self) -> int:
-        """Bytes of all records."""
+        """Return the total size of all records in bytes."""
         return sum(a.nbytes for frame in self._frames.values() for a in frame.arrays.values())
 
     def read(
         self, boxes: Sequence[Box], records: Sequence[str], draw: Draw | None = None
     ) -> list[Frame | Dropped]:
-        """The named records of some boxes; of a species, the particles that are drawn."""
+        """Return the named records for each box; `draw` optionally selects particles."""
         if not self._open:
             raise StreamError(
-                f"{self._reader.name}: iteration {self.iteration} is released; read before it."
+                f"{self._reader.name}: iteration {self.iteration} is released; read before "
+                "release()."
             )
         return [self._read(self._frames[box.index], records, draw) for box in boxes]
 
@@ -288,20 +302,20 @@ class MemoryArrival:
         return np.zeros(count, other.dtype)  # this box has none of the species
 
     def release(self) -> None:
-        """Give it back; twice is once."""
+        """Release the iteration. Idempotent."""
         if self._open:
             self._open = False
             self._reader.held = None
 
 
 def _particles(arrays: Mapping[str, Array], meshes: frozenset[str]) -> dict[str, int]:
-    """Of each species: as many as any of its arrays is long."""
+    """Return the particle count of each species."""
     lengths = {name.split("/")[0]: len(array) for name, array in arrays.items()}
     return {kind: count for kind, count in lengths.items() if kind not in meshes}
 
 
 class MemoryReader:
-    """A consumer's end; see `StreamReader`."""
+    """The `StreamReader` of a `MemoryStream`."""
 
     def __init__(
         self,
@@ -317,7 +331,7 @@ class MemoryReader:
         self._stats = {"iterations": 0.0, "bytes_read": 0.0, "gaps": 0.0, "last_iteration": -1.0}
 
     def poll(self) -> MemoryArrival | None:
-        """The next iteration if one is there."""
+        """Return the next iteration, or None."""
         if self.held is not None:
             raise StreamError(
                 f"{self.name}: iteration {self.held.iteration} is still held; release() it before "
@@ -335,7 +349,7 @@ class MemoryReader:
         return self.held
 
     def state(self) -> StreamState:
-        """After the last poll; a stream in memory is never STALLED."""
+        """Return the state as of the last poll, which is never STALLED."""
         return self._state
 
     def close(self) -> None:
@@ -345,5 +359,5 @@ class MemoryReader:
         self._stream.leave(self._queue)
 
     def stats(self) -> Mapping[str, float]:
-        """iterations, bytes_read (always 0: nothing is transferred), gaps, last_iteration."""
+        """Return iterations, bytes_read (always 0), gaps, last_iteration and its position."""
         return {**self._stats, "gaps": self._stream.stats()["dropped"]}

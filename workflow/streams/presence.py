@@ -1,14 +1,12 @@
-"""A note beside a stream that says who writes it and whether it was closed on purpose.
+"""Status files that track the writer and readers of a stream.
 
-An engine's own goodbye cannot be trusted: ADIOS2 closes a BP5 file in a destructor, also when the
-writer failed. And a file whose writer was killed looks like one that is still written. So our
-writers leave a note; streams of other programs have none, and are judged by silence.
+The engine's end-of-stream signal is unreliable: ADIOS2 closes a BP5 file in a destructor even if
+the writer failed, and a killed writer's file looks as if it were still growing. Billow's writers
+therefore record their state. Other programs' streams are judged by inactivity.
 
-Notes beside a stream that say who reads it.
-
-SST does not tell its writer whether anybody is there: with no reader left it throws every step
-away, also under Block. So our readers leave a note each, and our writers look. Readers of other
-programs leave none; where such were there at the start, the notes say nothing and are not used.
+SST does not tell a writer whether it has readers, and discards steps when there are none, even
+under Block. Each Billow reader therefore keeps a status file too. These are ignored if any initial
+reader belongs to another program and has none.
 """
 
 from __future__ import annotations
@@ -31,32 +29,32 @@ from typing import Any
 
 from workflow.utils.processes import machine_id, parse_start_time, start_time, stat_path, state_code
 
-FOLDER = ".readers"  # behind the stream's name
-NEW = ".new"  # a note that is being written
-TICK_NS = 50_000_000  # longer than file systems take for one of their times
+FOLDER = ".readers"  # suffix of the stream name
+NEW = ".new"  # suffix of a status file that is being written
+TICK_NS = 50_000_000  # longer than the timestamp resolution of file systems
 
 
 class WriterState(enum.Enum):
-    """What is known of a stream's writer."""
+    """The state of a stream's writer."""
 
-    UNKNOWN = "unknown"  # no note, or of another machine
+    UNKNOWN = "unknown"  # no status file, or the writer is on another machine
     ALIVE = "alive"
     STOPPED = "stopped"  # suspended by a signal
-    CLOSED = "closed"  # it said goodbye
-    LOST = "lost"  # it is gone and did not
+    CLOSED = "closed"  # closed the stream cleanly
+    LOST = "lost"  # abandoned the stream, or exited without closing it
 
 
 @dataclass(frozen=True, kw_only=True)
 class WriterStatusFile:
-    """The note of one stream."""
+    """The file in which a writer records its identity and state."""
 
     file: Path
 
     def write(self, state: str, *, checksums: Mapping[str, int] | None = None) -> None:
-        """Say "open", "closed" or "abandoned"; `checksums` are those of files that are closed.
+        """Record "open", "closed" or "abandoned", with the checksums of any closed files.
 
-        Only "open" takes a note over: a writer that was given up, and ends at last, must not
-        speak for the one that came after it under the same name.
+        Only "open" takes ownership of the file, so that a replaced writer that exits late cannot
+        overwrite its successor's state.
         """
         mine = {"pid": os.getpid(), "born": start_time(os.getpid()), "host": machine_id()}
         known = self._facts()
@@ -68,10 +66,10 @@ class WriterStatusFile:
         new.replace(self.file)
 
     def life(self) -> WriterState:
-        """What the note says of the writer, checked against the machine's processes."""
+        """Return the recorded state, checked against the local process table."""
         facts = self._facts()
         life = _writer_state(facts)
-        # unless it closed the stream and ended between these two looks
+        # The writer may have closed the stream and exited between the two checks.
         if life is WriterState.LOST:
             newer = self._facts()
             if all(newer.get(k) == facts.get(k) for k in ("pid", "born")):
@@ -79,18 +77,18 @@ class WriterStatusFile:
         return life
 
     def watch(self) -> Callable[[], bool]:
-        """Tells whether the process that writes now is gone, whoever comes in its place."""
+        """Return a function that tests whether the current writer exited, even if replaced."""
         facts = {**self._facts(), "state": "open"}
         return lambda: _writer_state(facts) is WriterState.LOST
 
     def checksums(self) -> dict[str, int]:
-        """Of the files beside it, by name, if the writer left any."""
+        """Return the stored checksums by file name."""
         told = self._facts().get("checksums")
         known = told if isinstance(told, dict) else {}
         return {name: value for name, value in known.items() if isinstance(value, int)}
 
     def silent_s(self) -> float:
-        """For how long nothing was written to the folder that it lies in; inf if it is gone. [s]"""
+        """Return the seconds since the last write in this folder, or inf if it is missing."""
         try:
             written = [_written_at(file) for file in self.file.parent.iterdir()]
         except OSError:
@@ -98,7 +96,7 @@ class WriterStatusFile:
         return time.time() - max(written, default=-math.inf)
 
     def version(self) -> str:
-        """The writer's version of ADIOS2; empty if it is not known."""
+        """Return the writer's ADIOS2 version, or "" if unknown."""
         return str(self._facts().get("adios2", ""))
 
     def _facts(self) -> dict[str, Any]:
@@ -110,7 +108,7 @@ class WriterStatusFile:
 
 
 def _written_at(file: Path) -> float:
-    """When a file was written last; -inf for folders and what went away meanwhile."""
+    """Return a file's mtime, or -inf for folders and missing files."""
     try:
         about = file.stat()
     except OSError:
@@ -135,7 +133,7 @@ def _writer_state(facts: Mapping[str, Any]) -> WriterState:
 
 @functools.cache
 def adios_version() -> str:
-    """Of this side; the package's, so that it is known without loading the engine."""
+    """Return the installed ADIOS2 version without importing the package."""
     try:
         return importlib.metadata.version("adios2")
     except importlib.metadata.PackageNotFoundError:
@@ -143,15 +141,15 @@ def adios_version() -> str:
 
 
 class ReaderPhase(enum.Enum):
-    """How far a reader has come."""
+    """The connection phase of a reader."""
 
-    COMING = "coming"  # it is about to open, or hangs in it: let in when the writer ends a step
+    COMING = "coming"  # opening; admitted when the writer ends a step
     INSIDE = "inside"
 
 
 @dataclass(frozen=True, kw_only=True)
 class ReaderStatusFile:
-    """The note of one reader, written by itself or for it. What cannot be written is not there."""
+    """A reader's status file, written by the reader or its helper. Write errors are ignored."""
 
     file: Path
     pid: int
@@ -159,7 +157,7 @@ class ReaderStatusFile:
 
     @classmethod
     def of(cls, stream: str, name: str) -> ReaderStatusFile:
-        """Of this process, for a stream's base name; two readers of a process need two names."""
+        """Return this process's file for a stream's base name. Use one `name` per reader."""
         pid = os.getpid()
         whose = f"{name}.{machine_id()}.{pid}"
         safe = "".join(c if c.isalnum() or c in "-_." else "_" for c in whose)
@@ -173,7 +171,7 @@ class ReaderStatusFile:
             new.write_text(json.dumps({**facts, "host": machine_id()}))
             new.replace(self.file)
         except OSError:
-            return  # a folder that is not ours to write: as a reader of another program
+            return  # unwritable folder: behave like another program's reader
 
     def remove(self) -> None:
         try:
@@ -184,45 +182,49 @@ class ReaderStatusFile:
 
 @dataclass
 class ReaderRegistry:
-    """Who reads a stream, as its writer sees it.
+    """The writer's view of a stream's readers.
 
-    expected: readers that were there when the stream opened. If fewer left a note, or none was
-    waited for, others are there that leave none: then `known` stays false and somebody is assumed.
+    Attributes:
+        stream: Base path of the stream.
+        known: Whether the status files are reliable. False if no initial readers were expected or
+            some have no file; a reader is then always assumed to be connected.
     """
 
     stream: str
     known: bool = field(default=False, init=False)
-    _seated: list[tuple[ReaderPhase, ProcessWatch | None]] = field(default_factory=list, init=False)
-    _changed_ns: int | None = field(default=None, init=False)  # the folder, when notes were read
+    _readers: list[tuple[ReaderPhase, ProcessWatch | None]] = field(
+        default_factory=list, init=False
+    )
+    _changed_ns: int | None = field(default=None, init=False)  # folder mtime at the last scan
 
     def opened(self, expected: int) -> None:
-        """The stream is open: see whether notes tell the truth here."""
-        self.known = expected > 0 and sum(self._seats().values()) >= expected
+        """Check whether all `expected` initial readers have status files."""
+        self.known = expected > 0 and sum(self._count_phases().values()) >= expected
 
     def inside(self) -> bool:
-        """Whether somebody reads."""
-        return not self.known or self._seats()[ReaderPhase.INSIDE] > 0
+        """Return whether a reader is connected, or assumed to be."""
+        return not self.known or self._count_phases()[ReaderPhase.INSIDE] > 0
 
     def coming(self) -> bool:
-        """Whether somebody waits to be let in."""
-        return self.known and self._seats()[ReaderPhase.COMING] > 0
+        """Return whether a reader is waiting to be admitted."""
+        return self.known and self._count_phases()[ReaderPhase.COMING] > 0
 
-    def _seats(self) -> Counter[ReaderPhase]:
-        """How many living readers sit where; a reader of another machine counts as living."""
+    def _count_phases(self) -> Counter[ReaderPhase]:
+        """Count live readers by phase. Readers on other machines count as alive."""
         folder = Path(self.stream + FOLDER)
         try:
             changed_ns = folder.stat().st_mtime_ns
         except OSError:
             return Counter()
         if changed_ns != self._changed_ns:
-            # a note that comes in the same tick of the file system's clock would not be seen
+            # Do not cache a recent mtime: a file added within the same tick would be missed.
             self._changed_ns = changed_ns if time.time_ns() - changed_ns > TICK_NS else None
-            self._seated = list(_read_notes(folder))
-        return Counter(seat for seat, who in self._seated if who is None or who.lives())
+            self._readers = list(_read_status_files(folder))
+        return Counter(seat for seat, who in self._readers if who is None or who.lives())
 
 
-def _read_notes(folder: Path) -> Iterator[tuple[ReaderPhase, ProcessWatch | None]]:
-    """Where readers sit, and how to see whether they live; None: on another machine."""
+def _read_status_files(folder: Path) -> Iterator[tuple[ReaderPhase, ProcessWatch | None]]:
+    """Yield each reader's phase and process watch (None on another machine)."""
     for file in folder.iterdir():
         if file.name.endswith(NEW):
             continue
@@ -235,17 +237,17 @@ def _read_notes(folder: Path) -> Iterator[tuple[ReaderPhase, ProcessWatch | None
 
 
 class ProcessWatch:
-    """A process of this machine, watched at the price of one system call where that is possible."""
+    """Checks whether a local process is alive, with one system call where possible."""
 
     def __init__(self, pid: int, born: str) -> None:
         self._pid, self._born = pid, born
-        self._stat: int | None = None  # an open file stays with its process, not with the number
+        self._stat: int | None = None  # an open descriptor is immune to PID reuse
         with contextlib.suppress(OSError):  # Linux only; it may be gone
             self._stat = os.open(stat_path(pid), os.O_RDONLY)
             weakref.finalize(self, os.close, self._stat)
 
     def lives(self) -> bool:
-        """Whether it is there and not about to end: its sockets close before it is gone."""
+        """Return whether the process is alive and not exiting (its sockets close first)."""
         if self._stat is None:
             return start_time(self._pid) == self._born
         try:

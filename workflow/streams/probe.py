@@ -1,4 +1,4 @@
-"""What a recording holds, read before a run starts: its Series, records, boxes, iterations."""
+"""Scan a recording for its Series, records, boxes and iterations before a run starts."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, kw_only=True)
 class RecordingInfo:
-    """All that is needed to check a config against a recording, and to publish it again."""
+    """The metadata needed to validate a config against a recording and to replay it."""
 
     series: Series
     offers: tuple[str, ...]  # records that every iteration has
-    boxes: int  # the most that an iteration has
+    boxes: int  # maximum over all iterations
     iterations: tuple[int, ...]
     finished: bool  # False: its writer did not close it
     iteration_bytes: int  # of the largest iteration
@@ -32,9 +32,10 @@ class RecordingInfo:
 def describe(
     path: Path | str, engine: str = "bp5", *, tell: Callable[[int], None] = lambda _: None
 ) -> RecordingInfo:
-    """Look through a recording. Raises DataError if it is not openPMD.
+    """Scan a recording in this process; see `workflow.streams.describe`.
 
-    `tell` hears of every iteration. A damaged BP file may end the process: see `probe_main`.
+    `tell` is called with each iteration number. A damaged BP file can crash the process, which
+    `probe_main` guards against.
     """
     reader = _open(path, engine.lower())
     series: Series | None = None
@@ -55,7 +56,7 @@ def describe(
     finally:
         reader.close()
     if series is None:
-        raise DataError(f"{path}: wanted at least one iteration, got none.")
+        raise DataError(f"{path} contains no iterations.")
     return RecordingInfo(
         series=series,
         offers=tuple(sorted(offers)),
@@ -81,13 +82,13 @@ def _open(path: Path | str, engine: str) -> AdiosReader | ArchiveReader | ApiRea
             "BP", path, name=name, parameters={}, silence_s=0.0, deadline_s=0.0, follow=False
         )
     raise ConfigError(
-        f"describe: wanted engine bp5, zarr, hdf5 or json, got '{engine}'. A live stream cannot "
+        f"describe: engine must be bp5, zarr, hdf5 or json, got '{engine}'. A live stream cannot "
         "be described before it runs."
     )
 
 
 def _merge_series(old: Series, new: Series, varied: set[str]) -> Series:
-    """Species may come late: what a later iteration adds is added, what was known stays."""
+    """Add a later iteration's new metadata, such as late species, keeping earlier values."""
     both = old.units.keys() & new.units.keys()
     varied |= {c for c in both if old.constants.get(c) != new.constants.get(c)}
     constants = {**new.constants, **old.constants}

@@ -1,7 +1,6 @@
-"""A look through a BP series in a process apart: a damaged file may crash or hang the engine.
+"""Scan a BP series in a subprocess.
 
-ADIOS2 trusts what it reads: a flipped bit in its metadata can end the process that opens it. What
-is asked before a run starts is therefore asked of a child, whose death is an error with a name.
+A flipped bit in the metadata can crash or hang ADIOS2. The subprocess turns that into a DataError.
 """
 
 from __future__ import annotations
@@ -27,19 +26,19 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-SILENCE_S = 60.0  # of the child; it speaks at every iteration
+SILENCE_S = 60.0  # timeout for the child, which reports after every iteration
 
 
 def describe_in_subprocess(
     path: Path | str, engine: str, *, silence_s: float = SILENCE_S
 ) -> RecordingInfo:
-    """`probe.describe` in a child. Raises DataError if the child dies or hangs."""
+    """Run `probe.describe` in a child process. Raise DataError if it dies or hangs."""
     seen = "none"
     with _child(path, engine) as (process, connection):
         while True:
             try:
                 if not connection.poll(silence_s):
-                    why = f"hung: it said nothing for {silence_s:g} s"
+                    why = f"hung: it made no progress for {silence_s:g} s"
                     break
                 kind, *answer = connection.recv()
             except (EOFError, OSError):
@@ -54,9 +53,9 @@ def describe_in_subprocess(
             else:
                 return answer[0]  # type: ignore[no-any-return]
     raise DataError(
-        f"{path}: wanted a whole BP series, got one that ADIOS2 cannot read: the process that "
-        f"looked through it {why} (last iteration read: {seen}). The file is damaged: copy it again"
-        ", or read only what comes before."
+        f"{path}: ADIOS2 cannot read this BP series: the process scanning it {why} (last "
+        f"iteration read: {seen}). The file is damaged: copy it again, or read only the earlier "
+        "iterations."
     )
 
 
@@ -86,15 +85,15 @@ def _exit_reason(process: subprocess.Popen[bytes]) -> str:
     try:
         code = process.wait(10.0)
     except subprocess.TimeoutExpired:
-        return "hung at its end"
+        return "hung while exiting"
     if code < 0:
         with contextlib.suppress(ValueError):
-            return f"was ended by {signal.Signals(-code).name}"
+            return f"was killed by {signal.Signals(-code).name}"
     return f"ended with exit code {code}"
 
 
 def run_probe() -> None:
-    """What the child does: describe a series, and say at every step how far it is."""
+    """Scan a series and report each iteration to the parent. Entry point of the child."""
     connection, (path, engine) = Connection(int(sys.argv[1])), sys.argv[2:]
     logging.basicConfig(handlers=[_ToParent(connection)], level=logging.WARNING)
     try:
@@ -103,7 +102,7 @@ def run_probe() -> None:
         described = describe(path, engine, tell=lambda n: connection.send(("iteration", n)))
     except BillowError as e:
         connection.send(("error", e))
-    except Exception as e:  # nothing of ours: say so, and not just that the child ended
+    except Exception as e:  # report unexpected errors instead of just exiting
         connection.send(("error", DataError(f"{path}: cannot be read: {type(e).__name__}: {e}")))
     else:
         connection.send(("done", described))

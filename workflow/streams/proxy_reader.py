@@ -1,4 +1,4 @@
-"""A reader's end of an SST stream that a process apart holds for this one; see `reader_main`."""
+"""Read an SST stream through a helper process; see `reader_main`."""
 
 from __future__ import annotations
 
@@ -22,20 +22,23 @@ from workflow.streams.tuning import reader_environment
 from workflow.types import Box, Dropped, Frame, StreamState
 from workflow.utils.processes import PYTHON, python_environment
 
-# Nobody's child: whoever kills the children of a process does not find it.
+# Fork to detach the helper, so that it survives when its owner's children are killed.
 START = (
     "import os; os.fork() and os._exit(0)\nfrom workflow.streams.reader_main import main; main()"
 )
-LOOK_S = 0.2  # between two looks after the writer, while data is waited for
-HUNG_S = 2.0  # for data of a writer that is gone
+LOOK_S = 0.2  # interval between writer liveness checks while waiting for data
+HUNG_S = 2.0  # time to wait for data after the writer has exited
 OVER = (StreamState.ENDED, StreamState.PRODUCER_LOST)
 
 
 class ProxyReader:
-    """See `StreamReader`. Its process may be killed at any moment: the writer takes no harm.
+    """A `StreamReader` whose process can be killed at any time without harming the writer.
 
-    `deadline_s`: for the writer to let it in; None: as long as it takes. Past it, StreamTimeout:
-    the receiver waits on alone, and says goodbye once it is inside.
+    See `open_reader` for the arguments.
+
+    Raises:
+        StreamTimeout: The writer did not admit the reader within `deadline_s` (None: no limit). The
+            helper process keeps waiting, and disconnects cleanly once it is admitted.
     """
 
     def __init__(
@@ -53,49 +56,50 @@ class ProxyReader:
         self._state = StreamState.RUNNING
         self._held: ProxyArrival | None = None
         self._stats: Mapping[str, float] = {}
-        self._seat = ReaderStatusFile.of(contact_name(path), name)
-        self._mail, self._leash = _start_reader_process()
+        self._status_file = ReaderStatusFile.of(contact_name(path), name)
+        self._channel, self._owner_pipe = _start_reader_process()
         setup = {"path": path, "contact": contact, "name": name, "parameters": dict(parameters)}
-        self._mail.send({**setup, "seat": self._seat, "deadline_s": deadline_s or 0.0})
-        patience_s = None if deadline_s is None else deadline_s + GRACE_S
-        if not select.select([self._mail], [], [], patience_s)[0]:
+        self._channel.send({**setup, "seat": self._status_file, "deadline_s": deadline_s or 0.0})
+        timeout_s = None if deadline_s is None else deadline_s + GRACE_S
+        if not select.select([self._channel], [], [], timeout_s)[0]:
             self.close()
-            words = explain_hang(patience_s or 0.0, adios_version())
+            words = explain_hang(timeout_s or 0.0, adios_version())
             raise StreamTimeout(f"stream '{name}' ({path}): {words}")
         self._is_writer_gone = writer_note_path(path).watch()
         self.receiver_pid: int = self.hear()
         self._news_at = time.monotonic()
 
     def hear(self) -> Any:
-        """What the receiver says next; raises what went wrong there.
+        """Return the reader process's next message, re-raising any error that it reports.
 
-        StreamBroken if the writer is gone and the engine waits for its data, which can come no
-        more: it does so where the writer died in its goodbye.
+        Raises:
+            StreamBroken: The engine hangs on data from a writer that died while closing.
+            NodeLost: The reader process has exited.
         """
         gone_at = math.inf
-        while not select.select([self._mail], [], [], LOOK_S)[0]:
+        while not select.select([self._channel], [], [], LOOK_S)[0]:
             gone_at = min(gone_at, time.monotonic()) if self._is_writer_gone() else math.inf
             if time.monotonic() - gone_at > HUNG_S:
                 self._state = StreamState.PRODUCER_LOST
                 self.close()
-                raise StreamBroken("its producer died during a transfer, in its goodbye")
+                raise StreamBroken("its producer died during a transfer, while closing the stream")
         try:
-            self._stats, said = self._mail.receive()
+            self._stats, reply = self._channel.receive()
         except EOFError:
-            raise NodeLost(f"{self.name}: the process that receives its stream is gone") from None
-        if isinstance(said, BillowError):
-            raise said
-        return said
+            raise NodeLost(f"{self.name}: the stream's reader process has exited") from None
+        if isinstance(reply, BillowError):
+            raise reply
+        return reply
 
     def say(self, *order: Any) -> None:
-        """Have the receiver do something."""
+        """Send a command to the reader process."""
         try:
-            self._mail.send(order)
+            self._channel.send(order)
         except OSError:
-            raise NodeLost(f"{self.name}: the process that receives its stream is gone") from None
+            raise NodeLost(f"{self.name}: the stream's reader process has exited") from None
 
     def poll(self) -> ProxyArrival | None:
-        """The next iteration if one is there. Raises DataError on a step that is not openPMD."""
+        """Return the next iteration, or None. Raise DataError if a step is not openPMD."""
         if self._held is not None:
             raise StreamError(
                 f"{self.name}: iteration {self._held.iteration} is still held; release() it before "
@@ -103,41 +107,41 @@ class ProxyReader:
             )
         if self._state in OVER:
             return None
-        if not select.select([self._mail], [], [], 0.0)[0]:
+        if not select.select([self._channel], [], [], 0.0)[0]:
             if time.monotonic() - self._news_at > self._silence_s:
                 self._state = StreamState.STALLED
             return None
-        said = self.hear()
-        if isinstance(said, StreamState):
-            self._state = said
+        reply = self.hear()
+        if isinstance(reply, StreamState):
+            self._state = reply
             return None
-        self._state, self._held = StreamState.RUNNING, ProxyArrival(self, **said)
+        self._state, self._held = StreamState.RUNNING, ProxyArrival(self, **reply)
         return self._held
 
     def released(self) -> None:
-        """The iteration that is held is none any more."""
+        """Release the held iteration in the reader process."""
         self._held, self._news_at = None, time.monotonic()
-        if self._leash >= 0:
+        if self._owner_pipe >= 0:
             self.say("release")
 
     def state(self) -> StreamState:
         return self._state
 
     def stats(self) -> Mapping[str, float]:
-        """As the receiver told them last."""
+        """Return the counters last reported by the reader process."""
         return self._stats
 
     def close(self) -> None:
         """Leave the stream."""
-        self._seat.remove()
-        self._mail.close()
-        if self._leash >= 0:
-            os.close(self._leash)
-            self._leash = -1
+        self._status_file.remove()
+        self._channel.close()
+        if self._owner_pipe >= 0:
+            os.close(self._owner_pipe)
+            self._owner_pipe = -1
 
 
 class ProxyArrival:
-    """See `Arrival`."""
+    """An `Arrival` whose data are held by the reader process."""
 
     def __init__(
         self,
@@ -177,16 +181,16 @@ class ProxyArrival:
         return layout
 
     def release(self) -> None:
-        """Twice is once."""
+        """Release the iteration. Idempotent."""
         reader, self._reader = self._reader, None
         if reader is not None:
             reader.released()
 
 
 def _start_reader_process() -> tuple[SharedMemoryChannel, int]:
-    """A receiver's line and its leash: when the leash is closed, the receiver is killed."""
+    """Start a reader process; return its channel and a pipe that kills it when closed."""
     here, there = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-    end, leash = os.pipe()
+    end, owner_pipe = os.pipe()
     with there:
         files = [there.fileno(), end]
         subprocess.run(
@@ -198,4 +202,4 @@ def _start_reader_process() -> tuple[SharedMemoryChannel, int]:
             env=reader_environment(python_environment()),
         )
     os.close(end)
-    return SharedMemoryChannel(here), leash
+    return SharedMemoryChannel(here), owner_pipe

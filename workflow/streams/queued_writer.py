@@ -1,9 +1,9 @@
-"""A stream whose queue is ours: the simulation puts and goes on, a pump publishes.
+"""An SST writer with its own queue, which decouples the simulation from its readers.
 
-    put ──copy──▶ backlog (memory, then disk) ──thread──▶ pump (a process) ──SST──▶ readers
+    put ──copy──▶ backlog (memory, then disk) ──thread──▶ writer process ──SST──▶ readers
 
-ADIOS2's own queue can only block, or drop the newest untold. Here every choice of
-`backpressure.Backpressure` holds, and whatever no reader will get is told by `missed`.
+ADIOS2's queue can only block or silently drop the newest step. This writer supports every
+`Backpressure` policy and reports undelivered iterations through `missed`.
 """
 
 from __future__ import annotations
@@ -35,17 +35,17 @@ from workflow.utils.processes import PYTHON, python_environment
 
 log = logging.getLogger(__name__)
 
-TURN_S = 0.1  # between two looks after the pump while something is waited for
-LOOK_S = 0.02  # between two looks for a reader
-DOOR_S = 0.2  # between two steps that only let readers in
-IN_ENGINE = 3  # iterations at most: one that is read, one that waits, one that is being put
-GONE_S = 5.0  # for a pump that has said goodbye to be gone
+TURN_S = 0.1  # interval between checks of the writer process while blocked
+LOOK_S = 0.02  # polling interval while waiting for a reader
+DOOR_S = 0.2  # interval between empty steps that admit readers
+IN_ENGINE = 3  # maximum iterations in the engine: one being read, one queued, one being put
+GONE_S = 5.0  # time allowed for the writer process to exit
 ERRORS = {e.__name__: e for e in (DataError, StreamBroken, StreamError)}
 
 
 @dataclass(frozen=True, kw_only=True)
 class _Entry:
-    """An iteration that waits: in a parcel, or on disk."""
+    """An iteration queued in shared memory or on disk."""
 
     iteration: int
     boxes: tuple[int, ...]
@@ -54,10 +54,11 @@ class _Entry:
 
 
 class QueuedWriter(WriterContext):
-    """Puts whole iterations without waiting for readers, if that is the choice; see `StreamWriter`.
+    """A `StreamWriter` that queues iterations for a separate writer process.
 
-    Opening waits until `RendezvousReaderCount` readers have come. A producer that failed calls
-    `abandon`, or just ends: the pump dies with it, and only `close` says goodbye.
+    Opening blocks until `RendezvousReaderCount` readers connect. Only `close` ends the stream
+    cleanly. A failed producer calls `abandon` or just exits, which kills the writer process. See
+    `open_writer` for the arguments.
     """
 
     def __init__(
@@ -72,14 +73,14 @@ class QueuedWriter(WriterContext):
         self._series, self._encoding, self._pressure = series, encoding, pressure
         self._began = time.monotonic()
         self._backlog: Backlog[_Entry] = Backlog(pressure)
-        self._turn = threading.Condition()
+        self._condition = threading.Condition()
         self._free: list[SharedMemoryBuffer] = []
-        self._in_hand: _Entry | None = None  # with the pump
+        self._in_flight: _Entry | None = None  # being published by the writer process
         self._error: Exception | None = None
         self._closing = self._closed = self._hurry = False
-        self._stood_still: int | None = None  # iterations taken when readers were given up
+        self._taken_at_stall: int | None = None  # backlog.taken when max_stall_s expired
         self._missed: list[Missed] = []
-        self._told: Mapping[str, float] = {}  # by the pump
+        self._writer_stats: Mapping[str, float] = {}  # counters of the writer process
         names = ("iterations", "queued", "dropped", "blocked_s", "no_reader_s")
         self._stats = {**dict.fromkeys(names, 0.0), "last_iteration": -1.0}
         self._spool = Spool(pressure.spool, series) if pressure.spills and pressure.spool else None
@@ -91,8 +92,8 @@ class QueuedWriter(WriterContext):
             "parameters": {**parameters, "QueueLimit": "1"},
         }
         self._hand_over(setup)
-        self._audience = ReaderRegistry(str(path).removesuffix(".sst"))
-        self._audience.opened(int(parameters.get("RendezvousReaderCount", "1")))
+        self._readers = ReaderRegistry(str(path).removesuffix(".sst"))
+        self._readers.opened(int(parameters.get("RendezvousReaderCount", "1")))
         self._thread = threading.Thread(target=self._feed, name="pump feeder", daemon=True)
         self._thread.start()
 
@@ -103,13 +104,18 @@ class QueuedWriter(WriterContext):
     # ------------------------------------------------------------ the simulation's side
 
     def put(self, frames: Sequence[Frame]) -> None:
-        """Publish one iteration, copied, or count it as dropped; waits only if that is the choice.
+        """Queue a copy of one iteration, blocking or dropping according to the policy.
 
-        Raises StreamBroken when the pump is gone, and what went wrong with an earlier iteration.
+        Errors from publishing earlier iterations are also raised here.
+
+        Raises:
+            DataError: The frames are inconsistent.
+            StreamBroken: The writer process has exited.
+            StreamError: The stream is closed, or the spool cannot be written.
         """
         if self._closed or self._closing:
-            raise StreamError("the stream is closed; put is possible until close().")
-        build_layout(self._series, frames, self._encoding)  # refuses here what cannot be published
+            raise StreamError("the stream is closed; put() cannot be called after close().")
+        build_layout(self._series, frames, self._encoding)  # validate before queueing
         size = sum(a.nbytes for f in frames for a in f.arrays.values() if any(a.strides))
         boxes = tuple(frame.box.index for frame in frames)
         place = self._find_place(size, frames[0].iteration, boxes)
@@ -122,25 +128,25 @@ class QueuedWriter(WriterContext):
             parcel=self._packed(tuple(frames)) if place is Destination.MEMORY else None,
             place=self._spool.put(frames) if place is Destination.DISK and self._spool else None,
         )
-        with self._turn:
-            if self._error is not None:  # it broke meanwhile, and what waited was told as lost
+        with self._condition:
+            if self._error is not None:  # failed meanwhile; the backlog is already counted lost
                 self._recycle(entry)
                 raise self._error
             self._backlog.add(entry, size, place)
             self._stats["iterations"] += 1
             self._stats["queued"] += 1
-            self._turn.notify_all()
+            self._condition.notify_all()
 
     def _find_place(self, size: int, iteration: int, boxes: tuple[int, ...]) -> Destination:
-        """Where it goes; waits for room if that is the choice, and makes room if that is."""
+        """Choose an iteration's destination, blocking or evicting according to the policy."""
         began = time.monotonic()
         on_full = self._pressure.on_full
-        with self._turn:
+        with self._condition:
             while True:
                 self._check()
-                may_spill = self._pressure.on_no_reader == "spill" and not self._audience.inside()
+                may_spill = self._pressure.on_no_reader == "spill" and not self._readers.inside()
                 place, gone = self._backlog.admit(size, may_spill=may_spill)
-                if place is not Destination.FULL or not self._rest(began):
+                if place is not Destination.FULL or not self._wait_for_space(began):
                     break
             self._stats["blocked_s"] += time.monotonic() - began
             if gone is not None:
@@ -150,22 +156,22 @@ class QueuedWriter(WriterContext):
                 self._drop(iteration, boxes, f"on_full {on_full}")
             if place is Destination.FULL:
                 limit = self._pressure.max_stall_s
-                why = f"on_full {on_full}, and readers stood still for more than {limit:g} s"
+                why = f"on_full {on_full}, and readers stalled for more than {limit:g} s"
                 self._drop(iteration, boxes, why)
                 place = Destination.NOWHERE
         return place
 
-    def _rest(self, began: float) -> bool:
-        """Wait a little for room; False when that has lasted too long, and until readers go on."""
+    def _wait_for_space(self, began: float) -> bool:
+        """Wait briefly for space. Return False after `max_stall_s`, until readers resume."""
         limit = self._pressure.max_stall_s
-        if limit is not None and self._stood_still == self._backlog.taken:
+        if limit is not None and self._taken_at_stall == self._backlog.taken:
             return False
         left = TURN_S if limit is None else began + limit - time.monotonic()
         if left <= 0:
-            self._stood_still = self._backlog.taken
-            log.warning("readers stand still for more than %g s: new iterations drop", limit)
+            self._taken_at_stall = self._backlog.taken
+            log.warning("readers stalled for more than %g s: dropping new iterations", limit)
             return False
-        self._turn.wait(min(left, TURN_S))
+        self._condition.wait(min(left, TURN_S))
         return True
 
     def _drop(self, iteration: int, boxes: tuple[int, ...], why: str) -> None:
@@ -173,7 +179,7 @@ class QueuedWriter(WriterContext):
         self._missed.append(Missed(iteration=iteration, boxes=boxes, fate="dropped", why=why))
 
     def _packed(self, value: Any) -> SharedMemoryBuffer:
-        with self._turn:
+        with self._condition:
             packed = self._free.pop() if self._free else SharedMemoryBuffer()
         packed.pack(value)
         return packed
@@ -183,47 +189,47 @@ class QueuedWriter(WriterContext):
             self._free.append(entry.parcel)
 
     def _check(self) -> None:
-        """Raise what broke the stream."""
+        """Raise the error that broke the stream, if any."""
         if self._error is None and self._process.poll() is not None and not self._closing:
-            self._fail(self._pump_gone())
+            self._fail(self._writer_exit_error())
         if self._error is not None:
             raise self._error
 
     # ------------------------------------------------------------ the thread's side
 
     def _feed(self) -> None:
-        """Give the pump one iteration after the other; at the end, the order to say goodbye."""
+        """Send queued iterations to the writer process, then the command to close."""
         try:
-            while self._wait_for_something():
+            while self._wait_for_entry():
                 self._seek_reader()
-                with self._turn:
+                with self._condition:
                     waiting = self._backlog.take()
-                    self._in_hand = waiting.item if waiting else None
-                    self._turn.notify_all()
+                    self._in_flight = waiting.item if waiting else None
+                    self._condition.notify_all()
                 if waiting is not None:
                     self._publish(waiting)
             shared_memory.send_command(self._line, shared_memory.END)
-            self._hear()
+            self._await_reply()
         except Exception as e:
-            with self._turn:
-                self._fail(self._pump_gone() if isinstance(e, OSError) else e)
+            with self._condition:
+                self._fail(self._writer_exit_error() if isinstance(e, OSError) else e)
 
-    def _wait_for_something(self) -> bool:
-        """True when something waits, False when nothing will any more."""
-        with self._turn:
+    def _wait_for_entry(self) -> bool:
+        """Wait for a queued iteration. Return False once the stream is closing and drained."""
+        with self._condition:
             while not (len(self._backlog) or self._closing or self._error):
-                self._turn.wait()
+                self._condition.wait()
             if self._error is not None:
                 raise self._error
             return len(self._backlog) > 0
 
     def _seek_reader(self) -> None:
-        """Unless the choice is to publish to nobody, wait for a reader, and let in who comes."""
+        """Wait for a reader, admitting any that arrive, unless `on_no_reader` is "drop"."""
         began, door_s = time.monotonic(), -DOOR_S
-        while not (self._pressure.on_no_reader == "drop" or self._hurry or self._audience.inside()):
-            if self._audience.coming() and time.monotonic() - door_s > DOOR_S:
+        while not (self._pressure.on_no_reader == "drop" or self._hurry or self._readers.inside()):
+            if self._readers.coming() and time.monotonic() - door_s > DOOR_S:
                 shared_memory.send_command(self._line, shared_memory.DOOR)
-                self._hear()
+                self._await_reply()
                 door_s = time.monotonic()
             time.sleep(LOOK_S)
             if self._error is not None:
@@ -238,72 +244,73 @@ class QueuedWriter(WriterContext):
             assert entry.place is not None
             packed = self._packed(self._spool.take())
         packed.send(self._line)
-        self._hear()
-        with self._turn:
+        self._await_reply()
+        with self._condition:
             self._free.append(packed)
-            self._in_hand = None
+            self._in_flight = None
             self._stats["last_iteration"] = float(entry.iteration)
 
     def _hand_over(self, value: Any) -> None:
         packed = self._packed(value)
         packed.send(self._line)
-        self._hear()
+        self._await_reply()
         self._free.append(packed)
 
-    def _hear(self) -> None:
-        """The pump's answer, which it gives when it is ready for more."""
+    def _await_reply(self) -> None:
+        """Wait for the writer process's reply, which signals that it is ready for more."""
         words = self._line.recv(1 << 16)
         if not words:
-            raise self._pump_gone()
+            raise self._writer_exit_error()
         facts = json.loads(words)
         if "failed" in facts:
             raise ERRORS.get(facts["failed"], StreamError)(facts["words"])
-        with self._turn:
-            self._told = facts["stats"]
+        with self._condition:
+            self._writer_stats = facts["stats"]
             self._missed += [
                 Missed(**{**missed, "boxes": tuple(missed["boxes"])})
                 for missed in facts.get("missed", ())
             ]
 
-    def _pump_gone(self) -> StreamBroken:
+    def _writer_exit_error(self) -> StreamBroken:
         try:
             code: int | None = self._process.wait(GONE_S)
         except subprocess.TimeoutExpired:
             code = None
         how = f"killed by signal {-code}" if code and code < 0 else f"exit code {code}"
         return StreamBroken(
-            f"the process that writes the stream (pump, {self._process.pid}) is gone: {how}. Its "
-            "readers see a lost producer; start the producer again."
+            f"the stream's writer process (pid {self._process.pid}) has exited: {how}. Its "
+            "readers see a lost producer; restart the producer."
         )
 
     def _fail(self, error: Exception) -> None:
-        """From now on nothing goes; what waits is lost."""
+        """Record the first error and count all queued iterations as lost."""
         if self._error is None:
             self._error = error
-            for entry in [self._in_hand, *(waiting.item for waiting in self._backlog.clear())]:
+            for entry in [self._in_flight, *(waiting.item for waiting in self._backlog.clear())]:
                 if entry is not None:
                     self._missed.append(
                         Missed(iteration=entry.iteration, boxes=entry.boxes, fate="lost", why=BROKE)
                     )
-        self._turn.notify_all()
+        self._condition.notify_all()
 
-    # ------------------------------------------------------------ the end
+    # ------------------------------------------------------------ shutdown
 
     def stop_waiting(self) -> None:
-        """Nobody is waited for any more: what is put while nobody reads is lost, and counted."""
+        """Stop waiting for readers. Iterations written without one are counted as lost."""
         self._hurry = True
 
     def close(self) -> None:
-        """Publish what waits, then say goodbye: readers see ENDED when they have taken it all.
+        """Publish the queued iterations and close. Readers see ENDED after reading them.
 
-        With `max_end_stall_s`, StreamTimeout when readers take nothing for so long. Nobody sees
-        them take the last ones, which the engine has: those may take so long each.
+        Raises:
+            StreamTimeout: Readers stalled for `max_end_stall_s`. Progress inside the engine is not
+                observable, so each of the last `IN_ENGINE` iterations is allowed that long.
         """
         if self._closed:
             return
-        with self._turn:
+        with self._condition:
             self._closing = True
-            self._turn.notify_all()
+            self._condition.notify_all()
         since, taken = time.monotonic(), self._backlog.taken
         while self._thread.is_alive():
             self._thread.join(TURN_S)
@@ -321,17 +328,17 @@ class QueuedWriter(WriterContext):
         left = len(self._backlog)
         self.abandon(
             StreamTimeout(
-                f"readers took nothing for more than {limit:g} s (max_end_stall_s) at the end of "
-                f"the stream, with {left} iterations waiting; they are lost, and so is what no "
-                "reader had taken from the engine."
+                f"readers stalled for more than {limit:g} s (max_end_stall_s) at the end of the "
+                f"stream, with {left} iterations waiting. These are lost, as are any unread "
+                "iterations in the engine."
             )
         )
 
     def abandon(self, error: Exception | None = None) -> None:
-        """Leave without a goodbye: readers then see PRODUCER_LOST; what waits is counted lost."""
+        """Abort the stream and count queued iterations as lost. Readers see PRODUCER_LOST."""
         if self._closed:
             return
-        with self._turn:
+        with self._condition:
             self._fail(error or StreamError("the stream was abandoned."))
         self._process.kill()
         self._thread.join()
@@ -350,28 +357,31 @@ class QueuedWriter(WriterContext):
             self._spool.close()
 
     def missed(self) -> list[Missed]:
-        """Iterations that no reader gets, each told once."""
-        with self._turn:
+        """Return the iterations dropped or lost since the last call."""
+        with self._condition:
             told, self._missed = self._missed, []
         return told
 
     def stats(self) -> Mapping[str, float]:
-        """iterations (put), queued, dropped, spilled, drained (taken from the queue), waiting,
-        high_water (most that waited), bytes (published), blocked_s (in put), no_reader_s,
-        pump_blocked_s, rendezvous_s, last_iteration (published), wall_s."""
-        with self._turn:
+        """Return the writer's counters.
+
+        The keys are iterations (put), queued, dropped, spilled, drained (dequeued), waiting,
+        high_water (peak queue length), bytes (published), blocked_s (in put), no_reader_s,
+        pump_blocked_s (in the writer process), rendezvous_s, last_iteration (published) and wall_s.
+        """
+        with self._condition:
             return {
                 **self._stats,
                 **self._backlog.counters(),
-                "bytes": self._told.get("bytes", 0.0),
-                "pump_blocked_s": self._told.get("blocked_s", 0.0),
-                "rendezvous_s": self._told.get("rendezvous_s", 0.0),
+                "bytes": self._writer_stats.get("bytes", 0.0),
+                "pump_blocked_s": self._writer_stats.get("blocked_s", 0.0),
+                "rendezvous_s": self._writer_stats.get("rendezvous_s", 0.0),
                 "wall_s": time.monotonic() - self._began,
             }
 
 
 def _start_writer_process() -> tuple[socket.socket, subprocess.Popen[bytes]]:
-    """The pump's process and our end of the line to it."""
+    """Start the writer process and return its socket and handle."""
     here, there = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     with there:
         process = subprocess.Popen(

@@ -1,12 +1,11 @@
-"""A receiver: a process that is one end of an SST stream for another process.
+"""Helper process that reads an SST stream for a `proxy_reader.ProxyReader`.
 
-    receiver FD LEASH, started by `proxy_reader.ProxyReader`
+Its arguments are two descriptors: the channel, and a pipe that the owner keeps open.
 
-A writer lets readers in when it ends a step. One that dies while it waits for that takes the writer
-with it: with ADIOS2 2.12.1, the writer's next step is a segmentation fault. So for those who may be
-killed at any moment, as actors may, and whose writer takes its time, a receiver waits. It does not
-die with the process that it is for until it is inside: then it says goodbye, and ends. From
-there on it is on a leash.
+A writer admits readers at the end of a step. With ADIOS2 2.12.1, a reader that dies while waiting
+for admission makes the writer's next step segfault. Actors can be killed at any time, so this
+process waits on their behalf. If the owner dies first, it waits for admission, disconnects cleanly
+and exits. After admission it dies with its owner.
 """
 
 from __future__ import annotations
@@ -30,71 +29,75 @@ log = logging.getLogger(__name__)
 
 def main() -> None:
     """Serve one stream to its end; never returns."""
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C is for those whom it serves
-    mail, leash = SharedMemoryChannel(socket.socket(fileno=int(sys.argv[1]))), int(sys.argv[2])
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # the owner handles Ctrl-C
+    channel, owner_pipe = (
+        SharedMemoryChannel(socket.socket(fileno=int(sys.argv[1]))),
+        int(sys.argv[2]),
+    )
     try:
-        _receive(mail, leash)
+        _receive(channel, owner_pipe)
     except (EOFError, OSError):
-        log.info("the process that this receiver was for is gone")
-    except Exception:  # told whole; whom it serves hears that it is gone
-        log.exception("the receiver failed")
+        log.info("the owner of this reader process has exited")
+    except Exception:  # log the traceback; the owner sees the channel close
+        log.exception("the reader process failed")
     os._exit(0)
 
 
-def _receive(mail: SharedMemoryChannel, leash: int) -> None:
-    setup = mail.receive()
+def _receive(channel: SharedMemoryChannel, owner_pipe: int) -> None:
+    setup = channel.receive()
     try:
         reader = AdiosReader("SST", **setup, waits=True)
     except BillowError as e:
-        mail.send(({}, e))
+        channel.send(({}, e))
         return
     try:
-        _exit_with_owner(leash)
-        mail.send((reader.stats(), os.getpid()))
-        _serve(mail, reader)
+        _exit_with_owner(owner_pipe)
+        channel.send((reader.stats(), os.getpid()))
+        _serve(channel, reader)
     finally:
         reader.close()
 
 
-def _exit_with_owner(leash: int) -> None:
-    """From now on the system kills this process, even a frozen one, when its leash is let go.
+def _exit_with_owner(owner_pipe: int) -> None:
+    """Have the kernel kill this process, even if it hangs, when the owner's pipe closes.
 
-    Raises EOFError if that has happened already.
+    Raises:
+        EOFError: The pipe is already closed.
     """
-    fcntl.fcntl(leash, fcntl.F_SETOWN, os.getpid())
-    fcntl.fcntl(leash, fcntl.F_SETSIG, signal.SIGKILL)
-    fcntl.fcntl(leash, fcntl.F_SETFL, fcntl.fcntl(leash, fcntl.F_GETFL) | os.O_ASYNC)
-    if select.select([leash], [], [], 0.0)[0]:
+    fcntl.fcntl(owner_pipe, fcntl.F_SETOWN, os.getpid())
+    fcntl.fcntl(owner_pipe, fcntl.F_SETSIG, signal.SIGKILL)
+    fcntl.fcntl(owner_pipe, fcntl.F_SETFL, fcntl.fcntl(owner_pipe, fcntl.F_GETFL) | os.O_ASYNC)
+    if select.select([owner_pipe], [], [], 0.0)[0]:
         raise EOFError
 
 
-def _serve(mail: SharedMemoryChannel, reader: AdiosReader) -> None:
-    """Tell of one iteration after the other, and hand over what is asked of it."""
+def _serve(channel: SharedMemoryChannel, reader: AdiosReader) -> None:
+    """Announce each iteration and serve the requests for it."""
     while True:
         try:
             arrival = reader.poll()
         except BillowError as e:
-            mail.send((reader.stats(), e))
+            channel.send((reader.stats(), e))
             continue
         if arrival is None:
             state = reader.state()
-            reader.close()  # before anybody hears of it, and lets go of the leash
-            mail.send((reader.stats(), state))
+            reader.close()  # close first: once notified, the owner may kill this process
+            channel.send((reader.stats(), state))
             return
         facts = {name: getattr(arrival, name) for name in ("iteration", "time_s", "dt_s", "boxes")}
         facts |= {"offers": arrival.offers(), "size": arrival.size()}
-        mail.send((reader.stats(), facts))
-        _serve_iteration(mail, reader, arrival)
+        channel.send((reader.stats(), facts))
+        _serve_iteration(channel, reader, arrival)
 
 
-def _serve_iteration(mail: SharedMemoryChannel, reader: AdiosReader, arrival: Iteration) -> None:
-    """Answer for one iteration until it is released."""
-    while (order := mail.receive())[0] != "release":
+def _serve_iteration(channel: SharedMemoryChannel, reader: AdiosReader, arrival: Iteration) -> None:
+    """Serve requests for one iteration until it is released."""
+    while (order := channel.receive())[0] != "release":
         try:
             what, *how = order
             answer: Any = arrival.copy(*how) if what == "copy" else arrival.read(*how)
         except BillowError as e:
             answer = e
-        mail.send((reader.stats(), answer))
+        channel.send((reader.stats(), answer))
         del answer
     arrival.release()

@@ -1,4 +1,4 @@
-"""Where the files of a recorded series lie, by engine; pure file names, no engine is asked."""
+"""Find the files and engine of a recorded series from file names alone."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ PATTERN = re.compile(r"%0?\d*T")
 
 
 def list_series_files(path: Path, engine: str = "bp5") -> list[Path] | None:
-    """Files of a file-based series, by iteration; None if the path is one file.
+    """List a file-based series in iteration order; return None for a single file.
 
     The path is a pattern with %T or %06T, or a folder of such files. In a folder the first number
     in which names differ is the iteration: e_radAmplitudes_1000_0_0_0.h5.
@@ -27,19 +27,19 @@ def list_series_files(path: Path, engine: str = "bp5") -> list[Path] | None:
     else:
         return None
     if not folder.is_dir():
-        raise ConfigError(f"{path}: wanted a folder of iterations, got no folder {folder}.")
+        raise ConfigError(f"{path}: the folder {folder} does not exist. Check the path.")
     found = [
         ([int(number) for number in re.findall(r"\d+", m[1])], file)
         for file in folder.iterdir()
         if (m := named.fullmatch(file.name))
     ]
     if not found and path.name != folder.name:
-        raise DataError(f"{path}: wanted files of this pattern in {folder}, got none.")
+        raise DataError(f"{path}: no files in {folder} match this pattern.")
     return [file for _, file in sorted(found)] or None
 
 
 def series_exists(path: Path, engine: str = "bp5") -> bool:
-    """Whether there is something to read: the file, or one file at least of the series."""
+    """Return whether the file, or at least one file of the series, exists."""
     if not PATTERN.search(path.name):
         return path.exists()
     try:
@@ -49,14 +49,14 @@ def series_exists(path: Path, engine: str = "bp5") -> bool:
 
 
 def detect_contact_engine(contact: str) -> str:
-    """The engine of a stream of somebody else's: sst unless the path is that of files."""
+    """Return the engine of an external stream: sst, unless the path names a recording."""
     return (
         "sst" if Path(f"{contact}.sst").exists() else detect_engine(Path(contact), otherwise="sst")
     )
 
 
 def detect_engine(path: Path, otherwise: str = "bp5") -> str:
-    """The engine that reads a path: by its name, or by what lies in the folder."""
+    """Infer the engine from a path's name or the folder's contents."""
     if (path / "zarr.json").is_file() or path.suffix == ".zarr":
         return "zarr"
     names = [path.name]

@@ -1,4 +1,4 @@
-"""One simulation, several streams: as PIConGPU, whose radiation has a stream of its own."""
+"""Split a simulation's output across streams, as PIConGPU does for radiation."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from workflow.types import Frame, Missed
 
 
 def is_radiation(component: str) -> bool:
-    """Whether PIConGPU's radiation plugin writes it: amplitudes, and what says where and when."""
+    """Return whether a component belongs to PIConGPU's radiation plugin."""
     return component.split("/")[0] in OFF_GRID
 
 
@@ -21,10 +21,12 @@ def is_not_radiation(component: str) -> bool:
 
 
 class SplitWriter(WriterContext):
-    """The producer's end of all; see `StreamWriter`.
+    """A `StreamWriter` that routes components to several writers.
 
-    An iteration is put on one stream after the other, each with the components that it `takes`, and
-    only on those that there is something for. The first stream is the one that counts.
+    Args:
+        *writers: (writer, predicate) pairs, written in order. Each writer receives the components
+            whose names match its predicate, and is skipped if there are none. `stats` reports the
+            first writer.
     """
 
     def __init__(self, *writers: tuple[StreamWriter, Callable[[str], bool]]) -> None:
@@ -41,7 +43,7 @@ class SplitWriter(WriterContext):
                 writer.put(parts)
 
     def missed(self) -> list[Missed]:
-        """Iterations that no reader of a stream gets."""
+        """Return the iterations dropped or lost on any stream since the last call."""
         return [missed for writer, _ in self._writers for missed in writer.missed()]
 
     def stop_waiting(self) -> None:
@@ -49,15 +51,15 @@ class SplitWriter(WriterContext):
             writer.stop_waiting()
 
     def close(self) -> None:
-        """Say goodbye on all."""
+        """Close all streams."""
         for writer, _ in self._writers:
             writer.close()
 
     def abandon(self) -> None:
-        """Leave all without a goodbye."""
+        """Abort all streams."""
         for writer, _ in self._writers:
             writer.abandon()
 
     def stats(self) -> Mapping[str, float]:
-        """Of the first stream."""
+        """Return the counters of the first stream."""
         return self._writers[0][0].stats()

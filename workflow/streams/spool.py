@@ -1,7 +1,7 @@
-"""Iterations that wait on disk, in order: a row of short zarr archives, each removed when drained.
+"""An on-disk queue of iterations, stored as short Zarr archives that are deleted once drained.
 
-An archive keeps its beginning for as long as it is there, and costs more to begin than to go on
-with: so each holds some iterations, and the disk holds at most so many more than those that wait.
+An archive cannot be trimmed, and creating one costs more than appending. Each therefore holds
+`IN_AN_ARCHIVE` iterations, which also bounds the drained iterations that remain on disk.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ PARAMETERS = {"compression": "none"}  # it is read once, and soon
 
 
 class Spool:
-    """Frames put on disk and taken back, bit-equal, oldest first; two threads may share it."""
+    """A thread-safe, lossless FIFO queue of iterations. Replaces the contents of `folder`."""
 
     def __init__(self, folder: Path, series: Series) -> None:
         self._folder, self._series = folder, series
@@ -30,11 +30,11 @@ class Spool:
         self._lock = threading.Lock()  # one thread at a time opens, writes or reads
         self._writer: ArchiveWriter | None = None
         self._reader: StreamReader | None = None
-        shutil.rmtree(folder, ignore_errors=True)  # of an earlier life: nobody waits for it
+        shutil.rmtree(folder, ignore_errors=True)  # left over from an earlier process
         folder.mkdir(parents=True)
 
     def put(self, frames: Sequence[Frame]) -> Path:
-        """Write one iteration behind all others; returns the archive that it is in."""
+        """Append one iteration and return the path of its archive."""
         with self._lock:
             place = self._archive(self._put)
             try:
@@ -53,7 +53,7 @@ class Spool:
             return place
 
     def take(self) -> tuple[Frame, ...]:
-        """Read the oldest back; an archive is gone from the disk with its last iteration."""
+        """Return the oldest iteration, deleting its archive if that is now drained."""
         with self._lock:
             place = self._archive(self._taken)
             if self._reader is None:
@@ -62,7 +62,7 @@ class Spool:
                 )
             arrival = self._reader.poll()
             if arrival is None:
-                raise DataError(f"spill: {place} was to hold an iteration, and holds none.")
+                raise DataError(f"spill: an iteration is missing from {place}.")
             frames = tuple(arrival.read(arrival.boxes, arrival.offers()))
             arrival.release()
             self._taken += 1
@@ -72,11 +72,11 @@ class Spool:
                 shutil.rmtree(place, ignore_errors=True)
         whole = [frame for frame in frames if isinstance(frame, Frame)]
         if len(whole) < len(frames):
-            raise DataError(f"spill: {place} lost a box.")
+            raise DataError(f"spill: a box cannot be read back from {place}.")
         return tuple(whole)
 
     def close(self) -> None:
-        """Remove what is left."""
+        """Delete the spool and any remaining iterations."""
         with self._lock:
             if self._writer is not None:
                 self._writer.close()

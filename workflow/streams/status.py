@@ -1,7 +1,8 @@
-"""Where a run's stream stands: running, stalled, ended, or its producer lost; and since when.
+"""Track whether a run's stream is running, stalled, ended or has lost its producer.
 
-Readers tell what they see. A reader that asks a frozen writer for data hangs in the engine and
-tells nothing, so the driver listens, too: with readers at it and no news, the stream is stalled.
+Readers report the state that they see. A reader that requests data from an unresponsive writer
+hangs and cannot report, so the driver also marks the stream stalled when active readers make no
+progress.
 """
 
 from __future__ import annotations
@@ -15,51 +16,51 @@ OVER = (StreamState.ENDED, StreamState.PRODUCER_LOST)
 
 
 class StreamStatus:
-    """The state of the stream of one epoch after the other, in the journal at every change."""
+    """Tracks the stream state across producer restarts and journals every change."""
 
     def __init__(self, journal: Journal, *, silence_s: float) -> None:
         self._journal, self._silence_s = journal, silence_s
-        self.state: StreamState | None = None  # None: nothing has come yet
-        self.producer_state: StreamState | None = None  # as its process tells, once it is gone
-        self.ends: dict[str, StreamState] = {}  # the newest state of the stream of every epoch
+        self.state: StreamState | None = None  # None until the first report
+        self.producer_state: StreamState | None = None  # from the producer's process, on exit
+        self.ends: dict[str, StreamState] = {}  # latest state of each restart generation
         self._stream = ""
         self._stalled_at: float | None = None  # time.monotonic()
         self._news_at = 0.0
 
     def begin(self, stream: str) -> None:
-        """Another stream."""
+        """Start tracking a new stream."""
         self._stream = stream
         self.state = self.producer_state = self._stalled_at = None
         self.news()
 
     def over(self) -> bool:
-        """Whether the stream has come to an end, of either kind."""
+        """Return whether the stream has ended or lost its producer."""
         return self.state in OVER
 
     def stalled_s(self) -> float:
-        """For how long nothing new has come, if the stream is stalled. [s]"""
+        """Return the seconds since the stream was marked stalled, or 0 if it is not stalled."""
         return time.monotonic() - self._stalled_at if self._stalled_at is not None else 0.0
 
     def news(self) -> None:
-        """A reader got something from the stream."""
+        """Record that a reader made progress."""
         self._news_at = time.monotonic()
 
     def listen(self, *, asked: bool, last_iteration: int) -> None:
-        """Stalled once there was no news for a silence, with readers `asked` all the while."""
+        """Mark the stream stalled if readers were `asked` for `silence_s` without progress."""
         if not asked or self.state is not StreamState.RUNNING:
             self.news()
         elif time.monotonic() - self._news_at > self._silence_s:
             self.say(StreamState.STALLED, last_iteration)
 
     def judge(self, states: set[StreamState | None], last_iteration: int) -> None:
-        """Over when every reader says so; one broken view makes it broken."""
+        """End the stream once all readers report an end. Any PRODUCER_LOST takes precedence."""
         if None in states or not states:
             return
         broken = StreamState.PRODUCER_LOST in {*states, self.producer_state}
         self.say(StreamState.PRODUCER_LOST if broken else StreamState.ENDED, last_iteration)
 
     def say(self, state: StreamState, last_iteration: int) -> None:
-        """The stream is in this state now."""
+        """Set the state, and journal it if it changed."""
         if state is self.state:
             return
         self.state = self.ends[self._stream] = state

@@ -1,16 +1,16 @@
-"""Three settings of a process through which a stream runs; the engine offers none of them.
+"""Socket and allocator tuning that ADIOS2 does not expose.
 
-Measured with ADIOS2 2.12.1 (`billow bench stream` has the rows):
+Measured with ADIOS2 2.12.1 (see `billow bench stream`):
 
-- SST's sockets wait for an acknowledgement before they send a small message (Nagle's algorithm),
-  and the other side takes up to 40 ms to give one. With several small requests under way, which a
-  selection is, a step then takes 40 ms whatever its size. Both ends have to send at once.
-- glibc gives every freed block of more than 128 KiB back to the system, which fills it with zeros
-  anew, page by page: half of a writer's processor time.
-- A reader's engine makes its variables anew in every step, and remembers each address that one ever
-  had. As malloc hands out ever new ones, each step takes longer than the one before: over 3000
-  small steps 4.0 ms each, in place of 1.8. With room for them all in malloc's cache of freed blocks
-  they stay where they are. Only the environment that a process starts with can say so.
+- SST's sockets use Nagle's algorithm, and the peer delays acknowledgements by up to 40 ms. A
+  selection sends several small requests, so a step takes 40 ms regardless of size. Both ends need
+  TCP_NODELAY.
+- glibc returns freed blocks over 128 KiB to the kernel, which zeroes each page again. This takes
+  half of a writer's CPU time.
+- A reader's engine recreates its variables in every step and remembers every address they have had,
+  so steps slow down as malloc returns new addresses: 4.0 ms instead of 1.8 ms per step over 3000
+  small steps. A larger tcache keeps the addresses stable, but can be set only in the environment at
+  process start.
 """
 
 from __future__ import annotations
@@ -23,16 +23,16 @@ import stat
 from collections.abc import Mapping
 
 M_TRIM_THRESHOLD, M_MMAP_MAX = -1, -4  # of mallopt(3)
-EVERY = 16  # steps: then sockets are looked at although there are as many files as before
-KEPT_BYTES = 2**31 - 1  # at the top of the heap, before any is given back: an int
+EVERY = 16  # steps between socket scans while the number of open files is unchanged
+KEPT_BYTES = 2**31 - 1  # free heap to keep before trimming; the largest C int
 
 
 TUNABLES, CACHE = "GLIBC_TUNABLES", "glibc.malloc.tcache_count"
-BLOCKS = 2000  # of one size in the cache: more than a step has variables
+BLOCKS = 2000  # cached blocks per size; more than the number of variables in a step
 
 
 def reader_environment(environment: Mapping[str, str]) -> dict[str, str]:
-    """The environment of a process that will read a stream; a choice that is in it stays."""
+    """Return the environment with a larger malloc tcache, unless its size is already set."""
     chosen = environment.get(TUNABLES, "")
     if CACHE in chosen:
         return dict(environment)
@@ -40,10 +40,10 @@ def reader_environment(environment: Mapping[str, str]) -> dict[str, str]:
 
 
 def keep_freed_memory() -> None:
-    """Have malloc use freed blocks again, whatever their size, rather than ask for new pages.
+    """Make malloc reuse freed blocks of any size instead of requesting new pages.
 
-    For the rest of this process; without effect where there is no mallopt(3). The process stays as
-    big as it ever was, which for a stream it would be again with the next step.
+    This lasts for the life of the process, and does nothing without mallopt(3). Memory use stays at
+    its peak, which a stream would reach again in the next step anyway.
     """
     mallopt = getattr(ctypes.CDLL(None), "mallopt", None)
     if mallopt is not None:
@@ -52,9 +52,9 @@ def keep_freed_memory() -> None:
 
 
 class NoDelaySockets:
-    """Sockets that are opened after this was made, and how to have them send at once.
+    """Sets TCP_NODELAY on sockets opened after this object was created.
 
-    An engine hides its sockets, but they are open files of this process: /dev/fd lists them.
+    The engine does not expose its sockets, so they are found through /dev/fd.
     """
 
     def __init__(self) -> None:
@@ -62,7 +62,7 @@ class NoDelaySockets:
         self._open, self._turns = 0, 0
 
     def turn(self) -> None:
-        """Set TCP_NODELAY on new ones; peers may come at any time. To be called at every step."""
+        """Set TCP_NODELAY on new sockets. Call this every step, as peers can join at any time."""
         self._turns += 1
         count = _open_files()
         if count and count == self._open and self._turns % EVERY:
@@ -73,12 +73,12 @@ class NoDelaySockets:
                 with socket.socket(fileno=os.dup(descriptor)) as copy:
                     copy.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             except OSError:
-                continue  # gone meanwhile, or not of TCP
+                continue  # already closed, or not TCP
         self._known = now
 
 
 def _open_files() -> int:
-    """How many this process has; 0 where the system does not say so at once."""
+    """Return the number of open files, or 0 if the system has no cheap way to count them."""
     try:
         return os.stat("/proc/self/fd").st_size  # since Linux 6.2
     except OSError:
@@ -86,11 +86,11 @@ def _open_files() -> int:
 
 
 def _sockets() -> set[tuple[int, int]]:
-    """(descriptor, inode) of every socket; empty where the system has no /dev/fd."""
+    """Return (descriptor, inode) of every socket, or an empty set without /dev/fd."""
     found = set()
     with contextlib.suppress(OSError):
         for name in os.listdir("/dev/fd"):
-            with contextlib.suppress(OSError, ValueError):  # of the listing itself
+            with contextlib.suppress(OSError, ValueError):  # the listing's own descriptor
                 facts = os.fstat(int(name))
                 if stat.S_ISSOCK(facts.st_mode):
                     found.add((int(name), facts.st_ino))

@@ -1,4 +1,4 @@
-"""How a writer leaves its stream as a context manager: with a goodbye only after success."""
+"""Context manager support for stream writers."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ log = logging.getLogger(__name__)
 
 
 class WriterContext(abc.ABC):
-    """Closes after success, and abandons after an error: a failure never looks like an end."""
+    """Closes on success and abandons on error, so a failure never looks like a clean end."""
 
     @abc.abstractmethod
     def close(self) -> None: ...

@@ -1,10 +1,10 @@
-"""The pump: a process that owns an SST writer and takes one iteration at a time.
+"""Helper process that owns the SST writer of a `QueuedWriter`.
 
     python -m workflow.streams.writer_main FD
 
-An end of an SST stream holds its whole process while it waits for readers. Here that is not the
-simulation's: the pump says when it is ready, and gets the next iteration in shared memory. It dies
-with its parent, without a goodbye; only an order to end closes the stream.
+SST blocks its whole process while waiting for readers, so it runs here instead of in the
+simulation. This process reports when it is ready and receives the next iteration in shared memory.
+It dies with its parent; only the END command closes the stream cleanly.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ log = logging.getLogger(__name__)
 def main() -> None:
     """Serve one stream to its end; never returns."""
     exit_with_parent()
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C is for the producer, which then ends us
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # the producer handles Ctrl-C
     line = socket.socket(fileno=int(sys.argv[1]))
     code = 3
     try:
@@ -38,9 +38,9 @@ def main() -> None:
     except BillowError as e:
         _report(line, failed=type(e).__name__, words=str(e))
     except Exception as e:
-        log.exception("the pump failed")
-        _report(line, failed="StreamError", words=f"the pump failed: {e!r}")
-    os._exit(code)  # no destructor may say goodbye on the stream in our place
+        log.exception("the writer process failed")
+        _report(line, failed="StreamError", words=f"the writer process failed: {e!r}")
+    os._exit(code)  # skip destructors, which could close the stream cleanly
 
 
 def _serve(line: socket.socket) -> None:
@@ -52,7 +52,7 @@ def _serve(line: socket.socket) -> None:
             writer.let_in()
         else:
             writer.put(order[1])
-        del order  # its memory is the producer's again once we have answered
+        del order  # the producer reuses this memory after the reply
         missed = [asdict(missed) for missed in writer.missed()]
         _report(line, stats=writer.stats(), missed=missed)
     writer.close()
@@ -63,7 +63,7 @@ def _report(line: socket.socket, **facts: Any) -> None:
     try:
         line.send(json.dumps(facts).encode())
     except OSError:
-        os._exit(3)  # nobody is there to hear it
+        os._exit(3)  # the parent has exited
 
 
 if __name__ == "__main__":
