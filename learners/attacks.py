@@ -1,6 +1,7 @@
-"""What a lying or broken learner sends instead of its gradient, for experiments.
+"""Attacks that simulate a Byzantine or faulty learner, for experiments.
 
-It knows no more than its own gradient. Liars who know everybody's: learners/collusion.py.
+An attack maps the learner's own gradient, (d,) float32, to the one it sends. Attacks that see every
+honest gradient are in learners/collusion.py.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from workflow.types import Array
 
 @dataclass(frozen=True, kw_only=True)
 class SignFlip:
-    """The gradient, `scale` times as long, the other way."""
+    """Negate the gradient and multiply it by `scale`."""
 
     scale: float = 1.0
 
@@ -28,7 +29,7 @@ class SignFlip:
 
 @dataclass(frozen=True, kw_only=True)
 class GaussianNoise:
-    """The gradient with normal noise on top, of `scale` times its root mean square."""
+    """Add Gaussian noise whose standard deviation is `scale` times the gradient's RMS."""
 
     scale: float = 1.0
 
@@ -39,7 +40,7 @@ class GaussianNoise:
 
 @dataclass(frozen=True, kw_only=True)
 class NotANumber:
-    """NaN in a share of the values (at least one), at places drawn anew every step."""
+    """Set a random fraction `share` of the values (at least one) to NaN in each step."""
 
     share: float = 1.0
 
@@ -52,7 +53,7 @@ class NotANumber:
 
 @dataclass(frozen=True, kw_only=True)
 class Infinite:
-    """Infinity in a share of the values (at least one), at places drawn anew every step."""
+    """Set a random fraction `share` of the values (at least one) to infinity in each step."""
 
     share: float = 1.0
 
@@ -65,7 +66,7 @@ class Infinite:
 
 @dataclass(frozen=True)
 class Denormal:
-    """The gradient's signs and next to nothing else: numbers so small that processors slow down."""
+    """Send subnormal numbers, which slow processors down, with the gradient's signs."""
 
     def __call__(self, values: Array, *, step: int, rng: np.random.Generator) -> Array:
         return np.copysign(np.finfo(np.float32).smallest_subnormal, values, dtype=np.float32)
@@ -73,7 +74,7 @@ class Denormal:
 
 @dataclass(frozen=True, kw_only=True)
 class Constant:
-    """The same number in every value."""
+    """Replace every element of the gradient with `value`."""
 
     value: float
 
@@ -83,7 +84,7 @@ class Constant:
 
 @dataclass(frozen=True, kw_only=True)
 class OldGradient:
-    """A valid gradient of its own, of `age` steps before (or its first, while there is none)."""
+    """Send the learner's gradient from `age` steps ago, or the oldest one available."""
 
     age: int
     _past: dict[int, Any] = field(default_factory=dict, init=False, repr=False, compare=False)
@@ -97,7 +98,7 @@ class OldGradient:
 
 @dataclass(frozen=True, kw_only=True)
 class OldWeights:
-    """The true gradient, computed with the weights of `age` steps before."""
+    """Compute the gradient with the weights from `age` steps ago."""
 
     age: int
     _past: dict[int, Any] = field(default_factory=dict, init=False, repr=False, compare=False)
@@ -115,9 +116,10 @@ class OldWeights:
 
 @dataclass(frozen=True, kw_only=True)
 class WrongPairs:
-    """The true gradient of wrong data: the rows of one array of the batch belong to other rows.
+    """Compute the gradient on mismatched data, by rolling `array` of the batch by one row.
 
-    What label flipping is where there are no labels: spectra, say, of other clouds of particles.
+    This is the unlabelled analogue of label flipping: for example, each particle cloud is paired
+    with another cloud's spectrum.
     """
 
     array: str
@@ -128,15 +130,16 @@ class WrongPairs:
     def misread(self, arrays: Mapping[str, Array]) -> Mapping[str, Array]:
         if self.array not in arrays:
             raise ConfigError(
-                f"WrongPairs: wanted an array of {sorted(arrays)}, got '{self.array}'."
+                f"WrongPairs.array must be one of {sorted(arrays)}, got '{self.array}'."
             )
         return {**arrays, self.array: np.roll(arrays[self.array], 1, axis=0)}
 
 
 @dataclass(frozen=True, kw_only=True)
 class Forged:
-    """Another attack, told with the digest of the true gradient: votes find nothing wrong with it,
-    and the reducer does.
+    """Apply `attack` but report the digest of the true gradient.
+
+    The forgery passes the vote and is detected by the reducer.
     """
 
     attack: Attack
@@ -151,7 +154,7 @@ class Forged:
 
 @dataclass(frozen=True, kw_only=True)
 class InOneLayer:
-    """Another attack, but only on the values from `begin` to `end`, given as shares of them all."""
+    """Apply `attack` only between `begin` and `end`, given as fractions of the gradient."""
 
     attack: Attack
     begin: float = 0.0
@@ -159,7 +162,7 @@ class InOneLayer:
 
     def __post_init__(self) -> None:
         if not 0 <= self.begin < self.end <= 1:
-            raise ConfigError(f"InOneLayer: wanted 0 <= begin < end <= 1, got {self}.")
+            raise ConfigError(f"InOneLayer requires 0 <= begin < end <= 1, got {self}.")
         _check_inner("InOneLayer", self.attack)
 
     def __call__(self, values: Array, *, step: int, rng: np.random.Generator) -> Array:
@@ -172,7 +175,7 @@ class InOneLayer:
 
 @dataclass(frozen=True, kw_only=True)
 class Sometimes:
-    """Another attack, in a `share` of the steps; honest in the others."""
+    """Apply `attack` in a random fraction `share` of the steps."""
 
     attack: Attack
     share: float = 0.2
@@ -193,7 +196,7 @@ def _with(values: Array, wrong: float, share: float, rng: np.random.Generator) -
 
 
 def _as_of(past: dict[int, Any], step: int, age: int, now: Any) -> Any:
-    """Keeps what is there now; returns what was there `age` steps ago, or the oldest that is."""
+    """Record `now` and return the value from `age` steps ago, or the oldest one available."""
     past.setdefault(step, now)
     for old in [s for s in past if s < step - age]:
         del past[old]
@@ -202,17 +205,17 @@ def _as_of(past: dict[int, Any], step: int, age: int, now: Any) -> Any:
 
 def _check_share(name: str, share: float) -> None:
     if not 0 < share <= 1:
-        raise ConfigError(f"{name}: wanted 0 < share <= 1, got {share}.")
+        raise ConfigError(f"{name} requires 0 < share <= 1, got {share}.")
 
 
 def _check_inner(name: str, attack: Attack) -> None:
     if hasattr(attack, "misread") or hasattr(attack, "weights"):
         raise ConfigError(
-            f"{name}: wanted an attack on the gradient, got {attack}, which lies before there is "
-            "one. Use it by itself."
+            f"{name} can only wrap an attack on the gradient, but {attack} acts before the "
+            "gradient is computed. Use that attack on its own."
         )
 
 
 def _check_age(name: str, age: int) -> None:
     if age < 1:
-        raise ConfigError(f"{name}: wanted an age of 1 step or more, got {age}.")
+        raise ConfigError(f"{name}.age must be at least 1 step, got {age}.")

@@ -1,9 +1,9 @@
-"""A variational autoencoder of particle clouds, after the Artificial Scientist, sized by config.
+"""A configurable variational autoencoder of particle clouds, after the Artificial Scientist.
 
-Encoder: the same small network on every point, then the maximum over points (PointNet, Qi et al.
-2017) or their mean (Deep Sets, Zaheer et al. 2017), then one head for the latent's mean and one for
-its variance. Decoders: learners/decoders.py.
-Loss: distance of the clouds + weight x KL to N(0, 1) (Kelling et al. 2025, arXiv 2501.03383).
+The encoder applies a shared MLP to every point, pools by maximum (PointNet, Qi et al. 2017) or mean
+(Deep Sets, Zaheer et al. 2017), and has one head each for the latent mean and variance. Decoders
+are in learners/decoders.py. The loss is the cloud distance plus a weighted KL divergence from N(0,
+1) (Kelling et al. 2025, arXiv 2501.03383).
 """
 
 from __future__ import annotations
@@ -28,19 +28,33 @@ SMALLEST_VARIANCE = 1e-8
 
 @dataclass(frozen=True, kw_only=True)
 class PointCloudVAE:
-    """Model plug-in. The defaults are for a laptop: 69,000 parameters."""
+    """Model plug-in for a point-cloud VAE. The defaults (69,000 parameters) suit a laptop.
 
-    array: str = "particles"  # (rows, any number of points, features)
+    Attributes:
+        array: Name of the input array, of shape (rows, any number of points, features).
+        features: Columns per point.
+        encoder: Layer widths of the per-point MLP.
+        pool: Pooling over points. "max" captures a cloud's extent and "mean" its density.
+        heads: Hidden layer widths between the pooling and the latent.
+        latent: Latent dimension.
+        decoder: Hidden layer widths of a `Template` decoder, or a `Deconvolution`.
+        points: Points per decoded cloud.
+        distance: Reconstruction loss.
+        kl_weight: Weight of the KL term.
+        device: Device to train on; "auto" uses CUDA if available.
+    """
+
+    array: str = "particles"
     features: int = 6
-    encoder: tuple[int, ...] = (32, 64, 128)  # widths of the layers on each point
-    pool: Literal["max", "mean"] = "max"  # over points: how far they reach, or how many are where
-    heads: tuple[int, ...] = ()  # widths of hidden layers between that and the latent
+    encoder: tuple[int, ...] = (32, 64, 128)
+    pool: Literal["max", "mean"] = "max"
+    heads: tuple[int, ...] = ()
     latent: int = 16
-    decoder: tuple[int, ...] | Deconvolution = (64,)  # widths of a Template's hidden layers
-    points: int = 128  # of the decoded cloud
+    decoder: tuple[int, ...] | Deconvolution = (64,)
+    points: int = 128
     distance: CloudDistance = field(default_factory=Chamfer)
     kl_weight: float = 1e-3
-    device: Literal["auto", "cpu", "cuda"] = "auto"  # auto: cuda if there is one
+    device: Literal["auto", "cpu", "cuda"] = "auto"
 
     def __post_init__(self) -> None:
         at_most(self, MAX_SIZE, "features", "encoder", "heads", "latent", "decoder")
@@ -49,13 +63,13 @@ class PointCloudVAE:
         sizes = (self.features, *self.encoder, *self.heads, self.latent, *widths, self.points)
         if min(sizes) < 1 or not self.encoder:
             raise ConfigError(
-                "PointCloudVAE: wanted features, encoder widths (at least one), heads, latent, "
-                f"decoder widths and points of 1 or more, got {self}."
+                "PointCloudVAE needs at least one encoder layer, and features, encoder, heads, "
+                f"latent, decoder and points must be at least 1, got {self}."
             )
         if isinstance(self.decoder, Deconvolution):
             self.decoder.side(self.points)
         if not self.kl_weight >= 0:
-            raise ConfigError(f"PointCloudVAE: wanted kl_weight >= 0, got {self.kl_weight}.")
+            raise ConfigError(f"PointCloudVAE requires kl_weight >= 0, got {self.kl_weight}.")
 
     def needs(self) -> Mapping[str, tuple[int | None, ...]]:
         return {self.array: (None, self.features)}
@@ -79,25 +93,25 @@ class PointCloudVAE:
         kl = kl_to_standard_normal(mean, variance).mean()
         return {"total": distance + self.kl_weight * kl, "distance": distance, "kl": kl}
 
-    # ------------------------------------------------------------ to be judged by
+    # ------------------------------------------------------------ evaluation
 
     @property
     def cloud(self) -> str:
         return self.array
 
     def encode(self, network: nn.Module, arrays: Mapping[str, Tensor]) -> Tensor:
-        """Means of the latents, (rows, latent)."""
+        """Return the latent means, (rows, latent)."""
         assert isinstance(network, CloudNetwork)
         return network.encode(arrays[self.array])[0]
 
     def reconstruct(self, network: nn.Module, arrays: Mapping[str, Tensor]) -> Tensor:
-        """Clouds (rows, points, features) of these means."""
+        """Decode the latent means into clouds (rows, points, features)."""
         assert isinstance(network, CloudNetwork)
         return network.decode(self.encode(network, arrays))
 
 
 class CloudNetwork(nn.Module):
-    """Encoder, latent, decoder."""
+    """The encoder and decoder of a `PointCloudVAE`."""
 
     def __init__(
         self,
@@ -116,29 +130,28 @@ class CloudNetwork(nn.Module):
         self.decoder = decoder
 
     def encode(self, cloud: Tensor) -> tuple[Tensor, Tensor]:
-        """Mean and variance of the latent, (rows, latent) each, of clouds (rows, n, features)."""
+        """Encode clouds (rows, n, features) into a mean and a variance, each (rows, latent)."""
         features = self.on_points(cloud)
         pooled = features.mean(dim=1) if self.pool == "mean" else features.amax(dim=1)
         variance = functional.softplus(self.variance(pooled)) + SMALLEST_VARIANCE
         return self.mean(pooled), variance
 
     def decode(self, latent: Tensor) -> Tensor:
-        """Clouds (rows, points, features) of latents (rows, latent)."""
+        """Decode latents (rows, latent) into clouds (rows, points, features)."""
         cloud: Tensor = self.decoder(latent)
         return cloud
 
     def forward(
         self, cloud: Tensor, generator: torch.Generator | None
     ) -> tuple[Tensor, Tensor, Tensor]:
-        """Decoded clouds, and mean and variance of the latent. No generator: decodes the mean."""
+        """Return (decoded clouds, mean, variance); without a generator, decode the mean."""
         mean, variance = self.encode(cloud)
         latent = sample_latent(mean, variance, generator)
         return self.decode(latent), mean, variance
 
 
 def head(widths: Sequence[int]) -> nn.Sequential:
-    """Linear layers; hidden ones with layer norm, not batch norm, whose statistics learners would
-    not share."""
+    """Build an MLP with layer norm; batch norm statistics would differ between learners."""
     layers: list[nn.Module] = []
     for before, after in itertools.pairwise(widths[:-1]):
         layers += [nn.Linear(before, after), nn.LayerNorm(after), nn.SiLU()]
@@ -146,18 +159,20 @@ def head(widths: Sequence[int]) -> nn.Sequential:
 
 
 def sample_latent(mean: Tensor, variance: Tensor, generator: torch.Generator | None) -> Tensor:
-    """A draw of N(mean, variance); the mean when there is no generator."""
+    """Sample from N(mean, variance), or return the mean if `generator` is None."""
     return mean if generator is None else mean + variance.sqrt() * normal_like(mean, generator)
 
 
 def normal_like(tensor: Tensor, generator: torch.Generator) -> Tensor:
-    """Draws of N(0, 1), the same numbers whatever the tensor's device is."""
+    """Sample N(0, 1) in the shape of `tensor`, with the same values on every device."""
     return torch.randn(tensor.shape, generator=generator, device=generator.device).to(tensor)
 
 
 def resolve_device(device: str) -> torch.device:
-    """The torch device that a config names; "auto" is CUDA where there is one."""
+    """Return the torch device for a config value; "auto" selects CUDA if available."""
     there = torch.cuda.is_available()
     if device == "cuda" and not there:
-        raise ConfigError("device: wanted cuda, got a machine without it. Use device: auto or cpu.")
+        raise ConfigError(
+            "device is cuda, but CUDA is not available on this machine. Use device: auto or cpu."
+        )
     return torch.device("cuda" if there and device != "cpu" else "cpu")

@@ -1,4 +1,8 @@
-"""Lies of those who see every honest offer and know the rule: the worst case, for experiments."""
+"""Worst-case attacks by colluding workers that know every honest gradient and the rule.
+
+Each `lie` method takes the honest gradients (h, d) and returns the gradient (d,) that all Byzantine
+workers send.
+"""
 
 from __future__ import annotations
 
@@ -16,10 +20,10 @@ from workflow.types import Array
 
 @dataclass(frozen=True, kw_only=True)
 class ALittleIsEnough:
-    """The honest mean less `z` standard deviations in every coordinate (ALIE).
+    """Send the honest mean minus `z` standard deviations in every coordinate (ALIE).
 
-    (Baruch et al. 2019, arXiv 1902.06156.) Without a z, the largest with which enough honest offers
-    are expected to lie farther out, so that those and the liars are a majority.
+    By default, `z` is the largest value for which the Byzantine workers and the honest gradients
+    expected to be farther out form a majority (Baruch et al. 2019, arXiv 1902.06156).
     """
 
     z: float | None = None
@@ -31,9 +35,9 @@ class ALittleIsEnough:
 
 @dataclass(frozen=True, kw_only=True)
 class InnerProduct:
-    """The honest mean the other way, `scale` times as long: the update's product with it falls.
+    """Send `-scale` times the honest mean, to lower the update's inner product with it.
 
-    (Xie et al. 2020, arXiv 1903.03936: a small scale passes for honest, above 1 it is a shout.)
+    A small scale looks honest; one above 1 stands out (Xie et al. 2020, arXiv 1903.03936).
     """
 
     scale: float = 0.1
@@ -44,7 +48,7 @@ class InnerProduct:
 
 @dataclass(frozen=True, kw_only=True)
 class Mimic:
-    """What one of the honest sends, who so counts several times. (Karimireddy et al. 2022.)"""
+    """Copy honest gradient number `whom` to overweight it (Karimireddy et al. 2022)."""
 
     whom: int = 0
 
@@ -53,7 +57,7 @@ class Mimic:
 
 
 class AttackDirection(Enum):
-    """The way from the honest mean that a lie takes."""
+    """The direction in which an attack deviates from the honest mean."""
 
     SPREAD = "spread"  # as ALittleIsEnough
     MEAN = "mean"  # as InnerProduct
@@ -61,10 +65,14 @@ class AttackDirection(Enum):
 
 @dataclass(frozen=True, kw_only=True)
 class Worst:
-    """As far along one way as moves the update of this very rule most.
+    """Search along one direction for the gradient that moves this rule's update the most.
 
-    (Shejwalkar and Houmansadr 2021, NDSS.) The length is doubled while that does more harm, then
-    varied in ever smaller steps; `tries` updates in all.
+    The scale is doubled while the error grows, then refined in shrinking steps (Shejwalkar and
+    Houmansadr 2021, NDSS).
+
+    Attributes:
+        away: Search direction.
+        tries: Total number of rule evaluations.
     """
 
     away: AttackDirection
@@ -72,7 +80,7 @@ class Worst:
 
     def __post_init__(self) -> None:
         if self.tries < 1:
-            raise ConfigError(f"Worst: wanted 1 try or more, got {self.tries}.")
+            raise ConfigError(f"Worst.tries must be at least 1, got {self.tries}.")
 
     def lie(self, honest: Array, *, liars: int, rule: Rule) -> Array:
         mean = _mean(honest)
@@ -97,9 +105,9 @@ def apply_attack(
     step: int,
     rng: np.random.Generator,
 ) -> Array:
-    """Offers (h + liars, d) of a step: the honest ones, then the lies.
+    """Return the honest gradients (h, d) followed by the Byzantine ones, (h + liars, d).
 
-    A liar who knows only its own gradient distorts one of the honest ones.
+    With a non-colluding attack, each Byzantine worker distorts one of the honest gradients.
     """
     if callable(attack):
         own = [honest[i % len(honest)] for i in range(liars)]
@@ -108,24 +116,28 @@ def apply_attack(
 
 
 def largest_z(honest: int, liars: int) -> float:
-    """Standard deviations that ALittleIsEnough can go unseen; DataError if liars are a majority."""
+    """Return the largest undetected deviation for ALIE, in standard deviations.
+
+    Raises:
+        DataError: Byzantine workers are the majority.
+    """
     supporters = (honest + liars) // 2 + 1 - liars
     if supporters < 1:
         raise DataError(
-            f"ALittleIsEnough: wanted fewer liars than honest, got {liars} beside {honest}. "
-            "A majority need not hide; give a z."
+            f"ALittleIsEnough cannot derive z when Byzantine workers are the majority ({liars} "
+            f"Byzantine, {honest} honest). Set z explicitly."
         )
     return NormalDist().inv_cdf((honest - supporters) / honest) if supporters < honest else 0.0
 
 
 def most_harmful_scale(harm: Callable[[float], float], *, tries: int) -> float:
-    """The length > 0 of the greatest harm, among so many that are tried."""
+    """Return the positive scale with the greatest `harm` found in `tries` evaluations."""
     best, most, factor = 1.0, harm(1.0), 2.0
     for _ in range(tries - 1):
         length = best * factor
         if (found := harm(length)) > most:
             best, most = length, found
-        else:  # back from there, then in smaller steps
+        else:  # reverse direction, then shrink the step
             factor = 1 / factor if factor > 1 else factor**-0.5
     return best
 

@@ -1,8 +1,8 @@
 """An invertible network of affine coupling blocks (Dinh et al. 2017; Kingma, Dhariwal 2018).
 
-Each block scales and shifts one half of its numbers by what a small network makes of the other
-half, then the other way round; a fixed permutation mixes the halves for the next block. The way
-back takes the same steps in reverse, exactly but for rounding.
+Each block scales and shifts one half of its input by a learned function of the other half, then
+swaps the roles. A fixed permutation mixes the halves between blocks. The inverse is exact up to
+rounding.
 """
 
 from __future__ import annotations
@@ -25,13 +25,13 @@ class CouplingNetwork(nn.Module):
             CouplingBlock(size, hidden=hidden, clamp=clamp, condition=condition)
             for _ in range(blocks)
         )
-        fixed = torch.Generator().manual_seed(0)  # the same for all, and in no checkpoint
+        fixed = torch.Generator().manual_seed(0)  # same in every learner; not checkpointed
         order = torch.stack([torch.randperm(size, generator=fixed) for _ in range(blocks)])
         self.register_buffer("order", order, persistent=False)
         self.register_buffer("back", order.argsort(dim=1), persistent=False)
 
     def forward(self, x: Tensor, condition: Tensor | None = None) -> tuple[Tensor, Tensor]:
-        """The image, and the logarithm of the volume that a unit volume becomes, (rows,)."""
+        """Return the output (rows, size) and the log-determinant of the Jacobian (rows,)."""
         volume = x.new_zeros(len(x))
         for block, order in zip(self.blocks, self.order, strict=True):
             x, grown = block(x, condition)
@@ -39,7 +39,7 @@ class CouplingNetwork(nn.Module):
         return x, volume
 
     def inverse(self, y: Tensor, condition: Tensor | None = None) -> Tensor:
-        """The vector whose image is `y`."""
+        """Return the input that maps to `y`."""
         for block, back in reversed(list(zip(self.blocks, self.back, strict=True))):
             y = block.inverse(y.index_select(1, back), condition)
         return y
@@ -52,7 +52,7 @@ class CouplingBlock(nn.Module):
         super().__init__()
         self.middle = first = size // 2
         second = size - first
-        self.clamp = clamp  # no number grows or shrinks by more than a factor exp(clamp)
+        self.clamp = clamp  # bounds the scale factor to exp(+-clamp)
         self.of_second = _between(second + condition, hidden, 2 * first)
         self.of_first = _between(first + condition, hidden, 2 * second)
 
@@ -75,7 +75,7 @@ class CouplingBlock(nn.Module):
     def _affine(
         self, network: nn.Module, half: Tensor, condition: Tensor | None
     ) -> tuple[Tensor, Tensor]:
-        """Logarithm of the scale, within +-clamp, and the shift."""
+        """Return the log-scale, bounded by +-clamp, and the shift."""
         given = half if condition is None else torch.cat([half, condition], dim=1)
         scale, shift = network(given).chunk(2, dim=1)
         return self.clamp * 2 / math.pi * scale.atan(), shift

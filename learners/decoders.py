@@ -1,4 +1,4 @@
-"""Decoders: networks that make a cloud of points (rows, points, features) of a latent."""
+"""Decoders from latents (rows, latent) to point clouds (rows, points, features)."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ from torch import Tensor, nn
 from workflow.errors import ConfigError
 from workflow.plugins import MAX_SIZE, at_most
 
-START = 0.5  # the size of the template at first, in standard deviations of the data
+START = 0.5  # initial scale of the template, in standard deviations of the data
 
 
 class Template(nn.Module):
-    """An affine map of a learnt template cloud, and a displacement of each of its points.
+    """Decode by an affine map of a learned template cloud plus per-point displacements.
 
-    A drift, a temperature and a shear are affine and so are learnt in few steps, a vortex is not.
+    Drift, temperature and shear are affine and are therefore learned quickly; a vortex is not.
     """
 
     def __init__(self, *, latent: int, hidden: Sequence[int], points: int, features: int):
@@ -39,24 +39,31 @@ class Template(nn.Module):
 
 @dataclass(frozen=True, kw_only=True)
 class Deconvolution:
-    """A coarse cube of cells, each halved along x, y and z once per entry of `channels`; every cell
-    of the finest is a point. The Artificial Scientist's decoder, and for many points the lighter.
+    """Decode by upsampling a voxel cube; each final voxel becomes a point.
+
+    This is the Artificial Scientist's decoder. It is smaller than `Template` for many points.
+
+    Attributes:
+        channels: Input channels of each stage, coarsest first. A stage doubles the cube's edge.
     """
 
-    channels: tuple[int, ...] = (16, 8)  # numbers in a cell, from the coarsest cube to the finest
+    channels: tuple[int, ...] = (16, 8)
 
     def __post_init__(self) -> None:
         at_most(self, MAX_SIZE, "channels")
         if min(self.channels, default=0) < 1:
-            raise ConfigError(f"Deconvolution: wanted channels of 1 or more, got {self.channels}.")
+            raise ConfigError(
+                "Deconvolution.channels must be one or more positive integers, got "
+                f"{self.channels}."
+            )
 
     def side(self, points: int) -> int:
-        """Cells along an edge of the coarsest cube."""
+        """Return the edge of the coarsest cube; raise ConfigError if none yields `points`."""
         edge: int = round(points ** (1 / 3))
         halved: int = 2 ** len(self.channels)
         if edge**3 != points or edge % halved:
             raise ConfigError(
-                f"Deconvolution: wanted the points of a cube whose edge is a multiple of {halved} "
+                f"Deconvolution: points must be the cube of a multiple of {halved} "
                 f"({(2 * halved) ** 3}, {(4 * halved) ** 3}, ...), got {points}."
             )
         return edge // halved
@@ -81,7 +88,7 @@ class Points(nn.Module):
 
 
 def perceptron(widths: Sequence[int]) -> nn.Sequential:
-    """Linear layers from width to width, a SiLU between two of them."""
+    """Build an MLP with the given widths and a SiLU between layers."""
     layers: list[nn.Module] = []
     for before, after in itertools.pairwise(widths):
         layers += [nn.Linear(before, after), nn.SiLU()]

@@ -1,10 +1,11 @@
-"""Distances of particle clouds, as plug-ins: a (rows, n, f) and b (rows, m, f) give (rows,).
+"""Distance plug-ins that map particle clouds (rows, n, f) and (rows, m, f) to (rows,).
 
-    Chamfer    to the nearest neighbour, both ways: fast to learn from, blind to how many are where
-    Sliced     Wasserstein-1 along fixed directions: n log n, and knows how many are where
-    Sinkhorn   Wasserstein-1 in all dimensions, blurred (the "earth mover's distance"): the dearest
+    Chamfer    two-way nearest-neighbour distance: trains fast, but ignores density
+    Sliced     Wasserstein-1 along fixed directions: O(n log n), sensitive to density
+    Sinkhorn   regularised Wasserstein-1 (earth mover's distance): the most expensive
 
-Memory is bounded by `chunk`, or does not grow as n x m. Gradients are exact and repeatable.
+None needs the full (rows, n, m) distance tensor for large clouds. Gradients are exact and
+reproducible.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from workflow.plugins import MAX_SIZE, at_most
 
 
 class CloudDistance(Protocol):
-    """How far apart clouds are; a frozen dataclass."""
+    """A frozen dataclass that maps clouds (rows, n, f) and (rows, m, f) to distances (rows,)."""
 
     def __call__(self, a: Tensor, b: Tensor) -> Tensor: ...
 
@@ -40,11 +41,14 @@ class Power(enum.Enum):
 
 @dataclass(frozen=True, kw_only=True)
 class Chamfer:
-    """The mean over a of the distance to the nearest point of b, plus the same the other way
-    (Fan, Su, Guibas 2017, eq. 1, with means). 0 for equal clouds.
+    """Mean nearest-neighbour distance from a to b plus that from b to a; 0 for equal clouds.
 
-    Neighbours are sought without a gradient, `chunk` points of `a` at a time, so that memory grows
-    as rows x chunk x m and not as rows x n x m; the distances to them are then exact.
+    See Fan, Su, Guibas 2017, eq. 1, here with means. Neighbours are found without autograd and the
+    distances to them are then computed exactly.
+
+    Attributes:
+        power: Whether to average distances or their squares.
+        chunk: Points of `a` searched at a time. Memory grows as rows x chunk x m.
     """
 
     power: Power = Power.EUCLIDEAN
@@ -52,7 +56,7 @@ class Chamfer:
 
     def __post_init__(self) -> None:
         if self.chunk < 1:
-            raise ConfigError(f"Chamfer.chunk: wanted 1 or more points, got {self.chunk}.")
+            raise ConfigError(f"Chamfer.chunk must be at least 1 point, got {self.chunk}.")
 
     def __call__(self, a: Tensor, b: Tensor) -> Tensor:
         to_b, to_a = nearest(a.detach(), b.detach(), chunk=self.chunk)
@@ -68,15 +72,15 @@ class Chamfer:
 
 
 def nearest(a: Tensor, b: Tensor, *, chunk: int) -> tuple[Tensor, Tensor]:
-    """Index of the nearest point of b for each of a (rows, n), and of a for each of b (rows, m)."""
-    centre = b.mean(dim=1, keepdim=True)  # small numbers: |a|^2 - 2ab + |b|^2 loses fewer digits
+    """Return nearest-neighbour indices from a into b (rows, n) and from b into a (rows, m)."""
+    centre = b.mean(dim=1, keepdim=True)  # centring limits cancellation in |a|^2 - 2ab + |b|^2
     b = b - centre
     b_transposed = b.transpose(1, 2)  # (rows, f, m)
     b_squared = b.square().sum(dim=2).unsqueeze(1)  # (rows, 1, m)
     to_b, best, to_a = [], None, torch.empty(0)
     for first in range(0, a.shape[1], chunk):
         part = a[:, first : first + chunk] - centre
-        distances = torch.baddbmm(b_squared, part, b_transposed, alpha=-2.0)  # less |a|^2
+        distances = torch.baddbmm(b_squared, part, b_transposed, alpha=-2.0)  # without |a|^2
         to_b.append(distances.argmin(dim=2))
         distances += part.square().sum(dim=2, keepdim=True)
         shortest, index = distances.min(dim=1)  # (rows, m)
@@ -89,7 +93,7 @@ def nearest(a: Tensor, b: Tensor, *, chunk: int) -> tuple[Tensor, Tensor]:
 
 
 def _pick(cloud: Tensor, index: Tensor) -> Tensor:
-    """cloud[row, index[row]]; by index_select, whose gradient can be summed in a fixed order."""
+    """Return cloud[row, index[row]] by index_select, whose backward can be deterministic."""
     rows, points, features = cloud.shape
     first = torch.arange(rows, device=cloud.device).unsqueeze(1) * points
     flat = (index + first).reshape(-1)
@@ -101,9 +105,10 @@ def _pick(cloud: Tensor, index: Tensor) -> Tensor:
 
 @dataclass(frozen=True, kw_only=True)
 class Sliced:
-    """Sliced Wasserstein-1 (Bonneel et al. 2015): the mean, over directions, of the distance of the
-    clouds' quantiles along it. Directions are the axes and as many more as `random` says, which
-    never change.
+    """Sliced Wasserstein-1: the mean 1D distance over projections (Bonneel et al. 2015).
+
+    Attributes:
+        random: Number of fixed random directions used in addition to the coordinate axes.
     """
 
     random: int = 24
@@ -111,7 +116,7 @@ class Sliced:
     def __post_init__(self) -> None:
         at_most(self, MAX_SIZE, "random")
         if self.random < 0:
-            raise ConfigError(f"Sliced.random: wanted 0 or more directions, got {self.random}.")
+            raise ConfigError(f"Sliced.random must be 0 or more directions, got {self.random}.")
 
     def __call__(self, a: Tensor, b: Tensor) -> Tensor:
         directions = _directions(a.shape[2], self.random).to(a)
@@ -131,11 +136,15 @@ def _directions(features: int, random: int) -> Tensor:
 
 @lru_cache
 def shared_quantiles(n: int, m: int) -> tuple[Tensor, Tensor, Tensor]:
-    """Which of n and of m sorted numbers share a quantile, and for how much of the whole.
+    """Align the quantile functions of n and m sorted values.
 
-    Both quantile functions are steps, so that the distance is exact whatever n and m are.
+    Both are step functions, so the resulting distance is exact for any n and m.
+
+    Returns:
+        For each interval on which both are constant: the index into the n values, the index into
+        the m values, and the interval's probability mass.
     """
-    steps = torch.cat([torch.arange(1, n + 1) * m, torch.arange(1, m + 1) * n])  # of n m
+    steps = torch.cat([torch.arange(1, n + 1) * m, torch.arange(1, m + 1) * n])  # in 1 / (n m)
     ends = torch.unique(steps)
     starts = torch.cat([ends.new_zeros(1), ends[:-1]])
     return starts // m, starts // n, (ends - starts).double() / (n * m)
@@ -143,38 +152,43 @@ def shared_quantiles(n: int, m: int) -> tuple[Tensor, Tensor, Tensor]:
 
 @dataclass(frozen=True, kw_only=True)
 class Sinkhorn:
-    """Wasserstein-1 of Euclidean distance: what it costs to carry a to b (Cuturi 2013).
+    """Wasserstein-1 distance with Euclidean cost, by Sinkhorn's algorithm (Cuturi 2013).
 
-    The plan comes from Sinkhorn's algorithm, annealed from the clouds' size down to `blur` in
-    `steps`: the cost is above the least one by about `blur`. The gradient is that of the cost under
-    this plan. Rows are taken one by one, so that memory grows as n x m.
+    The gradient is that of the cost with the transport plan held fixed. Rows are processed one at a
+    time, so memory grows as n x m.
+
+    Attributes:
+        blur: Final regularisation, in the units of the clouds. The cost exceeds the optimum by
+            about this much.
+        steps: Iterations, during which the regularisation anneals from the cloud size to `blur`.
     """
 
-    blur: float = 0.02  # in the units of the clouds
+    blur: float = 0.02
     steps: int = 50
 
     def __post_init__(self) -> None:
         at_most(self, MAX_SIZE, "steps")
         if not self.blur > 0 or self.steps < 1:
-            raise ConfigError(f"Sinkhorn: wanted blur > 0 and steps >= 1, got {self}.")
+            raise ConfigError(f"Sinkhorn requires blur > 0 and steps >= 1, got {self}.")
 
     def __call__(self, a: Tensor, b: Tensor) -> Tensor:
         return torch.stack([self._cost(*clouds) for clouds in zip(a, b, strict=True)])
 
     def _cost(self, a: Tensor, b: Tensor) -> Tensor:
-        """Of a (n, f) and b (m, f)."""
+        """Return the transport cost between a (n, f) and b (m, f)."""
         with torch.no_grad():
             apart = torch.cdist(a, b, compute_mode="donot_use_mm_for_euclid_dist")  # (n, m)
             plan = self._plan(apart)
             cost = (plan * apart).sum()
-            pull = plan.div_(apart.clamp_(min=torch.finfo(a.dtype).eps))  # no slope where they meet
+            # Coincident points contribute no gradient.
+            pull = plan.div_(apart.clamp_(min=torch.finfo(a.dtype).eps))
             slope_a = pull.sum(dim=1, keepdim=True) * a - pull @ b
             slope_b = pull.sum(dim=0).unsqueeze(1) * b - pull.T @ a
         total: Tensor = cost + _slope_only(a, slope_a) + _slope_only(b, slope_b)
         return total
 
     def _plan(self, apart: Tensor) -> Tensor:
-        """How much goes from each to each, (n, m), in all 1."""
+        """Return the transport plan (n, m), which sums to 1."""
         n, m = apart.shape
         of_a, of_b = apart.new_zeros(n, 1), apart.new_zeros(1, m)  # potentials
         size = max(float(apart.max()), self.blur)
@@ -187,5 +201,5 @@ class Sinkhorn:
 
 
 def _slope_only(points: Tensor, slope: Tensor) -> Tensor:
-    """Zero, with a gradient."""
+    """Return a zero whose gradient with respect to `points` is `slope`."""
     return ((points - points.detach()) * slope).sum()

@@ -1,7 +1,7 @@
-"""The fingerprint of everything that may change the bits of a gradient, other than its inputs.
+"""Fingerprint and control the settings that affect a gradient's exact bits.
 
-Threads, the processor's instructions and the kernels of oneDNN and MKL do: two learners that differ
-in one of them are both honest, and need not agree bit for bit.
+These include the thread count, the instruction set and the oneDNN and MKL kernels. Honest learners
+that differ in any of them need not agree bit for bit.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ VARIABLES = (
 
 @cache
 def fingerprint(device: str, threads: int) -> str:
-    """16 hexadecimal digits of build, processor, device, threads and settings."""
+    """Hash the torch build, processor or GPU, thread count and settings to 16 hex digits."""
     on_gpu = device.startswith("cuda")
     facts = [
         torch.__version__,
@@ -38,14 +38,15 @@ def fingerprint(device: str, threads: int) -> str:
 
 @contextmanager
 def deterministic_torch(threads: int) -> Iterator[None]:
-    """Torch with so many threads and deterministic algorithms; as it was afterwards.
+    """Temporarily set torch's thread count and enable deterministic algorithms.
 
-    Nodes may share a process (inline runs), so none may change torch for the others.
+    The settings are restored because actors share a process in inline runs.
     """
     before, mode = torch.get_num_threads(), torch.get_deterministic_debug_mode()
     if before != threads:
         torch.set_num_threads(threads)
-    # digests judge the rest; `use_deterministic_algorithms` would load the compiler of torch
+    # Digests catch any remaining nondeterminism. `use_deterministic_algorithms` is avoided because
+    # it imports torch's compiler.
     torch.set_deterministic_debug_mode("warn")
     try:
         yield
@@ -56,7 +57,7 @@ def deterministic_torch(threads: int) -> Iterator[None]:
 
 
 def _processor() -> str:
-    """The instructions that it knows, where the system says so."""
+    """Return the CPU feature flags, or "" if the system does not report them."""
     try:
         lines = Path("/proc/cpuinfo").read_text().splitlines()
     except OSError:

@@ -1,11 +1,10 @@
-"""Invertible maps between the latents of clouds and the spectra that the clouds emit.
+"""Normalising flows between the latents of particle clouds and their emitted spectra.
 
     Joint         latent <-> spectrum and noise, as in the Artificial Scientist
     Conditional   latent <-> noise, given the spectrum
 
-Both answer the same two questions: what spectrum does a latent emit, and which latents could have
-emitted a spectrum? The second has as many answers as there are draws of the noise; with noise of
-N(0, 1) they have a density, p(latent | spectrum), which can be learnt by maximum likelihood.
+Both predict the spectrum of a latent and sample latents for a spectrum. With N(0, 1) noise, the
+samples have a density p(latent | spectrum) that can be trained by maximum likelihood.
 """
 
 from __future__ import annotations
@@ -24,27 +23,26 @@ from workflow.plugins import MAX_REPEATS, MAX_SIZE, at_most
 
 
 class FlowOutput(NamedTuple):
-    """What a flow makes of latents whose spectra are known."""
+    """The result of a flow's forward pass on latents with known spectra."""
 
-    spectrum: Tensor  # (rows, frequencies) that it would have predicted
-    noise: Tensor  # (rows, latent) from which `inward` makes the latent
-    volume: Tensor  # (rows,) logarithm of the volume of noise that a unit volume of latents becomes
+    spectrum: Tensor  # (rows, frequencies) predicted spectrum
+    noise: Tensor  # (rows, latent) noise that `inward` maps back to the latent
+    volume: Tensor  # (rows,) log-determinant of the Jacobian from latent to noise
 
 
 class FlowNetwork(Protocol):
-    """The module that a flow plug-in builds. Where there are hints, they follow the frequencies in
-    every spectrum that it is told."""
+    """The module that a flow plug-in builds. Hints are appended to every input spectrum."""
 
-    fixed: int  # how many numbers of the noise, the first ones, only blur the spectrum
+    fixed: int  # number of leading noise dimensions that only blur the spectrum
 
     def predict(self, latent: Tensor) -> Tensor:
-        """The spectra (rows, frequencies) that latents emit."""
+        """Predict spectra (rows, frequencies) from latents (rows, latent)."""
         ...
 
     def outward(self, latent: Tensor, spectrum: Tensor) -> FlowOutput: ...
 
     def inward(self, noise: Tensor, spectrum: Tensor) -> Tensor:
-        """Latents that could have emitted the spectra, one per draw of noise."""
+        """Map noise (rows, latent) to latents that are consistent with the spectra."""
         ...
 
 
@@ -52,36 +50,51 @@ class Flow(Protocol):
     """A plug-in that describes a flow; a frozen dataclass."""
 
     def build(self, *, latent: int, frequencies: int, hints: int = 0) -> nn.Module:
-        """A FlowNetwork. hints: numbers that it is told beside a spectrum and does not predict."""
+        """Build a `FlowNetwork`.
+
+        Args:
+            latent: Latent dimension.
+            frequencies: Total length of the spectra.
+            hints: Number of extra conditioning values, which are not predicted.
+        """
         ...
 
 
 @dataclass(frozen=True, kw_only=True)
 class Joint:
-    """One invertible network whose output is the spectrum and, for the rest, noise."""
+    """One invertible network that maps a latent to the spectrum followed by noise.
+
+    It requires latent >= frequencies and does not support hints.
+
+    Attributes:
+        blocks: Number of coupling blocks.
+        hidden: Hidden width of the blocks.
+        clamp: Bound on the log-scale of each coupling.
+        blur: Tolerated error of the predicted spectrum, in standard deviations.
+    """
 
     blocks: int = 4
     hidden: int = 64
     clamp: float = 2.0
-    blur: float = 0.1  # of the spectrum [standard deviations]: how far a prediction may be off
+    blur: float = 0.1
 
     def __post_init__(self) -> None:
         at_most(self, MAX_REPEATS, "blocks")
         at_most(self, MAX_SIZE, "hidden")
         _check(self)
         if not self.blur > 0:
-            raise ConfigError(f"Joint: wanted blur > 0, got {self.blur}.")
+            raise ConfigError(f"Joint requires blur > 0, got {self.blur}.")
 
     def build(self, *, latent: int, frequencies: int, hints: int = 0) -> nn.Module:
         if hints:
             raise ConfigError(
-                "Joint: wanted no hints, since it predicts all that it is told, got "
-                f"{hints} numbers. Use learners.flows:Conditional."
+                f"Joint does not support hints because it predicts all of its inputs, got {hints} "
+                "hint values. Use learners.flows:Conditional."
             )
         if latent < frequencies:
             raise ConfigError(
-                f"Joint: wanted a latent of at least {frequencies} numbers, one per frequency, got "
-                f"{latent}. Enlarge the latent, or use learners.flows:Conditional."
+                f"Joint requires a latent of at least {frequencies} dimensions, one per frequency, "
+                f"got {latent}. Enlarge the latent, or use learners.flows:Conditional."
             )
         network = CouplingNetwork(latent, blocks=self.blocks, hidden=self.hidden, clamp=self.clamp)
         return JointNetwork(network, frequencies, self.blur)
@@ -112,24 +125,30 @@ class JointNetwork(nn.Module):
 
 @dataclass(frozen=True, kw_only=True)
 class Conditional:
-    """An invertible network that is told the spectrum; another network predicts the spectrum.
+    """An invertible network conditioned on the spectrum, with a separate spectrum predictor.
 
-    The latent may have fewer numbers than the spectrum, and what of the spectrum is chance need not
-    be found in the latent.
+    The latent may be smaller than the spectrum and need not encode the spectrum's noise.
+
+    Attributes:
+        blocks: Number of coupling blocks.
+        hidden: Hidden width of the blocks and of the spectrum predictor.
+        clamp: Bound on the log-scale of each coupling.
+        summary: Size of the spectrum embedding that conditions the flow.
+        layers: Hidden widths of the embedding. Use (), a linear map, with little data.
     """
 
     blocks: int = 4
     hidden: int = 64
     clamp: float = 2.0
-    summary: int = 32  # numbers that the network is told, made of the spectrum
-    layers: tuple[int, ...] = (64,)  # between spectrum and summary; (): linear, for little data
+    summary: int = 32
+    layers: tuple[int, ...] = (64,)
 
     def __post_init__(self) -> None:
         at_most(self, MAX_REPEATS, "blocks")
         at_most(self, MAX_SIZE, "hidden", "summary", "layers")
         _check(self)
         if min([self.summary, *self.layers]) < 1:
-            raise ConfigError(f"Conditional: wanted summary and layers of 1 or more, got {self}.")
+            raise ConfigError(f"Conditional: summary and layers must be at least 1, got {self}.")
 
     def build(self, *, latent: int, frequencies: int, hints: int = 0) -> nn.Module:
         network = CouplingNetwork(
@@ -167,11 +186,11 @@ class ConditionalNetwork(nn.Module):
         return self.network.inverse(noise, self._condition(spectrum))
 
     def _condition(self, told: Tensor) -> Tensor:
-        """The summary of the spectrum, and hints as they are."""
+        """Concatenate the spectrum embedding and the unchanged hints."""
         spectrum, hints = told.tensor_split([self.frequencies], dim=1)
         return torch.cat([self.summary(spectrum), hints], dim=1)
 
 
 def _check(flow: Joint | Conditional) -> None:
     if min(flow.blocks, flow.hidden) < 1 or not flow.clamp > 0:
-        raise ConfigError(f"wanted blocks >= 1, hidden >= 1 and clamp > 0, got {flow}.")
+        raise ConfigError(f"The flow requires blocks >= 1, hidden >= 1 and clamp > 0, got {flow}.")

@@ -1,4 +1,4 @@
-"""Arrays of samples as a model's tensors, checked against what it needs."""
+"""Validate sample arrays and convert them to a model's input tensors."""
 
 from __future__ import annotations
 
@@ -19,26 +19,36 @@ def to_tensors(
     where: str,
     device: torch.device,
 ) -> dict[str, Tensor]:
-    """The arrays that are needed as float32 tensors on the device; DataError if one is unfit."""
+    """Convert the required arrays to float32 tensors on `device`.
+
+    Args:
+        arrays: Arrays of shape (rows, ...).
+        needs: Required names and per-row shapes; None matches any size.
+        where: Prefix for error messages.
+        device: Target device.
+
+    Raises:
+        DataError: An array is missing, empty, not floating-point or has the wrong shape.
+    """
     tensors = {}
     counts = set()
     for name, shape in needs.items():
         if name not in arrays:
             raise DataError(
-                f"{where}: wanted the array '{name}' {shape}, got {sorted(arrays)}. "
-                "Add a transform that makes it."
+                f"{where}: array '{name}' {shape} is missing; found {sorted(arrays)}. Add a "
+                "transform that produces it."
             )
         array = arrays[name]
         row = array.shape[1:]
         fits = len(row) == len(shape) and all(w in (None, g) for w, g in zip(shape, row))  # noqa: B905
         if not fits or array.shape[0] == 0 or not np.issubdtype(array.dtype, np.floating):
             raise DataError(
-                f"{where}: '{name}': wanted one or more rows of floats, each of "
-                f"shape {shape} (None: any), got {array.dtype} {array.shape}. "
-                "Check the transform that makes it."
+                f"{where}: '{name}' must have one or more rows of floats, each of shape {shape} "
+                f"(None: any), got {array.dtype} {array.shape}. Check the transform that produces "
+                "it."
             )
         counts.add(array.shape[0])
         tensors[name] = torch.from_numpy(np.array(array, dtype=np.float32)).to(device)
     if len(counts) > 1:
-        raise DataError(f"{where}: arrays differ in rows: {sorted(counts)}.")
+        raise DataError(f"{where}: arrays have different numbers of rows: {sorted(counts)}.")
     return tensors

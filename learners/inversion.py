@@ -1,11 +1,11 @@
-"""From the light that a plasma emits to how its particles move, and back.
+"""A model that infers particle dynamics from emitted radiation, and the reverse.
 
     forward surrogate   cloud -> latent -> spectrum
-    inversion           spectrum and noise -> latent -> cloud; a draw of noise, a cloud that fits
+    inversion           spectrum and noise -> latent -> cloud (one cloud per noise sample)
 
-An autoencoder of clouds (learners/autoencoder.py) and an invertible network between its latents and
-the spectra (learners/flows.py), after the Artificial Scientist (Kelling et al. 2025,
-arXiv 2501.03383), learnt together.
+It jointly trains a cloud autoencoder (learners/autoencoder.py) and an invertible network between
+latents and spectra (learners/flows.py), after the Artificial Scientist (Kelling et al. 2025, arXiv
+2501.03383).
 """
 
 from __future__ import annotations
@@ -29,32 +29,42 @@ from learners.flows import Conditional, Flow, FlowNetwork, FlowOutput
 from learners.losses import kl_to_standard_normal, mmd
 from workflow.errors import ConfigError
 
-JITTER = 0.1  # of the noise in the cycle [standard deviations]
+JITTER = 0.1  # standard deviation of the noise perturbation in the cycle loss
 
 
 @dataclass(frozen=True, kw_only=True)
 class SpectrumInversion:
-    """Model plug-in. Its loss is the sum of these terms, each times its weight:
+    """Model plug-in that maps spectra to particle clouds and back.
 
-    distance        of the decoded cloud from the cloud; weight 1
-    kl              of the latent from N(0, 1); the autoencoder's kl_weight
-    spectrum        mean square of the error of the predicted spectrum
-    posterior       KL of the cloud's latent from the latents that its spectrum could come from
-    latent_mmd      how far noise and spectra are from independent N(0, 1) and spectra
-    reverse_mmd     how far latents made of spectra and noise are from latents of clouds
-    cycle           mean square between a latent and the one made of its own noise and its spectrum
+    The loss is a sum of these terms, weighted by `<term>_weight` unless noted:
 
-    The Artificial Scientist has all but `posterior`, which does what the last three are for by
-    maximum likelihood, row by row. A term of weight 0 is not computed. Terms that need draws (the
-    two mmd) are left out of an evaluation.
+        distance      reconstruction distance of the cloud; weight 1
+        kl            KL of the latent from N(0, 1); the autoencoder's kl_weight
+        spectrum      mean squared error of the predicted spectrum
+        posterior     KL of the cloud's latent from the flow's p(latent | spectrum)
+        latent_mmd    MMD between (noise, spectrum) and (independent N(0, 1), spectrum)
+        reverse_mmd   MMD between latents sampled from spectra and latents of clouds
+        cycle         mean squared error of a latent rebuilt from its noise and spectrum
+
+    The Artificial Scientist uses all but `posterior`, which replaces the last three with per-row
+    maximum likelihood. Flow terms of weight 0 are not computed. The MMD terms need random draws and
+    are omitted in evaluation.
+
+    Attributes:
+        spectra: Name and length of each spectrum array.
+        hints: Name and length of arrays that condition the flow but are not predicted.
+        autoencoder: The cloud autoencoder.
+        flow: The invertible network.
+        spectrum_noise: Noise added to the flow's input spectra in training, in standard deviations.
+        spectrum_slope: Random tilt of the upper half of those spectra, in standard deviations.
     """
 
-    spectra: Mapping[str, int] = field(default_factory=lambda: {"spectrum": 64})  # array -> length
-    hints: Mapping[str, int] = field(default_factory=dict)  # likewise: told, but not predicted
+    spectra: Mapping[str, int] = field(default_factory=lambda: {"spectrum": 64})
+    hints: Mapping[str, int] = field(default_factory=dict)
     autoencoder: PointCloudVAE = field(default_factory=PointCloudVAE)
     flow: Flow = field(default_factory=Conditional)
-    spectrum_noise: float = 0.0  # in spectra that the flow is told while it learns [std]
-    spectrum_slope: float = 0.0  # likewise: how far the upper half of a spectrum is tilted [std]
+    spectrum_noise: float = 0.0
+    spectrum_slope: float = 0.0
     spectrum_weight: float = 0.3
     posterior_weight: float = 1e-3
     latent_mmd_weight: float = 0.0
@@ -64,22 +74,22 @@ class SpectrumInversion:
     def __post_init__(self) -> None:
         if not self.spectra or min(self.spectra.values()) < 1:
             raise ConfigError(
-                "SpectrumInversion.spectra: wanted arrays with how many frequencies each has, as "
+                "SpectrumInversion.spectra must map array names to frequency counts, such as "
                 f"{{spectrum: 64}}, got {dict(self.spectra)}."
             )
         for name in ("spectrum_noise", "spectrum_slope"):
             if not getattr(self, name) >= 0:
                 raise ConfigError(
-                    f"SpectrumInversion.{name}: wanted >= 0, got {getattr(self, name)}."
+                    f"SpectrumInversion.{name} must be >= 0, got {getattr(self, name)}."
                 )
         if set(self.hints) & set(self.spectra) or min(self.hints.values(), default=1) < 1:
             raise ConfigError(
-                "SpectrumInversion.hints: wanted arrays that are no spectra with how many "
-                f"numbers each has, got {dict(self.hints)}."
+                "SpectrumInversion.hints must map arrays that are not in spectra to positive "
+                f"lengths, got {dict(self.hints)}."
             )
         for name, weight in self._weights().items():
             if not weight >= 0:
-                raise ConfigError(f"SpectrumInversion.{name}_weight: wanted >= 0, got {weight}.")
+                raise ConfigError(f"SpectrumInversion.{name}_weight must be >= 0, got {weight}.")
 
     def _weights(self) -> dict[str, float]:
         return {
@@ -90,7 +100,7 @@ class SpectrumInversion:
             "cycle": self.cycle_weight,
         }
 
-    # ------------------------------------------------------------ what a learner asks for
+    # ------------------------------------------------------------ training
 
     def needs(self) -> Mapping[str, tuple[int | None, ...]]:
         told = {**self.spectra, **self.hints}
@@ -142,24 +152,24 @@ class SpectrumInversion:
         total = torch.stack([weights[name] * term for name, term in terms.items()]).sum()
         return {"total": total, **terms}
 
-    # ------------------------------------------------------------ what it is for
+    # ------------------------------------------------------------ inference
 
     @property
     def cloud(self) -> str:
         return self.autoencoder.array
 
     def encode(self, network: nn.Module, arrays: Mapping[str, Tensor]) -> Tensor:
-        """Means of the clouds' latents, (rows, latent)."""
+        """Return the latent means of the clouds, (rows, latent)."""
         assert isinstance(network, InversionNetwork)
         return self.autoencoder.encode(network.cloud, arrays)
 
     def reconstruct(self, network: nn.Module, arrays: Mapping[str, Tensor]) -> Tensor:
-        """Clouds (rows, points, features) of these means."""
+        """Decode the latent means into clouds (rows, points, features)."""
         assert isinstance(network, InversionNetwork)
         return self.autoencoder.reconstruct(network.cloud, arrays)
 
     def predict(self, network: nn.Module, arrays: Mapping[str, Tensor]) -> dict[str, Tensor]:
-        """The spectra (rows, frequencies) that clouds emit, by name; normalised, as arrays."""
+        """Predict normalised spectra (rows, frequencies) from the clouds, by array name."""
         assert isinstance(network, InversionNetwork)
         mean, _ = network.cloud.encode(arrays[self.autoencoder.array])
         parts = torch.split(network.flow.predict(mean), list(self.spectra.values()), dim=1)
@@ -173,8 +183,7 @@ class SpectrumInversion:
         clouds: int,
         generator: torch.Generator,
     ) -> Tensor:
-        """Clouds that could have emitted the spectra, (rows, clouds, points, features); normalised,
-        as arrays. No cloud is looked at."""
+        """Sample normalised clouds (rows, clouds, points, features) from spectra and hints."""
         assert isinstance(network, InversionNetwork)
         spectrum = self._told(arrays).repeat_interleave(clouds, dim=0)
         like = spectrum.new_empty(len(spectrum), self.autoencoder.latent)
@@ -183,7 +192,7 @@ class SpectrumInversion:
         return drawn_clouds.reshape(-1, clouds, *drawn_clouds.shape[1:])
 
     def _upper_half(self, like: Tensor) -> Tensor:
-        """0 up to the middle of each spectrum, then rising to 1 at its end: (frequencies,)."""
+        """Return a ramp (frequencies,): 0 up to the middle of each spectrum and 1 at its end."""
         parts = [torch.linspace(-1.0, 1.0, n).clamp(min=0.0) for n in self.spectra.values()]
         return torch.cat(parts).to(like)
 
@@ -196,7 +205,7 @@ def _joined(arrays: Mapping[str, Tensor], names: Iterable[str]) -> Tensor:
 
 
 class InversionNetwork(nn.Module):
-    """`cloud` and `flow`; learning rates can be set for each."""
+    """The `cloud` and `flow` modules, which can have separate learning rates."""
 
     cloud: CloudNetwork
 
@@ -206,8 +215,7 @@ class InversionNetwork(nn.Module):
 
 
 def kl_to_posterior(out: FlowOutput, variance: Tensor) -> Tensor:
-    """KL divergence of N(mean, variance), of which the latent is a draw, from the density that the
-    flow gives latents of this spectrum: (rows,), an estimate from one draw."""
+    """Estimate KL(N(mean, variance) || p(latent | spectrum)) from one draw, as (rows,)."""
     density = out.volume - 0.5 * out.noise.square().sum(dim=1)
     return -0.5 * (1.0 + variance.log()).sum(dim=1) - density
 
@@ -219,8 +227,7 @@ def cycle(
     noise: Tensor,
     generator: torch.Generator | None,
 ) -> Tensor:
-    """Mean square between latents and those made of their own noise, a little moved, and the true
-    spectra."""
+    """Return the MSE of latents rebuilt from their jittered noise and the true spectra."""
     own = noise.detach()[:, flow.fixed :]
     if generator is not None:
         own = own + JITTER * normal_like(own, generator)

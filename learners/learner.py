@@ -1,8 +1,8 @@
-"""A learner: weights and optimizer, one gradient per batch, one step per update.
+"""The learner actor, which computes gradients and applies aggregated updates.
 
-It holds no samples, so any learner can take any part. The first weights depend on the seed alone
-and a gradient on weights and batch alone, so honest learners agree bit for bit: in their gradients
-of the same batch, and, since all apply the same updates, in their weights.
+A learner stores no samples, so it can compute any micro-batch. Initial weights depend only on the
+seed, and a gradient only on the weights and the batch. Honest learners therefore produce bitwise
+identical gradients for a batch and, as they apply the same updates, keep identical weights.
 """
 
 from __future__ import annotations
@@ -42,11 +42,20 @@ from workflow.types import Array, Batch, Gradient, Update
 log = logging.getLogger(__name__)
 
 EVALUATION_ROWS = 32  # rows evaluated at once: bounds the memory
-LAST_STEP = "optimizer/last_step"  # in the state: the training step of the last applied update
+LAST_STEP = "optimizer/last_step"  # state key: training step of the last applied update
 
 
 class TorchLearner:
-    """Node of the run graph; see workflow.protocols.Learner."""
+    """Actor that holds a network and its optimizer; see workflow.protocols.Learner.
+
+    Args:
+        name: Actor name.
+        model: Model plug-in.
+        optimizer: Optimizer plug-in.
+        seed: Seed of the initial weights.
+        attack: Makes this learner Byzantine, for experiments.
+        threads: Number of torch threads.
+    """
 
     def __init__(
         self,
@@ -62,9 +71,9 @@ class TorchLearner:
         self._model = model
         self._clip = optimizer.clip
         self._attack = attack
-        self._lie_seed = [seed, zlib.crc32(name.encode())]
+        self._attack_seed = [seed, zlib.crc32(name.encode())]
         self._threads = threads
-        os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")  # CUDA: the same bits each time
+        os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")  # deterministic cuBLAS
         with deterministic_torch(self._threads):
             self._network = build_network(model, seed)
             self._parameters = dict(self._network.named_parameters())
@@ -76,7 +85,7 @@ class TorchLearner:
 
     @staticmethod
     def check(model: Model, optimizer: Optimizer) -> None:
-        """ConfigError for what no learner could be made of; said before a run starts."""
+        """Raise ConfigError if the model or optimizer cannot be built. Called before a run."""
         try:
             with size_limit():
                 optimizer.build(
@@ -84,24 +93,32 @@ class TorchLearner:
                 )
         except ConfigError:
             raise
-        except Exception as e:  # of a plug-in, or of torch
+        except Exception as e:  # raised by a plug-in or by torch
             raise ConfigError(
-                f"learners.model: {type(model).__name__} cannot be built, or not with "
+                f"learners.model: {type(model).__name__} cannot be built, or is incompatible with "
                 f"{type(optimizer).__name__}: {type(e).__name__}: {e}"
             ) from e
 
     # ------------------------------------------------------------ one training step
 
     def gradient(self, batch: Batch, name: str = "") -> tuple[Mapping[str, Any], Gradient]:
-        """(receipt, offer) for one batch; the same bits whoever computes it.
+        """Compute the gradient of one micro-batch deterministically.
 
-        With the `name` of another learner the offer is made in its place.
-        The receipt has learner, step, part, rows, loss terms, norm, finite and digest of the
-        offer, and busy_s. Non-finite data gives a non-finite offer, which the reducer sets aside;
-        arrays of a wrong name or shape are a DataError.
+        Non-finite data yields a non-finite gradient, which the reducer rejects.
+
+        Args:
+            batch: Normalised arrays of shape (rows, ...).
+            name: Learner to credit when recomputing its micro-batch.
+
+        Returns:
+            Metadata (learner, step, part, rows, loss, norm, finite, digest, busy_s) and a Gradient
+            of (d,) float32.
+
+        Raises:
+            DataError: An array is missing or has the wrong shape.
         """
         begin = time.perf_counter()
-        read, network = self._as_a_liar(batch)
+        read, network = self._attacked_inputs(batch)
         arrays = self._tensors(read, where=f"batch of step {batch.step}")
         with deterministic_torch(self._threads), seeded_rng(batch.seed, self._device):
             generator = torch.Generator().manual_seed(batch.seed)
@@ -112,7 +129,7 @@ class TorchLearner:
             network.zero_grad(set_to_none=True)
         told = values
         if self._attack is not None:
-            rng = np.random.default_rng(np.random.SeedSequence([*self._lie_seed, batch.step]))
+            rng = np.random.default_rng(np.random.SeedSequence([*self._attack_seed, batch.step]))
             lie = self._attack(values, step=batch.step, rng=rng)
             values = np.asarray(lie, dtype=np.float32)
         if not getattr(self._attack, "forges", False):
@@ -138,8 +155,8 @@ class TorchLearner:
         }
         return receipt, offer
 
-    def _as_a_liar(self, batch: Batch) -> tuple[Mapping[str, Array], torch.nn.Module]:
-        """Arrays and network that a gradient is computed from; an attack may have its own."""
+    def _attacked_inputs(self, batch: Batch) -> tuple[Mapping[str, Array], torch.nn.Module]:
+        """Return the arrays and network for a gradient, after any attack has altered them."""
         misread = getattr(self._attack, "misread", None)
         weights = getattr(self._attack, "weights", None)
         arrays, network = batch.arrays, self._network
@@ -150,15 +167,15 @@ class TorchLearner:
         return arrays, network
 
     def basis(self) -> Mapping[str, str]:
-        """What a vote is made with now: the digest of the weights, and the environment."""
+        """Return the current weights digest and environment fingerprint, for voting."""
         environment = fingerprint(str(self._device), self._threads)
         return {"weights": self.digest(), "environment": environment}
 
     def vote(self, batch: Batch) -> tuple[Mapping[str, Any], Gradient]:
-        """`gradient`, and in the receipt what it was made from: weights, data and environment."""
+        """Call `gradient` and add the weights, data and environment digests to its metadata."""
         begin = time.perf_counter()
         receipt, offer = self.gradient(batch)
-        data = replace(batch, digest="").digest  # of what came, not of what was sent
+        data = replace(batch, digest="").digest  # recomputed from the data actually received
         return {
             **receipt,
             **self.basis(),
@@ -167,13 +184,20 @@ class TorchLearner:
         }, offer
 
     def apply(self, update: Update | Sequence[Update], digest: str = "") -> Mapping[str, Any]:
-        """Take one update; returns step, applied, digest of the weights and busy_s.
+        """Apply an aggregated update at most once.
 
-        With a digest, the first of several that has it: who made them need not be believed.
+        Nothing changes if the update has no values, or if this or a later step was already applied.
 
-        Nothing changes when its values are None, or when this step (or a later one) was applied
-        before: an update that is sent again is applied once. Non-finite values and values of
-        another size are a DataError, and nothing changes.
+        Args:
+            update: An update, or candidates from untrusted reducer replicas.
+            digest: Selects the first candidate with this digest.
+
+        Returns:
+            Metadata: learner, step, applied, digest (of the weights) and busy_s.
+
+        Raises:
+            DataError: The values are non-finite or have the wrong size, or no candidate matches.
+                The weights are unchanged.
         """
         begin = time.perf_counter()
         if not isinstance(update, Update):
@@ -189,9 +213,9 @@ class TorchLearner:
         return self._applied(update.step, fresh, begin)
 
     def take_weights(self, step: int, shares: Sequence[Mapping[str, Array]]) -> Mapping[str, Any]:
-        """Go on with weights that reducers made of an update, each a share; returns as `apply`.
+        """Load the weight shards that the reducers computed, and return metadata like `apply`.
 
-        They have the optimizer's state, too; see learners/reducers/optimizer_shard.py.
+        The reducers hold the optimizer state; see learners/reducers/optimizer_shard.py.
         """
         begin = time.perf_counter()
         fresh = step > self.last_step
@@ -200,7 +224,7 @@ class TorchLearner:
             with torch.no_grad():
                 for name, parameter in self._parameters.items():
                     if not parameter.requires_grad:
-                        continue  # frozen here, which reducers do not know
+                        continue  # reducers do not know which parameters are frozen
                     parameter.copy_(torch.from_numpy(weights[WEIGHTS + name]))
             self._optimizer.load({})
             self.last_step = step
@@ -215,14 +239,16 @@ class TorchLearner:
             "busy_s": time.perf_counter() - begin,
         }
 
-    # ------------------------------------------------------------ what it has learnt
+    # ------------------------------------------------------------ evaluation and state
 
     def evaluate(
         self, arrays: Mapping[str, Array], state: Mapping[str, Array] | None = None
     ) -> Mapping[str, float]:
-        """Loss terms, mean over rows, on normalised arrays (rows, ...); without random draws.
+        """Return the loss terms averaged over rows, without random draws.
 
-        With the learner's own weights, or with those of a `state` (its own stay as they are).
+        Args:
+            arrays: Normalised arrays of shape (rows, ...).
+            state: Weights to evaluate instead of the learner's own, which are left unchanged.
         """
         tensors = self._tensors(arrays, where="evaluation")
         network = self._network if state is None else with_weights(self._network, state)
@@ -241,23 +267,25 @@ class TorchLearner:
         windows: Mapping[str, Mapping[str, Array]],
         state: Mapping[str, Array] | None = None,
     ) -> Mapping[str, Any]:
-        """`evaluate` for each of several windows: `losses` and `rows` by window, and `busy_s`."""
+        """Evaluate each window; return `losses` and `rows` by window, and `busy_s`."""
         begin = time.perf_counter()
         losses = {name: self.evaluate(arrays, state) for name, arrays in windows.items()}
         rows = {name: len(next(iter(arrays.values()))) for name, arrays in windows.items()}
         return {"losses": losses, "rows": rows, "busy_s": time.perf_counter() - begin}
 
     def imagine(self, arrays: Mapping[str, Array]) -> Mapping[str, Any]:
-        """Clouds of particles as the model has them, for normalised arrays (rows, ...).
+        """Generate preview particle clouds from normalised arrays (rows, ...).
 
-        `clouds` (rows, points, features), normalised; `array`, the one that they stand for; and
-        `way`, what they were made from. Only `way`, which says so, where the model has none.
+        Returns:
+            `clouds`, normalised, (rows, points, features); `array`, the name of the array they
+            model; and `way`, how they were generated. If the model cannot generate clouds, only
+            `way` is present and gives the reason.
         """
         try:
-            return self._imagined(self._tensors(arrays, where="a look at what it has learnt"))
-        except Exception as e:  # of a model's own code: only a picture is missing
-            log.warning("%s has no particles to show: %r", self.name, e)
-            return {"way": f"{type(self._model).__name__} failed to make particles ({e!r})"}
+            return self._imagined(self._tensors(arrays, where="model preview"))
+        except Exception as e:  # a failure in model code should only cost the preview
+            log.warning("%s could not generate preview particles: %r", self.name, e)
+            return {"way": f"{type(self._model).__name__} failed to generate particles ({e!r})"}
 
     def _imagined(self, tensors: Mapping[str, Tensor]) -> Mapping[str, Any]:
         model: Any = self._model
@@ -265,30 +293,33 @@ class TorchLearner:
             if hasattr(model, "draw"):
                 generator = torch.Generator().manual_seed(0)
                 clouds = model.draw(self._network, tensors, clouds=1, generator=generator)[:, 0]
-                way = "from light alone"
+                way = "from radiation alone"
             elif hasattr(model, "reconstruct"):
                 clouds, way = model.reconstruct(self._network, tensors), "from latents"
             else:
-                return {"way": f"{type(model).__name__} makes no particles"}
+                return {"way": f"{type(model).__name__} does not generate particles"}
         return {"clouds": clouds.cpu().numpy(), "array": model.cloud, "way": way}
 
     def state(self, shares: Sequence[Mapping[str, Array]] = ()) -> Mapping[str, Array]:
-        """Copies of the weights ("weights/<name>") and of the optimizer ("optimizer/<...>").
+        """Copy the weights ("weights/<name>") and optimizer state ("optimizer/<...>").
 
-        `shares`: where reducers have the optimizer's state, theirs.
+        Args:
+            shares: State shards to merge in when the reducers hold the optimizer state.
         """
         last = {LAST_STEP: np.array(self.last_step, dtype=np.int64)}
         own = copy_weights(self._network) | self._optimizer.arrays()
         frozen = tuple(
             f"{OPTIMIZER}{n}/" for n, p in self._parameters.items() if not p.requires_grad
-        )  # of which reducers keep moments, too
+        )  # reducers keep moments for frozen parameters too
         theirs = merge_shards(shares, self._shapes)
         return own | {n: a for n, a in theirs.items() if not n.startswith(frozen)} | last
 
     def load_state(self, state: Mapping[str, Array]) -> str:
-        """Go on from a state as if it were one's own; returns the weights' digest.
+        """Restore the weights and optimizer state, and return the weights digest.
 
-        A missing, unknown, misshapen or non-finite array is a CheckpointError, and nothing changes.
+        Raises:
+            CheckpointError: An array is missing, unknown, non-finite or has the wrong shape. The
+                learner is unchanged.
         """
         network = with_weights(self._network, state)
         loaded = self._optimizer.checked({k: v for k, v in state.items() if k != LAST_STEP})
@@ -299,27 +330,27 @@ class TorchLearner:
         return self.digest()
 
     def digest(self) -> str:
-        """Over name, dtype, shape and bytes of the weights."""
+        """Hash the names, dtypes, shapes and bytes of the weights."""
         return digest_of(copy_weights(self._network))
 
     # ------------------------------------------------------------ checks
 
     def _tensors(self, arrays: Mapping[str, Array], *, where: str) -> dict[str, Tensor]:
-        """The arrays that the model needs; DataError if unfit."""
+        """Return the model's input tensors; raise DataError if an array is invalid."""
         needs, where = self._model.needs(), f"{self.name}, {where}"
         return to_tensors(arrays, needs, where=where, device=self._device)
 
     def _checked(self, values: Array, step: int) -> Tensor:
-        """The values of an update as a tensor; DataError when they do not fit."""
+        """Convert an update to a tensor; raise DataError if it is mis-sized or non-finite."""
         if values.shape != (self.size,):
             raise DataError(
-                f"{self.name}: update of step {step}: wanted {self.size} values, got "
+                f"{self.name}: update of step {step} must have {self.size} values, got "
                 f"{values.shape}. All learners must have the same model."
             )
         if not np.isfinite(values).all():
             raise DataError(
-                f"{self.name}: update of step {step}: wanted finite values, got "
-                f"{np.count_nonzero(~np.isfinite(values)):,} of {self.size:,} that are not. "
-                "Nothing was applied; the reducer must set such offers aside."
+                f"{self.name}: update of step {step}: {np.count_nonzero(~np.isfinite(values)):,} "
+                f"of {self.size:,} values are not finite. Nothing was applied; the reducer must "
+                "reject non-finite gradients."
             )
         return torch.from_numpy(np.array(values, dtype=np.float32)).to(self._device)

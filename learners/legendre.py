@@ -1,12 +1,14 @@
-"""A memory of the last steps of a signal: coefficients of Legendre polynomials over a window.
+"""Legendre memory: a sliding window of a signal, stored as Legendre polynomial coefficients.
 
     m(t) = A m(t - 1) + B u(t)
 
-A and B are fixed: the memory u(t - window) ... u(t) as the polynomials see it (Voelker, Kajic,
-Eliasmith, NeurIPS 2019, eq. 2), held constant between two steps. So m is a convolution, and whole
-histories are worked through at once (Chilkuri, Eliasmith, ICML 2021, arXiv 2102.11417): the same
-numbers but for rounding. Applied Brain Research states that it holds patents on the Legendre
-Memory Unit: who sells what has one in it should look into that.
+The fixed matrices A and B project u(t - window) ... u(t) onto the polynomials (Voelker, Kajic,
+Eliasmith, NeurIPS 2019, eq. 2), with a zero-order hold between steps. m is therefore a convolution,
+and whole histories are processed in parallel with the same result up to rounding (Chilkuri,
+Eliasmith, ICML 2021, arXiv 2102.11417).
+
+Applied Brain Research states that it holds patents on the Legendre Memory Unit. Check this before
+commercial use.
 """
 
 from __future__ import annotations
@@ -18,7 +20,7 @@ from workflow.errors import ConfigError
 
 
 def state_matrices(order: int, window: int) -> tuple[Tensor, Tensor]:
-    """A (order, order) and B (order,) for steps of one, in float64."""
+    """Return A (order, order) and B (order,) for a unit time step, in float64."""
     i = torch.arange(order, dtype=torch.float64)
     scale = (2 * i + 1) / window
     sign = torch.where(i[:, None] < i, -1.0, (-1.0) ** (i[:, None] - i + 1))
@@ -30,16 +32,16 @@ def state_matrices(order: int, window: int) -> tuple[Tensor, Tensor]:
 
 
 class LegendreMemory(nn.Module):
-    """The memory of each feature of a signal; without parameters."""
+    """A parameter-free Legendre memory of each feature; requires 1 <= order <= window."""
 
-    response: Tensor  # (window, order): of the memory to an input, by how many steps it is past
+    response: Tensor  # (window, order) impulse response, indexed by lag
 
     def __init__(self, *, order: int, window: int) -> None:
         super().__init__()
         if not 1 <= order <= window:
             raise ConfigError(
-                f"LegendreMemory: wanted an order from 1 to the window, got order {order} and "
-                f"window {window}. A memory of n steps has at most n numbers."
+                f"LegendreMemory requires 1 <= order <= window, got order {order} and window "
+                f"{window}. A window of n steps has at most n coefficients."
             )
         transition, entry = state_matrices(order, window)
         response = [entry]
@@ -48,15 +50,17 @@ class LegendreMemory(nn.Module):
         self.register_buffer("response", torch.stack(response).float(), persistent=False)
 
     def forward(self, signal: Tensor) -> Tensor:
-        """The memory (rows, features, order) after a signal (rows, steps, features), steps of at
-        most the window; before it there was nothing."""
+        """Return the final memory (rows, features, order) of a signal (rows, steps, features).
+
+        The memory starts at zero, and steps must not exceed the window.
+        """
         ago = self.response[: signal.shape[1]].flip(0)
         return torch.einsum("rsf,so->rfo", signal, ago)
 
     def all(self, signal: Tensor) -> Tensor:
-        """The memory after each step, (rows, steps, features, order)."""
+        """Return the memory after each step, (rows, steps, features, order)."""
         steps = signal.shape[1]
-        length = 2 * steps  # so that the end does not run into the start
+        length = 2 * steps  # zero padding prevents circular wrap-around
         spectra = (
             torch.fft.rfft(signal, length, dim=1),
             torch.fft.rfft(self.response[:steps], length, dim=0),

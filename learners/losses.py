@@ -1,11 +1,11 @@
-"""Losses of latents, as pure functions of tensors. (Of clouds: learners/distances.py.)"""
+"""Loss functions on latents. Losses on clouds are in learners/distances.py."""
 
 from __future__ import annotations
 
 import torch
 from torch import Tensor
 
-WIDTHS = (0.05, 0.2, 0.9)  # of the kernels: mean squared differences of a number of the latent
+WIDTHS = (0.05, 0.2, 0.9)  # kernel widths, as mean squared differences per latent dimension
 
 
 def kl_to_standard_normal(mean: Tensor, variance: Tensor) -> Tensor:
@@ -14,12 +14,12 @@ def kl_to_standard_normal(mean: Tensor, variance: Tensor) -> Tensor:
 
 
 def mmd(x: Tensor, y: Tensor) -> Tensor:
-    """Squared maximum mean discrepancy of what x and y (rows, size) are draws of: ().
+    """Estimate the squared maximum mean discrepancy between samples x and y (rows, size).
 
-    The unbiased estimate from pairs of rows (Gretton et al. 2012, eq. 4), which may be below zero,
-    with inverse multiquadric kernels. Its mean over all ways to deal rows to learners is that of
-    all rows together, so the mean of learners' gradients is on average the one that a gathering of
-    all latents would give: none has to see another's. One row has no pairs, and gives 0.
+    This is the unbiased pairwise estimator (Gretton et al. 2012, eq. 4) with inverse multiquadric
+    kernels, and it can be negative. Its mean over all splits into micro-batches equals the
+    full-batch value, so the averaged gradient is unbiased and learners need not exchange latents. A
+    single row gives 0.
     """
     pairs = _kernel(x, x) + _kernel(y, y) - _kernel(x, y) - _kernel(y, x)
     rows = len(x)

@@ -1,4 +1,4 @@
-"""A model's network: built alike wherever it is needed, and judged without chance."""
+"""Build and validate a model's network reproducibly, and control its randomness."""
 
 from __future__ import annotations
 
@@ -18,10 +18,12 @@ MAX_PARAMETERS = 2**31
 
 
 def build_network(model: Model, seed: int) -> nn.Module:
-    """The network whose first weights, and constants, depend on the seed alone.
+    """Build the network with initial weights and constants that depend only on the seed.
 
-    Constants need not be in a checkpoint: with the seed of the run they are drawn again.
-    ConfigError for what learners cannot keep equal; see Model.build.
+    Constants need not be checkpointed, because the run's seed regenerates them.
+
+    Raises:
+        ConfigError: Learners could not keep the network in sync; see `Model.build`.
     """
     with torch.random.fork_rng(devices=[]):
         torch.manual_seed(seed)
@@ -58,7 +60,7 @@ def size_limit() -> Iterator[None]:
 
 
 def on_available_device(model: Any) -> Any:
-    """A model that was trained on a GPU, for a machine that may have none."""
+    """Return the model with CUDA devices replaced by the CPU if CUDA is unavailable."""
     if torch.cuda.is_available() or not dataclasses.is_dataclass(model):
         return model
     inner = {f.name: getattr(model, f.name) for f in dataclasses.fields(model) if f.init}
@@ -71,11 +73,12 @@ def on_available_device(model: Any) -> Any:
 
 @contextmanager
 def seeded_rng(seed: int, device: torch.device) -> Iterator[None]:
-    """What torch draws by itself, as for dropout, depends on the seed alone.
+    """Temporarily seed torch's default generators, which dropout uses, for example.
 
-    Latents are drawn by a generator with the seed itself: these have another.
+    They get `seed ^ 1`, to be independent of the latent generator, which uses `seed`.
     """
-    generators = [torch.default_generator]  # torch.manual_seed takes a third of a small gradient
+    # Avoid torch.manual_seed, which takes a third as long as computing a small gradient.
+    generators = [torch.default_generator]
     if device.type == "cuda":
         generators.append(torch.cuda.default_generators[device.index or 0])
     states = [generator.get_state() for generator in generators]
@@ -90,7 +93,7 @@ def seeded_rng(seed: int, device: torch.device) -> Iterator[None]:
 
 @contextmanager
 def eval_mode(network: nn.Module) -> Iterator[None]:
-    """The network as it is when nothing is learnt: without dropout. Afterwards as it was."""
+    """Temporarily put the network in eval mode, then restore each module's mode."""
     modes = [(module, module.training) for module in network.modules()]
     network.eval()
     try:
@@ -101,29 +104,30 @@ def eval_mode(network: nn.Module) -> Iterator[None]:
 
 
 def _refuse_odd_weights(network: nn.Module) -> None:
-    """ConfigError for weights that are no plain numbers, or have two names."""
+    """Raise ConfigError for tied weights or unsupported dtypes."""
     names: dict[int, str] = {}
     for name, weight in network.named_parameters(remove_duplicate=False):
         if weight.dtype not in (torch.float32, torch.float64, torch.float16):
             raise ConfigError(
-                f"model: wanted weights that are float32, got {weight.dtype} in {name}. Keep "
-                "complex ones as pairs of real numbers, with torch.view_as_complex in forward; for "
-                "bfloat16 use torch.autocast there."
+                f"Model weights must be float32, float64 or float16, got {weight.dtype} in {name}. "
+                "Store complex weights as pairs of real numbers and call torch.view_as_complex in "
+                "forward; for bfloat16, use torch.autocast in forward."
             )
         if id(weight) in names:
             raise ConfigError(
-                f"model: wanted a name for each weight, got two for one: {names[id(weight)]} and "
-                f"{name}. Use the first one's in forward, in place of a second module."
+                f"The model registers one weight under two names: {names[id(weight)]} and {name}. "
+                "Reuse the first in forward instead of adding a second module."
             )
         names[id(weight)] = name
 
 
 def _refuse_statistics(network: nn.Module) -> None:
-    """ConfigError for buffers that training changes: they would differ between learners."""
+    """Raise ConfigError for persistent buffers, which would diverge between learners."""
     constants = set(network.state_dict()) - {name for name, _ in network.named_parameters()}
     if constants:
         raise ConfigError(
-            f"model: wanted no running statistics, got {sorted(constants)[0]} and others "
-            f"({len(constants)} in all): learners see different data, so these would differ. "
-            "Use layer norm instead of batch norm, and register constants with persistent=False."
+            "The model must not keep running statistics, but has persistent buffers such as "
+            f"{sorted(constants)[0]} ({len(constants)} in all). Learners see different data, so "
+            "these would diverge. Use layer norm instead of batch norm, and register constants "
+            "with persistent=False."
         )

@@ -1,4 +1,4 @@
-"""Optimizer plug-ins. Each clips the update that all learners agreed on, then takes its step."""
+"""Optimizer plug-ins. Each optionally clips the aggregated update before stepping."""
 
 from __future__ import annotations
 
@@ -20,23 +20,34 @@ from workflow.errors import ConfigError
 
 @dataclass(frozen=True, kw_only=True)
 class Adam:
-    """Adam (Kingma, Ba 2015); with `weight_decay` its decoupled form AdamW (Loshchilov 2019)."""
+    """Adam (Kingma, Ba 2015) with decoupled weight decay (AdamW, Loshchilov 2019).
+
+    Attributes:
+        lr: Learning rate.
+        lr_rows: Global batch size that `lr` was tuned for. If set, the rate scales with the square
+            root of the batch size.
+        parts: Learning-rate multipliers by module name, such as "cloud.decoder".
+        betas: Decay rates of the first and second moments.
+        eps: Term added to the denominator.
+        weight_decay: Decoupled weight decay.
+        clip_norm: Maximum Euclidean norm of the update, or None for no clipping.
+    """
 
     lr: float
-    lr_rows: int | None = None  # rows of the batch that lr is for; lr grows as the root of the rows
-    parts: Mapping[str, float] = field(default_factory=dict)  # part of the network -> times lr
+    lr_rows: int | None = None
+    parts: Mapping[str, float] = field(default_factory=dict)
     betas: tuple[float, float] = (0.9, 0.999)
     eps: float = 1e-8
     weight_decay: float = 0.0
-    clip_norm: float | None = None  # the longest update that is taken as it is
+    clip_norm: float | None = None
 
     def __post_init__(self) -> None:
         if not (self.lr > 0 and self.eps > 0 and all(0 <= b < 1 for b in self.betas)):
-            raise ConfigError(f"Adam: wanted lr > 0, eps > 0 and 0 <= betas < 1, got {self}.")
+            raise ConfigError(f"Adam requires lr > 0, eps > 0 and 0 <= betas < 1, got {self}.")
         _check(self)
 
     def for_rows(self, rows: int) -> Adam:
-        """Square root: the noise of a batch's mean, which Adam divides by (Malladi et al. 2022)."""
+        """Scale lr by sqrt(batch size), as Adam divides by batch noise (Malladi et al. 2022)."""
         factor = math.sqrt(rows / (self.lr_rows or rows))
         return dataclasses.replace(self, lr=factor * self.lr, lr_rows=rows)
 
@@ -49,22 +60,31 @@ class Adam:
 
 @dataclass(frozen=True, kw_only=True)
 class SGD:
-    """Gradient descent with momentum."""
+    """Stochastic gradient descent with momentum.
+
+    Attributes:
+        lr: Learning rate.
+        lr_rows: Global batch size that `lr` was tuned for. If set, the rate scales linearly.
+        parts: Learning-rate multipliers by module name, such as "cloud.decoder".
+        momentum: Momentum factor in [0, 1).
+        weight_decay: L2 penalty.
+        clip_norm: Maximum Euclidean norm of the update, or None for no clipping.
+    """
 
     lr: float
-    lr_rows: int | None = None  # rows of the batch that lr is for; lr grows as the rows do
-    parts: Mapping[str, float] = field(default_factory=dict)  # part of the network -> times lr
+    lr_rows: int | None = None
+    parts: Mapping[str, float] = field(default_factory=dict)
     momentum: float = 0.0
     weight_decay: float = 0.0
-    clip_norm: float | None = None  # the longest update that is taken as it is
+    clip_norm: float | None = None
 
     def __post_init__(self) -> None:
         if not (self.lr > 0 and 0 <= self.momentum < 1):
-            raise ConfigError(f"SGD: wanted lr > 0 and 0 <= momentum < 1, got {self}.")
+            raise ConfigError(f"SGD requires lr > 0 and 0 <= momentum < 1, got {self}.")
         _check(self)
 
     def for_rows(self, rows: int) -> SGD:
-        """Linear: k small steps are one of k times the length (Goyal et al. 2017)."""
+        """Scale lr linearly: one step replaces k steps on smaller batches (Goyal et al. 2017)."""
         return dataclasses.replace(self, lr=self.lr * rows / (self.lr_rows or rows), lr_rows=rows)
 
     def build(self, parameters: Mapping[str, torch.nn.Parameter]) -> FunctionalSGD:
@@ -75,10 +95,10 @@ class SGD:
 
 
 class FunctionalOptimizer(ABC):
-    """What torch's optimizer of that name does, by torch's own functions and with the same state.
+    """An equivalent of a torch optimizer, with the same state, built on its functional API.
 
-    Its class would do; but the first use of one imports the compiler of torch, which takes 2 s of
-    processor time and 70 MB in every learner, for nothing.
+    The torch.optim classes import torch's compiler on first use, which costs every learner 2 s of
+    CPU time and 70 MB.
     """
 
     def __init__(self, param_groups: list[dict[str, Any]]) -> None:
@@ -87,7 +107,7 @@ class FunctionalOptimizer(ABC):
 
     @torch.no_grad()
     def step(self) -> None:
-        """Change all parameters that have a gradient."""
+        """Update all parameters that have a gradient."""
         for group in self.param_groups:
             some = [p for p in group["params"] if p.grad is not None]
             self._change(some, [p.grad for p in some], group["lr"])
@@ -161,9 +181,12 @@ class FunctionalSGD(FunctionalOptimizer):
 def parameter_groups(
     parameters: Mapping[str, torch.nn.Parameter], lr: float, parts: Mapping[str, float]
 ) -> list[dict[str, Any]]:
-    """Parameters with their learning rates: `lr`, times the factor of the part they belong to.
+    """Group parameters by module, each with `lr` times the module's factor in `parts`.
 
-    A part is a module by its name in the network ("cloud", "cloud.decoder"); the longest counts.
+    Keys of `parts` are module names ("cloud", "cloud.decoder"); the longest match wins.
+
+    Raises:
+        ConfigError: A key is left with no parameters.
     """
     members: dict[str, list[torch.nn.Parameter]] = {part: [] for part in ("", *parts)}
     for name, parameter in parameters.items():
@@ -173,15 +196,15 @@ def parameter_groups(
         if not members[part]:
             known = sorted({name.partition(".")[0] for name in parameters})
             raise ConfigError(
-                f"optimizer: parts: the network has no part '{part}' with parameters of its own. "
-                f"Its parts: {', '.join(known)}."
+                f"optimizer.parts: the network has no module '{part}' with parameters of its own. "
+                f"Its modules: {', '.join(known)}."
             )
     factors = {"": 1.0, **parts}
     return [{"params": m, "lr": lr * factors[part]} for part, m in members.items() if m]
 
 
 def clip_by_norm(values: Tensor, longest: float | None) -> Tensor:
-    """The values, shortened to Euclidean norm `longest` where they are longer.
+    """Clip the values to Euclidean norm `longest`; None disables clipping.
 
     NaN or Inf anywhere stays visible: a non-finite norm makes all values NaN.
     """
@@ -195,9 +218,13 @@ def clip_by_norm(values: Tensor, longest: float | None) -> Tensor:
 
 
 def _check(plugin: Adam | SGD) -> None:
-    """What both have in common."""
+    """Validate the options shared by Adam and SGD."""
     if not plugin.weight_decay >= 0 or (plugin.clip_norm is not None and not plugin.clip_norm > 0):
-        raise ConfigError(f"wanted weight_decay >= 0 and clip_norm > 0 or none, got {plugin}.")
+        raise ConfigError(
+            f"The optimizer requires weight_decay >= 0 and clip_norm > 0 or null, got {plugin}."
+        )
     rows_fit = plugin.lr_rows is None or plugin.lr_rows >= 1
     if not rows_fit or not all(factor > 0 for factor in plugin.parts.values()):
-        raise ConfigError(f"wanted lr_rows >= 1 and factors > 0 of parts, got {plugin}.")
+        raise ConfigError(
+            f"The optimizer requires lr_rows >= 1 and factors > 0 in parts, got {plugin}."
+        )

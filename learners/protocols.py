@@ -1,4 +1,4 @@
-"""The learners' inner seams. (The seams of the whole: workflow/protocols.py.)"""
+"""Interfaces of models, optimizers and replay policies. See also workflow/protocols.py."""
 
 from __future__ import annotations
 
@@ -9,38 +9,35 @@ import numpy as np
 
 from workflow.types import Array
 
-if TYPE_CHECKING:  # replay's processes do without it
+if TYPE_CHECKING:  # replay processes do not import torch
     import torch
     from torch import Tensor
 
 SAMPLE = np.dtype(
     [
-        ("number", "i8"),  # the so-manyth that came
-        ("time_s", "f8"),  # of the simulation [s]
-        ("drawn", "i8"),  # rows of batches that were made of it
-        ("loss", "f8"),  # estimate of its loss, NaN: not known; see learners.replay_policies:ByLoss
-        ("tag", "f8"),  # drawn evenly from [0, 1) when it was offered
+        ("number", "i8"),  # arrival index
+        ("time_s", "f8"),  # simulation time [s]
+        ("drawn", "i8"),  # times sampled into a batch
+        ("loss", "f8"),  # estimated loss, NaN if unknown; see learners.replay_policies:ByLoss
+        ("tag", "f8"),  # uniform in [0, 1), drawn when the sample leaves the recent buffer
     ]
-)  # what a replay shard knows of each sample, besides its data
+)  # per-sample metadata in a replay shard
 
 
 class Model(Protocol):
-    """A plug-in that describes a network and what it is trained on; a frozen dataclass.
-
-    The arrays it is given are the normalised, stacked arrays of a Batch, as tensors by name.
-    """
+    """A frozen dataclass plug-in that defines a network, its inputs and its loss."""
 
     def needs(self) -> Mapping[str, tuple[int | None, ...]]:
-        """Arrays that it is trained on, with the shape of one row (None: any)."""
+        """Return the name and per-row shape of each input array; None matches any size."""
         ...
 
     def build(self) -> torch.nn.Module:
-        """The network on its device, weights drawn from torch's current CPU generator.
+        """Build the network on its device, initialised from torch's current CPU generator.
 
-        It keeps no running statistics (batch norm): learners see different data, so these would
-        differ between them. Constants are buffers that are not persistent: they may be drawn, too,
-        since the network is always built with the seed of the run. Weights are real numbers, each
-        with one name; frozen ones (requires_grad=False) stay as they are.
+        The network must not keep running statistics (batch norm), which would diverge between
+        learners. Register constants as non-persistent buffers; they may be random, since the
+        network is always built with the run's seed. Weights must be real and registered under one
+        name each. Frozen weights (requires_grad=False) are not updated.
         """
         ...
 
@@ -50,22 +47,31 @@ class Model(Protocol):
         arrays: Mapping[str, Tensor],
         generator: torch.Generator | None,
     ) -> dict[str, Tensor]:
-        """Loss terms by name; "total" is what is differentiated. No generator: no random draws
-        (the latent is its mean), as in evaluation; a term that cannot be without is left out, and
-        the others are means over rows."""
+        """Compute the loss terms of a batch.
+
+        Args:
+            network: The module returned by `build`.
+            arrays: Normalised float32 tensors of shape (rows, ...), by name.
+            generator: Source of randomness, or None in evaluation. With None, make no random draws
+                (use the latent mean), omit terms that need them, and average the rest over rows.
+
+        Returns:
+            Scalar tensors by name. The gradient is taken of "total".
+        """
         ...
 
 
 class OptimizerInstance(Protocol):
-    """Changes parameters by their gradients; any `torch.optim.Optimizer` is one.
+    """Updates parameters from their gradients, like any `torch.optim.Optimizer`.
 
-    Optional: `at(step)`, called before each `step()` with the number of the training step. A
-    learning rate that changes has to be a function of it: who comes back, or resumes, counts on.
+    An optional `at(step)` method is called with the training step before each `step()`. A
+    learning-rate schedule must be a function of that number so that it survives restarts and
+    resuming.
     """
 
     @property
     def state(self) -> MutableMapping[Tensor, Any]:
-        """Tensors by name for each parameter; none before the first step."""
+        """The named state tensors of each parameter; empty before the first step."""
         ...
 
     def step(self) -> Any: ...
@@ -75,38 +81,41 @@ class Optimizer(Protocol):
     """A plug-in that describes an optimizer; a frozen dataclass."""
 
     def for_rows(self, rows: int) -> Optimizer:
-        """The same, its learning rate scaled to the rows that all learners' batches have."""
+        """Return a copy with the learning rate scaled to a global batch size of `rows`."""
         ...
 
     def build(self, parameters: Mapping[str, torch.nn.Parameter]) -> OptimizerInstance:
-        """For the parameters of a network, by their names in it."""
+        """Create the optimizer for a network's named parameters."""
         ...
 
     def clip(self, values: Tensor) -> Tensor:
-        """The update (d,) that the optimizer is given: shortened, or as it is. Keeps NaN NaN."""
+        """Return the update (d,), clipped if necessary. NaNs must be preserved."""
         ...
 
 
 class EvaluableModel(Protocol):
-    """What `billow evaluate` asks of a Model, as far as it has it; arrays as for `losses`."""
+    """Optional `Model` methods that `billow evaluate` uses; arrays are as in `losses`.
+
+    A model needs at least one of `draw`, `predict` and `reconstruct`.
+    """
 
     @property
     def cloud(self) -> str:
-        """Which array is the cloud; its first columns are momentum x, y, z. Default: particles."""
+        """Name of the cloud array (default "particles"); columns 0 to 2 are momentum x, y, z."""
         ...
 
     def encode(self, network: torch.nn.Module, arrays: Mapping[str, Tensor]) -> Tensor:
-        """Latents (rows, latent) of clouds."""
+        """Encode the clouds into latents (rows, latent)."""
         ...
 
     def reconstruct(self, network: torch.nn.Module, arrays: Mapping[str, Tensor]) -> Tensor:
-        """Clouds (rows, points, features) decoded from their own latents."""
+        """Encode and decode the clouds, returning (rows, points, features)."""
         ...
 
     def predict(
         self, network: torch.nn.Module, arrays: Mapping[str, Tensor]
     ) -> Mapping[str, Tensor]:
-        """By name, all other arrays (rows, ...) from the clouds alone."""
+        """Predict the other arrays (rows, ...), by name, from the clouds alone."""
         ...
 
     def draw(
@@ -117,16 +126,15 @@ class EvaluableModel(Protocol):
         clouds: int,
         generator: torch.Generator,
     ) -> Tensor:
-        """Clouds (rows, clouds, points, features) that fit the other arrays."""
+        """Sample clouds (rows, clouds, points, features) conditioned on the other arrays."""
         ...
 
 
-# ---------------------------------------------------------------- replay:
-# learners/replay_policies.py
+# ---------------------------------------------------------------- replay policies
 
 
 class ReservoirView:
-    """The samples of a reservoir by place: `held["time_s"]` (n,), and so on; see SAMPLE."""
+    """Reservoir metadata by SAMPLE column: `held["time_s"]` has shape (n,), for example."""
 
     def __init__(self, table: Array, slots: Array) -> None:
         self._table, self._slots = table, slots
@@ -140,32 +148,34 @@ class ReservoirView:
 
 
 class AdmissionPolicy(Protocol):
-    """Who gets into the reservoir; a frozen dataclass, like the other choices of replay."""
+    """Decides which samples enter the reservoir. All replay policies are frozen dataclasses."""
 
     def keeps(self, new: Any, held: ReservoirView, lot: int) -> bool:
-        """Whether a sample that the now-buffer pushed out takes a place; asked when all are taken.
+        """Return whether to admit a sample to a full reservoir.
 
-        `new` is its SAMPLE. `lot` was drawn evenly from range(n), n being how many were offered
-        so far, this one included.
+        Args:
+            new: SAMPLE record of the candidate, which has just left the recent buffer.
+            held: The reservoir's contents.
+            lot: Uniform draw from range(n), where n counts all candidates including this one.
         """
         ...
 
 
 class EvictionPolicy(Protocol):
-    """Who leaves the reservoir."""
+    """Decides which sample leaves a full reservoir."""
 
     def evicts(self, new: Any, held: ReservoirView, lot: int, rng: np.random.Generator) -> int:
-        """The place that a new sample takes over. `lot`: the one that `keeps` was asked with."""
+        """Return the index in `held` to replace; `new` and `lot` are those passed to `keeps`."""
         ...
 
 
 class SamplingPolicy(Protocol):
-    """Who is replayed.
+    """Decides which reservoir samples are replayed.
 
-    Optional: `lag`, for a choice by loss. The losses of a training step then come back with the
-    batch of the step that is so many later.
+    A loss-based policy can define a `lag` attribute. Each step's losses are then reported to the
+    shard with the batch request `lag` steps later.
     """
 
     def draws(self, held: ReservoirView, count: int, rng: np.random.Generator) -> Array:
-        """So many different places, count <= len(held)."""
+        """Return `count` distinct indices into `held`, where count <= len(held)."""
         ...

@@ -1,9 +1,8 @@
-"""Replay: a now-buffer of the newest samples and a reservoir of earlier ones.
+"""The replay buffer: a FIFO buffer of recent samples and a reservoir of older ones.
 
-A sample enters the now-buffer (first in, first out). What it pushes out is offered to the
-reservoir, where two choices say whether it gets in and who makes room, and a third who is drawn
-into batches: learners/replay_policies.py. By default the reservoir is a uniform random subset of
-everything ever offered, and drawn from evenly.
+A sample that leaves the recent buffer becomes a candidate for the reservoir. Admission, eviction
+and sampling are set by the policies in learners/replay_policies.py. By default, the reservoir is a
+uniform random subset of all candidates and is sampled uniformly.
 """
 
 from __future__ import annotations
@@ -29,16 +28,33 @@ from workflow.errors import CheckpointError, ConfigError, DataError
 from workflow.protocols import Normaliser
 from workflow.types import Array, Batch, Key, Sample
 
-KEEP, LATENT = 1, 2  # spawn keys of the draws that are not those of a batch's rows
+KEEP, LATENT = 1, 2  # RNG spawn keys for admission and for latent noise
 COLUMNS = SAMPLE.names or ()
-AGES = 64  # bins at most, in which samples are counted by their time in the simulation
-CREDIT = 0.5  # share of a batch's unexpected loss that is put down to its rows
+AGES = 64  # maximum bins in the histogram of sample iterations
+CREDIT = 0.5  # fraction of a batch's loss residual attributed to its rows
 
 Told = tuple[Sequence[Key], float]  # rows of a batch, and its loss
 
 
 class Shard:
-    """Node of the run graph that serves one part of every batch; see workflow.protocols."""
+    """Replay actor that serves one micro-batch per step; see workflow.protocols.
+
+    Args:
+        part: Micro-batch index.
+        seed: Seed for all random choices.
+        now: Capacity of the recent buffer, in samples.
+        reservoir: Capacity of the reservoir, in samples.
+        rows: Micro-batch size.
+        normaliser: Applied to each batch, if given.
+        arrays: Names of the sample arrays to store.
+        replayed: Fraction of rows drawn from the reservoir.
+        keep: Admission policy.
+        draw: Sampling policy.
+        evict: Eviction policy.
+        memory_bytes: Limit on sample data in memory, or None for no limit.
+        folder: Where samples beyond `memory_bytes` are stored.
+        digests: Whether to include the batch digest in each manifest.
+    """
 
     def __init__(
         self,
@@ -60,20 +76,23 @@ class Shard:
     ) -> None:
         if now < 1 or reservoir < 0 or rows < 1 or not 0 <= replayed <= 1 or not arrays:
             raise ConfigError(
-                "replay: wanted now >= 1, reservoir >= 0, rows >= 1, replayed from 0 to 1 and "
-                f"arrays to keep, got now {now}, reservoir {reservoir}, rows {rows}, replayed "
-                f"{replayed}, arrays {list(arrays)}."
+                "A replay shard requires recent >= 1, reservoir >= 0, batch_size >= 1, "
+                f"replay_fraction from 0 to 1 and at least one array, got recent {now}, reservoir "
+                f"{reservoir}, batch_size {rows}, replay_fraction {replayed}, arrays "
+                f"{list(arrays)}."
             )
         if memory_bytes is not None and folder is None:
-            raise ConfigError("replay: wanted a folder for what is beyond memory_bytes, got none.")
+            raise ConfigError(
+                "A replay shard with memory_bytes needs a folder to spill samples to."
+            )
         self._part, self._seed, self._rows = part, seed, rows
-        self._digests = digests  # for votes: what was dealt is said by who made it
+        self._digests = digests  # votes are checked against the shard's own batch digest
         self._normaliser, self._names = normaliser, arrays
         self._now_size, self._reservoir_size = now, reservoir
-        self._replayed = int(rows * replayed + 1e-9)  # rows of a batch
+        self._replayed = int(rows * replayed + 1e-9)  # reservoir rows per batch
         self._keep, self._draw, self._evict = keep, draw, evict
         self._memory_bytes, self._folder = memory_bytes, folder
-        self._store: SampleStore | None = None  # made with the first sample
+        self._store: SampleStore | None = None  # created with the first sample
         self._clear()
 
     def _clear(self) -> None:
@@ -82,28 +101,31 @@ class Shard:
         self._slots: dict[Key, int] = {}
         self._about = np.zeros(slots, dtype=SAMPLE)
         self._now: deque[int] = deque()  # slots, oldest first
-        self._reservoir = np.zeros(self._reservoir_size, dtype=np.intp)  # slots by place
-        self._taken = 0  # places of the reservoir
+        self._reservoir = np.zeros(self._reservoir_size, dtype=np.intp)  # position -> slot
+        self._taken = 0  # occupied reservoir positions
         self._free = list(range(slots))[::-1]
-        self._raw: dict[str, Array] = {}  # rows of a batch on their way to be normalised
-        self._seen = 0  # samples taken in so far
-        self._offered = 0  # samples that the now-buffer has pushed out so far
-        self._ages_due = 0  # samples taken in when its ages are told again
+        self._raw: dict[str, Array] = {}  # reused buffers for rows before normalisation
+        self._seen = 0  # samples inserted so far
+        self._offered = 0  # samples that have left the recent buffer
+        self._ages_due = 0  # value of _seen at which the next age histogram is due
 
     # ------------------------------------------------------------ samples in
 
     def ready(self) -> bool:
-        """Whether a batch can be made: there is at least one sample."""
+        """Return whether the shard has at least one sample to build a batch from."""
         return bool(self._now)
 
     def insert(self, samples: Sequence[Sample]) -> Mapping[str, Any]:
-        """Take new samples in this order.
+        """Insert samples in order.
 
-        Returns the fill of now-buffer and reservoir (`now`, `reservoir`), how many samples were
-        ever taken (`seen`), the keys of those that left without having been drawn
-        (`evicted_unseen`), and [key, reason] of those not taken (`refused`): non-finite ones, and
-        ones that are here already. Another shape than the first sample's, or a missing array, is
-        a DataError that names the box; then none of the samples is taken.
+        Returns:
+            The buffer occupancies (`now`, `reservoir`), the total ever inserted (`seen`), the keys
+            evicted without being sampled (`evicted_unseen`), (key, reason) for non-finite and
+            duplicate samples (`refused`), and periodically a histogram (`ages`).
+
+        Raises:
+            DataError: An array is missing or differs in shape from the first sample's. No sample is
+                inserted.
         """
         shapes = dict(self._store.shapes) if self._store else {}
         for sample in samples:
@@ -130,10 +152,10 @@ class Shard:
         }
 
     def _ages(self) -> dict[str, Any]:
-        """`ages`: of how many samples from which time of the simulation there are, now and then.
+        """Return histograms of the stored iterations under `ages`, or {} if not yet due.
 
-        Counts of `now` and `reservoir` by iteration // width, a width that is a power of two. When
-        a twentieth of what is held is new, so that it costs each sample the same.
+        The bin width is a power of two. They are due when 5% of the contents are new, which keeps
+        the amortised cost per sample constant.
         """
         if self._seen < self._ages_due:
             return {}
@@ -146,25 +168,25 @@ class Shard:
         return {"ages": {"width": width, "now": now, "reservoir": reservoir}}
 
     def _check(self, sample: Sample, shapes: dict[str, tuple[int, ...]]) -> None:
-        """DataError unless the sample has all arrays in the shapes, which the first one sets."""
+        """Raise DataError unless the sample's arrays match `shapes`, set by the first sample."""
         for name in self._names:
             if name not in sample.arrays:
                 raise DataError(
-                    f"{_describe_key(sample.key)}: wanted the array '{name}', got "
-                    f"{sorted(sample.arrays)}. Check the chain of transforms."
+                    f"{_describe_key(sample.key)}: array '{name}' is missing; found "
+                    f"{sorted(sample.arrays)}. Check transforms.chain."
                 )
             got = sample.arrays[name].shape
             wanted = shapes.setdefault(name, got)
             if got != wanted:
                 raise DataError(
-                    f"{_describe_key(sample.key)}: '{name}': wanted shape {wanted} as in the "
-                    "samples "
-                    f"before, got {got}. Draw a fixed number of particles from each box."
+                    f"{_describe_key(sample.key)}: '{name}' must have shape {wanted} like earlier "
+                    f"samples, got {got}. Use Subsample to draw a fixed number of particles from "
+                    "each box."
                 )
 
     def _refusal(self, sample: Sample) -> str:
         if sample.key in self._slots:
-            return "is here already"
+            return "already in the replay buffer"
         for name in self._names:
             if not np.isfinite(sample.arrays[name]).all():
                 return f"non-finite values in '{name}'"
@@ -182,12 +204,12 @@ class Shard:
         self._seen += 1
 
     def _room(self, shapes: Mapping[str, tuple[int, ...]]) -> SampleStore:
-        """For every sample that can be held."""
+        """Allocate storage for the shard's full capacity."""
         slots = self._now_size + self._reservoir_size
         return SampleStore(shapes, slots=slots, limit=self._memory_bytes, folder=self._folder)
 
     def _offer(self, slot: int) -> int | None:
-        """Keep the slot, in a free place or in that of another; returns the slot that must go."""
+        """Submit a slot to the reservoir; return the rejected or evicted slot, if any."""
         self._offered += 1
         seeds = np.random.SeedSequence([self._seed, self._part, self._offered], spawn_key=(KEEP,))
         rng = np.random.default_rng(seeds)
@@ -208,7 +230,7 @@ class Shard:
         return ReservoirView(self._about, self._reservoir[: self._taken])
 
     def _leave(self, slot: int) -> list[Key]:
-        """Free a slot; returns its key if it was never drawn."""
+        """Free a slot and return its key if it was never sampled."""
         key, self._keys[slot] = self._keys[slot], None
         assert key is not None
         del self._slots[key]
@@ -220,15 +242,20 @@ class Shard:
     def batch(
         self, step: int, moments: Mapping[str, Array], told: Sequence[Told] = ()
     ) -> tuple[Mapping[str, Any], Batch]:
-        """(manifest, batch) of one training step: a pure function of (seed, step, contents).
+        """Build the micro-batch of a step, determined by the seed, the step and the contents.
 
-        `replayed` of the rows (rounded down) come from the reservoir, the others from the
-        now-buffer. What one of them lacks comes from the other, so that no sample is in a batch
-        twice unless the shard holds fewer than `rows`: then the batch has the whole reservoir once,
-        and the now-buffer's samples fill it up, each as often as any other, give or take one. An
-        empty shard gives a batch without rows.
+        A fraction `replayed` of the rows (rounded down) comes from the reservoir and the rest from
+        the recent buffer; each makes up for a shortfall in the other. Samples repeat only if the
+        shard holds fewer than `rows`: the batch then has the whole reservoir once, and recent
+        samples fill the rest as evenly as possible. An empty shard gives an empty batch.
 
-        `told` are losses of earlier batches, for choices by loss.
+        Args:
+            step: Training step.
+            moments: Normalisation statistics.
+            told: (keys, loss) of earlier batches, for loss-based policies.
+
+        Returns:
+            The manifest and the batch.
         """
         for keys, loss in told:
             self._learn(keys, loss)
@@ -257,7 +284,7 @@ class Shard:
         return manifest, batch
 
     def _rows_of(self, rng: np.random.Generator) -> tuple[Array, int]:
-        """Slots of the rows, and how many of them (the first ones) are of the now-buffer."""
+        """Return a batch's slots and the number of leading ones from the recent buffer."""
         now = np.array(self._now, dtype=np.intp)
         if len(now) == 0:
             return now, 0
@@ -270,7 +297,7 @@ class Shard:
         return np.concatenate([*again, fresh, self._reservoir[places]]), from_now
 
     def _learn(self, keys: Sequence[Key], loss: float) -> None:
-        """Put what a batch lost down to its rows, as far as they are here; see choices.ByLoss."""
+        """Attribute a batch's loss to its rows that are still stored; see `ByLoss`."""
         here = dict.fromkeys(key for k in keys if (key := Key(*k)) in self._slots)
         slots = np.array([self._slots[key] for key in here], dtype=np.intp)  # in order of the rows
         if len(slots) and np.isfinite(loss):
@@ -279,7 +306,7 @@ class Shard:
             self._about["loss"][slots] = expected + CREDIT * (loss - expected.mean())
 
     def _stacked(self, name: str, slots: Array, moments: Mapping[str, Array]) -> Array:
-        """The rows of a batch (rows, ...), normalised; an array that nobody writes to again."""
+        """Return the normalised rows (rows, ...) in an array that is never reused."""
         assert self._store is not None
         if self._normaliser is None:
             return self._store.take(name, slots)
@@ -289,10 +316,10 @@ class Shard:
             stacked = stacked.copy()
         return np.ascontiguousarray(stacked, dtype=np.float32)
 
-    # ------------------------------------------------------------ what it holds
+    # ------------------------------------------------------------ contents and state
 
     def contents(self) -> Mapping[str, Any]:
-        """Keys held (now-buffer oldest first), and how often each was drawn into a batch."""
+        """Return the stored keys (recent buffer oldest first) and how often each was sampled."""
         return {
             "now": [self._keys[s] for s in self._now],
             "reservoir": [self._keys[s] for s in self._reservoir[: self._taken]],
@@ -302,10 +329,12 @@ class Shard:
         }
 
     def state(self) -> Mapping[str, Array]:
-        """All that it holds, as arrays: rows of the now-buffer (oldest first), then the reservoir.
+        """Return the contents as arrays: the recent buffer (oldest first), then the reservoir.
 
-        "data/<name>" (n, ...), "keys" (JSON as bytes), "about/<column of SAMPLE>" (n,) and
-        "counts": samples in the now-buffer and in the reservoir, seen, offered.
+        Returns:
+            "data/<name>" (n, ...), "keys" (JSON as bytes), "about/<column of SAMPLE>" (n,) and
+            "counts" (recent samples, reservoir samples, total inserted, total reservoir
+            candidates).
         """
         slots = np.array([*self._now, *self._reservoir[: self._taken]], dtype=np.intp)
         keys = json.dumps([self._keys[s] for s in slots]).encode()
@@ -318,7 +347,7 @@ class Shard:
         }
 
     def load_state(self, state: Mapping[str, Array]) -> None:
-        """Go on from a state as if nothing had happened; CheckpointError when it does not fit."""
+        """Restore a state exactly; raise CheckpointError if it is incomplete or too large."""
         try:
             now, reservoir, seen, offered = (int(n) for n in state["counts"])
             keys = [Key(*key) for key in json.loads(np.asarray(state["keys"]).tobytes())]
@@ -326,22 +355,22 @@ class Shard:
             about = {column: state[f"about/{column}"] for column in COLUMNS}
         except (KeyError, ValueError, TypeError) as e:
             raise CheckpointError(
-                f"replay state of part {self._part}: wanted counts, keys, {list(COLUMNS)} of "
-                f"samples and data of {list(self._names)}, got {sorted(state)} ({e!r}). "
+                f"The state of replay shard {self._part} must contain counts, keys, the columns "
+                f"{list(COLUMNS)} and the arrays {list(self._names)}, got {sorted(state)} ({e!r}). "
                 "Use an earlier checkpoint."
             ) from e
         held = now + reservoir
         found = {len(keys), *map(len, about.values()), *map(len, data.values())}
         if found != {held}:
             raise CheckpointError(
-                f"replay state of part {self._part}: wanted {held} samples as counted, got "
-                f"{sorted(found)}. It is torn: use an earlier checkpoint."
+                f"The state of replay shard {self._part} is truncated: it declares {held} samples, "
+                f"but its arrays have lengths {sorted(found)}. Use an earlier checkpoint."
             )
         if now > self._now_size or reservoir > self._reservoir_size:
             raise CheckpointError(
-                f"replay state of part {self._part}: wanted at most now {self._now_size} and "
-                f"reservoir {self._reservoir_size}, got {now} and {reservoir}. "
-                "Resume with the buffer sizes that it was written with."
+                f"The state of replay shard {self._part} does not fit: the capacity is recent "
+                f"{self._now_size} and reservoir {self._reservoir_size}, got {now} and "
+                f"{reservoir}. Resume with the buffer sizes that it was written with."
             )
         self._clear()
         slots = [self._free.pop() for _ in range(held)]

@@ -1,14 +1,13 @@
-"""What replay keeps, draws and evicts: choices that can be combined freely.
+"""Admission (`keep`), sampling (`draw`) and eviction (`evict`) policies, freely combinable.
 
     replay: {keep: Uniform, draw: Uniform, evict: Uniform}     # the default: reservoir sampling
     replay: {keep: Everyone, evict: Oldest}                    # first in, first out
     replay: {draw: {use: "learners.replay_policies:ByLoss", power: 1}}
 
-A bare name is looked up here. A choice is a frozen dataclass without a state of its own: what it
-answers is a function of the samples that are held, of the newcomer and of draws that belong to the
-offer or the training step. So a shard that was restored goes on as if nothing had happened.
-
-The seams are in learners/protocols.py; how fast samples are taken in: workflow/training/pacing.py.
+Bare names are looked up in this module. Policies are stateless frozen dataclasses. They depend only
+on the stored samples, the candidate and random draws seeded per candidate or step, so a restored
+shard continues identically. The interfaces are in learners/protocols.py, and rate limiting is in
+workflow/training/pacing.py.
 """
 
 from __future__ import annotations
@@ -27,10 +26,10 @@ from workflow.types import Array
 
 @dataclass(frozen=True, kw_only=True)
 class Uniform:
-    """All alike. To keep: each sample ever offered has the same chance to be held.
+    """Admit, sample or evict uniformly at random.
 
-    With `evict: Uniform` that is reservoir sampling (Vitter 1985, algorithm R): after n offers each
-    is held with probability min(1, size / n).
+    Uniform admission and eviction is reservoir sampling (Vitter 1985, algorithm R): each of n
+    candidates is stored with probability min(1, size / n).
     """
 
     def keeps(self, new: Any, held: ReservoirView, lot: int) -> bool:
@@ -40,17 +39,16 @@ class Uniform:
         return rng.choice(len(held), count, replace=False)
 
     def evicts(self, new: Any, held: ReservoirView, lot: int, rng: np.random.Generator) -> int:
-        """The lot itself where it is a place: then it is an even draw from the places."""
+        """Reuse `lot` if it is a valid index, since it is then uniform; otherwise draw one."""
         return lot if lot < len(held) else int(rng.integers(len(held)))
 
 
 @dataclass(frozen=True, kw_only=True)
 class Everyone:
-    """To keep: every sample gets in. What is held depends on who is evicted.
+    """Admit every sample, so that the eviction policy alone determines the contents.
 
-    With `evict: Oldest` the newest are held (first in, first out), with `evict: Uniform` (first in,
-    random out) older ones ever more rarely: each is still there after k further offers with
-    probability (1 - 1 / size)^k.
+    With `evict: Oldest` the reservoir is a FIFO. With `evict: Uniform`, a sample survives k further
+    insertions with probability (1 - 1 / size)^k.
     """
 
     def keeps(self, new: Any, held: ReservoirView, lot: int) -> bool:
@@ -59,7 +57,7 @@ class Everyone:
 
 @dataclass(frozen=True, kw_only=True)
 class Oldest:
-    """To evict: who came first."""
+    """Evict the sample that arrived first."""
 
     def evicts(self, new: Any, held: ReservoirView, lot: int, rng: np.random.Generator) -> int:
         return int(held["number"].argmin())
@@ -67,13 +65,15 @@ class Oldest:
 
 @dataclass(frozen=True, kw_only=True)
 class TimeBalanced:
-    """To keep and to evict: an equal share of the places for each bin of simulation time.
+    """Admit and evict so that each bin of simulation time gets equal capacity.
 
-    So a long quiet phase does not crowd out a short one. Within a bin each sample ever offered has
-    the same chance to be held: that with the highest tag goes first. Nobody has to know how long
-    the simulation will run: all of the time that is held is cut into `bins` bins at most, and when
-    it has grown too long for them, two neighbours become one. A place in a bin that has few samples
-    stays with the others.
+    This keeps a long quiet phase from crowding out a short one. Within a bin, all candidates are
+    equally likely to be stored: the highest random tag is evicted first. Adjacent bins merge as the
+    time span grows, so the simulation's length need not be known. Capacity that a bin does not use
+    goes to the others.
+
+    Attributes:
+        bins: Maximum number of bins, at least 2.
     """
 
     bins: int = 16
@@ -81,7 +81,7 @@ class TimeBalanced:
     def __post_init__(self) -> None:
         at_most(self, MAX_SIZE, "bins")
         if self.bins < 2:
-            raise ConfigError(f"TimeBalanced.bins: wanted at least 2, got {self.bins}.")
+            raise ConfigError(f"TimeBalanced.bins must be at least 2, got {self.bins}.")
 
     def keeps(self, new: Any, held: ReservoirView, lot: int) -> bool:
         places, is_own = self._fullest(new, held)
@@ -92,8 +92,8 @@ class TimeBalanced:
         return int(places[held["tag"][places].argmax()])
 
     def _fullest(self, new: Any, held: ReservoirView) -> tuple[Array, bool]:
-        """Places in the bin with the most samples, the new one counted; whether it is its own."""
-        most = min(self.bins, len(held) // 2)  # two to a bin, or there is nothing to share
+        """Return the indices in the fullest bin, counting `new`, and whether `new` is in it."""
+        most = min(self.bins, len(held) // 2)  # balancing needs two samples per bin
         bins = _bins(np.append(held["time_s"], new["time_s"]), most)
         counts = np.bincount(bins)
         own = bins[-1]
@@ -103,7 +103,7 @@ class TimeBalanced:
 
 
 def _bins(times_s: Array, most: int) -> Array:
-    """The bin of each time, from 0 up; their width is a power of two, so that bins are nested."""
+    """Return each time's zero-based bin. Widths are powers of two so that bins nest."""
     first, last = float(times_s.min()), float(times_s.max())
     if first == last or most < 2:
         return np.zeros(len(times_s), dtype=np.intp)
@@ -115,17 +115,19 @@ def _bins(times_s: Array, most: int) -> Array:
 
 @dataclass(frozen=True, kw_only=True)
 class ByLoss:
-    """To draw: what is learnt worst comes more often. To evict: what is learnt best goes.
+    """Sample high-loss samples more often, or evict the sample with the lowest loss.
 
-    The sample with the highest loss has rank 1, and is drawn in proportion to (1 / rank)^power
-    (Schaul et al. 2016, rank-based); ranks bear losses of any scale or sign, and bound what a liar
-    among the learners can do. One whose loss is not known yet ranks highest. Gradients are not
-    weighted for it: what is learnt is weighted towards what is hard.
+    Sampling is proportional to (1 / rank)^power, where the highest loss has rank 1 (Schaul et al.
+    2016, rank-based). Ranks handle losses of any scale or sign and limit a Byzantine learner's
+    influence. Unknown losses rank first. There is no importance weighting, so training is biased
+    towards hard samples.
 
-    Learners tell the loss of a batch, not of a row: what a batch has more than was expected of its
-    rows is put down to them in equal parts, and as each meets others in every batch, its own share
-    emerges. The losses of a step count from `lag` steps later on, however fast anybody is; `lag`
-    must be above replay.prepare.
+    Learners report one loss per batch. Its difference from the expected loss is attributed equally
+    to the rows, and per-sample estimates emerge because batches mix samples differently.
+
+    Attributes:
+        power: Strength of the prioritisation; 0 is uniform.
+        lag: Steps until a loss takes effect, regardless of timing. Must exceed replay.prefetch.
     """
 
     power: float = 0.7
@@ -135,13 +137,13 @@ class ByLoss:
         at_most(self, MAX_SIZE, "lag")
         if not 0 <= self.power < math.inf or self.lag < 2:
             raise ConfigError(
-                "ByLoss: wanted power >= 0 (0: all alike) and lag >= 2, got "
-                f"power {self.power}, lag {self.lag}."
+                f"ByLoss requires power >= 0 (0 is uniform) and lag >= 2, got power {self.power}, "
+                f"lag {self.lag}."
             )
 
     def draws(self, held: ReservoirView, count: int, rng: np.random.Generator) -> Array:
-        """Without replacement, one after the other: by the largest of weights with Gumbel noise."""
-        mixed = rng.permutation(len(held))  # equal losses have no order
+        """Sample without replacement by the Gumbel top-k trick."""
+        mixed = rng.permutation(len(held))  # break ties at random
         loss = np.nan_to_num(held["loss"][mixed], nan=np.inf, posinf=np.inf)
         places = mixed[np.argsort(-loss, kind="stable")]
         keys = rng.gumbel(size=len(places)) - self.power * np.log(np.arange(1, len(places) + 1))

@@ -1,4 +1,4 @@
-"""Weights, gradients and optimizer state as NumPy arrays, and back, bit for bit."""
+"""Lossless conversion of weights, gradients and optimizer state to and from NumPy arrays."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ OPTIMIZER = "optimizer/"
 
 
 def flat_gradient(parameters: Iterable[torch.nn.Parameter]) -> Array:
-    """All gradients in one (d,) float32 array; zeros for a parameter that the loss did not use."""
+    """Concatenate all gradients into (d,) float32, with zeros for unused parameters."""
     parts = [(torch.zeros_like(p) if p.grad is None else p.grad).reshape(-1) for p in parameters]
     return torch.cat(parts).to(device="cpu", dtype=torch.float32).numpy()
 
 
 def set_gradient(parameters: Iterable[torch.nn.Parameter], values: Tensor) -> None:
-    """Give each parameter its piece of a flat (d,) tensor as its gradient; none to frozen ones."""
+    """Set the gradients from a flat (d,) tensor, skipping frozen parameters."""
     first = 0
     for parameter in parameters:
         piece = values[first : first + parameter.numel()]
@@ -36,12 +36,12 @@ def set_gradient(parameters: Iterable[torch.nn.Parameter], values: Tensor) -> No
 
 
 def copy_weights(network: torch.nn.Module) -> dict[str, Array]:
-    """Copies of the weights by "weights/<name>"."""
+    """Return copies of the weights, keyed by "weights/<name>"."""
     return {WEIGHTS + name: _array(tensor) for name, tensor in network.state_dict().items()}
 
 
 def with_weights(network: torch.nn.Module, state: Mapping[str, Array]) -> torch.nn.Module:
-    """A copy of the network that has the weights of a state; CheckpointError if they do not fit."""
+    """Copy the network and load the state's weights; raise CheckpointError on a mismatch."""
     wanted = {WEIGHTS + name: tensor for name, tensor in network.state_dict().items()}
     given = {name: array for name, array in state.items() if name.startswith(WEIGHTS)}
     tensors = _validated_tensors(given, wanted)
@@ -51,25 +51,25 @@ def with_weights(network: torch.nn.Module, state: Mapping[str, Array]) -> torch.
 
 
 class OptimizerState:
-    """An optimizer whose state is arrays by "optimizer/<parameter>/<entry>"."""
+    """An optimizer wrapper that exposes state as "optimizer/<parameter>/<entry>" arrays."""
 
     def __init__(self, plugin: Optimizer, parameters: Mapping[str, torch.nn.Parameter]) -> None:
         self._plugin, self._parameters = plugin, dict(parameters)
         self._optimizer = plugin.build(self._parameters)
 
     def step(self, number: int) -> None:
-        """Change the parameters by their gradients, in training step `number`."""
+        """Run the optimizer for training step `number`."""
         if hasattr(self._optimizer, "at"):
             self._optimizer.at(number)
         self._optimizer.step()
 
     def arrays(self) -> dict[str, Array]:
-        """Copies of all entries; none before the first step."""
+        """Return copies of all state entries; empty before the first step."""
         entries = _entries(self._optimizer, self._parameters)
         return {name: _array(tensor) for name, tensor in entries.items()}
 
     def checked(self, state: Mapping[str, Array]) -> dict[str, Tensor]:
-        """The optimizer's entries of a state: all or, before the first step, none of them."""
+        """Validate and return a state's optimizer entries, which must be complete or absent."""
         given = {name: array for name, array in state.items() if name.startswith(OPTIMIZER)}
         return _validated_tensors(given, self._wanted) if given else {}
 
@@ -78,7 +78,7 @@ class OptimizerState:
         return _entries_after_a_step(self._plugin, self._parameters)
 
     def load(self, entries: Mapping[str, Tensor]) -> None:
-        """Replace the state by checked entries."""
+        """Replace the state with validated entries."""
         self._optimizer.state.clear()
         for name, tensor in entries.items():
             parameter, _, entry = name.removeprefix(OPTIMIZER).rpartition("/")
@@ -99,7 +99,7 @@ def _entries(
 def _entries_after_a_step(
     plugin: Optimizer, parameters: Mapping[str, torch.nn.Parameter]
 ) -> dict[str, Tensor]:
-    """What entries the optimizer keeps: it makes them only in a first step, so a twin takes one."""
+    """Discover the optimizer's lazily created entries by stepping a copy of the parameters."""
     twins = {
         name: torch.nn.Parameter(p.detach().clone(), requires_grad=p.requires_grad)
         for name, p in parameters.items()
@@ -116,7 +116,7 @@ def _entries_after_a_step(
 def _validated_tensors(
     given: Mapping[str, Array], wanted: Mapping[str, Tensor]
 ) -> dict[str, Tensor]:
-    """The given arrays as tensors, all of the wanted names, shapes and dtypes, and finite."""
+    """Convert arrays to tensors after checking names, shapes, dtypes and finiteness."""
     if given.keys() != wanted.keys():
         missing, unknown = (
             sorted(wanted.keys() - given.keys()),
@@ -124,7 +124,7 @@ def _validated_tensors(
         )
         raise CheckpointError(
             f"state: missing {_summarise_names(missing)}; unknown {_summarise_names(unknown)}. "
-            "It is of another model or optimizer: use the config that it was written with."
+            "It belongs to another model or optimizer. Use the config that it was written with."
         )
     return {name: _tensor(name, given[name], like=wanted[name]) for name in wanted}
 
@@ -134,14 +134,13 @@ def _tensor(name: str, array: Array, *, like: Tensor) -> Tensor:
     array = np.array(array)
     if array.shape != tuple(like.shape) or array.dtype != wanted:
         raise CheckpointError(
-            f"state: '{name}': wanted {wanted} {tuple(like.shape)}, got {array.dtype} "
+            f"state: '{name}' must be {wanted} {tuple(like.shape)}, got {array.dtype} "
             f"{array.shape}. Use the config that it was written with."
         )
     if not np.isfinite(array).all():
         raise CheckpointError(
-            f"state: '{name}': wanted finite values, got "
-            f"{np.count_nonzero(~np.isfinite(array)):,} of {array.size:,} that are not. "
-            "Go back to an earlier checkpoint."
+            f"state: '{name}': {np.count_nonzero(~np.isfinite(array)):,} of {array.size:,} values "
+            "are not finite. Use an earlier checkpoint."
         )
     return torch.from_numpy(array).to(like.device)
 

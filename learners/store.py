@@ -1,4 +1,4 @@
-"""Where a replay shard has the arrays of its samples: in memory, and on disk what does not fit."""
+"""Sample storage for a replay shard, in memory with overflow to disk."""
 
 from __future__ import annotations
 
@@ -13,10 +13,13 @@ from workflow.types import Array
 
 
 class SampleStore:
-    """Float32 arrays by name and slot. The first slots are in memory, which fills as they do.
+    """Float32 arrays by name and slot. The first slots use memory, committed as they fill.
 
-    shapes: of one sample, by name. limit: bytes of samples in memory, None: all of them;
-    the others lie in zarr arrays in `folder`.
+    Args:
+        shapes: Shape of each array of one sample.
+        slots: Capacity in samples.
+        limit: Maximum bytes in memory, or None for no limit.
+        folder: Location of the Zarr arrays for the remaining slots.
     """
 
     def __init__(
@@ -33,7 +36,7 @@ class SampleStore:
         self._memory = {n: np.empty((self._near, *s), np.float32) for n, s in shapes.items()}
         self._disk: dict[str, Any] = {}
         if self._near < slots:
-            from workflow.streams.archive.array import StoredRows  # zarr, only where it is needed
+            from workflow.streams.archive.array import StoredRows  # import zarr only if needed
 
             assert folder is not None
             self._disk = {
@@ -42,7 +45,7 @@ class SampleStore:
             }
 
     def put(self, slot: int, arrays: Mapping[str, Array]) -> None:
-        """Take a copy of a sample's arrays."""
+        """Copy a sample's arrays into a slot."""
         for name in self.shapes:
             if slot < self._near:
                 self._memory[name][slot] = arrays[name]
@@ -50,10 +53,10 @@ class SampleStore:
                 self._disk[name][slot - self._near] = arrays[name]
 
     def take(self, name: str, slots: Array, out: Array | None = None) -> Array:
-        """One array of some samples, stacked (len(slots), ...); each row is copied once."""
+        """Stack array `name` of the given slots into (len(slots), ...), copying each row once."""
         if out is None:
             out = np.empty((len(slots), *self.shapes[name]), dtype=np.float32)
-        if not self._disk:  # mode "raise" would go through a further copy
+        if not self._disk:  # mode="raise" would make an extra copy
             return np.take(self._memory[name], slots, axis=0, out=out, mode="clip")
         for row, slot in zip(out, slots, strict=True):
             if slot < self._near:

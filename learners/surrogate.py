@@ -1,15 +1,16 @@
-"""What a run has learnt, as one file that needs nothing of the run: `billow export`.
+"""Export and load a trained model as one self-contained file (`billow export`).
 
     from learners.surrogate import load
 
     surrogate = load("khi.safetensors")
     clouds = surrogate.draw(surrogate.examples, clouds=10, seed=1)   # in the units of the samples
 
-The file is safetensors: weights, moments and a few held-out samples as arrays, and a header in JSON
-that says what they are. So any language can open it, nothing in it runs when it is opened, and the
-weights are exact. The network is built by the model's own plug-in. torch.export and ONNX keep one
-fixed computation each, where a model has several (predict, draw, losses), with draws of noise and
-any number of particles; a pickle runs whatever its maker liked.
+The file is in safetensors format and holds the exact weights, the normalisation moments, a few
+validation samples and a JSON header. It can be read from any language and contains no code; the
+model plug-in rebuilds the network.
+
+torch.export and ONNX each capture one fixed computation, whereas a model has several (predict,
+draw, losses) with random noise and variable particle counts. Pickle can run arbitrary code.
 """
 
 from __future__ import annotations
@@ -37,18 +38,22 @@ from workflow.utils.files import check_new_path, save_arrays
 
 FORMAT = "billow surrogate 1"
 OURS = ("learners", "transforms")  # packages whose plug-ins a file may name
-EXAMPLES = 4  # held-out samples that travel with the weights
-HELD_OUT = "held_out/data/"  # of a checkpoint
+EXAMPLES = 4  # validation samples exported with the weights
+HELD_OUT = "held_out/data/"  # key prefix in a checkpoint
 MOMENTS, EXAMPLE = "moments/", "examples/"
 
 
 @dataclass(frozen=True, kw_only=True)
 class Surrogate:
-    """A trained model. All arrays that it takes and gives are in the units of the run's samples.
+    """A trained model whose input and output arrays are in the units of the run's samples.
 
-    `model` is the plug-in and `network` its torch module, for what the methods here do not have;
-    `about` is the file's header, `examples` are samples that the model was not trained on, (rows,
-    ...) each.
+    Attributes:
+        model: The model plug-in.
+        network: Its torch module, for direct use with `tensors` and `array`.
+        about: The file header; `about["arrays"]` gives shapes and units.
+        examples: Validation samples as arrays of shape (rows, ...); may be empty.
+        normaliser: The run's normaliser, or None.
+        moments: The normaliser's statistics.
     """
 
     model: Any
@@ -59,21 +64,42 @@ class Surrogate:
     moments: Mapping[str, Array] = field(repr=False)
 
     def losses(self, arrays: Mapping[str, Array]) -> dict[str, float]:
-        """Loss terms, mean over rows, without random draws."""
+        """Return the mean loss terms of arrays (rows, ...), without random draws."""
         with torch.no_grad():
             terms = self.model.losses(self.network, self.tensors(arrays), None)
         return {name: float(term) for name, term in terms.items()}
 
     def predict(self, arrays: Mapping[str, Array]) -> dict[str, Array]:
-        """The spectra that clouds emit, by name; of models that can."""
+        """Predict the spectra that particle clouds emit.
+
+        Args:
+            arrays: Inputs by name, including the clouds (rows, particles, features).
+
+        Returns:
+            Spectra of shape (rows, frequencies), by name.
+
+        Raises:
+            DataError: The model has no `predict`, or an array is unknown or has the wrong shape.
+        """
         predict = self._of_model("predict")
         with torch.no_grad():
             spectra = predict(self.network, self.tensors(arrays))
         return {name: self.array(name, spectrum) for name, spectrum in spectra.items()}
 
     def draw(self, arrays: Mapping[str, Array], *, clouds: int, seed: int) -> Array:
-        """Clouds that could have emitted the spectra, (rows, clouds, particles, features); of
-        models that can. Particles in `arrays` are not looked at."""
+        """Sample particle clouds that are consistent with the given spectra.
+
+        Args:
+            arrays: Spectra and hints of shape (rows, ...), by name. Particles are ignored.
+            clouds: Number of clouds per row.
+            seed: Seed of the noise.
+
+        Returns:
+            An array of shape (rows, clouds, particles, features).
+
+        Raises:
+            DataError: The model has no `draw`, or an array is unknown or has the wrong shape.
+        """
         draw = self._of_model("draw")
         generator = torch.Generator().manual_seed(seed)
         cloud = getattr(self.model, "cloud", "particles")
@@ -83,12 +109,12 @@ class Surrogate:
         return self.array(cloud, drawn)
 
     def tensors(self, arrays: Mapping[str, Array]) -> dict[str, Tensor]:
-        """Arrays (rows, ...) as the network takes them: normalised, on its device."""
+        """Normalise arrays (rows, ...) and move them to the network's device."""
         needs = self.model.needs()
         if unknown := sorted(arrays.keys() - needs.keys()):
             raise DataError(
-                f"surrogate: wanted arrays out of {sorted(needs)}, got '{unknown[0]}'. What each "
-                "holds stands in about['arrays']."
+                f"The surrogate accepts the arrays {sorted(needs)}, got '{unknown[0]}'. See "
+                "about['arrays'] for their shapes and units."
             )
         ready = {name: np.asarray(array, dtype=np.float32) for name, array in arrays.items()}
         if self.normaliser is not None:
@@ -98,7 +124,7 @@ class Surrogate:
         return to_tensors(ready, given, where="surrogate", device=device)
 
     def array(self, name: str, tensor: Tensor) -> Array:
-        """The way back: what the network gives for an array, in the units of the samples."""
+        """Convert a network output for array `name` back to the units of the samples."""
         array: Array = tensor.detach().cpu().numpy()
         if self.normaliser is None:
             return array
@@ -114,14 +140,23 @@ class Surrogate:
         return getattr(self.model, method)
 
 
-# ---------------------------------------------------------------- one file
+# ---------------------------------------------------------------- export and load
 
 
 def export(place: Path, out: Path) -> dict[str, Any]:
-    """Write the newest whole checkpoint of a run folder, or this checkpoint, as one file.
+    """Export a checkpoint as one safetensors file.
 
-    Returns the header: model, normaliser, transforms (plug-ins as in a config), what each array
-    holds, the sizes, and the step and digest of the weights.
+    Args:
+        place: A checkpoint, or a run folder whose newest valid checkpoint is used.
+        out: File to write.
+
+    Returns:
+        The header: plug-in specs (model, normaliser, transforms), array shapes and units, parameter
+        and sample counts, step, seed and weights digest.
+
+    Raises:
+        CheckpointError: There is no valid checkpoint.
+        ConfigError: `out` cannot be written.
     """
     check_new_path(out)
     path, (state, moments, facts) = read_newest_valid(place, lambda p: (p, read_checkpoint(p)))
@@ -145,10 +180,15 @@ def export(place: Path, out: Path) -> dict[str, Any]:
 
 
 def load(path: str | Path, *, trust: tuple[str, ...] = ()) -> Surrogate:
-    """The surrogate in a file; CheckpointError if it is none.
+    """Load a file written by `billow export`.
 
-    A file names the plug-ins that it needs. Those of Billow are built; a package of your own has to
-    be named in `trust`, so that a file from elsewhere cannot have code run that you do not expect.
+    Args:
+        path: The safetensors file.
+        trust: Top-level packages, besides Billow's own, whose plug-ins the file may name. Loading
+            runs their code, so list only packages that you trust.
+
+    Raises:
+        CheckpointError: The file is not a valid export or names an untrusted plug-in.
     """
     arrays, about = _read(Path(path))
     known = (*OURS, *trust)
@@ -156,12 +196,13 @@ def load(path: str | Path, *, trust: tuple[str, ...] = ()) -> Surrogate:
         package = use.partition(":")[0].partition(".")[0]
         if package not in known:
             raise CheckpointError(
-                f"{path}: wanted plug-ins of {', '.join(known)}, got '{use}'. If you know that "
-                f"package, load the file with trust=('{package}',)."
+                f"{path} names the plug-in '{use}', which is outside the trusted packages "
+                f"({', '.join(known)}). If you trust that package, load the file with "
+                f"trust=('{package}',)."
             )
     model = plugins.build(about["model"], f"{path}: model")
     if not callable(getattr(model, "build", None)):
-        raise CheckpointError(f"{path}: wanted a model, got {about['model']}.")
+        raise CheckpointError(f"{path}: {about['model']} is not a model (it has no build method).")
     model = on_available_device(model)
     normaliser = about["normaliser"] and plugins.build(about["normaliser"], f"{path}: normaliser")
     network = with_weights(build_network(model, int(about.get("seed", 0))), arrays).eval()
@@ -201,10 +242,10 @@ def _build_header(
 
 
 def _examples(path: Path, names: Mapping[str, Any]) -> dict[str, Array]:
-    """A few samples of the held-out window, spread over the run; none if it is empty."""
+    """Return a few evenly spaced validation samples, if the checkpoint has any."""
     try:
         held = _under(HELD_OUT, read_resume_state(path).arrays)
-    except CheckpointError:  # only weights: they are enough
+    except CheckpointError:  # a weights-only checkpoint can still be exported
         return {}
     rows = len(next(iter(held.values()), ()))
     picked = np.linspace(0, rows - 1, min(rows, EXAMPLES)).round().astype(int)
@@ -217,10 +258,11 @@ def _read(path: Path) -> tuple[dict[str, Array], dict[str, Any]]:
             header = file.metadata() or {}
             arrays = {name: file.get_tensor(name) for name in file.keys()}  # noqa: SIM118
     except (OSError, SafetensorError) as e:
-        raise CheckpointError(f"{path}: wanted a file of `billow export`, got: {e}.") from e
+        raise CheckpointError(f"{path} cannot be read as a `billow export` file: {e}.") from e
     if header.get("format") != FORMAT:
         raise CheckpointError(
-            f"{path}: wanted a file of `billow export` ('{FORMAT}'), got '{header.get('format')}'."
+            f"{path} is not a `billow export` file: its format must be '{FORMAT}', got "
+            f"'{header.get('format')}'."
         )
     try:
         about = canonical_specs(json.loads(header["about"]))
@@ -230,7 +272,7 @@ def _read(path: Path) -> tuple[dict[str, Array], dict[str, Any]]:
 
 
 def _plug_ins(value: Any) -> Iterator[str]:
-    """All that nested plain values name by `use`."""
+    """Yield every `use` value in nested dicts and lists."""
     for key, item in value.items() if isinstance(value, dict) else enumerate(value):
         if key == "use":
             yield str(item)

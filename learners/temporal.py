@@ -1,4 +1,4 @@
-"""From what a box did up to now to how its particles move now: a temporal encoder."""
+"""A temporal encoder that predicts a box's current particles from its recent history."""
 
 from __future__ import annotations
 
@@ -19,20 +19,33 @@ from workflow.plugins import MAX_PARTICLES, MAX_REPEATS, MAX_SIZE, at_most
 
 @dataclass(frozen=True, kw_only=True)
 class CloudFromHistory:
-    """Model plug-in. It is trained on histories (rows, steps, values) that
-    `transforms.history:History` makes, of spectra for instance, and on the clouds at their ends.
+    """Model plug-in that predicts the particle cloud at the end of a history.
 
-    After training, `HistoryNetwork.step` follows a stream: of each box it keeps `steps * width`
-    numbers, and the clouds are those of the history.
+    Histories, of spectra for example, come from `transforms.history:History`. After training,
+    `HistoryNetwork.step` gives the same clouds incrementally, keeping `steps * width` values per
+    box.
+
+    Attributes:
+        steps: Length of a history.
+        values: Values per step.
+        history: Name of the input array, (rows, steps, values).
+        array: Name of the target array, (rows, any number of points, features).
+        features: Columns per point.
+        width: Size of each step's embedding.
+        order: Legendre coefficients per embedding dimension, at most `steps`.
+        hidden: Layer widths between the memory and the decoder.
+        points: Points per decoded cloud.
+        distance: Reconstruction loss.
+        device: Device to train on; "auto" uses CUDA if available.
     """
 
-    steps: int  # of a history
-    values: int  # of one step
+    steps: int
+    values: int
     history: str = "history"
-    array: str = "particles"  # (rows, any number of points, features)
+    array: str = "particles"
     features: int = 6
-    width: int = 16  # numbers that are remembered, made of the values
-    order: int = 6  # of the polynomials in which each is
+    width: int = 16
+    order: int = 6
     hidden: tuple[int, ...] = (64,)
     points: int = 128
     distance: CloudDistance = field(default_factory=Sliced)
@@ -45,8 +58,7 @@ class CloudFromHistory:
         sizes = (self.steps, self.values, self.features, self.width, self.points, *self.hidden)
         if min(sizes) < 1 or not 1 <= self.order <= self.steps:
             raise ConfigError(
-                "CloudFromHistory: wanted sizes of 1 or more and an order of at most the steps, "
-                f"got {self}."
+                f"CloudFromHistory requires all sizes >= 1 and 1 <= order <= steps, got {self}."
             )
 
     def needs(self) -> Mapping[str, tuple[int | None, ...]]:
@@ -63,7 +75,7 @@ class CloudFromHistory:
 
 
 class HistoryNetwork(nn.Module):
-    """What is remembered of each step, the memory, and clouds made of it."""
+    """A per-step embedding, a Legendre memory and a cloud decoder."""
 
     def __init__(self, model: CloudFromHistory) -> None:
         super().__init__()
@@ -77,17 +89,22 @@ class HistoryNetwork(nn.Module):
         )
 
     def forward(self, history: Tensor) -> Tensor:
-        """Clouds (rows, points, features) at the ends of histories (rows, steps, values)."""
+        """Predict clouds (rows, points, features) from histories (rows, steps, values)."""
         return self.clouds(self.look(history))
 
     def step(self, seen: Tensor | None, newest: Tensor) -> Tensor:
-        """What was seen of the last steps (rows, steps, width), with one more (rows, values) of
-        each box; None: this is the first, which stands for those before it, as in a history."""
+        """Append one step to the window of embeddings and return the new window.
+
+        Args:
+            seen: Previous window (rows, steps, width). With None, the window is padded with the
+                first step, as in `History`.
+            newest: Latest values of each box, (rows, values).
+        """
         now = self.look(newest)[:, None]
         before = now.expand(-1, self.steps, -1) if seen is None else seen
         return torch.cat([before[:, 1:], now], dim=1)
 
     def clouds(self, seen: Tensor) -> Tensor:
-        """Clouds (rows, points, features) of what was seen (rows, steps, width)."""
+        """Decode embeddings (rows, steps, width) into clouds (rows, points, features)."""
         cloud: Tensor = self.decoder(self.think(self.memory(seen).flatten(1)))
         return cloud

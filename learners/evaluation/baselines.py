@@ -1,7 +1,7 @@
-"""What needs no training: a model that is not better than these has learnt nothing.
+"""Simple baselines that a trained model should beat.
 
-All know the samples that the model was trained on. They compare clouds by their quantiles, and
-spectra as the model sees them, normalised.
+All are fitted to the model's training samples. They represent clouds by their quantiles and use
+normalised spectra, as the model does.
 """
 
 from __future__ import annotations
@@ -15,8 +15,8 @@ from learners.evaluation.predictors import Prediction, Predictor, Scaler
 from workflow.types import Array, Key, Sample
 
 LEVELS = 32  # quantiles of each column of a cloud
-STIFF = 1e-2  # ridge of the linear model, in variances of what it is told
-MOST = 4096  # electrons of a region's mean
+STIFF = 1e-2  # ridge penalty, relative to the mean input variance
+MOST = 4096  # approximate limit on the electrons pooled per region
 
 
 def baselines(
@@ -28,7 +28,7 @@ def baselines(
     spectra: tuple[str, ...],
     seed: int,
 ) -> list[Predictor]:
-    """All of them; without spectra only the mean of the region is defined."""
+    """Return all baselines, or only the region mean if there are no spectra."""
     mean = RegionMeanBaseline(training, regions, cloud=cloud, spectra=spectra, seed=seed)
     if not spectra:
         return [mean]
@@ -37,7 +37,7 @@ def baselines(
 
 
 class TrainingSet:
-    """The training samples as rows of numbers."""
+    """The training samples as feature matrices of spectra and cloud quantiles."""
 
     def __init__(
         self, training: Sequence[Sample], scale: Scaler, *, cloud: str, spectra: tuple[str, ...]
@@ -47,32 +47,32 @@ class TrainingSet:
         self.shape = np.stack([self.shape_of(sample) for sample in training])
 
     def light_of(self, sample: Sample) -> Array:
-        """Normalised spectra, joined: (frequencies,)."""
+        """Return the concatenated normalised spectra, (frequencies,)."""
         parts = [self._scale.there(name, sample.arrays[name][None])[0] for name in self.spectra]
         return np.concatenate(parts).astype(np.float64)
 
     def spectra_of(self, light: Array) -> dict[str, Array]:
-        """The way back."""
+        """Invert `light_of`: split and denormalise the spectra."""
         lengths = [len(self.samples[0].arrays[name]) for name in self.spectra]
         parts = np.split(light[None], np.cumsum(lengths)[:-1], axis=1)
         named = zip(self.spectra, parts, strict=True)
         return {name: self._scale.back(name, part)[0] for name, part in named}
 
     def shape_of(self, sample: Sample) -> Array:
-        """Quantiles of each column of the normalised cloud, (levels * features,)."""
+        """Return the per-column quantiles of the normalised cloud, (levels * features,)."""
         cloud = self._scale.there(self.cloud, sample.arrays[self.cloud][None])[0]
         at = (np.arange(LEVELS) + 0.5) / LEVELS
         return np.asarray(np.quantile(cloud.astype(np.float64), at, axis=0).ravel())
 
     def cloud_of(self, shape: Array, rng: np.random.Generator) -> Array:
-        """A cloud with these quantiles whose columns know nothing of each other."""
+        """Sample a cloud with these quantiles and independent columns."""
         columns = np.sort(shape.reshape(LEVELS, -1), axis=0)
         points = rng.permuted(np.repeat(columns, 8, axis=0), axis=0)
         return self._scale.back(self.cloud, points[None])
 
 
 class NearestSampleBaseline:
-    """The training sample whose spectra, or whose electrons, are nearest."""
+    """Predict from the training sample with the nearest spectra or the nearest cloud."""
 
     name = "nearest training sample"
 
@@ -90,8 +90,10 @@ class NearestSampleBaseline:
 
 
 class RegionMeanBaseline:
-    """Electrons of all training samples of the region, and their mean spectrum. It is told which
-    region a box is in, which the others are not."""
+    """Predict the pooled electrons and mean spectra of the region's training samples.
+
+    Unlike the other predictors, this one uses the box's region.
+    """
 
     name = "mean of the region"
 
@@ -138,11 +140,11 @@ class RidgeBaseline:
         return Prediction(clouds=known.cloud_of(shape, self._rng), spectra=known.spectra_of(light))
 
 
-Line = tuple[Array, Array, Array]  # mean of what is told, slopes, mean of what is guessed
+Line = tuple[Array, Array, Array]  # input mean, coefficients, target mean
 
 
 def ridge(told: Array, wanted: Array) -> Line:
-    """The linear map (samples, a) -> (samples, b) of least squares, held back by STIFF."""
+    """Fit a ridge regression from `told` (samples, a) to `wanted` (samples, b)."""
     centre, mean = told.mean(axis=0), wanted.mean(axis=0)
     x = told - centre
     square = x.T @ x

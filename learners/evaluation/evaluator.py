@@ -1,4 +1,4 @@
-"""Every guess on every box, and tables of it by region and by time."""
+"""Run every predictor on every box and tabulate the errors by region and by time."""
 
 from __future__ import annotations
 
@@ -24,20 +24,20 @@ from learners.evaluation.results import COLUMNS, BoxResult, Row
 from workflow.protocols import Normaliser
 from workflow.types import Array, Key, Sample
 
-WINDOWS = 5  # of simulation time
+WINDOWS = 5  # number of simulation-time windows
 ALL = "all"
-SHOWN = 256  # electrons of a box that are kept for pictures
+SHOWN = 256  # electrons kept per box for plots
 EXPLAINED = """\
-Over all {draws} draws of every box, and all boxes. direction: share of draws whose mean u_x has the
-box's sign (left out where a box has no net flow). Chamfer, W1, W2: distances of the electrons'
+Over all {draws} draws of every box, and all boxes. direction: fraction of draws whose mean u_x has
+the true sign (boxes without net flow are excluded). Chamfer, W1, W2: distances between electron
 momenta, as clouds and per component [m_e c]. spectrum: root mean square error of the predicted
-spectra [ln]. covered: how often mean and spread of the box's momenta lie in the middle of the
-draws, where {nominal:.0%} would be right. width: of that middle for the mean of u_x [m_e c].
+spectra [ln]. covered: how often the true mean and spread of the momenta lie in the draws' central
+interval (nominal coverage: {nominal:.0%}). width: size of that interval for the mean u_x [m_e c].
 """
 
 
 def compute_errors(guess: Prediction, sample: Sample, cloud: str) -> Row:
-    """All errors of one guess; NaN where it says nothing."""
+    """Return all error metrics of one prediction, with NaN for those that do not apply."""
     found: Row = dict.fromkeys(COLUMNS, float("nan"))
     if guess.clouds is not None:
         drawn, truth = guess.clouds[..., :3], sample.arrays[cloud][:, :3]
@@ -60,7 +60,7 @@ def compute_errors(guess: Prediction, sample: Sample, cloud: str) -> Row:
 def evaluate_predictors(
     samples: Sequence[Sample], named: Mapping[Key, str], guessers: Sequence[Predictor], cloud: str
 ) -> Iterator[tuple[Sample, Prediction, list[Row]]]:
-    """Box by box: the first guesser's guess, and a row for each that says something."""
+    """Yield (sample, first predictor's prediction, one error row per non-empty prediction)."""
     for sample in samples:
         about = {
             "stream": sample.stream,
@@ -85,7 +85,7 @@ def evaluate_predictors(
 
 
 def mean(rows: Sequence[Row]) -> Row:
-    """Means over boxes, of what was measured; of squares the root."""
+    """Average the finite values of each metric over boxes; squared errors become RMS."""
     found: Row = {}
     for name in COLUMNS:
         values = [row[name] for row in rows if np.isfinite(row[name])]
@@ -95,7 +95,7 @@ def mean(rows: Sequence[Row]) -> Row:
 
 
 def by_region(rows: Sequence[Row]) -> list[Row]:
-    """A row per region and guesser."""
+    """Return one row per region and predictor."""
     names = sorted({row["region"] for row in rows}, key=region_sort_key)
     return [
         {"region": region, "boxes": len(part), "of": who, **mean(part)}
@@ -105,7 +105,7 @@ def by_region(rows: Sequence[Row]) -> list[Row]:
 
 
 def by_time(rows: Sequence[Row], windows: int = WINDOWS) -> list[Row]:
-    """A row per window of simulation time and guesser."""
+    """Return one row per simulation-time window and predictor."""
     times = np.array(sorted({row["iteration"] for row in rows}))
     return [
         {"iterations": f"{w[0]} to {w[-1]}", "boxes": len(part), "of": who, **mean(part)}
@@ -120,7 +120,7 @@ def _by_predictor(rows: Sequence[Row]) -> Iterator[tuple[str, list[Row]]]:
 
 
 def markdown(rows: Sequence[Row]) -> str:
-    """A table; a column that nobody has is left out."""
+    """Format rows as a Markdown table, omitting metrics without finite values."""
     there = [n for n in COLUMNS if any(np.isfinite(row[n]) for row in rows)]
     plain = [name for name in rows[0] if name not in COLUMNS]
     cells = [[*plain, *(COLUMNS[n][0] for n in there)]]
@@ -142,14 +142,25 @@ def write_csv(path: Path, rows: Sequence[Row]) -> None:
         writer.writerows(rows)
 
 
-# ---------------------------------------------------------------- of a checkpoint
+# ---------------------------------------------------------------- checkpoint evaluation
 
 
 class Evaluation:
-    """A checkpoint on samples that it has not learnt from; `billow evaluate` finds it by name.
+    """Evaluate a checkpoint on unseen samples. `billow evaluate` loads this class by name.
 
-    again: the same boxes with other electrons. training: what the model has learnt from, for the
-    baselines; none of them without.
+    Args:
+        samples: Samples to evaluate, not normalised.
+        model: Model plug-in; see `EvaluableModel`.
+        state: Learner state that contains the weights.
+        normaliser: The run's normaliser, if any.
+        moments: The normaliser's statistics.
+        draws: Clouds to sample per box.
+        seed: Seed for building the network and for sampling.
+        again: The same boxes with resampled electrons, to measure the noise floor.
+        training: Training samples for the baselines. If empty, baselines are omitted.
+
+    Raises:
+        ConfigError: The model does not support evaluation.
     """
 
     def __init__(
@@ -170,23 +181,23 @@ class Evaluation:
         self._samples, self._draws = samples, draws
         self._cloud, spectra = self._trained.cloud, self._trained.spectra
         self.regions = regions(samples, self._cloud)
-        self._guessers: list[Predictor] = [self._trained]
+        self._predictors: list[Predictor] = [self._trained]
         if hasattr(model, "reconstruct"):
-            self._guessers.append(AutoencoderPredictor(self._trained))
+            self._predictors.append(AutoencoderPredictor(self._trained))
         if training:
             known = regions(training, self._cloud)
-            self._guessers += baselines(
+            self._predictors += baselines(
                 training, known, scale, cloud=self._cloud, spectra=spectra, seed=seed
             )
         if again:
-            self._guessers.append(ResamplingPredictor(again, self._cloud))
+            self._predictors.append(ResamplingPredictor(again, self._cloud))
         self.rows: list[Row] = []
         self.seen: list[BoxResult] = []
 
     def go(self, on_box: Callable[[int], None]) -> None:
-        """Judge all; on_box: is told after each how many are done."""
+        """Evaluate all samples, calling `on_box` with the number completed after each."""
         rng = np.random.default_rng(0)
-        judged = evaluate_predictors(self._samples, self.regions, self._guessers, self._cloud)
+        judged = evaluate_predictors(self._samples, self.regions, self._predictors, self._cloud)
         for i, (sample, guess, rows) in enumerate(judged):
             self.rows += rows
             self.seen.append(self._kept(sample, guess, rng))
@@ -205,13 +216,13 @@ class Evaluation:
         )
 
     def text(self) -> str:
-        """Both tables and what their columns are, in Markdown."""
+        """Return both tables and a description of their columns as Markdown."""
         said = EXPLAINED.format(draws=self._draws, nominal=metrics.nominal_coverage(self._draws))
         tables = (markdown(by_region(self.rows)), markdown(by_time(self.rows)))
         return "\n\n".join(["By region:", tables[0], "By simulation time:", tables[1], said])
 
     def write(self, folder: Path) -> None:
-        """evaluation.md, and boxes.csv, regions.csv, times.csv."""
+        """Write evaluation.md, boxes.csv, regions.csv and times.csv."""
         (folder / "evaluation.md").write_text(self.text())
         for name, rows in (
             ("boxes", self.rows),
@@ -221,7 +232,7 @@ class Evaluation:
             write_csv(folder / f"{name}.csv", rows)
 
     def draw(self, folder: Path, title: str) -> None:
-        """clouds.png, errors.png and, of a model with latents, latents.png. Needs matplotlib."""
+        """Plot clouds.png, errors.png and, given latents, latents.png. Requires matplotlib."""
         from learners.evaluation import plots
 
         plots.draw_clouds(self.seen, folder / "clouds.png", title)

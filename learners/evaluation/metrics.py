@@ -1,7 +1,7 @@
-"""Errors of guessed clouds and spectra, as pure functions.
+"""Error metrics for predicted particle clouds.
 
-Clouds are of electrons: columns 0 to 2 are momentum x, y, z [m_e c]. A guess of a cloud is one or
-more draws, and every draw counts.
+Columns 0 to 2 of a cloud are the electron momentum x, y, z [m_e c]. A prediction consists of one or
+more draws, all of which are scored.
 """
 
 from __future__ import annotations
@@ -12,14 +12,14 @@ import torch
 from learners.distances import Chamfer, shared_quantiles
 from workflow.types import Array
 
-CENTRAL = 0.8  # of the draws: the interval that coverage and width are of
-STILL = 0.1  # a mean flow below this share of the rms momentum has no direction
+CENTRAL = 0.8  # probability mass of the central interval used for coverage and width
+STILL = 0.1  # a mean flow below this fraction of the RMS momentum has no direction
 AXES = "xyz"
-MOST = 1024  # points of a cloud that Chamfer looks at: its time grows with their square
+MOST = 1024  # maximum points per cloud for Chamfer, whose cost is quadratic
 
 
 def wasserstein(a: Array, b: Array, power: int) -> Array:
-    """W_p of numbers a (..., n) from b (m,), exact for any n and m: (...).
+    """Return the exact 1D distance W_p between a (..., n) and b (m,), with shape (...).
 
     The p-th root of the mean p-th power of the distance between their quantiles (Peyre and Cuturi
     2019, remark 2.30).
@@ -30,8 +30,10 @@ def wasserstein(a: Array, b: Array, power: int) -> Array:
 
 
 def chamfer(clouds: Array, truth: Array) -> Array:
-    """Mean distance to the nearest neighbour, both ways summed, of clouds (draws, n, f) from the
-    truth (m, f), of both at most MOST points: (draws,)."""
+    """Return the Chamfer distances (draws,) of clouds (draws, n, f) from the truth (m, f).
+
+    Both are thinned to at most MOST points.
+    """
     a, b = (
         torch.tensor(cloud[..., :: -(-cloud.shape[-2] // MOST), :], dtype=torch.float32)
         for cloud in (clouds, truth)
@@ -42,42 +44,44 @@ def chamfer(clouds: Array, truth: Array) -> Array:
 
 
 def direction_accuracy(clouds: Array, truth: Array) -> float:
-    """Share of draws whose mean u_x has the sign of the truth's; NaN where that has no flow."""
+    """Return the fraction of draws whose mean u_x has the true sign; NaN without net flow."""
     along = truth[:, 0].astype(np.float64)
     if abs(along.mean()) < STILL * np.sqrt(np.square(along).mean()):
         return float("nan")
     return float(np.mean(np.sign(clouds[..., 0].mean(axis=1)) == np.sign(along.mean())))
 
 
-# ---------------------------------------------------------------- is the posterior one?
+# ---------------------------------------------------------------- posterior calibration
 
 
 def tail_count(draws: int) -> int:
-    """How many draws lie beyond each end of the central interval."""
+    """Return the rank, counted from either end, of the draws that bound the central interval."""
     return max(1, round(0.5 * (1.0 - CENTRAL) * (draws + 1)))
 
 
 def nominal_coverage(draws: int) -> float:
-    """How often a truth that is one more draw lies in the central interval: exact for any number
-    of draws, as all ranks are equally likely. NaN when there are too few."""
+    """Return the coverage of a calibrated posterior, or NaN if there are too few draws.
+
+    The value is exact for any number of draws because all ranks of the truth are equally likely.
+    """
     inside = 1.0 - 2.0 * tail_count(draws) / (draws + 1)
     return inside if inside > 0 else float("nan")
 
 
 def summary(clouds: Array) -> Array:
-    """Mean and spread of each momentum component of clouds (..., n, f): (..., 6)."""
+    """Return the mean and std of each momentum component of clouds (..., n, f) as (..., 6)."""
     u = clouds[..., :3].astype(np.float64)
     return np.concatenate([u.mean(axis=-2), u.std(axis=-2)], axis=-1)
 
 
 def interval(draws: Array) -> tuple[Array, Array]:
-    """Both ends of the central interval of draws (draws, ...)."""
+    """Return the lower and upper bounds of the central interval of draws (draws, ...)."""
     ordered, beyond = np.sort(draws, axis=0), tail_count(len(draws))
     return ordered[beyond - 1], ordered[len(draws) - beyond]
 
 
 def coverage(clouds: Array, truth: Array) -> float:
-    """Share of the numbers of `summary` that lie within the draws' central interval."""
+    """Return the fraction of the true `summary` statistics inside the central interval."""
     if not nominal_coverage(len(clouds)) > 0:
         return float("nan")
     low, high = interval(summary(clouds))
@@ -86,7 +90,7 @@ def coverage(clouds: Array, truth: Array) -> float:
 
 
 def interval_width(clouds: Array) -> float:
-    """Of the central interval of the draws' mean u_x [m_e c]: the sharpness of the posterior."""
+    """Return the width of the central interval of mean u_x [m_e c], a measure of sharpness."""
     if not nominal_coverage(len(clouds)) > 0:
         return float("nan")
     low, high = interval(clouds[..., 0].astype(np.float64).mean(axis=1))

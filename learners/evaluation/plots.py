@@ -1,5 +1,4 @@
-"""Pictures of an evaluation: clouds and spectra by region, errors over time, latents. Needs
-matplotlib."""
+"""Evaluation plots of clouds, spectra, errors and latents. Requires matplotlib."""
 
 from __future__ import annotations
 
@@ -13,13 +12,13 @@ from learners.evaluation.regions import region_sort_key
 from learners.evaluation.results import COLUMNS, BoxResult, Row
 from workflow.types import Array
 
-LATE = 2 / 3  # clouds are shown from this share of the time on: before it little has happened
+LATE = 2 / 3  # plot clouds after this fraction of the run; little happens earlier
 BINS = 80
 ERRORS = ("w1_x", "direction", "spectrum_square")
 
 
 def draw_clouds(seen: Sequence[BoxResult], path: Path, title: str) -> None:
-    """By region, of all late boxes and draws together: u_x, phase space, spectra."""
+    """Plot u_x, phase space and spectra by region, pooling all late boxes and draws."""
     pyplot = _pyplot()
     times = np.array([s.sample.iteration for s in seen])
     late = [s for s in seen if s.sample.iteration >= np.quantile(times, LATE)]
@@ -45,7 +44,7 @@ def draw_clouds(seen: Sequence[BoxResult], path: Path, title: str) -> None:
 
 
 def draw_errors(rows: Sequence[Row], path: Path, title: str) -> None:
-    """The errors of every guesser over simulation time."""
+    """Plot each predictor's errors over simulation time."""
     pyplot = _pyplot()
     figure, all_axes = pyplot.subplots(1, len(ERRORS), figsize=(14, 4), layout="constrained")
     for axes, measure in zip(all_axes, ERRORS, strict=True):
@@ -61,7 +60,7 @@ def draw_errors(rows: Sequence[Row], path: Path, title: str) -> None:
 
 
 def draw_latents(seen: Sequence[BoxResult], path: Path, title: str) -> None:
-    """The two directions in which latents differ most, by region and by time."""
+    """Plot the first two principal components of the latents, by region and by time."""
     pyplot = _pyplot()
     latents = np.array([s.latent for s in seen if s.latent is not None], np.float64)
     centred = latents - latents.mean(axis=0)
@@ -75,7 +74,7 @@ def draw_latents(seen: Sequence[BoxResult], path: Path, title: str) -> None:
     colours = right.scatter(*flat.T, s=8, c=[s.sample.iteration for s in seen], cmap="viridis")
     figure.colorbar(colours, ax=right, label="iteration")
     for axes in (left, right):
-        axes.set(xlabel="latent, first component", ylabel="second")
+        axes.set(xlabel="latent, first component", ylabel="latent, second component")
     figure.suptitle(title)
     figure.savefig(path, dpi=100)
     pyplot.close(figure)
@@ -91,7 +90,7 @@ def _pyplot() -> Any:
 
 
 def _edges(clouds: Sequence[Array]) -> list[Array]:
-    """Bins of u_x and u_y that hold nearly all electrons."""
+    """Return bin edges for u_x and u_y that cover nearly all electrons."""
     u = np.concatenate(clouds)
     low, high = np.quantile(u, (0.0005, 0.9995), axis=0)
     beyond = 0.15 * (high - low) + 1e-9
@@ -107,11 +106,11 @@ def _phase_space(axes: Any, cloud: Array, edges: list[Array], said: str) -> None
 
 
 def _spectra(axes: Any, seen: Sequence[BoxResult]) -> None:
-    """Mean over boxes, truth and predicted."""
+    """Plot the true and predicted spectra, averaged over boxes."""
     for i, name in enumerate(seen[0].spectra):
         truth = np.mean([s.sample.arrays[name] for s in seen], axis=0)
         axes.plot(truth, f"C{i}", lw=1, label=name)
         axes.plot(np.mean([s.spectra[name] for s in seen], axis=0), f"C{i}--", lw=1)
-    axes.set(xlabel="frequency, by number", ylabel="ln |A|$^2$; dashed: predicted")
+    axes.set(xlabel="frequency index", ylabel="ln |A|$^2$; dashed: predicted")
     if seen[0].spectra:
         axes.legend(fontsize=7)

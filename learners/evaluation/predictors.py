@@ -1,6 +1,6 @@
-"""What is judged: guesses of a box's electrons from its spectra, and of its spectra from them.
+"""Predictors of a box's electrons from its spectra, and of its spectra from its electrons.
 
-A guesser is asked box by box and answers in the units of the samples. Baselines: baselines.py.
+Predictions are made per box, in the units of the samples. See also baselines.py.
 """
 
 from __future__ import annotations
@@ -18,19 +18,19 @@ from workflow.errors import ConfigError, DataError
 from workflow.protocols import Normaliser
 from workflow.types import Array, Sample
 
-DECODED = "its autoencoder"  # the model is shown the cloud itself
+DECODED = "its autoencoder"  # this predictor receives the true cloud as input
 
 
 @dataclass(frozen=True, kw_only=True)
 class Prediction:
-    """About one box."""
+    """The predicted clouds and spectra of one box; either may be absent."""
 
     clouds: Array | None = None  # (draws, points, features)
     spectra: Mapping[str, Array] = field(default_factory=dict)  # name -> (frequencies,)
 
 
 class Predictor(Protocol):
-    """Answers about boxes."""
+    """A model or baseline whose `guess` predicts one box; `name` labels it in the tables."""
 
     name: str
 
@@ -39,7 +39,7 @@ class Predictor(Protocol):
 
 @dataclass(frozen=True, kw_only=True)
 class Scaler:
-    """To the normalised numbers that a model knows, and back."""
+    """Normalise arrays for the model (`there`) and denormalise its outputs (`back`)."""
 
     normaliser: Normaliser | None
     moments: Mapping[str, Array]
@@ -56,7 +56,7 @@ class Scaler:
 
 
 class ModelPredictor:
-    """A model with its weights: what it can do of `encode`, `reconstruct`, `predict`, `draw`."""
+    """Predict with a trained model, using the `EvaluableModel` methods it implements."""
 
     def __init__(
         self,
@@ -73,17 +73,18 @@ class ModelPredictor:
         needs = model.needs()
         if self.cloud not in needs or not {"draw", "predict", "reconstruct"} & set(dir(model)):
             raise ConfigError(
-                f"model: wanted one that learns from clouds and has draw, predict or reconstruct, "
-                f"got {type(model).__name__}. See EvaluableModel in learners/protocols.py."
+                f"Model {type(model).__name__} cannot be evaluated: it must be trained on point "
+                "clouds and implement draw, predict or reconstruct. See EvaluableModel in "
+                "learners/protocols.py."
             )
         self._told = tuple(name for name in needs if name != self.cloud)
-        self.spectra = tuple(getattr(model, "spectra", self._told))  # that it predicts
+        self.spectra = tuple(getattr(model, "spectra", self._told))  # predicted arrays
         self._network = with_weights(build_network(model, seed), state).eval()
         self._device = next(self._network.parameters()).device
         self._draws, self._generator = draws, torch.Generator().manual_seed(seed)
 
     def guess(self, sample: Sample, region: str) -> Prediction:
-        """Draws of the cloud from the spectra alone; the spectra from the cloud alone."""
+        """Sample clouds from the spectra alone, and predict spectra from the cloud alone."""
         arrays = self._tensors(sample)
         clouds, spectra = None, {}
         with torch.no_grad():
@@ -98,12 +99,12 @@ class ModelPredictor:
         return Prediction(clouds=clouds, spectra=spectra)
 
     def decoded(self, sample: Sample) -> Array:
-        """The cloud after it went through the latent, (1, points, features)."""
+        """Return the autoencoder's reconstruction of the cloud, (1, points, features)."""
         with torch.no_grad():
             return self._cloud(self.model.reconstruct(self._network, self._tensors(sample)))
 
     def latent(self, sample: Sample) -> Array:
-        """(latent,)"""
+        """Return the cloud's latent vector, (latent,)."""
         with torch.no_grad():
             found: Array = self.model.encode(self._network, self._tensors(sample))[0].cpu().numpy()
         return found
@@ -114,14 +115,17 @@ class ModelPredictor:
     def _tensors(self, sample: Sample) -> dict[str, torch.Tensor]:
         lacking = {self.cloud, *self._told} - set(sample.arrays)
         if lacking:
-            raise DataError(f"{sample.key}: wanted {sorted(lacking)}, got {sorted(sample.arrays)}.")
+            raise DataError(
+                f"Sample {sample.key} is missing the arrays {sorted(lacking)}; it has "
+                f"{sorted(sample.arrays)}."
+            )
         names = (self.cloud, *self._told)
         scaled = {name: self.scale.there(name, sample.arrays[name][None]) for name in names}
         return {name: torch.tensor(array, device=self._device) for name, array in scaled.items()}
 
 
 class AutoencoderPredictor:
-    """A trained model's autoencoder: what of the error the latent and the decoder make alone."""
+    """Reconstruct the true cloud, to isolate the error caused by the autoencoder."""
 
     name = DECODED
 
@@ -133,7 +137,7 @@ class AutoencoderPredictor:
 
 
 class ResamplingPredictor:
-    """Other electrons of the same box: the error that is left when nothing is wrong."""
+    """Return other electrons of the same box, to measure the sampling noise floor."""
 
     name = "the box itself, drawn again"
 

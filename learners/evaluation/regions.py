@@ -1,5 +1,4 @@
-"""Which box lies in which flow, found from the data: two streams along x, and the vortex layers
-where they meet."""
+"""Classify boxes from their data into two bulk flows along x and the vortex layers between."""
 
 from __future__ import annotations
 
@@ -12,16 +11,15 @@ from workflow.types import Key, Sample
 
 BULK = {1: "bulk, to +x", -1: "bulk, to -x"}
 LAYER = "vortex layer {}"  # 1, 2, ... along y
-ONE_WAY = 0.5  # of the rms momentum: a slower row has both streams in it
+ONE_WAY = 0.5  # a row slower than this fraction of the RMS momentum contains both flows
 
 
 def regions(samples: Sequence[Sample], cloud: str) -> dict[Key, str]:
-    """The region of every box, the same for all times.
+    """Return the region name for every sample key. A box's region is constant in time.
 
-    Boxes with the same place along y are a row, whose flow is the mean u_x of its electrons at all
-    times. Where the flow turns between two rows both are beside a shear plane and belong to its
-    vortex layer; so does a row in which the streams cancel, for it has the plane inside. All
-    others are bulk. Planes are numbered along y; the topmost row meets the lowest.
+    Boxes at the same y form a row, whose flow is its mean u_x over all times. Adjacent rows with
+    opposite flows border a shear plane and belong to its vortex layer, as does a row in which the
+    flows cancel. All other rows are bulk. Planes are numbered along y, which is periodic.
     """
     found: dict[Key, str] = {}
     streams = defaultdict(list)
@@ -39,15 +37,15 @@ def regions(samples: Sequence[Sample], cloud: str) -> dict[Key, str]:
 
 
 def _middle(sample: Sample) -> float:
-    """Of the box along y [cells]."""
+    """Return the y coordinate of the box centre, in cells."""
     return sample.box.offset[1] + 0.5 * sample.box.extent[1]
 
 
 def _names(flow: Mapping[float, float], rms: float) -> dict[float, str]:
-    """Region by place along y, of rows with this mean flow."""
+    """Map each row's y coordinate to its region name, given the mean flows."""
     places = list(flow)
     way = [0 if abs(u) < ONE_WAY * rms else int(np.sign(u)) for u in flow.values()]
-    plane: dict[int, int] = {}  # row -> the plane that it is beside, from 0 up
+    plane: dict[int, int] = {}  # row -> zero-based index of the adjacent shear plane
     planes = 0
     for i, (before, here) in enumerate(zip([0, *way], way, strict=False)):
         if here == 0 or here == -before:
@@ -63,5 +61,5 @@ def _names(flow: Mapping[float, float], rms: float) -> dict[float, str]:
 
 
 def region_sort_key(name: str) -> tuple[bool, str]:
-    """Sorts bulk before layers."""
+    """Sort bulk regions before vortex layers."""
     return name.startswith("vortex"), name

@@ -10,7 +10,7 @@ from learners.evaluation import metrics
 from workflow.types import Array, Sample
 
 Row = dict[str, Any]
-COLUMNS = {  # measure -> (heading, format); of squares the root of the mean is shown
+COLUMNS = {  # metric -> (heading, format); squared errors are shown as RMS
     "direction": ("direction", "{:.1%}"),
     "chamfer": ("Chamfer", "{:.4f}"),
     **{f"w1_{axis}": (f"W1 u_{axis}", "{:.4f}") for axis in metrics.AXES},
@@ -23,11 +23,11 @@ COLUMNS = {  # measure -> (heading, format); of squares the root of the mean is 
 
 @dataclass(frozen=True, kw_only=True)
 class BoxResult:
-    """Of one box, what pictures show of the model's guess."""
+    """The truth and the model's prediction for one box, kept for plotting."""
 
     sample: Sample
     region: str
     truth: Array  # (n, 3) [m_e c]
-    drawn: Array  # (n, 3) of all draws together; (0, 3) without
+    drawn: Array  # (n, 3), pooled over draws; (0, 3) if there are none
     spectra: Mapping[str, Array]
     latent: Array | None

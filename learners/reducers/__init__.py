@@ -1,7 +1,7 @@
-"""Rules by the names that configs use: `rule: median`. Which one when: docs/reducers.md.
+"""Aggregation rules by config name, as in `rule: median`. See docs/reducers.md to choose one.
 
-With fields: `rule: {use: learners.reducers:TrimmedMean, trim: 2}`. Where a name says nothing else,
-its rule bears one liar.
+To set options, write `rule: {use: learners.reducers:TrimmedMean, trim: 2}`. A rule's `liars` or
+`trim` option is the number of Byzantine workers it tolerates; the presets here use 1.
 """
 
 from learners.reducers.centres import CentredClipping, GeometricMedian

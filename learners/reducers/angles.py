@@ -1,4 +1,4 @@
-"""Lengths of offers and angles between them, all from the products of each with each."""
+"""Gradient norms and angles, computed from the Gram matrix."""
 
 from __future__ import annotations
 
@@ -8,15 +8,15 @@ import numpy as np
 
 from workflow.types import Array
 
-FEW = 8  # vectors, for which one product at a time is faster
-WIDE = 65536  # values at a time: they stay in the processor's cache
-BLOCK = 8192  # likewise, of many vectors in float64
-SMALL, LARGE = 1e-30, 1e30  # squared lengths between which float32 is enough
-NOTHING = 1e-12  # a sum of directions that is shorter, squared, has no direction
+FEW = 8  # up to this many vectors, separate dot products are faster
+WIDE = 65536  # values per block, sized for the CPU cache
+BLOCK = 8192  # block size for many vectors or float64
+SMALL, LARGE = 1e-30, 1e30  # range of squared norms for which float32 suffices
+NOTHING = 1e-12  # a sum of unit vectors with a smaller squared norm has no direction
 
 
 def gram_matrix(vectors: Array | Sequence[Array]) -> Array:
-    """Scalar products (k, k) of k vectors (d,); in float64 where float32 might not do."""
+    """Return the Gram matrix (k, k) of k vectors (d,), using float64 where needed."""
     if not len(vectors):
         return np.zeros((0, 0))
     with np.errstate(over="ignore", invalid="ignore"):
@@ -25,7 +25,7 @@ def gram_matrix(vectors: Array | Sequence[Array]) -> Array:
 
 
 def symmetrise(half: Array, vectors: Array | Sequence[Array]) -> Array:
-    """All products of vectors from those up to the diagonal, which were made in float32."""
+    """Complete a lower-triangular float32 Gram matrix; recompute in float64 if out of range."""
     if np.all((np.diag(half) > SMALL) & (np.diag(half) < LARGE)):
         return np.asarray(np.tril(half) + np.tril(half, -1).T)
     return _in_blocks(vectors)
@@ -63,25 +63,26 @@ def _in_blocks(vectors: Array | Sequence[Array]) -> Array:
 
 
 def lengths(gram: Array) -> Array:
-    """Euclidean lengths (k,) of the vectors whose products are `gram`."""
+    """Return the Euclidean norms (k,) from a Gram matrix."""
     return np.asarray(np.sqrt(np.diag(gram)))
 
 
 def cosines(gram: Array) -> Array:
-    """Cosines (k, k) of the angles between them; 0 for a null vector."""
+    """Return the pairwise cosines (k, k), with 0 for zero vectors."""
     size = np.outer(lengths(gram), lengths(gram))
     return np.asarray(np.divide(gram, size, out=np.zeros_like(gram), where=size > 0))
 
 
 def agreement(gram: Array) -> Array:
-    """Cosine (k,) of the angle between each vector and the sum of the others' directions.
+    """Return the cosine (k,) between each vector and the sum of the others' unit vectors.
 
-    Directions have length 1: so a long lie weighs no more than an honest offer, and no offer is
-    compared with itself, as it is in an update. 0 for a null vector, and where the others cancel.
+    Unit vectors keep a large Byzantine gradient from outweighing honest ones. Unlike the cosine to
+    the update, this never compares a gradient with itself. The result is 0 for a zero vector or
+    where the others cancel.
     """
     cosine = cosines(gram)
     own = np.diag(cosine)
     to_others = cosine.sum(axis=1) - own
-    squared = cosine.sum() - 2 * to_others - own  # length of the sum of the others' directions
+    squared = cosine.sum() - 2 * to_others - own  # squared norm of the others' summed unit vectors
     some = squared > NOTHING
     return np.asarray(np.where(some, to_others / np.sqrt(np.where(some, squared, 1)), 0))

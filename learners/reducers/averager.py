@@ -1,9 +1,9 @@
-"""One of several reducers: it adds up its share of the offers, and pieces of what others have.
+"""The reducer actor for sharded aggregation.
 
-Who adds what is for the driver to say (workflow/aggregation/sharded.py). Sums are taken and travel
-in float64: as long as the offers for a value are within a factor of a million of each other they
-are exact, so that the update does not depend on who added first, nor on how many reducers there
-were.
+Each reducer sums its own gradients and chunks from other reducers, as scheduled by
+workflow/aggregation/sharded.py. Sums are computed and sent in float64. They are exact while a
+coordinate's values are within a factor of a million of each other, so the update is then
+independent of the summation order and the number of reducers.
 """
 
 from __future__ import annotations
@@ -27,13 +27,13 @@ from workflow.types import Array, Gradient, Update
 
 
 class Averager:
-    """Node of the run graph. It remembers nothing from one call to the next.
+    """Stateless actor that performs one reducer's work in sharded aggregation.
 
-    The mean is made of sums of sums. With another `rule`, one that looks at each value by itself,
-    pieces of all offers come together in one reducer each.
-
-    With a compression its sums have few values that are not zero; what was left out goes back to
-    the caller as the last value, to be given again in the next step.
+    Args:
+        rule: Aggregation rule, for which each reducer receives one chunk of every gradient. With
+            None, the mean is computed from partial sums.
+        compression: Sparsifies the partial sums. `collect` returns the residual, which the caller
+            passes back in the next step.
     """
 
     def __init__(self, *, rule: Rule | None = None, compression: Compression | None = None) -> None:
@@ -49,14 +49,21 @@ class Averager:
         pieces: int,
         memory: Mapping[str, Array] | None = None,
     ) -> tuple[Any, ...]:
-        """(receipt, *pieces of the sum) of the usable offers of a share; and the new memory.
+        """Validate this reducer's gradients, sum them and split the sum into chunks.
 
-        With a rule pieces of the offers (offers, values) in place of the sum.
+        Args:
+            step: Training step.
+            offers: Gradients assigned to this reducer.
+            by: Sender of each gradient.
+            expected: Learner names or, with voting, the digest of each micro-batch.
+            size: Required gradient length; None uses the most common one.
+            pieces: Number of chunks.
+            memory: Compression state from the previous step.
 
-        `by` says whose they are. `expected` are its learners; with votes its parts, and the digest
-        of each. The receipt has
-        heard, used, suspects, norms (by learner), forged, `out`: how many were set aside, the
-        `sizes` of all offers, and busy_s.
+        Returns:
+            (metadata, *chunks), followed by the new state when compressing. With a rule, chunks
+            hold the unsummed gradients, (gradients, values). The metadata has heard, used,
+            suspects, norms, forged, out (the number rejected), sizes and busy_s.
         """
         begin = time.perf_counter()
         wrong = find_forged(offers, expected) if isinstance(expected, Mapping) else []
@@ -93,7 +100,7 @@ class Averager:
         return receipt, *[None] * pieces, memory
 
     def add(self, values: Sequence[Any]) -> tuple[Mapping[str, Any], Any]:
-        """The sum of equal pieces, in the given order."""
+        """Sum corresponding chunks in the given order; return (metadata, sum)."""
         begin = time.perf_counter()
         if isinstance(values[0], SparseChunk):
             return {"busy_s": time.perf_counter() - begin}, compression.sum_chunks(values)
@@ -103,11 +110,11 @@ class Averager:
         return {"busy_s": time.perf_counter() - begin}, total
 
     def probe(self, size: int) -> tuple[None, Array]:
-        """So many bytes, to see how long they take to another reducer."""
+        """Return `size` bytes for timing a transfer to another reducer."""
         return None, np.zeros(size, dtype=np.uint8)
 
     def took(self, probe: Array) -> None:
-        """They have come, or this would not have been called."""
+        """Receive a probe. Completion of this call marks the end of the transfer."""
 
     def distances(self, offers: Sequence[Gradient]) -> Array:
         """See learners/reducers/voted.py."""
@@ -116,9 +123,11 @@ class Averager:
     def judge(
         self, offers: Sequence[Array], out: int
     ) -> tuple[Mapping[str, Any], Array | str, Array]:
-        """The rule's values for a piece of the offers of all shares, or why there are none.
+        """Apply the rule to one chunk of all gradients, given that `out` were rejected.
 
-        `out` offers were set aside. And the squared distances (k, k) between those in this piece.
+        Returns:
+            Metadata, the update chunk or a failure reason, and the chunk's squared distances (k,
+            k).
         """
         begin = time.perf_counter()
         assert self._rule is not None
@@ -126,15 +135,15 @@ class Averager:
         piece = np.concatenate(offers)
         try:
             made = reduce_tolerance(self._rule, out)(piece)
-        except ValueError as e:  # too few offers for it, as a plug-in may say it, too
+        except ValueError as e:  # too few gradients; plug-ins may raise a plain ValueError
             made = f"rule: {e}"
         apart = squared_distances(piece)
         return {"busy_s": time.perf_counter() - begin}, made, apart
 
     def compare(self, offers: Sequence[Array]) -> tuple[Mapping[str, Any], Array, Array]:
-        """Scalar products (k, k) of a piece of all offers, as seen from their median.
+        """Return metadata and a chunk's median-centred Gram matrix and squared distances.
 
-        And the squared distances between them.
+        Both matrices have shape (k, k).
         """
         begin = time.perf_counter()
         piece = np.concatenate(offers)
@@ -144,9 +153,10 @@ class Averager:
     def weigh(
         self, offers: Sequence[Array], products: Sequence[Array], out: int
     ) -> tuple[Mapping[str, Any], Array | str]:
-        """The same piece of the update: a sum whose weights follow from the products of all pieces.
+        """Sum one chunk of the gradients, with weights from the Gram matrices of all chunks.
 
-        Or why there is none.
+        Returns:
+            Metadata, and the update chunk or a failure reason.
         """
         begin = time.perf_counter()
         made: Array | str
@@ -165,11 +175,16 @@ class Averager:
         pieces: Sequence[Any],
         apart: Sequence[Array] = (),
     ) -> tuple[Mapping[str, Any], Update]:
-        """(receipt, update): of all pieces of the sum, or of what the rule made.
+        """Assemble the update from its chunks.
 
-        `about` has heard, missing, suspects, who was `used` and how many are `out`; `apart`: of
-        each piece the squared distances of the offers. The receipt has norm, used, reason, and what
-        a rule guarantees.
+        Args:
+            step: Training step.
+            about: Merged metadata: heard, missing, suspects, used and out.
+            pieces: Chunks of the sum or of the rule's result.
+            apart: Squared gradient distances (k, k) within each chunk.
+
+        Returns:
+            Metadata (norm, used, reason, busy_s and a rule's guarantee) and the update.
         """
         begin = time.perf_counter()
         reason = next((piece for piece in pieces if isinstance(piece, str)), "")
@@ -179,7 +194,7 @@ class Averager:
             with np.errstate(over="ignore"):
                 values = (values / len(about["used"])).astype(np.float32)
         if not np.isfinite(values).all():
-            reason = "rule: what it made is beyond float32"
+            reason = "rule: the update is not finite in float32"
         update = Update(
             step=step,
             values=None if reason else values,

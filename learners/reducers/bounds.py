@@ -1,12 +1,12 @@
-"""What a rule promises, as numbers for the log: how far its update can be from the honest mean.
+"""Bounds on the distance between a rule's update and the honest mean, for the journal.
 
-A rule is (f, kappa)-robust if, whichever f of its offers are lies,
+A rule is (f, kappa)-robust (Allouah et al. 2023, arXiv 2302.01772) if, for any f Byzantine inputs,
 
-    |update - mean of the honest|² <= kappa x mean of |honest offer - mean of the honest|²
+    |update - honest mean|² <= kappa x mean of |honest gradient - honest mean|²
 
-(Allouah et al. 2023, arXiv 2302.01772.) kappa is a number of the rule, of how many offers there are
-and how many lie; the mean on the right is their spread. For MultiKrum, MeanAroundMedian and
-MinimumDiameter it was derived here; tests search for a violation.
+kappa depends on the rule, the number of gradients and f. The mean on the right is called the
+spread. The kappa of MultiKrum, MeanAroundMedian and MinimumDiameter was derived for this project;
+tests search for violations.
 """
 
 from __future__ import annotations
@@ -23,11 +23,14 @@ from workflow.types import Array
 
 
 def guarantee(rule: Rule, squared: Array) -> dict[str, Any]:
-    """rule, offers, liars, kappa, spread, likely, bound of a step, from (k, k) squared distances.
+    """Compute a step's robustness bounds from the squared gradient distances (k, k).
 
-    `liars` is what the rule was told to expect; of one that is told nothing, any minority. `spread`
-    is that of the offers that lie closest together. Distances to the mean of the honest: `likely`
-    holds if no lie hides among those, `bound` whoever lies. None: there is none, or none is known.
+    Returns:
+        A dict with `rule`, `offers` (k), `liars` (the rule's tolerance, or the largest minority if
+        it declares none), `kappa`, `spread` (of the closest k - liars gradients) and two bounds on
+        the distance to the honest mean: `likely` holds if those closest gradients are honest, and
+        `bound` holds whichever are Byzantine. `kappa` and both bounds are None if no finite kappa
+        is known.
     """
     k = len(squared)
     liars = getattr(rule, "liars", getattr(rule, "trim", (k - 1) // 2))
@@ -48,6 +51,6 @@ def guarantee(rule: Rule, squared: Array) -> dict[str, Any]:
 
 
 def max_spread(squared: Array, keep: int) -> float:
-    """No `keep` of the offers have a larger spread, as if each were farthest from all others."""
+    """Bound the spread of any `keep` gradients, using each one's largest distances."""
     apart = np.sort(np.sort(squared, axis=1)[:, len(squared) - keep + 1 :].sum(axis=1))
     return float(apart[-keep:].sum() / (2 * keep**2))

@@ -1,4 +1,4 @@
-"""Rules that look for a centre which no far offer can move much."""
+"""Aggregation rules that find a centre which is robust to outliers."""
 
 from __future__ import annotations
 
@@ -12,17 +12,17 @@ from workflow.errors import ConfigError
 from workflow.plugins import MAX_REPEATS, at_most
 from workflow.types import Array
 
-ROUNDS = 1000  # of Weiszfeld's iteration, at most; a round takes microseconds
-CONVERGED = 1e-8  # way of a round, in usual distances
-SMOOTH = 1e-6  # least distance that counts, in usual distances
+ROUNDS = 1000  # maximum Weiszfeld iterations; each takes microseconds
+CONVERGED = 1e-8  # step length at convergence, relative to the median distance
+SMOOTH = 1e-6  # distance floor, relative to the median distance
 
 
 @dataclass(frozen=True)
 class GeometricMedian:
-    """The point with the least sum of distances from the offers, converged.
+    """The point that minimises the sum of distances to the gradients.
 
-    (Smoothed Weiszfeld: Pillutla et al. 2022, arXiv 1912.13445.) It is a weighted mean of offers,
-    and the weights follow from their scalar products alone.
+    Smoothed Weiszfeld iteration (Pillutla et al. 2022, arXiv 1912.13445) is run to convergence. The
+    result is a weighted mean whose weights depend only on the Gram matrix.
     """
 
     def __call__(self, offers: Array) -> Array:
@@ -39,11 +39,14 @@ class GeometricMedian:
 
 @dataclass(frozen=True, kw_only=True)
 class CentredClipping:
-    """The geometric median, moved `rounds` times by the mean of the ways to the offers, of which
-    none counts for longer than `radius` times their median.
+    """Start at the geometric median and move by the mean clipped difference to the gradients.
 
-    (Karimireddy et al. 2021, arXiv 2012.10333, who start at the last step's update and give the
-    radius as a length: this rule has no memory, and fits gradients of any size.)
+    Karimireddy et al. 2021 (arXiv 2012.10333) start at the previous update and use an absolute
+    radius. This variant is stateless and scale-invariant.
+
+    Attributes:
+        radius: Clipping radius, relative to the median distance from the current centre.
+        rounds: Number of iterations.
     """
 
     radius: float = 1.0
@@ -52,7 +55,7 @@ class CentredClipping:
     def __post_init__(self) -> None:
         at_most(self, MAX_REPEATS, "rounds")
         if self.radius <= 0 or self.rounds < 1:
-            raise ConfigError(f"CentredClipping: wanted radius > 0, rounds >= 1, got {self}.")
+            raise ConfigError(f"CentredClipping requires radius > 0, rounds >= 1, got {self}.")
 
     def __call__(self, offers: Array) -> Array:
         check_gradient_count(offers, more_than=0, rule=self)
@@ -71,17 +74,17 @@ class CentredClipping:
 
 
 def median_weights(gram: Array) -> Array:
-    """Weights (k,) with which offers of these scalar products add up to their geometric median."""
+    """Return the weights (k,) that combine the gradients into their geometric median."""
     k = len(gram)
     weights = np.full(k, 1 / k)
     usual = np.median(np.sqrt(np.diag(gram)))
     for _ in range(ROUNDS):
         away = np.maximum(distances_from(gram, weights), SMOOTH * usual)
-        if not away.all():  # most offers are one and the same
+        if not away.all():  # most gradients are identical
             return np.asarray((away == 0) / np.count_nonzero(away == 0))
         new = 1 / away
         new /= new.sum()
-        step = new - weights  # of a far lie a tiny weight still is a long way
+        step = new - weights  # even a tiny weight on a distant outlier moves the centre far
         weights = new
         if step @ gram @ step <= (CONVERGED * usual) ** 2:
             break
@@ -89,6 +92,6 @@ def median_weights(gram: Array) -> Array:
 
 
 def distances_from(gram: Array, weights: Array) -> Array:
-    """Distances (k,) of the offers from their sum with these weights, which add up to 1."""
+    """Return each gradient's distance (k,) from the weighted mean; weights must sum to 1."""
     along = gram @ weights
     return np.asarray(np.sqrt(np.maximum(np.diag(gram) - 2 * along + weights @ along, 0)))

@@ -1,7 +1,7 @@
-"""Fewer bytes between reducers: the largest values travel now, all others later.
+"""Sparsification with error feedback, to reduce traffic between reducers.
 
-What stays behind is added to the next step's values (error feedback), so that nothing is lost, only
-late. (Gupta et al. 2021, "DCT", arXiv 2010.08899.)
+Only the largest values are sent. The rest are added to the next step's values, so they are delayed
+but not lost (Gupta et al. 2021, "DCT", arXiv 2010.08899).
 """
 
 from __future__ import annotations
@@ -17,25 +17,29 @@ from workflow.types import Array
 
 @dataclass(frozen=True, kw_only=True)
 class HardThreshold:
-    """Values below a threshold stay behind. It is set anew every `refresh` steps, and only then.
+    """Send only the values whose magnitude reaches a periodically recomputed threshold.
 
-    To set it takes a partial sort of all values; to use it takes one comparison each. In between
-    the share that travels drifts: `density` in the journal's reduce/update.
+    Computing the threshold takes a partial sort; applying it takes one comparison per value. The
+    fraction sent drifts between refreshes; see `density` in the journal's reduce/update events.
+
+    Attributes:
+        density: Fraction of values sent when the threshold is computed.
+        refresh: Steps between threshold updates.
     """
 
-    density: float = 0.01  # share of the values that travels, when the threshold is set
+    density: float = 0.01
     refresh: int = 1000
 
     def __post_init__(self) -> None:
         if not 0 < self.density <= 1 or self.refresh < 1:
             raise ConfigError(
-                f"HardThreshold: wanted 0 < density <= 1 and refresh of 1 or more, got {self}."
+                f"HardThreshold requires 0 < density <= 1 and refresh >= 1, got {self}."
             )
 
     def compress(
         self, values: Array, memory: Mapping[str, Array], *, step: int
     ) -> tuple[Array, Mapping[str, Array]]:
-        """Places of the values that travel, and the new memory. See workflow/protocols.py."""
+        """Return the indices to send and the new state. See workflow/protocols.py."""
         size = np.abs(values)
         threshold = memory.get("threshold")
         if threshold is None or step % self.refresh == 0:
@@ -49,7 +53,7 @@ class HardThreshold:
 
 @dataclass(frozen=True, kw_only=True)
 class SparseChunk:
-    """A piece of a sum, of which most values are zero."""
+    """A chunk of a sum, stored as indices and values."""
 
     size: int
     places: Array  # ascending
@@ -57,7 +61,7 @@ class SparseChunk:
 
 
 def split_chunks(places: Array, values: Array, *, size: int, pieces: int) -> list[SparseChunk]:
-    """As np.array_split cuts a whole one."""
+    """Split a sparse vector at the same boundaries as np.array_split."""
     ends = np.cumsum([len(part) for part in np.array_split(np.empty(size, dtype=bool), pieces)])
     begin, cuts = 0, []
     for end in ends.tolist():
@@ -70,7 +74,7 @@ def split_chunks(places: Array, values: Array, *, size: int, pieces: int) -> lis
 
 
 def sum_chunks(values: Sequence[SparseChunk]) -> SparseChunk:
-    """The sum, added in the given order."""
+    """Sum sparse chunks in the given order."""
     places, which = np.unique(np.concatenate([v.places for v in values]), return_inverse=True)
     summed = np.bincount(
         which, weights=np.concatenate([v.values for v in values]), minlength=len(places)
@@ -79,7 +83,7 @@ def sum_chunks(values: Sequence[SparseChunk]) -> SparseChunk:
 
 
 def to_dense(value: SparseChunk) -> Array:
-    """With its zeros."""
+    """Convert a sparse chunk to a dense float64 array."""
     whole = np.zeros(value.size)
     whole[value.places] = value.values
     return whole

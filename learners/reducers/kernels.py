@@ -1,8 +1,9 @@
 # mypy: disable-error-code="no-untyped-def, no-untyped-call, untyped-decorator"
-"""Loops over offers, compiled: each block is looked at while it is in the cache.
+"""Compiled, cache-blocked loops over gradients.
 
-Differences are taken before squaring, in float32: so nothing is lost where offers nearly coincide,
-and no lie, however long, costs others a digit. Sums of BLOCK values are then added in float64.
+Differences are taken in float32 before squaring. This avoids cancellation between nearly equal
+gradients, and a huge Byzantine gradient cannot reduce the precision of other distances. Sums over
+BLOCK values are accumulated in float64.
 """
 
 from __future__ import annotations
@@ -12,12 +13,12 @@ from numba import carray, njit, types  # type: ignore[attr-defined]
 from numba.core.cgutils import voidptr_t
 from numba.extending import intrinsic
 
-BLOCK = 1024  # values of an offer at a time
+BLOCK = 1024  # gradient values per block
 OFFERS = types.Array(types.float32, 2, "C", readonly=True)
 GROUPS = types.int64[:, ::1]
 ADDRESSES = types.uintp[::1]
 WEIGHTS = types.float64[::1]
-REORDER = {"reassoc", "contract", "nsz"}  # what vector instructions need
+REORDER = {"reassoc", "contract", "nsz"}  # fastmath flags needed for vectorisation
 
 
 @njit(fastmath=REORDER)
@@ -43,7 +44,7 @@ def _four_squared_distances(a, b, c, d, e):
 
 @njit([types.void(OFFERS, types.float64[:, ::1])], cache=True)
 def add_squared_distances(offers, squared):
-    """Add to `squared` (k, k), below its diagonal, the squared distances of offers (k, d)."""
+    """Add the squared distances of gradients (k, d) to the lower triangle of `squared`."""
     k, size = offers.shape
     for begin in range(0, size, BLOCK):
         end = min(begin + BLOCK, size)
@@ -100,7 +101,7 @@ def _pointer(context, address):
 
 @njit(inline="always")
 def _block(address, begin, end):
-    """Some of the float32 values that lie there."""
+    """Return a view of elements begin:end of the float32 array at `address`."""
     return carray(_pointer(address), (end,), np.float32)[begin:end]  # type: ignore[call-arg]
 
 
@@ -137,10 +138,10 @@ def _put_sum_of(addresses, weights, over, begin, end, update):
 
 @njit([types.void(ADDRESSES, WEIGHTS, types.float64, types.float32[::1])], cache=True)
 def put_sum(addresses, weights, over, update):
-    """Into `update` (d,) the sum of offers times weights (k,), over a number.
+    """Write the weighted sum of the gradients, divided by `over`, to `update` (d,).
 
-    Added from the first to the last in float64. `addresses` (k,) are those of the offers, d float32
-    each: they come one by one, and to copy them together takes as long as all the rest.
+    The sum runs in order, in float64. `addresses` (k,) point to d float32 values each: gradients
+    arrive separately, and stacking them would take as long as the rest of the work.
     """
     for begin in range(0, len(update), BLOCK):
         _put_sum_of(addresses, weights, over, begin, min(begin + BLOCK, len(update)), update)
@@ -169,9 +170,9 @@ def _add_products(addresses, begin, end, gram):
 
 @njit([types.void(ADDRESSES, types.float32[::1], types.float64[:, ::1])], cache=True)
 def put_mean_with_products(addresses, mean, gram):
-    """The mean, as `put_sum`; add to `gram` (k + 1, k + 1), up to its diagonal, all products.
+    """Write the mean like `put_sum` and add all dot products to `gram` (k + 1, k + 1).
 
-    Those of the offers and, last, the mean, whose address is the last one.
+    `addresses` lists the k gradients and then `mean`. Only the lower triangle is filled.
     """
     ones = np.ones(len(addresses) - 1)
     for begin in range(0, len(mean), BLOCK):
@@ -194,9 +195,9 @@ def _add(total, share, a):
 
 @njit([types.void(OFFERS, types.int64, types.int64, GROUPS, types.float32[:, ::1])], cache=True)
 def put_means(offers, first_column, last_column, groups, means):
-    """Into each row of `means` (g, columns) the mean of the offers that a row of `groups` names.
+    """Write the mean of the gradients in each row of `groups` to `means` (g, columns).
 
-    Each is divided before it is added, so that large numbers do not overflow.
+    Values are scaled before they are added, to avoid overflow.
     """
     share = np.float32(1 / groups.shape[1])
     for begin in range(first_column, last_column, BLOCK):

@@ -1,4 +1,4 @@
-"""The mean of many long offers and all angles between them, in one look at each value."""
+"""Compute the mean and the Gram matrix of large gradients in a single pass."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ from workflow.types import Array
 
 
 def mean_with_products(offers: Sequence[Array]) -> tuple[Array, Array]:
-    """The mean (d,) of k offers, and the scalar products (k + 1, k + 1) of them and, last, of it.
+    """Return the mean (d,) and the Gram matrix (k + 1, k + 1) of the gradients and the mean.
 
-    Added from the first offer to the last in float64, as `mean_of_rows` does.
+    Gradients are summed in order in float64, as in `mean_of_rows`.
     """
     size = len(offers[0])
     if len(offers) * size < MANY:

@@ -1,4 +1,4 @@
-"""Steps before a rule: each wraps one, and hands it other offers than came.
+"""Pre-aggregation steps, which transform the gradients and pass them to a wrapped rule.
 
 {use: "learners.reducers:Bucketing", size: 2, rule: {use: "learners.reducers:median"}}
 """
@@ -27,15 +27,19 @@ from workflow.plugins import MAX_REPEATS, at_most
 from workflow.protocols import Rule
 from workflow.types import Array
 
-MARKS = 4096  # values of an offer that decide about its bucket
+MARKS = 4096  # approximate number of gradient values hashed to choose a bucket
 
 
 @dataclass(frozen=True, kw_only=True)
 class NearestNeighbourMixing:
-    """Each offer becomes the mean of its k - liars nearest, itself included; then the rule.
+    """Replace each gradient with the mean of its k - liars nearest, including itself.
 
-    (Allouah et al. 2023, arXiv 2302.01772.) Makes rules as good as can be on data that differ from
-    learner to learner. Needs more than 2 x liars offers.
+    This gives rules optimal robustness on heterogeneous data (Allouah et al. 2023, arXiv
+    2302.01772).
+
+    Attributes:
+        rule: Rule applied to the mixed gradients.
+        liars: Byzantine workers tolerated. Requires k > 2 x liars gradients.
     """
 
     rule: Rule
@@ -51,7 +55,7 @@ class NearestNeighbourMixing:
         given = np.ascontiguousarray(offers, dtype=np.float32)
         order = np.argsort(squared_distances(given), axis=1, kind="stable")
         nearest = np.ascontiguousarray(order[:, : len(offers) - self.liars])
-        if getattr(self.rule, "of_sums", False):  # a mean of means: each offer counts so often
+        if getattr(self.rule, "of_sums", False):  # a mean of means is one weighted sum
             counts = np.bincount(nearest.ravel(), minlength=len(offers))
             return weighted_sum(given, counts, over=nearest.size)
 
@@ -69,11 +73,15 @@ class NearestNeighbourMixing:
 
 @dataclass(frozen=True, kw_only=True)
 class Bucketing:
-    """Means of `size` offers each; then the rule, which has to bear as many liars among fewer.
+    """Average the gradients in buckets (Karimireddy et al. 2022, arXiv 2006.09365).
 
-    (Karimireddy et al. 2022, arXiv 2006.09365.) Who shares a bucket follows from the offers'
-    values, as good as drawn anew every step, and whatever the order in which they came. To use it
-    with another step before a rule, wrap that one in this one.
+    Buckets are chosen by hashing the gradients, so they are pseudo-random in each step and
+    independent of arrival order. When combining pre-aggregation steps, make this the outermost.
+
+    Attributes:
+        rule: Rule applied to the bucket means. It must tolerate the same number of Byzantine inputs
+            among fewer inputs.
+        size: Gradients per bucket.
     """
 
     rule: Rule
@@ -82,7 +90,7 @@ class Bucketing:
     def __post_init__(self) -> None:
         at_most(self, MAX_REPEATS, "size")
         if self.size < 1:
-            raise ConfigError(f"Bucketing: wanted a size of 1 or more, got {self.size}.")
+            raise ConfigError(f"Bucketing.size must be at least 1, got {self.size}.")
 
     def __call__(self, offers: Array) -> Array:
         check_gradient_count(offers, more_than=0, rule=self)
@@ -99,8 +107,13 @@ class Bucketing:
 
 @dataclass(frozen=True, kw_only=True)
 class AdaptiveClipping:
-    """The longest 2 x liars x (k - liars) / k offers, rounded down, are cut to the length of the
-    next one; then the rule. (Allouah et al. 2024, arXiv 2405.14432, "ARC".)
+    """Clip the largest gradients (Allouah et al. 2024, arXiv 2405.14432, "ARC").
+
+    The floor(2 x liars x (k - liars) / k) largest are clipped to the norm of the next one.
+
+    Attributes:
+        rule: Rule applied to the clipped gradients.
+        liars: Byzantine workers tolerated. Requires k > 2 x liars gradients.
     """
 
     rule: Rule
@@ -129,10 +142,9 @@ class AdaptiveClipping:
 def aggregate_transformed(
     shape: tuple[int, int], put: Callable[[int, int, Array], None], rule: Rule
 ) -> Array:
-    """What the rule makes of changed offers (k, d); `put(begin, end, block)` writes some columns.
+    """Apply a rule to gradients (k, d) whose columns `put(begin, end, block)` writes.
 
-    A rule that looks at each coordinate by itself gets a block at a time, so that the changed
-    offers never lie in memory as a whole.
+    A coordinate-wise rule runs block by block, so the full array is never materialised.
     """
     rows, size = shape
     width = min(BLOCK, size) if getattr(rule, "by_column", False) else size
@@ -147,7 +159,7 @@ def aggregate_transformed(
 
 
 def euclidean_norm(offer: Array) -> float:
-    """Euclidean length; squares are added in float32 by blocks, in float64 where that overflows."""
+    """Return the Euclidean norm, computed in float32 blocks or in float64 on overflow."""
     parts = (offer[i : i + BLOCK] for i in range(0, len(offer), BLOCK))
     with np.errstate(over="ignore", invalid="ignore"):
         squared = sum(float(part @ part) for part in parts)
@@ -155,7 +167,7 @@ def euclidean_norm(offer: Array) -> float:
 
 
 def reduce_tolerance(rule: Any, found: int) -> Any:
-    """The rule for offers from which so many of the liars that it reckons with were taken out."""
+    """Return the rule with its tolerance lowered by `found` already rejected gradients."""
     if not found or not is_dataclass(rule):
         return rule
     assert not isinstance(rule, type)
@@ -167,6 +179,6 @@ def reduce_tolerance(rule: Any, found: int) -> Any:
 
 
 def kappa_of(rule: Rule, offers: int, liars: int) -> float:
-    """The rule's kappa (learners/reducers/bounds.py), infinite for a rule that states none."""
+    """Return the rule's kappa (learners/reducers/bounds.py), or inf if it declares none."""
     stated = getattr(rule, "kappa", None)
     return math.inf if stated is None else float(stated(offers, liars))

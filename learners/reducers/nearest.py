@@ -1,4 +1,8 @@
-"""Rules that trust the offers which lie closest together."""
+"""Aggregation rules that select the gradients which are closest together.
+
+Throughout, k is the number of gradients and `liars` the number of Byzantine workers tolerated. A
+rule raises DataError if k is too small.
+"""
 
 from __future__ import annotations
 
@@ -19,15 +23,15 @@ from learners.reducers.rules import (
 from workflow.errors import DataError
 from workflow.types import Array
 
-SUBSETS = 20_000  # that MinimumDiameter looks at, at most
+SUBSETS = 20_000  # maximum number of subsets that MinimumDiameter searches
 
 
 @dataclass(frozen=True, kw_only=True)
 class Krum:
-    """The one offer whose k - liars nearest, itself included, lie closest to it.
+    """Select the gradient that is closest to its k - liars nearest, including itself.
 
-    (Blanchard et al. 2017; with as many neighbours as in Allouah et al. 2023, arXiv 2302.01772,
-    whose bound needs no more than k > 2 x liars. DataError with fewer.)
+    See Blanchard et al. 2017. The neighbour count follows Allouah et al. 2023 (arXiv 2302.01772),
+    whose bound requires only k > 2 x liars.
     """
 
     liars: int
@@ -49,7 +53,7 @@ class Krum:
 
 @dataclass(frozen=True, kw_only=True)
 class MultiKrum:
-    """The mean of the k - liars offers that Krum likes best. Needs more than 2 x liars offers."""
+    """Average the k - liars gradients with the best Krum scores. Requires k > 2 x liars."""
 
     liars: int
 
@@ -69,16 +73,16 @@ class MultiKrum:
         return _equal(best, len(squared))
 
     def kappa(self, offers: int, liars: int) -> float:
-        # Krum's: the best scores are, on average, no worse than those of the honest offers
+        # Krum's bound applies: on average, the best scores are no worse than the honest ones.
         return Krum(liars=self.liars).kappa(offers, liars)
 
 
 @dataclass(frozen=True, kw_only=True)
 class Bulyan:
-    """Krum's choice, again and again, until k - 2 x liars are chosen; of these the mean around the
-    median, without the 2 x liars farthest.
+    """Select k - 2 x liars gradients by repeated Krum, then average around their median.
 
-    (El Mhamdi et al. 2018, arXiv 1802.07927.) Needs 4 x liars + 3 offers, DataError with fewer.
+    In each coordinate, the 2 x liars values farthest from the median are dropped. Requires k >= 4 x
+    liars + 3 (El Mhamdi et al. 2018, arXiv 1802.07927).
     """
 
     liars: int
@@ -100,10 +104,10 @@ class Bulyan:
 
 @dataclass(frozen=True, kw_only=True)
 class MinimumDiameter:
-    """The mean of the k - liars offers of which the farthest two are closest (MDA).
+    """Average the subset of k - liars gradients with the smallest diameter (MDA).
 
-    Of equally wide sets the one with the least sum of squared distances. Looks at every set, so it
-    is for few offers: DataError with more than 20,000 sets, or without more than 2 x liars offers.
+    Ties go to the smallest sum of squared distances. The search is exhaustive and raises DataError
+    beyond 20,000 subsets. Requires k > 2 x liars.
     """
 
     liars: int
@@ -123,8 +127,8 @@ class MinimumDiameter:
         keep = len(squared) - self.liars
         if (sets := math.comb(len(squared), keep)) > SUBSETS:
             raise DataError(
-                f"{self}: wanted at most {SUBSETS:,} sets of {keep} offers, got {sets:,}. "
-                "Use MultiKrum, which is as safe and looks at distances only."
+                f"{self} can search at most {SUBSETS:,} subsets of {keep} gradients, got {sets:,}. "
+                "Use MultiKrum, which is as robust and needs only pairwise distances."
             )
         subsets = np.array(list(combinations(range(len(squared)), keep)))
         widest, total = np.zeros(sets), np.zeros(sets)
@@ -142,10 +146,10 @@ class MinimumDiameter:
 
 
 def rank_by_score(squared: Array, liars: int) -> Array:
-    """Offers (k,) from the best to the worst: by the distances to their k - liars nearest, squared.
+    """Return indices (k,), best first, by summed squared distance to the k - liars nearest.
 
-    Two that are each other's only neighbour are equally good: then farther ones decide, so that the
-    order in which offers came does not.
+    Ties, as between mutual nearest neighbours, are broken by farther neighbours so that arrival
+    order does not matter.
     """
     sums = np.cumsum(np.sort(squared, axis=1), axis=1)  # column 0: itself
     last = max(len(squared) - liars - 1, min(1, len(squared) - 1))
@@ -153,7 +157,7 @@ def rank_by_score(squared: Array, liars: int) -> Array:
 
 
 def _equal(chosen: Array, offers: int) -> Array:
-    """Weights (k,) of a mean of the offers with these numbers."""
+    """Return weights (k,) that average the chosen gradients."""
     weights = np.zeros(offers)
     weights[chosen] = 1 / len(chosen)
     return weights

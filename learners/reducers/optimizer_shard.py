@@ -1,12 +1,12 @@
-"""A reducer that takes the optimizer's step, too, for a share of the weights.
+"""A reducer that also runs the optimizer on one shard of the weights.
 
-Weight-update sharding (Xu et al. 2020, arXiv 2004.13336): of n reducers each steps with one n-th of
-the weights, and learners get weights instead of an update. So no learner holds the optimizer's
-state, and all have the same weights bit for bit, whatever machine they run on.
+With weight-update sharding (Xu et al. 2020, arXiv 2004.13336), each of n reducers updates 1/n of
+the weights and learners receive weights instead of an update. Learners hold no optimizer state, and
+their weights are bitwise identical on any hardware.
 
-A share is a run of the flat weights, in the order of the network's parameters. Its state has a flat
-piece of each array by the learner's name of it, and where in the update it begins. An optimizer
-that looks at each value by itself, as Adam does, makes the same bits as with all of them at once.
+A shard is a contiguous range of the flattened weights, in parameter order. Its state holds its
+offset and a flat slice of each array under the learner's name for it. Element-wise optimizers such
+as Adam give the same bits as without sharding.
 """
 
 from __future__ import annotations
@@ -24,11 +24,11 @@ from learners.snapshots import OPTIMIZER, WEIGHTS, OptimizerState, set_gradient
 from workflow.errors import DataError
 from workflow.types import Array, Update
 
-FIRST = "first"  # in the state of a share: where in the update its values begin
+FIRST = "first"  # state key: the shard's offset in the flat update
 
 
 class OptimizerShardReducer:
-    """Node of the run graph: a reducer (`use`, with its arguments), and the step for a share."""
+    """Actor that wraps the reducer `use(**arguments)` and adds a sharded optimizer step."""
 
     def __init__(
         self, *, use: Callable[..., Any], optimizer: Optimizer, threads: int = 1, **arguments: Any
@@ -45,10 +45,16 @@ class OptimizerShardReducer:
         update: Update,
         share: tuple[int, int] | None = None,
     ) -> tuple[Mapping[str, Any], Mapping[str, Array], Mapping[str, Array]]:
-        """(receipt, weights, moments) of a share after the step; the receipt has busy_s.
+        """Apply an update to one shard.
 
-        `states` has both, as they were. With `share` (number, of how many) it is what a learner
-        has, and cut first.
+        Args:
+            states: Mappings that together hold the previous weights and moments.
+            update: The full update.
+            share: (index, shard count) if `states` is a full learner state that must be sliced
+                first.
+
+        Returns:
+            Metadata (busy_s) and the shard's new weights and moments.
         """
         begin = time.perf_counter()
         state = {name: array for some in states for name, array in some.items()}
@@ -62,7 +68,7 @@ class OptimizerShardReducer:
 def step_shard(
     optimizer: Optimizer, state: Mapping[str, Array], update: Update
 ) -> tuple[dict[str, Array], dict[str, Array]]:
-    """Weights and moments of a share after an update, which is clipped as a whole."""
+    """Clip the full update, apply it to a shard and return the new weights and moments."""
     assert update.values is not None
     pieces = {
         name.removeprefix(WEIGHTS): torch.nn.Parameter(torch.from_numpy(np.array(array)))
@@ -72,7 +78,7 @@ def step_shard(
     first, size = int(state[FIRST]), sum(p.numel() for p in pieces.values())
     if first + size > update.values.size:
         raise DataError(
-            f"update of step {update.step}: wanted {first + size:,} values or more, got "
+            f"The update of step {update.step} must have at least {first + size:,} values, got "
             f"{update.values.size:,}. All learners must have the same model."
         )
     steps = OptimizerState(optimizer, pieces)
@@ -86,9 +92,9 @@ def step_shard(
 
 
 def shard_state(state: Mapping[str, Array], number: int, of: int) -> dict[str, Array]:
-    """Share `number` of so many of a learner's state: flat copies of what belongs to it.
+    """Return shard `number` out of `of` from a learner's state, as flat copies.
 
-    Parameters that lie outside have an empty piece, so that an optimizer still knows all names.
+    Parameters outside the shard get empty slices, so the optimizer still sees every name.
     """
     weights = {name: array for name, array in state.items() if name.startswith(WEIGHTS)}
     size = sum(array.size for array in weights.values())
@@ -101,7 +107,7 @@ def shard_state(state: Mapping[str, Array], number: int, of: int) -> dict[str, A
     for name, array in state.items():
         owner = _owner(name)
         if name not in found and owner in weights and found[owner].size:
-            of_values = array.shape == weights[owner].shape  # else it is of all together
+            of_values = array.shape == weights[owner].shape  # otherwise a per-tensor entry
             found[name] = array.reshape(-1)[here[owner]].copy() if of_values else array
     return found
 
@@ -109,7 +115,7 @@ def shard_state(state: Mapping[str, Array], number: int, of: int) -> dict[str, A
 def merge_shards(
     shares: Sequence[Mapping[str, Array]], shapes: Mapping[str, tuple[int, ...]]
 ) -> dict[str, Array]:
-    """What all shares have, in one piece; `shapes` of the weights by name."""
+    """Reassemble full arrays from shards, given the weight `shapes` by name."""
     found: dict[str, Array] = {}
     for name in dict.fromkeys(name for share in shares for name in share if name != FIRST):
         pieces = [share[name] for share in shares if name in share]
@@ -119,7 +125,7 @@ def merge_shards(
 
 
 def _owner(name: str) -> str:
-    """The weights that an array of a learner's state is about."""
+    """Return the key of the weight that a state entry belongs to."""
     if name.startswith(WEIGHTS):
         return name
     return WEIGHTS + name.removeprefix(OPTIMIZER).rpartition("/")[0]

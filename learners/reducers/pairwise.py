@@ -1,7 +1,7 @@
-"""How far offers lie from each other: all that the rules by distance need to know of them.
+"""Pairwise gradient distances for the distance-based rules.
 
-Each such rule is a choice of weights that depends on the distances alone. So the offers are read
-twice, once for all distances and once for the sum, however many rounds the choice takes.
+These rules derive their weights from distances alone. However many iterations that takes, the
+gradients are read only twice: for the distances and for the weighted sum.
 """
 
 from __future__ import annotations
@@ -12,28 +12,31 @@ from learners.reducers.rules import BLOCK
 from workflow.errors import DataError
 from workflow.types import Array
 
-FAR = 100  # squared distance over the usual, above which differences of distances lose digits
+FAR = 100  # above this multiple of the median, differences of squared distances lose precision
 
 
 def squared_distances(offers: Array) -> Array:
-    """Squared distances (k, k), float64; DataError naming the first value that is not finite.
+    """Return the squared distances (k, k) between gradients (k, d), in float64.
 
     Values that differ by less than 1e-22 count as equal.
+
+    Raises:
+        DataError: A value is not finite.
     """
-    from learners.reducers import kernels  # numba, which processes with simpler rules do without
+    from learners.reducers import kernels  # imported lazily: simpler rules do not need numba
 
     squared = np.zeros((len(offers), len(offers)))
     kernels.add_squared_distances(np.ascontiguousarray(offers, dtype=np.float32), squared)
     too_far = np.argwhere(~np.isfinite(squared))
     if len(too_far):
         check_finite(offers)
-    for i, j in too_far:  # squares beyond float32
+    for i, j in too_far:  # the squares overflowed float32
         squared[i, j] = centred_gram(offers[i : i + 1], offers[j])[0, 0]
     return squared + squared.T
 
 
 def distances_from_gram(gram: Array) -> Array:
-    """Squared distances (k, k) of the vectors whose scalar products are `gram`."""
+    """Return the squared distances (k, k) from a Gram matrix."""
     size = np.diag(gram)
     squared = np.maximum(np.add.outer(size, size) - gram - gram.T, 0)
     np.fill_diagonal(squared, 0)
@@ -41,7 +44,7 @@ def distances_from_gram(gram: Array) -> Array:
 
 
 def centred_gram(offers: Array, centre: Array) -> Array:
-    """Scalar products (k, k) of the offers as seen from `centre`, differences in float64."""
+    """Return the Gram matrix (k, k) of the gradients minus `centre`, computed in float64."""
     gram = np.zeros((len(offers), len(offers)))
     for begin in range(0, offers.shape[1], BLOCK):
         block = offers[:, begin : begin + BLOCK].astype(np.float64)
@@ -51,7 +54,7 @@ def centred_gram(offers: Array, centre: Array) -> Array:
 
 
 def medoid_centred_gram(offers: Array, squared: Array) -> Array:
-    """Scalar products (k, k) as seen from the offer that lies most centrally."""
+    """Return the Gram matrix (k, k) centred on the most central gradient."""
     middle = int(np.median(squared, axis=1).argmin())
     away = squared[middle]
     if away.max() > FAR * np.median(away):
@@ -60,11 +63,12 @@ def medoid_centred_gram(offers: Array, squared: Array) -> Array:
 
 
 def check_finite(offers: Array) -> None:
-    """DataError for the first offer with a value that is not finite, and where that is."""
+    """Raise DataError with the position of the first non-finite gradient value."""
     for number, offer in enumerate(offers):
         wrong = np.flatnonzero(~np.isfinite(offer))
         if len(wrong):
             raise DataError(
-                f"offer {number}: wanted finite values, got {offer[wrong[0]]} at {wrong[0]:,}: it "
-                "is not known how far it lies from others. Set it aside, as the reducer does."
+                f"Gradient {number} contains {offer[wrong[0]]} at index {wrong[0]:,}, so its "
+                "distance to the others is undefined. Filter out non-finite gradients first, as "
+                "the reducer does."
             )

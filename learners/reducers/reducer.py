@@ -1,4 +1,7 @@
-"""The reducer: offers in, one update out. What is lost, late or wrong is data in the answer."""
+"""The reducer actor, which aggregates gradients into one update.
+
+Missing, late and invalid gradients are reported in the result instead of raising exceptions.
+"""
 
 from __future__ import annotations
 
@@ -22,19 +25,26 @@ from workflow.protocols import Rule
 from workflow.types import Array, Gradient, Update
 
 AGREEMENT = "agreement/"
-UNLOOKED = (Mean, Median, TrimmedMean)  # the products tell what is not finite: a look less
+# For these rules, non-finite input is detected from the Gram matrix, which saves a pass.
+UNLOOKED = (Mean, Median, TrimmedMean)
 
 
 class Reducer:
-    """Node of the run graph: one rule over the usable offers of a training step."""
+    """Actor that applies an aggregation rule to the usable gradients of each step.
+
+    Args:
+        rule: Aggregation rule.
+        quorum: Minimum number of usable gradients for an update.
+        suspicion: Thresholds for flagging learners that oppose the others.
+    """
 
     def __init__(self, *, rule: Rule, quorum: int, suspicion: Suspicion | None = None) -> None:
         if quorum < 1:
-            raise ConfigError(f"reducer.quorum: wanted 1 offer or more, got {quorum}.")
+            raise ConfigError(f"reducer.quorum must be at least 1, got {quorum}.")
         self._rule = rule
         self._quorum = quorum
         self._suspicion = suspicion or Suspicion()
-        self._size: int | None = None  # d, once an update was made
+        self._size: int | None = None  # gradient length, known after the first update
         self._room: Array = np.empty((0, 0), np.float32)
         self._agreement: dict[str, dict[int, float]] = {}  # learner -> step -> cosine to the others
 
@@ -47,18 +57,23 @@ class Reducer:
         *,
         rule: Rule | None = None,
     ) -> tuple[Mapping[str, Any], Update]:
-        """(receipt, update) of one training step, whatever the order in which offers came.
+        """Aggregate the gradients of one step, independently of their arrival order.
 
-        `expected` are the learners that were dealt a part; None stands for an offer that did not
-        come; `by` says who sent each, where that is known; `rule` is for this step alone.
+        Unusable gradients are rejected and their learners listed in `suspects`; the rule's
+        tolerance is lowered accordingly. Learners that persistently oppose the others are also
+        listed, but their gradients are used: excluding them is up to the driver.
 
-        An offer that cannot be used is set aside and its learner named in `suspects`; with fewer
-        usable offers than the quorum the update has no values and says why. A rule that bears some
-        liars needs to bear as many fewer as were set aside. The receipt has step, heard, missing,
-        used, suspects, reason, by learner the norm of its offer, its cosine to the update and to
-        the others (`agreement`), the norm of the update, the rule's `guarantee`
-        (learners/reducers/bounds.py), and busy_s. A learner that opposed the others for long is
-        named in `suspects` too, but its offers are used: to leave it out is the driver's decision.
+        Args:
+            step: Training step.
+            offers: Gradients, with None for any that did not arrive.
+            expected: Learners that were assigned a micro-batch.
+            by: Sender of each gradient, if known.
+            rule: Overrides the rule for this step.
+
+        Returns:
+            Metadata and the update. If the quorum is not met or the rule fails, the update has a
+            reason and no values. The metadata has step, heard, missing, used, suspects, reason,
+            busy_s and the fields of `gradient_stats`.
         """
         begin = time.perf_counter()
         rule = rule or self._rule
@@ -105,9 +120,9 @@ class Reducer:
         return receipt, update
 
     def _update(self, rule: Rule, offers: list[Array]) -> tuple[Array | None, Array, str]:
-        """The update, and the scalar products of all offers and it; or None, those, and why."""
+        """Return (update or None, Gram matrix of the gradients and any update, reason)."""
         if len(offers) < self._quorum:
-            why = f"quorum: {len(offers)} usable of {self._quorum} wanted"
+            why = f"quorum: {len(offers)} usable of {self._quorum} required"
             return None, gram_matrix(offers), why
         if isinstance(rule, Mean):
             return *mean_with_products(offers), ""
@@ -119,7 +134,7 @@ class Reducer:
         return values, gram_matrix(rows), ""
 
     def _rows(self, offers: list[Array]) -> Array:
-        """The offers, and a row more for the update: (k + 1, d), in the same memory every step."""
+        """Copy the gradients into a reused (k + 1, d) buffer; the last row is for the update."""
         shape = (len(offers) + 1, len(offers[0]))
         if self._room.shape != shape:
             self._room = np.empty(shape, np.float32)
@@ -128,21 +143,21 @@ class Reducer:
         return self._room
 
     def _apply(self, rule: Rule, offers: Array) -> tuple[Array | None, str]:
-        """The rule's values, or None and why there are none."""
+        """Return (the rule's result, ""), or (None, failure reason)."""
         try:
             values = np.asarray(rule(offers), np.float32)
-        except ValueError as e:  # too few offers for it, as a plug-in may say it, too
+        except ValueError as e:  # too few gradients; plug-ins may raise a plain ValueError
             return None, f"rule: {e}"
         if values.shape != offers[0].shape:
-            return None, f"rule: {rule} made shape {values.shape}"
+            return None, f"rule: {rule} returned shape {values.shape}"
         if np.may_share_memory(values, self._room):
             values = values.copy()
         if wrong := _non_finite(values):
-            return None, f"rule: {rule} made {wrong}"
+            return None, f"rule: {rule} returned {wrong}"
         return values, ""
 
     def opponents(self) -> dict[str, str]:
-        """Learners that opposed the others in most of the last steps; see `suspicion`."""
+        """Return the learners that opposed the others in most recent steps; see `Suspicion`."""
         history = {name: [c[s] for s in sorted(c)] for name, c in self._agreement.items()}
         return find_suspects(history, self._suspicion)
 
@@ -154,20 +169,21 @@ class Reducer:
                 del history[old]
 
     def state(self) -> Mapping[str, Array]:
-        """What it remembers of each learner: (n, 2) float64 of step and cosine."""
+        """Return each learner's agreement history as (n, 2) float64 rows of (step, cosine)."""
         return {
             AGREEMENT + name: np.array(sorted(history.items()), dtype=np.float64)
             for name, history in self._agreement.items()
         }
 
     def load_state(self, state: Mapping[str, Array]) -> None:
-        """Go on from a state; CheckpointError when it is none of ours."""
+        """Restore the agreement history; raise CheckpointError if the state is invalid."""
         loaded = {}
         for name, table in state.items():
             if not name.startswith(AGREEMENT) or table.ndim != 2 or table.shape[1] != 2:
                 raise CheckpointError(
-                    f"reducer state: '{name}': wanted '{AGREEMENT}<learner>' (n, 2), got "
-                    f"{table.shape}. Use a checkpoint of this version."
+                    f"Invalid reducer state: '{name}' has shape {table.shape}; entries must be "
+                    f"'{AGREEMENT}<learner>' of shape (n, 2). Use a checkpoint written by this "
+                    "version."
                 )
             loaded[name.removeprefix(AGREEMENT)] = {int(step): float(c) for step, c in table}
         self._agreement = loaded
@@ -181,10 +197,14 @@ def filter_gradients(
     size: int | None,
     look: bool = True,
 ) -> tuple[list[Gradient], dict[str, str]]:
-    """The usable offers, in the given order, and by learner why each other one is not.
+    """Return the usable gradients in order, and the rejection reasons by learner.
 
-    `size` is the number of values wanted; None: the number that most offers have. Without a `look`
-    at the values they may be anything.
+    Args:
+        offers: Received gradients.
+        step: Current training step.
+        expected: Learners that were assigned a micro-batch.
+        size: Required gradient length; None uses the most common one.
+        look: Whether to check for non-finite values.
     """
     if size is None:
         size = _most_common([o.values.size for o in offers if o.learner in expected])
@@ -195,13 +215,13 @@ def filter_gradients(
         problem = _problem(offer, step=step, expected=expected, size=size)
         if problem := problem or (_non_finite(offer.values) if look else ""):
             suspects[offer.learner] = problem
-            if offer.step == step:  # who is only late may still have made this step's offer
+            if offer.step == step:  # a stale gradient does not invalidate a current one
                 barred.add(offer.learner)
         elif offer.learner in usable:
             first = usable[offer.learner]
             same = np.array_equal(first.values, offer.values, equal_nan=True)
             if first.part != offer.part or not same:
-                suspects[offer.learner] = "made two different offers"
+                suspects[offer.learner] = "sent two different gradients"
                 barred.add(offer.learner)
         else:
             usable[offer.learner] = offer
@@ -209,7 +229,7 @@ def filter_gradients(
 
 
 def label_by_sender(offers: Sequence[Gradient | None], by: Sequence[str]) -> list[Gradient]:
-    """The offers by the names of who sent them: one that lies could use somebody else's."""
+    """Label gradients with their actual senders, since a worker could claim another's name."""
     named = zip(offers, by, strict=True)
     return [replace(offer, learner=name) for offer, name in named if offer is not None]
 
@@ -217,33 +237,33 @@ def label_by_sender(offers: Sequence[Gradient | None], by: Sequence[str]) -> lis
 def count_unusable(
     came: Sequence[Gradient], usable: Sequence[Gradient], *, step: int, expected: Sequence[str]
 ) -> int:
-    """How many learners made something for this step that cannot be used: liars, or broken."""
+    """Count the expected learners, Byzantine or faulty, whose current gradient was rejected."""
     made = {offer.learner for offer in came if offer.step == step} & {*expected}
     return len(made - {offer.learner for offer in usable})
 
 
 def _problem(offer: Gradient, *, step: int, expected: Sequence[str], size: int | None) -> str:
-    """Why an offer cannot be used, or nothing."""
+    """Return the reason why a gradient is unusable, or ""."""
     values = offer.values
     if offer.learner not in expected:
-        return "was not dealt a part of this step"
+        return "was not assigned a micro-batch in this step"
     if offer.step != step:
-        return f"wrong step: wanted {step}, got {offer.step}"
+        return f"wrong step: expected {step}, got {offer.step}"
     if size is None:
-        return f"wrong shape: offers disagree on it, got {values.shape}"
+        return f"wrong shape: gradient sizes disagree, got {values.shape}"
     if values.shape != (size,) or values.dtype != np.float32:
-        return f"wrong shape: wanted float32 ({size},), got {values.dtype} {values.shape}"
+        return f"wrong shape: expected float32 ({size},), got {values.dtype} {values.shape}"
     return ""
 
 
 def all_finite(values: Array) -> bool:
-    """Whether there is no NaN or Inf: such a one, squared, is in the sum of squares."""
+    """Return whether all values are finite, using the sum of squares as a fast path."""
     with np.errstate(over="ignore", invalid="ignore"):
         return bool(np.isfinite(np.dot(values, values)) or np.isfinite(values).all())
 
 
 def _non_finite(values: Array) -> str:
-    """How many values are not finite, and where; nothing if all are."""
+    """Describe the count and first index of non-finite values, or return ""."""
     if all_finite(values):
         return ""
     wrong = np.flatnonzero(~np.isfinite(values))
@@ -251,7 +271,7 @@ def _non_finite(values: Array) -> str:
 
 
 def _most_common(sizes: Sequence[int]) -> int | None:
-    """The size that most have; None when two sizes are equally common."""
+    """Return the most common size, or None if there is no unique one."""
     counts = Counter(sizes).most_common(2)
     if not counts or (len(counts) == 2 and counts[0][1] == counts[1][1]):
         return None
@@ -259,11 +279,18 @@ def _most_common(sizes: Sequence[int]) -> int | None:
 
 
 def gradient_stats(names: Sequence[str], gram: Array, rule: Rule, *, made: bool) -> dict[str, Any]:
-    """By learner: norms of the offers, cosines to the update, agreement with the others' offers.
+    """Compute the gradient statistics of one step.
 
-    And the norm of the update, and what the rule guarantees of it. `gram`: scalar products of the
-    offers, and, if one was `made`, of the update behind them. Without an update: no cosines, no
-    agreement, no guarantee, norm 0.
+    Args:
+        names: Learner of each gradient.
+        gram: Gram matrix of the gradients, followed by the update if `made`.
+        rule: The rule that was applied.
+        made: Whether an update was produced.
+
+    Returns:
+        Per-learner `norms`, `cosines` to the update and `agreement` with the others, and the
+        update's `norm` and `guarantee` (learners/reducers/bounds.py). Without an update, `norm` is
+        0 and only `norms` is filled.
     """
     norms = dict(zip(names, lengths(gram).tolist(), strict=not made))
     if not made:

@@ -1,4 +1,4 @@
-"""One of several reducers that do the same work, so that none has to be believed."""
+"""Replicated aggregation: reducers repeat the same work so that none has to be trusted."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ from workflow.types import Array, Update
 
 
 class ReplicaReducer:
-    """Node of the run graph: a reducer (`use`, with its arguments) that tells what it made.
+    """Actor that wraps the reducer `use(**arguments)` and reports each update's digest.
 
-    With an attack it lies, for experiments.
+    An `attack` makes it Byzantine, for experiments.
     """
 
     def __init__(
@@ -29,19 +29,19 @@ class ReplicaReducer:
         return getattr(self._reducer, name)
 
     def reduce(self, step: int, *offered: Any) -> tuple[Mapping[str, Any], Update]:
-        """(receipt, update) of the reducer; the receipt has the update's digest, too."""
+        """Call the wrapped `reduce` and add the update's digest to the metadata."""
         receipt, update = self._reducer.reduce(step, *offered)
         if update.values is not None:
             update = replace(update, values=self._said(update.values, step))
         return {**receipt, "digest": digest_of_update(update)}, update
 
     def collect(self, step: int, *offered: Any) -> tuple[Any, ...]:
-        """(receipt, *pieces) of one of several, which go to others of its crew."""
+        """Return (metadata, *chunks) for the other reducers in this replica group."""
         receipt, *pieces = self._reducer.collect(step, *offered)
         return receipt, *(self._said(piece, step) for piece in pieces)
 
     def conclude(self, step: int, *made: Any) -> tuple[Mapping[str, Any], Update]:
-        """The same as `reduce`, of what its crew made."""
+        """Assemble the replica group's update and add its digest to the metadata."""
         receipt, update = self._reducer.conclude(step, *made)
         return {**receipt, "digest": digest_of_update(update)}, update
 
@@ -53,17 +53,17 @@ class ReplicaReducer:
 
 
 def digest_of_update(update: Update) -> str:
-    """Of its values; of one without any, of the reason."""
+    """Hash an update's values, or its failure reason if it has none."""
     values = {} if update.values is None else {"values": update.values}
     return digest_of(values, label=update.reason)
 
 
 def find_by_digest(updates: Sequence[Update], digest: str) -> Update:
-    """The first that has it; DataError if none does."""
+    """Return the first update with this digest; raise DataError if there is none."""
     for update in updates:
         if digest_of_update(update) == digest:
             return update
     raise DataError(
-        f"none of {len(updates)} updates has the digest that its reducers told, {digest}: more of "
-        "them lie than reducer.copies can stand."
+        f"None of the {len(updates)} updates has the digest that the reducers reported, {digest}. "
+        "More reducers are Byzantine than reducer.replicas can tolerate."
     )

@@ -1,9 +1,8 @@
-"""Rules that turn offers (k, d) into one update (d,), each coordinate by itself.
+"""Coordinate-wise rules that aggregate gradients (k, d) into one update (d,).
 
-Pure, deterministic, float32 in and out. They work through the offers in blocks of columns that stay
-in the processor's cache, all but the mean in compiled loops. A NaN in an offer is a NaN in the
-update, never hidden; the reducer sets such offers aside before. What `kappa` means:
-learners/reducers/bounds.py.
+The rules are pure and deterministic, with float32 input and output. They process cache-sized blocks
+of columns, in compiled loops except for small means. NaNs propagate to the update; the reducer is
+responsible for rejecting such gradients. `kappa` is defined in learners/reducers/bounds.py.
 """
 
 from __future__ import annotations
@@ -20,13 +19,13 @@ from workflow.errors import ConfigError, DataError
 from workflow.types import Array
 
 BLOCK = 16384  # columns
-ROOM = 2**15  # values of an offer that are added up at once
-MANY = 2_000_000  # values in all, from which on it is worth while to load compiled loops for a mean
+ROOM = 2**15  # gradient values summed per block
+MANY = 2_000_000  # total values from which loading the compiled mean pays off
 
 
 @dataclass(frozen=True)
 class Mean:
-    """The mean over offers, summed in their order in float64. One liar can make it anything."""
+    """The mean, summed in order in float64. It tolerates no Byzantine workers."""
 
     by_column: ClassVar[bool] = True
     of_sums: ClassVar[bool] = True  # several reducers can share the work
@@ -43,7 +42,7 @@ class Mean:
 
 @dataclass(frozen=True)
 class Median:
-    """The median of each coordinate (of an even number of offers the mean of the middle two)."""
+    """The coordinate-wise median; for an even count, the mean of the middle two values."""
 
     by_column: ClassVar[bool] = True
 
@@ -58,9 +57,9 @@ class Median:
 
 @dataclass(frozen=True, kw_only=True)
 class TrimmedMean:
-    """The mean of each coordinate without its `trim` lowest and `trim` highest offers.
+    """The coordinate-wise mean without the `trim` lowest and `trim` highest values.
 
-    (Yin et al. 2018, arXiv 1803.01498.) Needs more than 2 x trim offers, DataError otherwise.
+    See Yin et al. 2018, arXiv 1803.01498. Raises DataError unless k > 2 x trim.
     """
 
     by_column: ClassVar[bool] = True
@@ -68,7 +67,7 @@ class TrimmedMean:
 
     def __post_init__(self) -> None:
         if self.trim < 0:
-            raise ConfigError(f"TrimmedMean: wanted trim of 0 or more, got {self.trim}.")
+            raise ConfigError(f"TrimmedMean.trim must be 0 or more, got {self.trim}.")
 
     def __call__(self, offers: Array) -> Array:
         check_gradient_count(offers, more_than=2 * self.trim, rule=self)
@@ -83,9 +82,9 @@ class TrimmedMean:
 
 @dataclass(frozen=True, kw_only=True)
 class MeanAroundMedian:
-    """The mean of each coordinate over the offers closest to its median, all but `liars` of them.
+    """The coordinate-wise mean without the `liars` values farthest from the median.
 
-    (Xie et al. 2018, arXiv 1802.10116, "mean around median".) Needs more than 2 x liars offers.
+    See Xie et al. 2018, arXiv 1802.10116. Raises DataError unless k > 2 x liars.
     """
 
     by_column: ClassVar[bool] = True
@@ -106,7 +105,7 @@ class MeanAroundMedian:
 
 
 def byzantine_ratio(offers: int, liars: int) -> float:
-    """Liars over what honest offers they are short of; infinite when they are half or more."""
+    """Return f / (k - 2f) for f Byzantine gradients out of k, or inf if 2f >= k."""
     return liars / (offers - 2 * liars) if offers > 2 * liars else math.inf
 
 
@@ -130,9 +129,7 @@ def comparators(k: int) -> list[tuple[int, int]]:
 
 @cache
 def selection(k: int, first: int, last: int) -> Array:
-    """The pairs of the merge sort that it takes to have the sorted rows first..last there, in any
-    order: (n, 2).
-    """
+    """Return the comparators (n, 2) that move ranks first..last to those rows, in any order."""
     wanted = set(range(first, last + 1))
     needed, used = set(wanted), set[int]()
     steps = []
@@ -147,7 +144,7 @@ def selection(k: int, first: int, last: int) -> Array:
 
 def _mean_of_sorted(offers: Array, *, first: int, last: int) -> Array:
     """Mean of the sorted rows first..last of each column, added in float64."""
-    from learners.reducers import sorting  # numba, which processes with the mean do without
+    from learners.reducers import sorting  # imported lazily: the mean does not need numba
 
     given, update = _prepare_buffers(offers)
     sorting.put_mean_of_sorted(given, selection(len(given), first, last), first, last, update)
@@ -155,7 +152,7 @@ def _mean_of_sorted(offers: Array, *, first: int, last: int) -> Array:
 
 
 def mean_around_median(offers: Array, *, without: int) -> Array:
-    """Mean of each column but for the so many values that are farthest from its median."""
+    """Average each column, omitting the `without` values farthest from its median."""
     from learners.reducers import sorting
 
     given, update = _prepare_buffers(offers)
@@ -165,18 +162,19 @@ def mean_around_median(offers: Array, *, without: int) -> Array:
 
 
 def _prepare_buffers(offers: Array) -> tuple[Array, Array]:
-    """The offers as compiled code wants them, and room for the update."""
+    """Return the gradients as contiguous float32, and an output buffer."""
     return np.ascontiguousarray(offers, np.float32), np.empty(offers.shape[1], np.float32)
 
 
 def row_addresses(rows: Array | Sequence[Array]) -> Array:
-    """Where the values of each row begin, for compiled loops, which read them as they are.
+    """Return the memory address of each row, for compiled loops that read them unchecked.
 
-    ValueError unless all are contiguous float32 of one length.
+    Raises:
+        ValueError: The rows are not contiguous float32 arrays of equal length.
     """
     kinds = {(row.shape, row.dtype, row.flags.c_contiguous) for row in rows}
     if kinds != {((rows[0].size,), np.dtype(np.float32), True)}:
-        raise ValueError(f"wanted rows of one length, contiguous float32, got {kinds}")
+        raise ValueError(f"Rows must be contiguous float32 arrays of equal length, got {kinds}")
     return np.array([row.ctypes.data for row in rows], np.uintp)
 
 
@@ -190,7 +188,7 @@ def mean_of_rows(rows: Array | Sequence[Array]) -> Array:
         here, next_one = total[: size - begin], more[: size - begin]
         here[:] = 0.0
         for row in rows:
-            next_one[:] = row[block]  # as float64, which takes longer within the sum
+            next_one[:] = row[block]  # casting to float64 is slower inside the addition
             here += next_one
         here /= len(rows)
         update[block] = here
@@ -198,8 +196,8 @@ def mean_of_rows(rows: Array | Sequence[Array]) -> Array:
 
 
 def weighted_sum(offers: Array, weights: Array, *, over: float = 1.0) -> Array:
-    """Sum (d,) of offers (k, d) times weights (k,), over a number; added in float64."""
-    from learners.reducers import kernels  # numba, which takes its time when it is first used
+    """Sum gradients (k, d) with weights (k,) in float64 and divide by `over`, giving (d,)."""
+    from learners.reducers import kernels  # imported lazily: numba is slow to load
 
     given, update = _prepare_buffers(offers)
     weights = np.broadcast_to(np.asarray(weights, np.float64), len(given)).copy()
@@ -208,15 +206,15 @@ def weighted_sum(offers: Array, weights: Array, *, over: float = 1.0) -> Array:
 
 
 def check_byzantine_count(liars: int, rule: object) -> None:
-    """ConfigError for a negative number of liars."""
+    """Raise ConfigError if the number of Byzantine workers is negative."""
     if liars < 0:
-        raise ConfigError(f"{type(rule).__name__}: wanted liars of 0 or more, got {liars}.")
+        raise ConfigError(f"{type(rule).__name__}.liars must be 0 or more, got {liars}.")
 
 
 def check_gradient_count(offers: Array, *, more_than: int, rule: object) -> None:
-    """DataError unless these are more offers than so many."""
+    """Raise DataError unless `offers` is 2D and has more than `more_than` rows."""
     if offers.ndim != 2 or len(offers) <= more_than:
         raise DataError(
-            f"{rule}: wanted more than {more_than} offers as (offers, values), got "
-            f"{offers.shape}. Use more learners, or a rule that needs fewer."
+            f"{rule} needs more than {more_than} gradients in an array of shape (gradients, "
+            f"values), got {offers.shape}. Use more learners, or a rule that needs fewer."
         )

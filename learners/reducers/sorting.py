@@ -1,5 +1,5 @@
 # mypy: disable-error-code="no-untyped-def, no-untyped-call, untyped-decorator"
-"""Means of sorted columns, compiled: a few columns at a time, which stay in the cache."""
+"""Compiled, cache-blocked means of sorted columns."""
 
 from __future__ import annotations
 
@@ -7,19 +7,23 @@ import numpy as np
 from numba import njit, types
 
 OFFERS = types.Array(types.float32, 2, "C", readonly=True)
-WIDTH = 256  # columns that are sorted at a time, so that those of some twenty offers are near
+WIDTH = 256  # columns sorted at a time; about twenty gradients then fit in the cache
 U_WIDTH = np.uintp(WIDTH)
 STEPS = types.Array(types.int64, 2, "C", readonly=True)
 
 
 @njit(error_model="numpy")
 def _sort(offers, begin, steps, rows, place, marks):
-    """Take WIDTH columns of the offers, and put them in order.
+    """Sort up to WIDTH columns with a sorting network and return how many were sorted.
 
-    rows (k + 2, WIDTH), flat: what becomes of them; row n lies at place[n], the last two are spare,
-    for a choice that is stored where one of its two came from is slow on some processors. steps
-    (n, 2): put the smaller value at the first row, the larger at the second. marks (WIDTH,): NaN
-    where an offer is, for then there is no order.
+    Args:
+        offers: Gradients, (k, d).
+        begin: First column.
+        steps: Comparators (n, 2); each puts the smaller value in its first row.
+        rows: Flat (k + 2, WIDTH) output. Two rows are spare, because an in-place conditional store
+            is slow on some processors.
+        place: Offset of each row in `rows`; updated in place.
+        marks: (WIDTH,) output, NaN for columns that contain NaN and so have no order.
     """
     k, size = offers.shape
     wide = min(size - begin, WIDTH)
@@ -43,7 +47,7 @@ def _sort(offers, begin, steps, rows, place, marks):
 
 @njit(error_model="numpy")
 def _scratch_buffers(k):
-    """Empty rows, places and marks, as `_sort` wants them, and a sum for each column."""
+    """Allocate `rows`, `place` and `marks` for `_sort`, and per-column totals."""
     place = np.arange(k + 2).astype(np.uintp) * U_WIDTH
     return (
         np.zeros((k + 2) * WIDTH, np.float32),
@@ -61,9 +65,9 @@ def _put_mean(total, marks, number, wide, begin, update):
 
 @njit([types.void(OFFERS, STEPS, types.int64, types.int64, types.float32[::1])], cache=True)
 def put_mean_of_sorted(offers, steps, first, last, update):
-    """Into `update` (d,) the mean of the sorted rows first..last of each column, from the first on.
+    """Write the mean of sorted rows first..last of each column to `update` (d,).
 
-    Added in float64. steps: see `_sort`.
+    Rows are summed in order in float64. See `_sort` for `steps`.
     """
     rows, place, marks, total = _scratch_buffers(len(offers))
     for begin in range(0, offers.shape[1], WIDTH):
@@ -78,15 +82,15 @@ def put_mean_of_sorted(offers, steps, first, last, update):
 
 @njit([types.void(OFFERS, STEPS, types.int64, types.float32[::1])], cache=True)
 def put_mean_around_median(offers, steps, without, update):
-    """The same of all but the so many values of each column that are farthest from its median.
+    """Write each column's mean, omitting the `without` values farthest from its median.
 
-    Those that stay are neighbours when sorted: as often as the lowest is farther than the next one
-    above, it gives way to that one.
+    The kept values form a window in sorted order. It slides up while its lowest value is farther
+    from the median than the next value above it.
     """
     k = len(offers)
     keep = k - without
     rows, place, marks, total = _scratch_buffers(k)
-    middle, start = np.zeros(WIDTH), np.zeros(WIDTH)  # start: the lowest that stays
+    middle, start = np.zeros(WIDTH), np.zeros(WIDTH)  # start: lowest rank kept
     for begin in range(0, offers.shape[1], WIDTH):
         wide = _sort(offers, begin, steps, rows, place, marks)
         low, high = place[(k - 1) // 2], place[k // 2]

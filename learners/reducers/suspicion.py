@@ -1,7 +1,7 @@
-"""Who pulls against the others, step after step: a judgement from cosines alone, and a slow one.
+"""Detect learners whose gradients persistently oppose the others, from cosines alone.
 
-One opposed step proves nothing: late in training gradients are mostly noise. Somebody who turns
-against the others in nearly every step of a long window does it on purpose, or is broken.
+One opposing step proves nothing, since late in training gradients are mostly noise. A learner that
+opposes the others in nearly every step of a long window is malicious or faulty.
 """
 
 from __future__ import annotations
@@ -14,28 +14,33 @@ from workflow.errors import ConfigError
 
 @dataclass(frozen=True, kw_only=True)
 class Suspicion:
-    """When a learner that opposes the others becomes a suspect.
+    """Thresholds for flagging a learner that opposes the others.
 
-    Of pure noise, about 4 offers in 10 lie beyond the margin at worst; the defaults then name an
-    honest learner in one window of 30 steps out of 60 million.
+    With pure noise, at worst about 40% of gradients exceed the margin. The defaults then flag an
+    honest learner in one out of 60 million windows of 30 steps.
+
+    Attributes:
+        steps: Window length. Learners with a shorter history are never flagged.
+        share: Fraction of the window in which the learner must oppose the others.
+        margin: A cosine below -margin counts as opposing.
     """
 
-    steps: int = 30  # last steps that count; fewer are never judged
-    share: float = 0.9  # of them, in which the offer opposed the others
-    margin: float = 0.05  # a cosine below -margin opposes
+    steps: int = 30
+    share: float = 0.9
+    margin: float = 0.05
 
     def __post_init__(self) -> None:
         if self.steps < 1 or not 0.5 < self.share <= 1 or not 0 <= self.margin < 1:
             raise ConfigError(
-                f"Suspicion: wanted steps >= 1, 0.5 < share <= 1, 0 <= margin < 1, got {self}."
+                f"Suspicion requires steps >= 1, 0.5 < share <= 1, 0 <= margin < 1, got {self}."
             )
 
 
 def find_suspects(cosines: Mapping[str, Sequence[float]], suspicion: Suspicion) -> dict[str, str]:
-    """Learners that opposed the others in most of their last steps, and in how many of them.
+    """Return the suspect learners, each with a reason.
 
-    `cosines` are those of each learner's offers to the others' (angles.agreement), oldest first.
-    Nobody is named when half of the learners or more would be: then it is not known who lies.
+    `cosines` holds each learner's `angles.agreement` values, oldest first. If half of the learners
+    or more qualify, none is returned, because the honest side cannot be identified.
     """
     judged = {name: list(c)[-suspicion.steps :] for name, c in cosines.items()}
     judged = {name: c for name, c in judged.items() if len(c) == suspicion.steps}

@@ -1,4 +1,4 @@
-"""The reducer of a run with votes: it gets one gradient for each part, chosen by their digests."""
+"""The reducer for runs with voting, which receives one winning gradient per micro-batch."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from workflow.types import Array, Gradient, Update
 
 
 class VotedReducer:
-    """Node of the run graph. Its offers are parts of the batch ("part-0"), whoever sent them."""
+    """Reducer actor that identifies gradients by micro-batch ("part-0") instead of by sender."""
 
     def __init__(self, *, rule: Rule, quorum: int) -> None:
         self._rule = rule
@@ -31,15 +31,21 @@ class VotedReducer:
         voted: Mapping[str, str],
         unverified: Sequence[str] = (),
     ) -> tuple[Mapping[str, Any], Update]:
-        """(receipt, update) as of `Reducer`, from the offers of all parts that were decided.
+        """Aggregate the gradients of all decided micro-batches.
 
-        `voted` has the digest of each part, "" for one without; offers are in the order of names.
-        Where an offer is not what its voters want, nothing is reduced: the receipt names the part
-        in `find_forged`. Those that no majority made may be lies: a rule is taken that bears so
-        many, or, where there is none, they are left out.
+        Args:
+            step: Training step.
+            offers: One gradient per decided micro-batch, sorted by name.
+            voted: Winning digest of each micro-batch, or "" if undecided.
+            unverified: Micro-batches without a majority. A rule that tolerates that many Byzantine
+                inputs is used; if none can, they are omitted.
+
+        Returns:
+            Metadata and the update, as in `Reducer.reduce`. If a gradient does not match its
+            digest, nothing is aggregated and the metadata lists its micro-batch in `forged`.
         """
         if wrong := find_forged(offers, voted):
-            why = f"not what was voted for: {', '.join(wrong)}"
+            why = f"gradient does not match the voted digest: {', '.join(wrong)}"
             nothing = Update(step=step, values=None, heard=(), missing=(), suspects={}, reason=why)
             return {"step": step, "forged": wrong, "reason": why, "suspects": {}}, nothing
         parts = by_micro_batch(offers, voted)
@@ -54,16 +60,16 @@ class VotedReducer:
         return distances(offers)
 
     def state(self) -> Mapping[str, Array]:
-        """What it remembers, for a checkpoint."""
+        """Return the state to checkpoint."""
         return self._reducer.state()
 
     def load_state(self, state: Mapping[str, Array]) -> None:
-        """Go on from a state."""
+        """Restore a checkpointed state."""
         self._reducer.load_state(state)
 
 
 def find_forged(offers: Sequence[Gradient], voted: Mapping[str, str]) -> list[str]:
-    """Parts whose offer is not what their voters want."""
+    """Return the micro-batches whose gradient does not match the voted digest."""
     return [
         part.learner
         for part in by_micro_batch(offers, voted)
@@ -72,22 +78,22 @@ def find_forged(offers: Sequence[Gradient], voted: Mapping[str, str]) -> list[st
 
 
 def by_micro_batch(offers: Sequence[Gradient], voted: Mapping[str, str]) -> list[Gradient]:
-    """The offers, one for each part that was decided, by the names of parts."""
+    """Label the gradients with the names of the decided micro-batches."""
     decided = sorted(name for name, digest in voted.items() if digest)
     return label_by_sender(offers, decided)
 
 
 def rule_tolerating(rule: Rule, *, offers: int, liars: int) -> Rule | None:
-    """The rule itself if it stands so many lies, else one that does; None if none can."""
+    """Return a rule that tolerates `liars`: `rule` itself, else a trimmed mean, else None."""
     if not liars or math.isfinite(kappa_of(rule, offers, liars)):
         return rule
     return TrimmedMean(trim=liars) if offers > 2 * liars else None
 
 
 def distances(offers: Sequence[Gradient]) -> Array:
-    """How far offers lie from each other (k, k), as shares of the longer one's length.
+    """Return the pairwise distances (k, k), relative to the larger norm of each pair.
 
-    One that is not finite, or has another number of values, is infinitely far from all.
+    The distance is inf if either gradient is non-finite or their sizes differ.
     """
     values = [offer.values.astype(np.float64) for offer in offers]
     lengths = [float(np.linalg.norm(v)) for v in values]

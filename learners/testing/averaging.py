@@ -1,8 +1,8 @@
-"""Averaging among peers in memory, with virtual time: any of them may die after any message.
+"""Simulate peer averaging in virtual time, where any peer may crash after any message.
 
-Everybody keeps its own vector until the mean is committed. When somebody is lost before that, those
-who live begin again, with a new plan: so nobody is left with half a sum, nor waits for the dead.
-Deaths are noticed by whoever watches heartbeats, and not by a peer that waits in vain.
+Each peer keeps its vector until the mean is committed. If a peer is lost earlier, the survivors
+restart with a new plan, so none keeps a partial sum or waits forever. Crashes are detected by a
+heartbeat monitor, not by the waiting peers.
 """
 
 from __future__ import annotations
@@ -20,21 +20,21 @@ from workflow.averaging.strategies import Averaging
 from workflow.types import Array
 
 SENDS_S = 0.02  # virtual seconds, on average, for a message over one link
-NOTICED_S = 0.1  # until a death is known
-SILENT_S = 0.5  # until somebody who says nothing is left out
+NOTICED_S = 0.1  # delay until a crash is detected
+SILENT_S = 0.5  # timeout for an unresponsive peer
 
 
 @dataclass(frozen=True, kw_only=True)
 class AveragingResult:
-    """What came of it."""
+    """The outcome of one simulated all-reduce."""
 
-    means: Mapping[str, Array]  # of everybody who got one
-    counted: tuple[str, ...]  # whose vectors are in them
+    means: Mapping[str, Array]  # by surviving peer
+    counted: tuple[str, ...]  # peers whose vectors are included in the mean
     took_s: float
 
 
 class SimulatedPeers:
-    """One mean. Peers are numbered in the order of their names."""
+    """Simulate one all-reduce. Peers are numbered in the order of their names."""
 
     def __init__(
         self,
@@ -53,7 +53,7 @@ class SimulatedPeers:
         self._attempt: _Attempt | None = None
 
     def run(self) -> AveragingResult:
-        """All that happens until every survivor has the mean."""
+        """Run until every survivor has the mean."""
         for cell in self._frozen:
             self._clock.after(SILENT_S, partial(self._lose, cell))
         attempt = self._begin()
@@ -83,7 +83,7 @@ class SimulatedPeers:
         return attempt
 
     def _send(self, cell: int, links: int, message: Callable[[], None]) -> None:
-        """A message, if its sender lives so long."""
+        """Schedule a message unless its sender is unresponsive or has crashed."""
         if cell in self._frozen or self._lives.get(cell, 0) < 0:
             return
         if cell in self._lives:
@@ -94,7 +94,7 @@ class SimulatedPeers:
         self._clock.after(SENDS_S * links * (0.5 + self._rng.random()), message)
 
     def _lose(self, cell: int) -> None:
-        """It is known to be gone: the others go on without it, unless they are through."""
+        """Remove a lost peer and restart, unless the survivors have already finished."""
         self._living.remove(cell)
         assert self._attempt is not None
         if not self._attempt.through(self._living):
@@ -102,7 +102,7 @@ class SimulatedPeers:
 
 
 class _Attempt:
-    """One plan on its way; what is left of an earlier one finds nobody who listens."""
+    """One execution of a plan, isolated from the messages of earlier attempts."""
 
     def __init__(
         self,
@@ -122,7 +122,7 @@ class _Attempt:
         ]
 
     def go_on(self, cell: int) -> None:
-        """Send what this cell sends in its round; after the last one, say that it is through."""
+        """Send a peer's messages for its round, or report completion after the last round."""
         at = self._round[cell]
         if at == len(self.plan.rounds):
             self._send(cell, 1, partial(self._ends, cell))
@@ -134,7 +134,7 @@ class _Attempt:
         self._look(cell)
 
     def through(self, living: Sequence[int]) -> bool:
-        """Whether all who live have the mean: then it stands."""
+        """Commit if all living peers have the mean, and return whether it is committed."""
         self.committed = self.committed or self._through >= set(living)
         return self.committed
 
@@ -144,7 +144,7 @@ class _Attempt:
             self._look(hop.way[-1])
 
     def _look(self, cell: int) -> None:
-        """Whether all has come that the round brings."""
+        """Advance a peer to the next round once all its messages have arrived."""
         at = self._round[cell]
         came = self._came[cell, at]
         if len(came) == self._expected[at][cell]:

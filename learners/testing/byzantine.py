@@ -1,7 +1,7 @@
-"""Liars that know how votes work, for the exchange in memory (learners/testing/voting.py).
+"""Worker behaviours that attack the voting protocol, for learners/testing/voting.py.
 
-What a liar sends instead of its gradient is an `Attack` (learners/attacks.py), drawn from the step
-and the part alone: so colluders tell the same lie, bit for bit.
+Attacks (learners/attacks.py) are seeded only by the step and the micro-batch, so colluding workers
+send bitwise identical gradients.
 """
 
 from __future__ import annotations
@@ -20,36 +20,36 @@ from workflow.votes.poll import majority
 
 @dataclass(frozen=True, kw_only=True)
 class WorkerTask:
-    """A part that a learner computes, and all that it may know: deals are public."""
+    """A worker's micro-batch and what the worker may know; assignments are public."""
 
     learner: str
     part: int
     manifest: Manifest
-    allies: frozenset[str]  # the liars, itself among them
+    allies: frozenset[str]  # all Byzantine workers
 
     def rng(self, *of: str) -> np.random.Generator:
-        """Chance that is the same for all liars, or that of one of them."""
+        """Return a generator shared by all workers, or specific to the names in `of`."""
         words = [ord(letter) for name in of for letter in name]
         return np.random.default_rng([int(self.manifest.key, 16), self.part, *words])
 
 
 @dataclass(frozen=True, kw_only=True)
 class WorkerResponse:
-    """What a learner votes for, and what it sends when it is asked for that."""
+    """The gradients that a worker votes for, and the one it sends on request."""
 
-    votes: Sequence[Array]  # two: unlike ballots for one part
-    payload: Array | None  # None: it dies while it sends
+    votes: Sequence[Array]  # more than one means conflicting ballots for a micro-batch
+    payload: Array | None  # None: the worker crashes while sending
 
 
 class WorkerBehaviour(Protocol):
-    """What a learner does with the right gradient of a part."""
+    """Maps the correct gradient of a micro-batch to a worker's response."""
 
     def __call__(self, values: Array, task: WorkerTask) -> WorkerResponse: ...
 
 
 @dataclass(frozen=True)
 class HonestWorker:
-    """Votes for what it computed, and sends that."""
+    """Vote for the correct gradient and send it."""
 
     def __call__(self, values: Array, task: WorkerTask) -> WorkerResponse:
         return WorkerResponse(votes=[values], payload=values)
@@ -57,7 +57,7 @@ class HonestWorker:
 
 @dataclass(frozen=True, kw_only=True)
 class ByzantineWorker:
-    """Lies about a `share` of its parts, each on its own account."""
+    """Attack a fraction `share` of micro-batches, chosen independently by each worker."""
 
     attack: Attack
     share: float = 1.0
@@ -71,7 +71,7 @@ class ByzantineWorker:
 
 @dataclass(frozen=True, kw_only=True)
 class ColludingWorker:
-    """Lies only where liars are the majority of a group, so that only the honest lose votes."""
+    """Attack only in groups with a Byzantine majority, so only honest workers are outvoted."""
 
     attack: Attack
 
@@ -83,7 +83,7 @@ class ColludingWorker:
 
 @dataclass(frozen=True, kw_only=True)
 class ForgingWorker:
-    """Votes for the right gradient and sends another; if `openly`, it votes for that, too."""
+    """Vote for the correct gradient but send another; with `openly`, vote for both."""
 
     attack: Attack
     openly: bool = False
@@ -95,7 +95,7 @@ class ForgingWorker:
 
 @dataclass(frozen=True)
 class CrashingWorker:
-    """Votes for the right gradient and dies while it sends it."""
+    """Vote for the correct gradient and crash while sending it."""
 
     def __call__(self, values: Array, task: WorkerTask) -> WorkerResponse:
         return WorkerResponse(votes=[values], payload=None)

@@ -1,8 +1,8 @@
-"""An exchange in memory, with virtual time: thousands of voted steps in seconds, each repeatable.
+"""Simulate voting in virtual time, running thousands of reproducible steps in seconds.
 
-Learners here have small weights and a quadratic loss; the rounds, the evidence and the deal are the
-ones of a real run (workflow/votes). Messages take a random time, so every seed is another order of
-arrival; learners may die after any message, or stand still and say nothing.
+Learners have small weights and a quadratic loss, but rounds, evidence and assignment use the
+production code. Message delays are random, so each seed gives a different arrival order. Learners
+may crash after any message or become unresponsive.
 """
 
 from __future__ import annotations
@@ -29,12 +29,12 @@ from workflow.votes.redundancy import Always, Redundancy
 from workflow.votes.rounds import VotingRound
 
 COMPUTES_S = 1.0  # virtual seconds, on average, for a gradient
-SENDS_S = 0.1  # and for a message
-NOTICED_S = 0.5  # until a death is known
+SENDS_S = 0.1  # mean virtual seconds per message
+NOTICED_S = 0.5  # delay until a crash is detected
 
 
 class VirtualClock:
-    """What happens next, in virtual time; what happens at the same time keeps its order."""
+    """An event queue in virtual time. Simultaneous events run in insertion order."""
 
     def __init__(self) -> None:
         self.now_s = 0.0
@@ -46,21 +46,26 @@ class VirtualClock:
         heapq.heappush(self._events, (self.now_s + delay_s, self._count, event))
 
     def turn(self) -> None:
-        """Let the next thing happen."""
+        """Advance to the next event and run it."""
         self.now_s, _, event = heapq.heappop(self._events)
         event()
 
 
 @dataclass(frozen=True, kw_only=True)
 class StepFaults:
-    """Of one step: who dies after so many messages of its own, and who stands still."""
+    """The faults to inject into one step.
+
+    Attributes:
+        dies_after: Number of messages that each named worker sends before it crashes.
+        frozen: Workers that never respond.
+    """
 
     dies_after: Mapping[str, int] = field(default_factory=dict)
     frozen: Collection[str] = ()
 
 
 class SimulatedExchange:
-    """One step: carries out a round between learners in memory."""
+    """Simulate the messages of one voting round."""
 
     def __init__(
         self,
@@ -74,16 +79,16 @@ class SimulatedExchange:
     ) -> None:
         self.round, self.clock = polls, VirtualClock()
         self.payloads: dict[int, Array] = {}
-        self.sent = 0  # payloads
+        self.sent = 0  # gradients delivered
         self._gradient, self._conduct, self._rng = gradient, conduct, rng
         self._frozen, self._deadline_s = faults.frozen, deadline_s
         self._lives = dict(faults.dies_after)  # messages left
         self._allies = frozenset(n for n, c in conduct.items() if not isinstance(c, HonestWorker))
         self._answers: dict[tuple[str, int], WorkerResponse] = {}
-        self._right: dict[int, tuple[Array, str]] = {}  # by part: the gradient and its digest
+        self._right: dict[int, tuple[Array, str]] = {}  # micro-batch -> (gradient, digest)
 
     def run(self) -> list[Verdict]:
-        """All that happens until every part has its verdict."""
+        """Run until every micro-batch has a verdict."""
         self._wait()
         while True:
             for name, part in self.round.tasks():
@@ -95,7 +100,7 @@ class SimulatedExchange:
             self.clock.turn()
 
     def lied(self, verdicts: Sequence[Verdict]) -> set[tuple[str, int]]:
-        """Who voted for another gradient than the right one, and of which part."""
+        """Return (learner, micro-batch) for every vote for an incorrect gradient."""
         return {
             (name, verdict.part)
             for verdict in verdicts
@@ -111,7 +116,7 @@ class SimulatedExchange:
         self.clock.after(self._deadline_s, passed)
 
     def _send(self, name: str, message: Callable[[], None], takes_s: float) -> None:
-        """A learner does something and sends a message about it, if it lives so long."""
+        """Schedule a learner's message unless the learner is unresponsive or has crashed."""
         if name in self._frozen:
             return
         left = self._lives.get(name)
@@ -157,7 +162,7 @@ class SimulatedExchange:
 
 
 class SimulatedRun:
-    """Training with votes: deals, rounds, evidence, and weights that change."""
+    """Simulate training with voting: assignment, rounds, evidence and weight updates."""
 
     def __init__(
         self,
@@ -182,7 +187,7 @@ class SimulatedRun:
         self._deadline_s, self._settle = deadline_s, settle
 
     def take(self, faults: StepFaults | None = None, *, order: int = 0) -> dict[str, Any]:
-        """One step; `order` is another order of arrival. Says what happened."""
+        """Run one step and return its outcome; `order` seeds the message arrival order."""
         manifest = self._deal()
         used = [name for name in self.conduct if name not in self.evidence.excluded]
         exchange = SimulatedExchange(
@@ -209,7 +214,7 @@ class SimulatedRun:
         }
 
     def digest(self) -> str:
-        """Of the weights."""
+        """Return the digest of the weights."""
         return digest_of({"weights": self.weights})
 
     def _deal(self) -> Manifest:
@@ -229,7 +234,7 @@ class SimulatedRun:
         )
 
     def _gradient(self, part: int) -> Array:
-        """Of |weights - target|^2 / 2, with a target for each part of each step."""
+        """Return the gradient of |weights - target|^2 / 2 for this micro-batch's target."""
         target = np.random.default_rng([self._seed, self.step, part]).standard_normal(
             len(self.weights), dtype=np.float32
         )
