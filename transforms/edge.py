@@ -1,4 +1,4 @@
-"""Whether a spectrum has a step where the light of a stream ends."""
+"""Detect the step in a spectrum at the cutoff frequency of a plasma flow."""
 
 from __future__ import annotations
 
@@ -12,24 +12,30 @@ from workflow.errors import ConfigError
 from workflow.plugins import MAX_SIZE, at_most
 from workflow.types import Array, Frame
 
-NEAR = 2  # differences of neighbours on either side of the edge that may hold the step
-USUAL = 1e-3  # a flat spectrum's change between neighbours [ln]
+NEAR = 2  # differences on each side of the edge that may contain the step
+USUAL = 1e-3  # typical change between adjacent frequencies of a flat spectrum [ln]
 
 
 @dataclass(frozen=True, kw_only=True)
 class Edge:
-    """Makes `name` (1,): how steep a spectrum is between frequencies at - 1 and at [ln].
+    """Measure the step in a log spectrum between frequency indices `at - 1` and `at`.
 
-    A simulation samples the light of a particle only up to a frequency that depends on its speed
-    towards the observer. The light of a stream therefore ends at a frequency that is known
-    beforehand. The light of one step is rough, but smooth from one frequency to the next, unless a
-    stream ends there: the largest change between neighbours at this edge, over the median change
-    within `reach` of it, tells that there is such a stream, however bright the others are.
+    A simulation samples a particle's radiation only up to a frequency that depends on its velocity
+    towards the observer, so each plasma flow has a known cutoff. A single-step spectrum is noisy
+    but varies smoothly between adjacent frequencies, except at a cutoff. The output is ln(largest
+    change at the edge / median change nearby), which reveals a flow however bright the others are.
+
+    Attributes:
+        of: Name of a log spectrum (length,) from an earlier stage.
+        length: Number of frequencies.
+        at: Index of the first frequency beyond the cutoff.
+        reach: Frequencies on each side that are used for the median.
+        name: Name of the output array, (1,) float32.
     """
 
-    of: str  # a logarithmic spectrum (length,) that an earlier stage made
+    of: str
     length: int
-    at: int  # the first frequency that the stream's light lacks
+    at: int
     reach: int = 25
     name: str = "edge"
 
@@ -37,7 +43,7 @@ class Edge:
         at_most(self, MAX_SIZE, "length", "reach")
         if not NEAR < self.reach <= min(self.at, self.length - self.at):
             raise ConfigError(
-                f"Edge: wanted {NEAR} < reach <= at <= length - reach, got reach {self.reach}, at "
+                f"Edge requires {NEAR} < reach <= at <= length - reach, got reach {self.reach}, at "
                 f"{self.at}, length {self.length}."
             )
 
@@ -55,7 +61,7 @@ class Edge:
         return dataclasses.replace(frame, arrays={**frame.arrays, self.name: found})
 
     def measure(self, spectrum: Array) -> Array:
-        """(1,) float32."""
+        """Return the edge strength of a spectrum (length,) as (1,) float32."""
         near = spectrum[self.at - self.reach : self.at + self.reach].astype(np.float64)
         changes = np.abs(np.diff(near))
         step = changes[self.reach - 1 - NEAR : self.reach + NEAR].max()

@@ -1,4 +1,4 @@
-"""The last steps of a box: what a temporal encoder learns from."""
+"""Collect the recent history of each box, as input for a temporal encoder."""
 
 from __future__ import annotations
 
@@ -18,14 +18,19 @@ Past = deque[tuple[int, Array]]  # iteration, values; oldest first
 
 @dataclass(frozen=True, kw_only=True)
 class History:
-    """Makes `name` (steps, length): an array of this box, now (last) and in the iterations before.
+    """Stack an array's values from the latest iterations of a box, newest last.
 
-    The actor that reads a box remembers it. Where there is no past yet, or a gap in it, because the
-    box came from another actor or an iteration was lost, the oldest known values stand for what is
-    missing.
+    The history is kept by the actor that reads the box. At the start, or after a gap caused by a
+    reassigned box or a lost iteration, it is padded with the oldest available values.
+
+    Attributes:
+        of: Name of an array (length,) from an earlier stage.
+        length: Length of that array.
+        steps: Number of iterations, including the current one; at least 2.
+        name: Name of the output array, (steps, length).
     """
 
-    of: str  # an array (length,) that an earlier stage made
+    of: str
     length: int
     steps: int
     name: str = "history"
@@ -37,7 +42,7 @@ class History:
         at_most(self, MAX_SIZE, "length", "steps")
         if self.length < 1 or self.steps < 2:
             raise ConfigError(
-                f"History: wanted length >= 1 and steps >= 2, got {self.length} and {self.steps}."
+                f"History requires length >= 1 and steps >= 2, got {self.length} and {self.steps}."
             )
 
     def needs(self) -> tuple[str, ...]:
@@ -64,7 +69,7 @@ class History:
 
 
 def _is_continuation(past: Past, iteration: int) -> bool:
-    """Whether an iteration follows the past at the same distance as the others did."""
+    """Return whether `iteration` continues the history with the same spacing."""
     if len(past) < 2:
         return not past or iteration > past[-1][0]
     return iteration - past[-1][0] == past[-1][0] - past[-2][0]

@@ -27,21 +27,22 @@ Float64 = NDArray[np.float64]
 Moments = Mapping[str, Array]
 
 SAMPLES = "samples"
-AT_ONCE = 2**13  # numbers
+AT_ONCE = 2**13  # values normalised per block
 ROUNDING = 2.0**-22  # a relative spread of this size is rounding of float32, not a signal
 
 
 @dataclass(frozen=True, kw_only=True)
 class RunningNormaliser:
-    """(x - mean) / std with statistics of the run itself; they travel with every checkpoint.
+    """Compute (x - mean) / std with running statistics, which are saved in every checkpoint.
 
-    groups:       array -> groups of columns. A group has one std, so that a vector keeps its
-                  direction. Columns of such an array that are in no group stand alone. An array
-                  that is not named is one group: a scalar mean and std.
-    mean:         one mean per "group" (as published) or per "column".
-    freeze_after: samples after which the moments stay as they are; None: they run for ever.
-    floor:        a std at or below it, or one lost in float32 rounding of the mean, belongs to a
-                  dead channel and counts as 1: the channel comes out as zeros.
+    Attributes:
+        groups: Column groups by array name. A group shares one std, so vectors keep their
+            direction. Other columns of a listed array are normalised individually. An unlisted
+            array forms a single group.
+        mean: Use one mean per "group" (as published) or per "column".
+        freeze_after: Number of samples after which the moments stop updating; None for never.
+        floor: A std at or below this, or within float32 rounding of the mean, marks a constant
+            channel and is replaced by 1, so the channel normalises to zero.
     """
 
     groups: Mapping[str, Sequence[Sequence[int]]] = field(default_factory=dict)
@@ -52,38 +53,38 @@ class RunningNormaliser:
     def __post_init__(self) -> None:
         if self.mean not in ("group", "column"):
             raise ConfigError(
-                f"RunningNormaliser.mean: wanted 'group' or 'column', got {self.mean!r}."
+                f"RunningNormaliser.mean must be 'group' or 'column', got {self.mean!r}."
             )
         if self.freeze_after is not None and self.freeze_after < 1:
             raise ConfigError(
-                f"RunningNormaliser.freeze_after: wanted samples >= 1, or nothing to run for "
-                f"ever, got {self.freeze_after}."
+                "RunningNormaliser.freeze_after must be at least 1 sample, or null to never "
+                f"freeze, got {self.freeze_after}."
             )
         if not 0 < self.floor < np.inf:
             raise ConfigError(
-                f"RunningNormaliser.floor: wanted a small positive number, got {self.floor}."
+                f"RunningNormaliser.floor must be a small positive number, got {self.floor}."
             )
         for name, groups in self.groups.items():
             columns = [column for group in groups for column in group]
             if not all(groups) or len(set(columns)) < len(columns) or min(columns, default=0) < 0:
                 raise ConfigError(
-                    f"RunningNormaliser.groups['{name}']: wanted non-empty groups of column "
-                    f"numbers from 0 up, none twice, got {[list(g) for g in groups]}."
+                    f"RunningNormaliser.groups['{name}'] must be non-empty groups of distinct "
+                    f"column indices >= 0, got {[list(g) for g in groups]}."
                 )
 
     def check(self, makes: Mapping[str, tuple[int, ...]]) -> None:
-        """ConfigError unless the arrays of a sample have the columns that are named."""
+        """Raise ConfigError if `groups` names an array or column that samples do not have."""
         for name, groups in self.groups.items():
             if name not in makes:
                 raise ConfigError(
-                    f"RunningNormaliser.groups: wanted arrays that the transforms make, "
-                    f"{', '.join(makes)}, got '{name}'."
+                    "RunningNormaliser.groups must name arrays that the transforms produce "
+                    f"({', '.join(makes)}), got '{name}'."
                 )
             last = max((column for group in groups for column in group), default=0)
             columns = makes[name][-1] if makes[name] else 1
             if last >= columns:
                 raise ConfigError(
-                    f"RunningNormaliser.groups['{name}']: wanted columns 0 to {columns - 1}, got "
+                    f"RunningNormaliser.groups['{name}'] must use columns 0 to {columns - 1}, got "
                     f"{last}."
                 )
 
@@ -104,8 +105,8 @@ class RunningNormaliser:
 
     def normalise(self, name: str, stacked: Array, moments: Moments) -> Array:
         mean, std = self.scale(name, stacked, moments)
-        # in float64: a mean much larger than the std must not cost digits; some rows at a time,
-        # laid out in a line: what float64 takes stays in the cache
+        # Use float64 to keep precision when the mean is much larger than the std. Work on flat
+        # blocks of rows so that the float64 temporaries stay in the cache.
         together = max(1, AT_ONCE // len(mean))
         means, stds = np.tile(mean, together), np.tile(std, together)
         numbers = stacked.reshape(-1)
@@ -122,21 +123,21 @@ class RunningNormaliser:
         return (stacked * std + mean).astype(np.float32)
 
     def scale(self, name: str, stacked: Array, moments: Moments) -> tuple[Float64, Float64]:
-        """Mean and std by which an array's columns are shifted and divided, (columns,) each."""
+        """Return the mean and std used to normalise an array, each (columns,)."""
         if f"{name}/mean" not in moments:
             raise DataError(
-                f"normalise '{name}': no moments of it, only of {_names(moments) or 'nothing'}. "
-                "Measure samples that have it first."
+                f"Cannot normalise '{name}': it has no moments (measured so far: "
+                f"{_names(moments) or 'nothing'}). Measure samples that contain it first."
             )
         count = float(moments[f"{name}/count"])
         means, m2s = moments[f"{name}/mean"], moments[f"{name}/m2"]
         if stacked.shape[-1:] != means.shape:
             raise DataError(
-                f"normalise '{name}': wanted {len(means)} columns as measured, "
-                f"got shape {stacked.shape}."
+                f"Cannot normalise '{name}': its moments have {len(means)} columns, got shape "
+                f"{stacked.shape}."
             )
         mean, std = means.copy(), np.sqrt(m2s / count)
-        std[std <= np.maximum(self.floor, ROUNDING * np.abs(means))] = 1.0  # of lone columns
+        std[std <= np.maximum(self.floor, ROUNDING * np.abs(means))] = 1.0  # constant columns
         for group in self._groups(name, len(means)):
             joint = means[group].mean()
             centre = means[group] if self.mean == "column" else joint
@@ -147,15 +148,15 @@ class RunningNormaliser:
         return mean, std
 
     def _groups(self, name: str, columns: int) -> list[list[int]]:
-        """Without the columns that stand alone."""
+        """Return an array's column groups, omitting ungrouped columns."""
         if name not in self.groups:
             return [list(range(columns))]
         groups = [list(group) for group in self.groups[name]]
         named = {column for group in groups for column in group}
         if max(named, default=0) >= columns:
             raise DataError(
-                f"normalise '{name}': groups name column {max(named)}, the array has {columns} "
-                "columns. Correct RunningNormaliser.groups."
+                f"Cannot normalise '{name}': groups name column {max(named)}, but the array has "
+                f"{columns} columns. Correct RunningNormaliser.groups."
             )
         return groups
 
@@ -168,7 +169,10 @@ class RunningNormaliser:
 
 def _moments_of(name: str, array: Array) -> dict[str, Array]:
     if array.ndim == 0 or array.size == 0:
-        raise DataError(f"measure '{name}': wanted at least one column, got shape {array.shape}.")
+        raise DataError(
+            f"Cannot measure '{name}': it must be non-empty with at least one column, got shape "
+            f"{array.shape}."
+        )
     rows = array.reshape(-1, array.shape[-1]).astype(np.float64)  # (rows, columns)
     mean = rows.mean(axis=0)
     return {
@@ -182,7 +186,7 @@ def _chan(name: str, old: Moments, new: Moments) -> dict[str, Array]:
     a, b = float(old[f"{name}/count"]), float(new[f"{name}/count"])
     if old[f"{name}/mean"].shape != new[f"{name}/mean"].shape:
         raise DataError(
-            f"merge '{name}': wanted {len(old[f'{name}/mean'])} columns as before, "
+            f"Cannot merge '{name}': it must have {len(old[f'{name}/mean'])} columns as before, "
             f"got {len(new[f'{name}/mean'])}."
         )
     delta = new[f"{name}/mean"] - old[f"{name}/mean"]

@@ -1,4 +1,4 @@
-"""Particles as points in phase space: u = gamma beta, its change in a step, and their place."""
+"""Convert particles to phase-space points: u = gamma beta, its change, and position."""
 
 from __future__ import annotations
 
@@ -20,15 +20,20 @@ Float64 = NDArray[np.float64]
 
 @dataclass(frozen=True, kw_only=True)
 class PhaseSpace:
-    """Makes `name` (n, 3 to 9) float32, one row per particle of a species; the columns are
+    """Build an array with one row of phase-space coordinates per particle.
 
-    * u = p / (m c) x, y, z [1], which is gamma beta, of a real particle;
-    * with change "always", its change x, y, z in the last simulation step, u - u_prev (not
-      divided by dt). It is formed in float64 from the stored numbers, before any normalising;
-    * the place along the axes in `position`, as a fraction 0..1 of the box.
+    The first three columns are the dimensionless u = p / (m c) = gamma beta of a physical particle
+    along x, y, z. The columns for `change` and `position` follow.
 
     Units come from the stream: value * unitSI, divided by weighting ** weightingPower where the
     number is for the whole macro-particle (openPMD ED-PIC, macroWeighted).
+
+    Attributes:
+        species: Particle species.
+        change: "always" adds u - u_prev over the last simulation step (not divided by dt), computed
+            in float64 before normalisation. This requires the momentumPrev1 record.
+        position: Axes whose position is added, as a fraction 0..1 of the box.
+        name: Name of the output array, (n, 3 to 9) float32.
     """
 
     species: str = "e"
@@ -39,17 +44,17 @@ class PhaseSpace:
     def __post_init__(self) -> None:
         if self.change not in ("always", "never"):
             raise ConfigError(
-                f"PhaseSpace.change: wanted 'always' (needs momentumPrev1 in the stream) or "
+                f"PhaseSpace.change must be 'always' (needs momentumPrev1 in the stream) or "
                 f"'never', got {self.change!r}."
             )
         if not self.species or not self.name:
             raise ConfigError(
-                f"PhaseSpace: wanted a species and a name, got {self.species!r}, {self.name!r}."
+                f"PhaseSpace requires a species and a name, got {self.species!r}, {self.name!r}."
             )
         if not set(self.position) <= set("xyz") or len(set(self.position)) < len(self.position):
             raise ConfigError(
-                f"PhaseSpace.position: wanted axes out of x, y, z, each once, "
-                f"got {list(self.position)}."
+                "PhaseSpace.position must list distinct axes from x, y, z, got "
+                f"{list(self.position)}."
             )
 
     def needs(self) -> tuple[str, ...]:
@@ -82,7 +87,7 @@ class PhaseSpace:
 
 
 def normalised_momentum(frame: Frame, species: str, record: str) -> Float64:
-    """u = p / (m c) = gamma beta of real particles, (n, 3)."""
+    """Return u = p / (m c) = gamma beta of physical particles, (n, 3)."""
     weighting = _array(frame, f"{species}/weighting").astype(np.float64)
     mass = real_particle_si(frame, f"{species}/mass", weighting)  # (n,) [kg]
     p = [  # 3 x (n,) [kg m/s]
@@ -92,18 +97,18 @@ def normalised_momentum(frame: Frame, species: str, record: str) -> Float64:
 
 
 def real_particle_si(frame: Frame, path: str, weighting: Float64) -> Float64:
-    """A component in SI units for one real particle, (n,)."""
+    """Return a record component per physical particle in SI units, (n,)."""
     unit = _unit(frame, path)
     values = _array(frame, path).astype(np.float64) * unit.si
     return values / weighting**unit.weighting_power if unit.macro_weighted else values
 
 
 def position_in_box(frame: Frame, species: str, axis: str) -> Float64:
-    """Where in its box a particle is, as a fraction 0..1 of the box's extent, (n,)."""
+    """Return the positions (n,) along an axis as fractions 0..1 of the box's extent."""
     inside, whole = f"{species}/position/{axis}", f"{species}/positionOffset/{axis}"
     if _unit(frame, inside).si != _unit(frame, whole).si:
         raise DataError(
-            f"{inside} and {whole}: wanted both in cells, got unitSI {_unit(frame, inside).si:g} "
+            f"{inside} and {whole} must both be in cells, got unitSI {_unit(frame, inside).si:g} "
             f"and {_unit(frame, whole).si:g}. Leave {axis} out of 'position'."
         )
     i = "xyz".index(axis)
@@ -115,8 +120,8 @@ def position_in_box(frame: Frame, species: str, axis: str) -> Float64:
     first = _array(frame, whole)
     if offsets_are_lengths(first):
         raise DataError(
-            f"{whole}: wanted whole cells: the simulation tells positions as lengths. Leave {axis} "
-            "out of 'position'."
+            f"{whole} must be in whole cells, but the simulation writes positions as lengths. "
+            f"Leave {axis} out of 'position'."
         )
     cells = _array(frame, inside).astype(np.float64) + first
     return (cells - frame.box.offset[i]) / frame.box.extent[i]

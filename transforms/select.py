@@ -1,4 +1,4 @@
-"""Selection of boxes: which parts of the simulation are learnt from."""
+"""Select the boxes of the simulation to train on."""
 
 from __future__ import annotations
 
@@ -15,13 +15,14 @@ from workflow.types import Box, Dropped, Frame
 
 @dataclass(frozen=True, kw_only=True)
 class Boxes:
-    """Keeps boxes by place, by number, or both (then a box must satisfy both).
+    """Keep the boxes that match a region, a list of indices, or both if both are given.
 
-    region:  one (start, stop) per axis x, y(, z), stop excluded. A box is in it when its centre
-             is: then two regions that touch never both have the same box.
-    unit:    of region: "cells", or "fraction" of the grid's extent (needs `grid`).
-    grid:    cells of the whole simulation, x, y(, z).
-    indices: box indices.
+    Attributes:
+        region: One half-open (start, stop) per axis x, y(, z). A box matches if its centre is
+            inside, so adjacent regions never share a box.
+        unit: Unit of `region`: "cells", or "fraction" of the grid (requires `grid`).
+        grid: Size of the whole simulation in cells, x, y(, z).
+        indices: Box indices.
     """
 
     region: tuple[tuple[float, float], ...] | None = None
@@ -32,15 +33,15 @@ class Boxes:
     def __post_init__(self) -> None:
         at_most(self, MAX_SIZE, "grid")
         if self.region is None and self.indices is None:
-            raise ConfigError("Boxes: wanted 'region' or 'indices', got neither.")
+            raise ConfigError("Boxes requires 'region' or 'indices'. Set at least one.")
         if self.unit not in ("cells", "fraction"):
-            raise ConfigError(f"Boxes.unit: wanted 'cells' or 'fraction', got {self.unit!r}.")
+            raise ConfigError(f"Boxes.unit must be 'cells' or 'fraction', got {self.unit!r}.")
         for start, stop in self.region or ():
             if not start < stop:
-                raise ConfigError(f"Boxes.region: wanted start < stop, got ({start}, {stop}).")
+                raise ConfigError(f"Boxes.region requires start < stop, got ({start}, {stop}).")
         if self.indices is not None and (not self.indices or min(self.indices) < 0):
             raise ConfigError(
-                f"Boxes.indices: wanted box indices from 0 up, got {list(self.indices)}."
+                f"Boxes.indices must be one or more box indices >= 0, got {list(self.indices)}."
             )
         self._check_grid()
 
@@ -49,8 +50,8 @@ class Boxes:
             return
         if self.grid is None or len(self.grid) != len(self.region) or min(self.grid) < 1:
             raise ConfigError(
-                f"Boxes.grid: wanted the cells of the simulation on {len(self.region)} axes, "
-                f"to know what a fraction is, got {self.grid}. Or give the region in cells."
+                f"Boxes.grid must give the simulation size in cells on {len(self.region)} axes "
+                f"when unit is 'fraction', got {self.grid}. Set it, or give the region in cells."
             )
 
     def needs(self) -> tuple[str, ...]:
@@ -60,7 +61,7 @@ class Boxes:
         return {}
 
     def selects(self, box: Box) -> bool:
-        """Whether the box is wanted; readers ask before its data is moved."""
+        """Return whether to keep a box. Readers call this before transferring its data."""
         if self.indices is not None and box.index not in self.indices:
             return False
         return self.region is None or self._holds(self.region, box)

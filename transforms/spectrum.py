@@ -20,7 +20,7 @@ PAIR = ("_Re", "_Im")  # endings of the real and imaginary part of one component
 
 @dataclass(frozen=True, kw_only=True)
 class LogSpectrum:
-    """Makes `name` (frequencies,) float32 = ln(scale * sum over components |A|^2 + floor).
+    """Compute ln(scale * sum over components |A|^2 + floor) for one direction.
 
     `record` is one of
     * complex components "<record>/x", y, z, each (ranks, directions, frequencies), the rank being
@@ -28,9 +28,16 @@ class LogSpectrum:
     * pairs "<record>/x_Re", "x_Im", ..., each (directions, frequencies, 1) (PIConGPU's Amplitude);
     * a real array, which counts as |A|^2 already, down to (frequencies,).
 
-    The sum is scaled in float64 before the logarithm: amplitudes span decades that float32 lacks.
-    With scale 1 and floor 1e-9 this is the published transform (Kelling et al., IPDPS 2025); the
-    floor is where the spectrum goes flat, ln 1e-9 = -20.7.
+    The sum is scaled in float64 because amplitudes exceed the range of float32. The default scale
+    and floor give the published transform (Kelling et al., IPDPS 2025).
+
+    Attributes:
+        frequencies: Number of frequencies that the simulation writes.
+        record: Name of the radiation record.
+        direction: Index of the observation direction.
+        scale: Factor applied to |A|^2.
+        floor: Level at which the spectrum flattens; ln 1e-9 = -20.7.
+        name: Name of the output array, (frequencies,) float32.
     """
 
     frequencies: int
@@ -43,15 +50,15 @@ class LogSpectrum:
     def __post_init__(self) -> None:
         at_most(self, MAX_SIZE, "frequencies", "direction")
         if self.frequencies < 1:
-            raise ConfigError(f"LogSpectrum.frequencies: wanted >= 1, got {self.frequencies}.")
+            raise ConfigError(f"LogSpectrum.frequencies must be >= 1, got {self.frequencies}.")
         if self.direction < 0:
-            raise ConfigError(f"LogSpectrum.direction: wanted >= 0, got {self.direction}.")
+            raise ConfigError(f"LogSpectrum.direction must be >= 0, got {self.direction}.")
         for name, value in (("scale", self.scale), ("floor", self.floor)):
             if not 0 < value < np.inf:
-                raise ConfigError(f"LogSpectrum.{name}: wanted a positive number, got {value}.")
+                raise ConfigError(f"LogSpectrum.{name} must be a positive number, got {value}.")
         if not self.record or not self.name:
             raise ConfigError(
-                f"LogSpectrum: wanted a record and a name, got {self.record!r}, {self.name!r}."
+                f"LogSpectrum requires a record and a name, got {self.record!r}, {self.name!r}."
             )
 
     def needs(self) -> tuple[str, ...]:
@@ -78,25 +85,27 @@ class LogSpectrum:
         )
         if line.shape != (self.frequencies,):
             raise DataError(
-                f"{path}: wanted {self.frequencies} frequencies, got shape {array.shape}. "
+                f"{path} must have {self.frequencies} frequencies, got shape {array.shape}. "
                 "Set LogSpectrum.frequencies to what the simulation writes."
             )
         return line
 
 
 def amplitude_paths(arrays: Mapping[str, Array], record: str) -> list[str]:
-    """Paths of the arrays whose squares sum to |A|^2."""
+    """Return the paths of the arrays whose squares sum to |A|^2."""
     paths = sorted(p for p in arrays if p == record or p.startswith(record + "/"))
     if not paths:
         raise DataError(f"{record}: not in the frame. Have the simulation write it.")
     for stem in {p[:-3] for p in paths if p.endswith(PAIR)}:
         if stem + "_Re" not in arrays or stem + "_Im" not in arrays:
-            raise DataError(f"{stem}: wanted both {stem}_Re and {stem}_Im, got one of them.")
+            raise DataError(
+                f"{stem} needs both {stem}_Re and {stem}_Im, but the frame has only one."
+            )
     return paths
 
 
 def select_box(path: str, array: Array, box: Box, frequencies: int) -> Array:
-    """One box's part: an array without rank axis is that box's already."""
+    """Return a box's slice. An array without a rank axis already belongs to that box."""
     if array.ndim != 3:
         return array
     if array.shape[1:] == (frequencies, 1):  # (directions, frequencies, 1)
@@ -105,7 +114,7 @@ def select_box(path: str, array: Array, box: Box, frequencies: int) -> Array:
     row = 0 if len(array) == 1 else box.index
     if row >= len(array):
         raise DataError(
-            f"{path}: wanted one row per box, got {len(array)} rows and box {box.index}. "
+            f"{path} must have one row per box, got {len(array)} rows and box {box.index}. "
             "Ranks and boxes do not match: write one patch per rank."
         )
     part: Array = array[row]
@@ -113,20 +122,20 @@ def select_box(path: str, array: Array, box: Box, frequencies: int) -> Array:
 
 
 def select_direction(path: str, array: Array, direction: int) -> Array:
-    """The spectrum in one direction, (frequencies,)."""
+    """Return the spectrum in one direction, (frequencies,)."""
     if array.ndim != 2:
         return array
     if direction >= len(array):
         raise DataError(
-            f"{path}: wanted direction {direction}, got {len(array)} directions. "
-            "Set LogSpectrum.direction to one of them."
+            f"{path}: direction {direction} is out of range for {len(array)} directions. Set "
+            "LogSpectrum.direction to a valid index."
         )
     line: Array = array[direction]
     return line
 
 
 def squared_magnitude(values: Array, *, amplitude: bool) -> Float64:
-    """|A|^2 in float64 of complex values or of real `amplitude` parts; others are squares."""
+    """Return |A|^2 in float64. Real values count as already squared unless `amplitude`."""
     if np.iscomplexobj(values):
         wide = values.astype(np.complex128)
         return np.square(wide.real) + np.square(wide.imag)

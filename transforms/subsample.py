@@ -18,36 +18,41 @@ from workflow.types import Array, Dropped, Frame
 
 @dataclass(frozen=True, kw_only=True)
 class Subsample:
-    """Keeps `particles` of a species, uniformly and without replacement.
+    """Sample a fixed number of particles of a species, uniformly and without replacement.
 
-    Every array of the species is cut by the same indices. `short` says what happens to a box with
-    fewer particles: "drop" sets it aside, "repeat" draws with repetition. A box without any is
-    always set aside.
+    All arrays of the species use the same indices.
 
-    With `ranges`, only these particles cross the stream, not the whole species: so many runs of
-    neighbours, at random places spread over the box. Every particle is still drawn equally often,
-    but what lies together in memory lies together in space. With 64 ranges, mean and histogram of
-    256 particles scatter up to 1.4 times as much as in a uniform draw; 4096 particles want 256
-    ranges. Each is a request for every record component: always fewer bytes, but less time only for
-    boxes of a million particles or on a slow network (`billow bench ranges`). Such a stage comes
-    before all others that look at the species.
+    With `ranges`, only the sampled particles are transferred, as contiguous ranges at random
+    offsets across the box. Every particle remains equally likely, but neighbours in memory are
+    correlated in space. With 64 ranges, the mean and histogram of 256 particles scatter up to 1.4
+    times as much as with uniform sampling; use 256 ranges for 4096 particles. Each range costs one
+    request per record component, so it always saves bytes but saves time only for boxes of a
+    million particles or on slow networks (`billow bench ranges`). Such a stage must precede all
+    others that use the species.
+
+    Attributes:
+        particles: Number of particles to keep.
+        species: Particle species.
+        short: For a box with too few particles, "drop" drops it and "repeat" samples with
+            replacement. Empty boxes are always dropped.
+        ranges: Number of ranges to read, or None to read the whole species.
     """
 
     particles: int
     species: str = "e"
     short: Literal["drop", "repeat"] = "drop"
-    ranges: int | None = None  # None: the whole species is read, and the draw is uniform
+    ranges: int | None = None
 
     def __post_init__(self) -> None:
         at_most(self, MAX_PARTICLES, "particles")
         at_most(self, MAX_SIZE, "ranges")
         if self.particles < 1:
-            raise ConfigError(f"Subsample.particles: wanted at least 1, got {self.particles}.")
+            raise ConfigError(f"Subsample.particles must be at least 1, got {self.particles}.")
         if not self.species:
-            raise ConfigError("Subsample.species: wanted a name such as 'e', got ''.")
+            raise ConfigError("Subsample.species must be a name such as 'e', got ''.")
         if self.short not in ("drop", "repeat"):
-            raise ConfigError(f"Subsample.short: wanted 'drop' or 'repeat', got {self.short!r}.")
-        self.reads()  # which refuses a wrong number of ranges
+            raise ConfigError(f"Subsample.short must be 'drop' or 'repeat', got {self.short!r}.")
+        self.reads()  # validates the number of ranges
 
     def needs(self) -> tuple[str, ...]:
         return ()
@@ -56,11 +61,11 @@ class Subsample:
         return {}
 
     def fixes(self) -> Mapping[str, int]:
-        """Species that leave this stage with a fixed number of particles."""
+        """Return the fixed particle count that this stage gives its species."""
         return {self.species: self.particles}
 
     def reads(self) -> Mapping[str, RangeSampling]:
-        """What has to cross the stream, where that is not the whole species."""
+        """Return the range sampling for the species, or {} if it is read in full."""
         if self.ranges is None:
             return {}
         return {self.species: RangeSampling(particles=self.particles, ranges=self.ranges)}
@@ -82,10 +87,10 @@ class Subsample:
 
 
 def draw(count: int, wanted: int, rng: np.random.Generator) -> NDArray[np.int64]:
-    """`wanted` indices below `count`, ascending; with repetition only if there are too few.
+    """Draw `wanted` sorted indices below `count`, with replacement only if count < wanted.
 
-    Without shuffling NumPy needs no permutation of all (Floyd's algorithm for small shares);
-    ascending indices make the gathers that follow run through memory in one direction.
+    With shuffle=False, NumPy avoids a full permutation (Floyd's algorithm for small fractions).
+    Sorted indices make the subsequent gathers read memory sequentially.
     """
     if count < wanted:
         return np.sort(rng.integers(count, size=wanted))
@@ -93,7 +98,7 @@ def draw(count: int, wanted: int, rng: np.random.Generator) -> NDArray[np.int64]
 
 
 def gather(array: Array, chosen: NDArray[np.int64]) -> Array:
-    """Rows of an array; a constant component (zero stride) stays constant and takes no memory."""
+    """Select rows; a constant (zero-stride) component stays constant and uses no memory."""
     if array.strides[0] == 0:
         return np.broadcast_to(array[:1], (len(chosen), *array.shape[1:]))
     taken: NDArray[Any] = array[chosen]
@@ -104,7 +109,7 @@ def _count(arrays: Mapping[str, Array], paths: list[str]) -> int:
     lengths = {path: len(arrays[path]) if arrays[path].ndim else -1 for path in paths}
     if len(set(lengths.values())) != 1 or -1 in lengths.values():
         raise DataError(
-            f"records of one species must have one length, got "
+            f"All records of a species must have the same length, got "
             f"{', '.join(f'{path}: {n}' for path, n in lengths.items())}. The frame is corrupt."
         )
     return lengths[paths[0]]
