@@ -1,7 +1,7 @@
-"""Where frames come from.
+"""Producers of frames: plasma simulations, a load generator and playback of recordings.
 
-numba keeps what it has compiled, and compiles a kernel anew when its own file has changed, but not
-when a file has from which it calls something. So ours are kept in a folder named after all of them.
+numba invalidates a cached kernel when its own file changes, but not when the file of a function
+that it calls changes. The cache folder is therefore named after a hash of all kernel sources.
 """
 
 from __future__ import annotations
@@ -20,14 +20,14 @@ COMPILED = re.compile(
 
 
 def kernels_folder(package: Path) -> Path:
-    """Where the compiled kernels of these sources belong."""
+    """Return the numba cache folder for the current kernel sources."""
     sources = [(file.name, file.read_bytes()) for file in sorted(package.rglob("*.py"))]
     compiled = [text for name, text in sources if name == "layout.py" or COMPILED(text)]
     return package / f"{FOLDER}{hashlib.sha256(b''.join(compiled)).hexdigest()[:16]}"
 
 
 _given = os.environ.get("NUMBA_CACHE_DIR", "")
-if not _given or FOLDER in _given:  # else a user's own
+if not _given or FOLDER in _given:  # keep a folder that the user chose
     os.environ["NUMBA_CACHE_DIR"] = str(kernels_folder(Path(__file__).parent))
 
 _compat.install(__name__)

@@ -1,11 +1,11 @@
 """Counter-streaming beams: the two-stream and the filamentation instability.
 
-Half of the electrons stream one way and half the other, everywhere; ions are at rest. In 2D the
-grid is x, y, so the way of the beams chooses what grows:
+Two uniform electron beams stream in opposite directions through ions at rest. In 2D the grid spans
+x and y, so the beam direction selects the instability:
 
-    along x    two-stream: bunching along the beams, E_x, at k v0 = 0.612 omega_pe fastest
-    along z    filamentation (cold Weibel): currents of one sign pinch, B in the plane; its growth
-               rises with k up to beta omega_pe / sqrt(gamma)
+    along x    two-stream: bunching along the beams (E_x), fastest at k v0 = 0.612 omega_pe
+    along z    filamentation (cold Weibel): parallel currents pinch, with B in the plane; the growth
+               rate rises with k up to beta omega_pe / sqrt(gamma)
 """
 
 from __future__ import annotations
@@ -24,27 +24,35 @@ from workflow.types import Array
 
 @dataclass(frozen=True, kw_only=True)
 class CounterBeams(Setup):
-    """Two equal beams of electrons through each other, and ions at rest."""
+    """Two equal counter-streaming electron beams, with ions at rest.
+
+    See `producers.settings.SimulationSettings` for the common settings.
+
+    Attributes:
+        along: Beam axis.
+        particles_per_cell: Macro-particles per cell and species; must be even.
+        perturbation: Adds amplitude cos(k x) to u of both beams along the beam axis.
+    """
 
     STREAM: ClassVar[str] = "beams"
 
     grid: tuple[int, ...] = (192, 32)
     along: Literal["x", "y", "z"] = "x"
     particles_per_cell: int = 16
-    perturbation: Perturbation | None = None  # u of both along the beams += amplitude cos(k x)
+    perturbation: Perturbation | None = None
 
     def __post_init__(self) -> None:
         super().__post_init__()
         if self.along not in ("x", "y", "z"):
-            raise ConfigError(f"along: wanted 'x', 'y' or 'z', got '{self.along}'.")
+            raise ConfigError(f"along must be 'x', 'y' or 'z', got '{self.along}'.")
         if self.particles_per_cell % 2:
             raise ConfigError(
-                f"particles_per_cell: wanted an even number, half for each beam, got "
+                "particles_per_cell must be even (half for each beam), got "
                 f"{self.particles_per_cell}."
             )
 
     def particles(self, seed: int, row: int) -> tuple[Array, Array, Array, Array]:
-        """See Setup. Both beams start in the same places, so that charge and current cancel."""
+        """See Setup. Both beams start at the same positions, so charge and current cancel."""
         cells, inside, rng = row_positions(self, seed, row)
         inside[:, 1::2] = inside[:, ::2]
         sign = np.where(np.arange(inside.shape[1]) % 2, -1.0, 1.0)

@@ -1,4 +1,4 @@
-"""Checks that the settings of several producers share; a ConfigError names what is wrong."""
+"""Validation of settings shared by several producers. Every check raises ConfigError."""
 
 from __future__ import annotations
 
@@ -12,31 +12,33 @@ MAX_TOTAL_PARTICLES = 10**10  # per species
 
 
 def at_least(settings: Any, lows: Mapping[str, int]) -> None:
-    """Every named setting is as much as its low, or more."""
+    """Check that each named setting is at least its lower bound."""
     for name, low in lows.items():
         if getattr(settings, name) < low:
-            raise ConfigError(f"{name}: wanted {low} or more, got {getattr(settings, name)}.")
+            raise ConfigError(f"{name} must be at least {low}, got {getattr(settings, name)}.")
 
 
 def positive(settings: Any, *names: str) -> None:
-    """Every named setting is a number above 0."""
+    """Check that each named setting is positive and finite."""
     for name in names:
         if not 0 < getattr(settings, name) < math.inf:
-            raise ConfigError(f"{name}: wanted more than 0, got {getattr(settings, name)}.")
+            raise ConfigError(f"{name} must be positive and finite, got {getattr(settings, name)}.")
 
 
 def not_negative(settings: Any, *names: str) -> None:
-    """Every named setting is a number, 0 or above."""
+    """Check that each named setting is non-negative and finite."""
     for name in names:
         if not 0 <= getattr(settings, name) < math.inf:
-            raise ConfigError(f"{name}: wanted 0 or more, got {getattr(settings, name)}.")
+            raise ConfigError(
+                f"{name} must be non-negative and finite, got {getattr(settings, name)}."
+            )
 
 
 def window(settings: Any) -> None:
-    """The output window does not end before it begins."""
+    """Check that last_step is not before first_step."""
     if settings.last_step < settings.first_step:
         raise ConfigError(
-            f"last_step: wanted first_step ({settings.first_step}) or more, got "
+            f"last_step must be at least first_step ({settings.first_step}), got "
             f"{settings.last_step}."
         )
 

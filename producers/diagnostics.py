@@ -1,14 +1,14 @@
-"""What a run's frames say about its physics: energies, plasma frequency, waves, their growth.
+"""Physics diagnostics: energies, plasma frequency, wave amplitudes and growth rates.
 
-Pure functions of the boxes of one iteration (`frames`) and what holds for all (`series`), in
-SI units; they read every stream in openPMD's layout, a simulation's or a recording's.
+These are pure functions of one iteration's boxes (`frames`) and the stream's metadata (`series`).
+They accept any live or recorded stream in the openPMD layout and return SI values.
 
     field energy     sum over cells of (eps0/2) E^2 dV and (eps0 c^2 / 2) B^2 dV
     kinetic energy   sum over macro-particles of  w (gamma - 1) m c^2
     plasma frequency sqrt(n q^2 / (eps0 m)) of the lightest charged species, n its mean density
     wave             B_z over x and the other axes -> rms over the other axes of 2 |FFT_x| / n_x
 
-A plane simulation is one cell deep, as PIConGPU has it.
+As in PIConGPU, a 2D simulation is one cell deep.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ AXES = "xyz"
 
 
 def cell_volume(series: Series) -> float:
-    """[m^3] of one cell; the depth of a plane one is `cell_depth`, or else its last edge."""
+    """Return the cell volume [m^3]. In 2D the depth is `cell_depth`, or else the last spacing."""
     edges = list(series.grid.spacing_m)
     depth = series.attributes.get("cell_depth")
     unit = series.attributes.get("unit_length")
@@ -41,13 +41,13 @@ def cell_volume(series: Series) -> float:
 
 
 def field_energy(frames: Sequence[Frame], series: Series) -> dict[str, float]:
-    """[J] of each component of E and B that the frames have."""
+    """Return the energy [J] of each available component of E and B."""
     volume = cell_volume(series)
     return {path: volume * value for path, value in _summed_energy(frames).items()}
 
 
 def energy_density(frames: Sequence[Frame]) -> dict[str, float]:
-    """[J/m^3] of each component of E and B that the frames have, mean over their cells."""
+    """Return the mean energy density [J/m^3] of each available component of E and B."""
     return {
         path: value / sum(frame.arrays[path].size for frame in frames)
         for path, value in _summed_energy(frames).items()
@@ -55,7 +55,7 @@ def energy_density(frames: Sequence[Frame]) -> dict[str, float]:
 
 
 def _summed_energy(frames: Sequence[Frame]) -> dict[str, float]:
-    """[J/m^3] of each component, summed over the cells."""
+    """Return each component's energy density [J/m^3], summed over cells."""
     found: dict[str, float] = {}
     for path in FIELDS:
         if not all(path in frame.arrays for frame in frames):
@@ -73,30 +73,40 @@ def _squared(array: Array) -> float:
 
 
 def assemble(frames: Sequence[Frame], path: str) -> Array:
-    """A mesh component [SI] of all boxes together, float64 (y, x) or (z, y, x).
+    """Assemble one mesh component from all boxes.
 
-    Covers what the boxes cover; DataError when they leave a hole.
+    Args:
+        frames: Boxes of one iteration.
+        path: Component path, such as "B/z".
+
+    Returns:
+        SI values over the bounding box of the frames, (y, x) or (z, y, x) float64.
+
+    Raises:
+        DataError: The component or its unit is missing, or the boxes leave a hole or contain NaN.
     """
     first = np.min([frame.box.offset for frame in frames], axis=0)
     last = np.max([np.add(frame.box.offset, frame.box.extent) for frame in frames], axis=0)
     whole = np.full(tuple((last - first)[::-1]), np.nan)
     for frame in frames:
         if path not in frame.arrays:
-            raise DataError(f"{path}: not in box {frame.box.index} of {frame.iteration}.")
+            raise DataError(
+                f"{path} is missing from box {frame.box.index} of iteration {frame.iteration}."
+            )
         start = np.subtract(frame.box.offset, first)
         cut = tuple(slice(a, a + n) for a, n in zip(start, frame.box.extent, strict=True))[::-1]
         whole[cut] = np.asarray(frame.arrays[path], np.float64) * _unit(frame, path).si
     if np.isnan(whole).any():
         raise DataError(
-            f"{path}, iteration {frames[0].iteration}: the boxes leave a hole, or hold NaN."
+            f"{path}, iteration {frames[0].iteration}: the boxes leave a hole or contain NaN."
         )
     return whole
 
 
 def wave_amplitudes(mesh: Array) -> Array:
-    """Amplitude of each wave along x, (n_x // 2 + 1,), in the unit of the mesh.
+    """Return the Fourier amplitudes along x, (n_x // 2 + 1,), in the unit of the mesh.
 
-    Index m is the wave with m lengths in the box; rms over the other axes, 2 |FFT| / n_x.
+    Mode m has m wavelengths in the box. Its amplitude is 2 |FFT| / n_x, rms over the other axes.
     """
     waves = np.fft.rfft(mesh, axis=-1) * (2.0 / mesh.shape[-1])
     other = tuple(range(mesh.ndim - 1))
@@ -107,14 +117,14 @@ def wave_amplitudes(mesh: Array) -> Array:
 
 
 def species_of(frames: Sequence[Frame]) -> tuple[str, ...]:
-    """Species whose momentum and weighting the frames have."""
+    """Return the species that have momentum and weighting in every frame."""
     paths = set.intersection(*(set(frame.arrays) for frame in frames))
     moving = (path.split("/")[0] for path in paths if path.endswith("/momentum/x"))
     return tuple(sorted(name for name in moving if f"{name}/weighting" in paths))
 
 
 def kinetic_energy(frames: Sequence[Frame], series: Series, species: str) -> float:
-    """[J] of all particles of a species."""
+    """Return the total kinetic energy [J] of a species."""
     return sum(_kinetic(frame, series, species) for frame in frames)
 
 
@@ -128,7 +138,7 @@ def _kinetic(frame: Frame, series: Series, species: str) -> float:
 
 
 def momentum(frame: Frame, series: Series, species: str) -> Array:
-    """u = p / (m c) = gamma beta of real particles, (3, n) float64."""
+    """Return u = p / (m c) = gamma beta of real particles, (3, n) float64."""
     weighting = np.asarray(frame.arrays[f"{species}/weighting"], np.float64)
     scale = 1.0 / (_constant(frame, series, f"{species}/mass") * C)
     u = np.empty((3, len(weighting)))
@@ -142,14 +152,15 @@ def momentum(frame: Frame, series: Series, species: str) -> Array:
 
 
 def grid_positions(frame: Frame, species: str) -> Array:
-    """Where the particles are in the grid [cells], (axes, n) float64.
+    """Return the particle positions in the grid [cells], (axes, n) float64.
 
-    DataError where that is told as a length.
+    Raises:
+        DataError: An axis is missing, or the offsets are lengths instead of cell indices.
     """
     axes = [a for a in AXES if f"{species}/position/{a}" in frame.arrays][: len(frame.box.extent)]
     unknown = any(offsets_are_lengths(frame.arrays[f"{species}/positionOffset/{a}"]) for a in axes)
     if len(axes) < len(frame.box.extent) or unknown:
-        raise DataError(f"the stream does not say in which cells the particles of {species} are")
+        raise DataError(f"the stream has no cell indices for the particles of {species}")
     return np.stack(
         [
             np.asarray(frame.arrays[f"{species}/position/{a}"], np.float64)
@@ -160,7 +171,7 @@ def grid_positions(frame: Frame, species: str) -> Array:
 
 
 def density(frames: Sequence[Frame], series: Series, species: str) -> Array:
-    """[1/m^3] in the cells that the boxes cover, (y, x), averaged over z."""
+    """Return the number density [1/m^3] over the boxes, (y, x), averaged over z."""
     first = np.min([frame.box.offset for frame in frames], axis=0)
     last = np.max([np.add(frame.box.offset, frame.box.extent) for frame in frames], axis=0)
     extent = last - first
@@ -175,7 +186,7 @@ def density(frames: Sequence[Frame], series: Series, species: str) -> Array:
 
 
 def lightest_species(frames: Sequence[Frame], series: Series) -> str | None:
-    """The charged species of the smallest mass whose mass and charge are known."""
+    """Return the lightest charged species with known mass and charge, or None."""
     known = {}
     for species in species_of(frames):
         try:
@@ -191,7 +202,10 @@ def lightest_species(frames: Sequence[Frame], series: Series) -> str | None:
 def plasma_frequency(
     frames: Sequence[Frame], series: Series, species: str | None = None
 ) -> float | None:
-    """[rad/s] of a species, or the lightest charged one, at its mean density; None without one."""
+    """Return the plasma frequency [rad/s] of a species at its mean density.
+
+    The default is the lightest charged species; the result is None if there is none.
+    """
     species = species or lightest_species(frames, series)
     if species is None:
         return None
@@ -203,22 +217,22 @@ def plasma_frequency(
 
 
 def electron_frequency(frames: Sequence[Frame], series: Series, species: str) -> float:
-    """`plasma_frequency` of a species as heavy as electrons; 0 of others."""
+    """Return `plasma_frequency` if the species has the electron mass, otherwise 0."""
     light = math.isclose(_scalar(frames, series, f"{species}/mass"), ELECTRON_MASS, rel_tol=1e-3)
     return (plasma_frequency(frames, series, species) or 0.0) if light else 0.0
 
 
 def max_unstable_mode(cells: int) -> int:
-    """So many wavelengths along x, at most, has a wave that is looked at.
+    """Return the highest mode number to analyse for a grid with `cells` cells along x.
 
-    At PIConGPU's parameters the fastest one of a shear has some 40 cells, whatever the box; from 8
-    cells on it is noise of the grid.
+    With PIConGPU's parameters, the fastest shear mode is about 40 cells long for any box size.
+    Wavelengths of 8 cells or less are grid noise.
     """
     return max(16, cells // 16)
 
 
 def _scalar(frames: Sequence[Frame], series: Series, path: str) -> float:
-    """A constant of a species [SI, of a real particle], from the first particle there is."""
+    """Return the mass or charge [SI] of a real particle, read from the first particle."""
     for frame in frames:
         value = _constant(frame, series, path)
         if np.size(value):
@@ -227,10 +241,10 @@ def _scalar(frames: Sequence[Frame], series: Series, path: str) -> float:
 
 
 def _constant(frame: Frame, series: Series, path: str) -> Array | float:
-    """Mass or charge [SI] of real particles: (n,), or one number for all."""
+    """Return the mass or charge [SI] of real particles, as (n,) or a scalar."""
     value = frame.arrays.get(path)
     if value is None and path not in series.constants:
-        raise DataError(f"{path}: neither in the frames nor a constant of the stream.")
+        raise DataError(f"{path} is missing from both the frames and the stream's constants.")
     unit = _unit(frame, path)
     if value is None:
         return series.constants[path] * unit.si
@@ -242,7 +256,7 @@ def _constant(frame: Frame, series: Series, path: str) -> Array | float:
 
 def _unit(frame: Frame, path: str) -> Unit:
     if path not in frame.units:
-        raise DataError(f"{path}: the stream gives no unit (unitSI); it cannot be interpreted.")
+        raise DataError(f"{path} cannot be converted to SI because it has no unit (unitSI).")
     return frame.units[path]
 
 
@@ -251,41 +265,51 @@ def _unit(frame: Frame, path: str) -> Unit:
 
 @dataclass(frozen=True, kw_only=True)
 class Growth:
-    """How fast a wave grew, in its linear window."""
+    """Exponential fit to the linear growth phase of one mode."""
 
     mode: int  # wavelengths in the box
     rate: float  # [1 / unit of time], of the amplitude
-    window: tuple[int, int]  # first and last row of the fit, both in it
-    efoldings: float  # between them, on the fitted line
+    window: tuple[int, int]  # first and last row of the fit, inclusive
+    efoldings: float  # growth of the fitted line across the window
     residual: float  # rms of ln(amplitude) about the line
 
 
-STRAIGHT = 0.04  # rms of ln(amplitude) about the line, at most
-POINTS = 6  # in a window, at least
-EFOLDINGS = 1.5  # in a window, at least
-NONLINEAR = 0.3  # of the wave's largest amplitude: beyond it, it saturates
-LEADING = 0.1  # of the largest amplitude of all waves: then the linear phase is not over yet
+STRAIGHT = 0.04  # maximum rms residual of ln(amplitude)
+POINTS = 6  # minimum outputs in a window
+EFOLDINGS = 1.5  # minimum growth in a window
+NONLINEAR = 0.3  # fraction of a mode's peak amplitude at which saturation begins
+LEADING = 0.1  # fraction of the combined peak amplitude that is still in the linear phase
 
 
 def dominant_mode(amplitudes: Array) -> int:
-    """The wave that leads in the linear phase; amplitudes (times, modes), mode 0 is no wave.
+    """Return the strongest mode of the linear phase.
 
-    At the last time before all waves together first pass LEADING of their largest amplitude: late
-    enough to stand out of the noise, and before the long waves, which the short ones drive and
-    which then grow faster than linear theory, can have overtaken them.
+    Modes are compared just before their combined amplitude exceeds LEADING times its peak. They are
+    above the noise by then, but not yet overtaken by long waves, which the short ones drive faster
+    than linear theory predicts.
+
+    Args:
+        amplitudes: Array of shape (times, modes). Mode 0 is ignored.
     """
     together = np.sqrt(np.sum(amplitudes[:, 1:] ** 2, axis=1))
     return 1 + int(np.argmax(amplitudes[_last_before(together, LEADING), 1:]))
 
 
 def fit_growth(times: Array, amplitude: Array, mode: int) -> Growth | None:
-    """The growth rate of one wave, from times (n,) and its amplitude (n,); None if it never grows.
+    """Fit the linear growth rate of one mode.
 
-    The linear window is, of all windows of at least POINTS outputs and EFOLDINGS e-foldings that
-    end before the wave reaches NONLINEAR of its largest amplitude, the one with the most
-    e-foldings in which ln(amplitude) stays within STRAIGHT (rms) of a straight line. Noise before
-    the wave stands out, and saturation after it, bend the line and so are left out. The energy of
-    the whole field is no measure: noise and the constant field B_z(k = 0) hide the wave in it.
+    A candidate window has at least POINTS outputs and EFOLDINGS e-foldings, ends before the mode
+    reaches NONLINEAR times its peak, and keeps ln(amplitude) within STRAIGHT (rms) of a line. This
+    excludes early noise and saturation. The candidate with the most e-foldings is used. Total field
+    energy is unsuitable, because noise and the constant B_z(k = 0) mask the mode.
+
+    Args:
+        times: Output times, (n,).
+        amplitude: Mode amplitudes, (n,).
+        mode: Mode number to store in the result.
+
+    Returns:
+        The fit, or None if no window qualifies.
     """
     stop = _last_before(amplitude, NONLINEAR) + 1
     good = np.isfinite(amplitude[:stop]) & (amplitude[:stop] > 0)
@@ -311,13 +335,13 @@ def fit_growth(times: Array, amplitude: Array, mode: int) -> Growth | None:
 
 
 def _last_before(amplitude: Array, share: float) -> int:
-    """The last row before the amplitude first passes this share of its largest."""
+    """Return the last row before the amplitude first exceeds `share` times its peak."""
     beyond = np.asarray(amplitude) > share * np.max(amplitude)
     return max(0, int(np.argmax(beyond)) - 1)
 
 
 def _lines_from(t: Array, y: Array) -> tuple[Array, Array]:
-    """Slope and rms residual of the straight lines through the first 1, 2, ... points."""
+    """Return the slopes and rms residuals of line fits to the first 1, 2, ... points."""
     t, y = t - t[0], y - y[0]
     n = np.arange(1, len(t) + 1)
     mean_t, mean_y = np.cumsum(t) / n, np.cumsum(y) / n

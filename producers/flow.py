@@ -1,20 +1,18 @@
-"""A load generator: particles on the paths of an analytic vortex flow, as fast as memory goes.
+"""A load generator that advects particles in an analytic vortex flow at memory speed.
 
-This is not physics and not to be learnt from: no field acts on a particle and no particle on a
-field. It is for benchmarks of streams and for large tests, and says so in its output. What it
-writes has the layout, units and names of the Kelvin-Helmholtz producer, without meshes, and looks
-like it: rows of vortices that grow from shear layers at the fastest rate of the instability,
+It is meant for stream benchmarks and large tests, not for training: particles and fields do not
+interact, and the output is marked as unphysical. It uses the layout, units and names of the
+Kelvin-Helmholtz producer, without meshes. Rows of vortices grow from shear layers at the maximum
+rate of that instability:
 
     eps(t) = eps_end / (1 + (eps_end / eps_start - 1) exp(-Gamma t)),
     Gamma = omega_pe / (sqrt(8) gamma^1.5).
 
-The grid is cut along y into `rows` of equal height, each with one row of Stuart vortices of its
-own (`stuart.py`) that turns the other way round than its neighbours. A row is periodic in y, too:
-psi and v_y are the same on both of its edges, so paths go on smoothly, and only v_x changes its
-sign there, as at a vortex sheet. So no particle ever leaves its row, a rank owns whole rows, its
-box is true, and no rank needs another one. For a seed the numbers do not depend on the ranks.
-
-The course of a load generator's run: where its particles start, their steps, its outputs.
+The grid is split along y into `rows` of equal height. Each holds one row of Stuart vortices
+(`producers.stuart`), rotating opposite to its neighbours. A row is also periodic in y: psi and v_y
+match at its edges and only v_x changes sign, as at a vortex sheet. Particles therefore never leave
+their row or their rank's box, and ranks do not communicate. For a given seed, the output does not
+depend on the number of ranks.
 """
 
 from __future__ import annotations
@@ -49,39 +47,63 @@ Allocate = Callable[[tuple[int, ...], np.dtype[np.generic]], Array]  # zeros of 
 
 
 class Motion(enum.Enum):
-    """What happens between two outputs."""
+    """Particle motion between two outputs."""
 
     VORTEX = "vortex"
-    FROZEN = "frozen"  # nothing: each output repeats the first, for the ceiling of a transport
+    FROZEN = "frozen"  # repeat the first output, to measure a transport's peak throughput
 
 
 @dataclass(frozen=True, kw_only=True)
 class VortexFlow:
     """A load generator, not physics: particles advected in growing Stuart vortices, 2-D.
 
-    Cold, no meshes, momentum z is 0. Outputs are the iterations first_step, first_step + period,
-    ... up to and with last_step; about 32 bytes a particle, of which 24 are new each time.
+    The flow is cold and has no meshes and no z momentum. An output takes about 32 bytes per
+    particle, of which 24 change between outputs.
+
+    Attributes:
+        last_step: Last step that may be written, inclusive.
+        period: Steps between outputs.
+        first_step: First step to write.
+        grid: Cells along x and y; y must be a multiple of `rows`.
+        rows: Number of vortex rows.
+        ranks: Number of ranks. Each owns complete rows and writes one box.
+        waves: Vortices per row.
+        cell_m: Cell size [m].
+        dt_s: Time step [s].
+        density_m3: Number density [1/m^3].
+        gamma: Lorentz factor of the streams.
+        mass_ratio: Ion mass [m_e].
+        particles_per_cell: Macro-particles per cell and species.
+        species: Electrons ("e"), ions ("i") or both.
+        eps_start: Initial vortex strength.
+        eps_end: Final vortex strength, below 1/gamma. The limit 1 gives point vortices.
+        momentum_prev: Whether to write momentumPrev1, the momentum one step earlier.
+        motion: Particle motion between outputs.
+        pace_s: Minimum wall time between outputs [s]; 0 for no limit.
+
+    Raises:
+        ConfigError: A setting is out of range.
     """
 
     last_step: int
     period: int = 1
     first_step: int = 0
-    grid: tuple[int, int] = (192, 512)  # cells x, y
-    rows: int = 2  # rows of vortices
-    ranks: int = 1  # each owns whole rows; one box each
-    waves: int = 5  # vortices in a row
+    grid: tuple[int, int] = (192, 512)
+    rows: int = 2
+    ranks: int = 1
+    waves: int = 5
     cell_m: float = 93.4635e-9
     dt_s: float = 1.79e-16
     density_m3: float = 1e25
-    gamma: float = 1.021  # of the streams
+    gamma: float = 1.021
     mass_ratio: float = 1836.152672
-    particles_per_cell: int = 25  # of each species
+    particles_per_cell: int = 25
     species: tuple[Literal["e", "i"], ...] = ("e",)
     eps_start: float = 0.01
-    eps_end: float = 0.9  # towards 1: point vortices
-    momentum_prev: bool = False  # write momentumPrev1: the momentum one step before
+    eps_end: float = 0.9
+    momentum_prev: bool = False
     motion: Motion = Motion.VORTEX
-    pace_s: float = 0.0  # shortest wall time between two outputs; 0: as fast as it goes
+    pace_s: float = 0.0
 
     def __post_init__(self) -> None:
         at_most(self, MAX_COUNT, "first_step", "last_step", "period")
@@ -95,9 +117,11 @@ class VortexFlow:
         checks.positive(self, "cell_m", "dt_s", "density_m3", "mass_ratio")
         checks.not_negative(self, "pace_s")
         if not 1 < self.gamma < math.inf:
-            raise ConfigError(f"gamma: wanted more than 1, got {self.gamma}.")
+            raise ConfigError(f"gamma must be finite and greater than 1, got {self.gamma}.")
         if not self.species or len(set(self.species)) < len(self.species):
-            raise ConfigError(f"species: wanted e, i or both, got {list(self.species)}.")
+            raise ConfigError(
+                f"species must list e, i or both, once each, got {list(self.species)}."
+            )
         self._check_grid()
         self._check_flow()
 
@@ -105,41 +129,41 @@ class VortexFlow:
         nx, ny = self.grid
         if nx < 1 or ny < self.rows or ny % self.rows:
             raise ConfigError(
-                f"grid: wanted 1 cell or more in x and a multiple of rows ({self.rows}) in y, got "
-                f"{nx} x {ny}."
+                "grid must have at least 1 cell in x and a positive multiple of rows "
+                f"({self.rows}) in y, got {nx} x {ny}."
             )
         if not 1 <= self.ranks <= self.rows:
             raise ConfigError(
-                f"ranks: wanted 1 to {self.rows}, got {self.ranks}. A rank owns whole rows of "
-                "vortices: use fewer ranks or more rows."
+                f"ranks must be between 1 and {self.rows}, got {self.ranks}. Each rank needs a "
+                "complete row of vortices: use fewer ranks or more rows."
             )
 
     def _check_flow(self) -> None:
         if not 0 < self.eps_end < 1.0 / self.gamma:
             raise ConfigError(
-                f"eps_end: wanted more than 0 and less than 1/gamma ({1.0 / self.gamma:.4g}), got "
-                f"{self.eps_end}. Above it the flow is faster than light somewhere."
+                f"eps_end must be positive and less than 1/gamma ({1.0 / self.gamma:.4g}), got "
+                f"{self.eps_end}. Above that limit the flow exceeds the speed of light."
             )
         if not 0 < self.eps_start <= self.eps_end:
             raise ConfigError(
-                f"eps_start: wanted more than 0 and at most eps_end ({self.eps_end}), got "
+                f"eps_start must be positive and at most eps_end ({self.eps_end}), got "
                 f"{self.eps_start}."
             )
         cells = shear.beta(self.gamma) / math.sqrt(1.0 - self.eps_end**2) * self.step
         if cells > 1.0:
             raise ConfigError(
-                f"dt_s: wanted at most {self.dt_s / cells:.3g} s, so that nothing moves more than "
-                f"one cell in a step, got {self.dt_s:g}."
+                f"dt_s must be at most {self.dt_s / cells:.3g} s so that particles move at most "
+                f"one cell per step, got {self.dt_s:g}."
             )
 
-    # ------------------------------------------------------------ the Producer's seam
+    # ------------------------------------------------------------ Producer interface
 
     def offers(self) -> tuple[str, ...]:
-        """Names of the records in every iteration."""
+        """Return the names of the records in every iteration."""
         return units.particle_records(self.species, momentum_prev=self.momentum_prev)
 
     def series(self) -> Series:
-        """What holds for all iterations: the units and names of PIConGPU, but not its software."""
+        """Return the series metadata, with PIConGPU's units and record names."""
         system, constants = self.system, dict[str, float]()
         attributes = {"comment": COMMENT, **system.attributes(), **units.boundaries(2)}
         for name in self.species:
@@ -162,15 +186,15 @@ class VortexFlow:
         )
 
     def boxes(self) -> int:
-        """One box per rank."""
+        """Return the number of boxes, one per rank."""
         return self.ranks
 
     def iteration_bytes(self) -> int:
-        """The most that an iteration takes in memory."""
+        """Return the maximum size of an iteration in bytes."""
         return units.iteration_bytes(self.series(), particles=self.per_row * self.rows)
 
     def iterations(self, seed: int, *, hosting: Hosting) -> FlowSimulation:
-        """The outputs of one run; nothing is computed and no process is there before the first."""
+        """Return an iterator over the outputs. Ranks start when the first is requested."""
         return FlowSimulation(self, seed, hosting)
 
     # ------------------------------------------------------------ derived
@@ -197,13 +221,13 @@ class VortexFlow:
         return range(self.first_step, self.last_step + 1, self.period)
 
     def eps(self, step: Array) -> Array:
-        """The vortices' strength at a time in steps."""
+        """Return the vortex strength at a time given in steps."""
         rate = units.plasma_frequency(self.density_m3) * self.dt_s / (8.0**0.5 * self.gamma**1.5)
         behind = (self.eps_end / self.eps_start - 1.0) * np.exp(-rate * step)
         return np.asarray(self.eps_end / (1.0 + behind))
 
     def rows_of(self, rank: int) -> range:
-        """The rows of vortices that a rank owns."""
+        """Return the vortex rows that a rank owns."""
         return range(rank * self.rows // self.ranks, (rank + 1) * self.rows // self.ranks)
 
     @property
@@ -213,11 +237,11 @@ class VortexFlow:
 
     @property
     def per_row(self) -> int:
-        """Particles of a species in one row of vortices, for ever."""
+        """Number of particles per species in one vortex row; constant over the run."""
         return self.grid[0] * self.height * self.particles_per_cell
 
     def mass(self, species: str) -> float:
-        """Of a real particle [m_e]."""
+        """Return the mass of a real particle [m_e]."""
         return 1.0 if species == "e" else self.mass_ratio
 
     def _units(self) -> dict[str, Unit]:
@@ -229,19 +253,19 @@ class VortexFlow:
         return found
 
 
-# ---------------------------------------------------------------- what a rank does
+# ---------------------------------------------------------------- rank program
 
 
 @dataclass(frozen=True, kw_only=True)
 class FlowSlot:
-    """One rank's output of one iteration, and where the next one starts from; in shared memory."""
+    """One rank's output in shared memory, and the starting state for its next output."""
 
     cells: tuple[Array, ...]  # per species (2, n) int32
     state: tuple[Array, ...]  # per species (4 or 6, n) float32: x, y, p(, p before) in x and y
 
     @classmethod
     def of(cls, config: VortexFlow, rank: int, zeros: Allocate) -> FlowSlot:
-        """Room for the output of a rank."""
+        """Allocate an output slot for a rank."""
         n = len(config.rows_of(rank)) * config.per_row
         quantities = 6 if config.momentum_prev else 4
         single, small = np.dtype(np.float32), np.dtype(np.int32)
@@ -252,7 +276,7 @@ class FlowSlot:
 
 
 def scatter(config: VortexFlow, seed: int, rank: int, slot: FlowSlot) -> None:
-    """Put the particles of a rank at random places; each row has a generator of its own."""
+    """Place a rank's particles at random, with a separate generator for each row."""
     for index in range(len(config.species)):
         for part, row in _parts(config, rank):
             rng = np.random.default_rng(np.random.SeedSequence(seed, spawn_key=(index, row)))
@@ -264,7 +288,7 @@ def scatter(config: VortexFlow, seed: int, rank: int, slot: FlowSlot) -> None:
 
 
 def _parts(config: VortexFlow, rank: int) -> Iterator[tuple[slice, int]]:
-    """(where its particles are in the rank's arrays, row) of each of a rank's rows."""
+    """Yield (particle slice, row) for each of a rank's rows."""
     for place, row in enumerate(config.rows_of(rank)):
         yield slice(place * config.per_row, (place + 1) * config.per_row), row
 
@@ -272,7 +296,7 @@ def _parts(config: VortexFlow, rank: int) -> Iterator[tuple[slice, int]]:
 def advance(
     config: VortexFlow, rank: int, old: FlowSlot, new: FlowSlot, *, times: range, step: float
 ) -> None:
-    """Particles from `old` to `new`, one step from each of `times`; `step`: c dt [cells] or 0."""
+    """Advance `old` into `new`, one step per entry of `times`. `step` is c dt [cells] or 0."""
     single = np.float32
     wave = config.waves / config.grid[0]  # [1/cell]
     heights = single(2.0 * math.pi * wave / math.log(2.0))
@@ -297,7 +321,7 @@ def advance(
 
 
 def initialise_slot(config: VortexFlow, seed: int, rank: int, slots: tuple[FlowSlot, ...]) -> None:
-    """Bring a rank's first output into its first slot, by way of the other."""
+    """Compute a rank's first output in slot 0, using slot 1 as scratch space."""
     far = config.first_step > 0
     before, start = (slots[0], slots[1]) if far else (slots[1], slots[0])
     scatter(config, seed, rank, before)
@@ -312,7 +336,7 @@ def initialise_slot(config: VortexFlow, seed: int, rank: int, slots: tuple[FlowS
 def rank_program(
     config: VortexFlow, seed: int, slots: tuple[tuple[FlowSlot, ...], ...], rank: int
 ) -> Iterator[Signal]:
-    """What one rank does. It never meets the others."""
+    """Run one rank, without synchronising with the others."""
     own = slots[rank]
     for index, iteration in enumerate(config.outputs):
         yield Signal.CLAIM
@@ -337,14 +361,14 @@ def warm_up() -> None:
     stuart.advance(
         0, 1, cells, state, cells.copy(), state.copy(), (one,) * 3, (one / 2,) * 3, eps, one, one
     )
-    log.info("the kernel of the load generator is ready (%.1f s)", time.monotonic() - began)
+    log.info("load generator kernel is ready (%.1f s)", time.monotonic() - began)
 
 
 # ---------------------------------------------------------------- the run
 
 
 class FlowSimulation(Outputs):
-    """The outputs of one run."""
+    """Iterator over the outputs of a load generator run."""
 
     def __init__(self, config: VortexFlow, seed: int, hosting: Hosting) -> None:
         super().__init__(count=config.ranks, outputs=config.outputs, pace_s=config.pace_s)
@@ -354,7 +378,7 @@ class FlowSimulation(Outputs):
 
     def _start(self) -> ranks.Ranks:
         config = self._config
-        warm_up()  # before ranks fork: none of them compiles
+        warm_up()  # compile once, before the ranks fork
         zeros = np.zeros if self._hosting is Hosting.INLINE else ranks.shared_zeros
         self._slots = tuple(
             tuple(FlowSlot.of(config, rank, zeros) for _ in range(ranks.SLOTS))
@@ -362,7 +386,7 @@ class FlowSimulation(Outputs):
         )
         room = max(slots[0].cells[0].shape[1] for slots in self._slots)
         self._weighting = np.full(room, config.system.weighting, np.float32)
-        self._nothing = np.full(room, 0.0, np.float32)  # touched: real memory as all the rest
+        self._nothing = np.full(room, 0.0, np.float32)  # np.full commits real memory
         return ranks.start(
             functools.partial(rank_program, config, self._seed, self._slots),
             config.ranks,

@@ -1,6 +1,6 @@
-"""`billow join`: this machine computes a share of the ranks of a producer elsewhere.
+"""`billow join`: run some of the ranks of a producer that was started on another host.
 
-What the hosts of a run are to each other: `producers.parallel.hosts`.
+See `producers.parallel.hosts` for the topology.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ Say = Callable[[str], None]
 
 @dataclass(frozen=True, kw_only=True)
 class HostAssignment:
-    """What the producer gave this host, and its connections."""
+    """The work that the producer assigned to this host, and the host's connections."""
 
     host: int
     setup: Setup
@@ -48,14 +48,22 @@ class HostAssignment:
     @property
     def name(self) -> str:
         own = self.ranks
-        return f"host {self.host} (ranks {own.start} to {own.stop - 1}, here from 0)"
+        return f"host {self.host} (ranks {own.start} to {own.stop - 1}, numbered locally from 0)"
 
 
 def join(address: str, *, token: str, wait_s: float, say: Say) -> None:
-    """Join the producer at HOST:PORT and compute until its run is over.
+    """Join a producer and run the assigned ranks until the simulation ends.
 
-    Raises ConfigError when refused, StreamTimeout when there is no producer within `wait_s`,
-    NodeLost when the run came to a bad end, here or elsewhere.
+    Args:
+        address: The producer's HOST:PORT.
+        token: Shared secret of the run.
+        wait_s: How long to retry connecting [s].
+        say: Called with each progress message.
+
+    Raises:
+        ConfigError: The address is invalid or the producer refused this host.
+        StreamError: No producer answered within `wait_s`, or a connection failed.
+        NodeLost: The run failed on this or another host.
     """
     with contextlib.ExitStack() as closing:
         line = _connect_to_producer(address, token, wait_s)
@@ -65,7 +73,7 @@ def join(address: str, *, token: str, wait_s: float, say: Say) -> None:
         line.send(
             MessageKind.JOIN, json.dumps(rendezvous.host_info(listener.getsockname()[1])).encode()
         )
-        say(f"has joined {address}; waiting for the run to begin")
+        say(f"joined {address}; waiting for the run to start")
         kind, payload = line.receive(
             MessageKind.SETUP, MessageKind.REFUSED, MessageKind.FAILED, limit=1 << 24
         )
@@ -77,19 +85,19 @@ def join(address: str, *, token: str, wait_s: float, say: Say) -> None:
             own = part.ranks
             name = type(part.setup).__name__
             say(f"host {part.host} of {name}: ranks {own.start} to {own.stop - 1}")
-            say(f"the run is over: {_compute(part)}")
+            say(f"run finished: {_compute(part)}")
         except BaseException as e:
             with contextlib.suppress(StreamError):
                 line.send(
                     MessageKind.FAILED,
                     (str(e) or type(e).__name__)[: tcp.TEXT // 4].encode(),
-                    idle=tcp.timeout_after(hosts.GOODBYE_S, "no goodbye"),
+                    idle=tcp.timeout_after(hosts.GOODBYE_S, "timed out reporting the failure"),
                 )
             raise
 
 
 def _connect_to_producer(address: str, token: str, wait_s: float) -> Connection:
-    """Call the producer until it answers."""
+    """Connect to the producer, retrying for up to `wait_s`."""
     tcp.parse_address(address)
     end = time.monotonic() + wait_s
     while True:
@@ -115,7 +123,9 @@ def _connect(
     """Build the set-up and connect to the producer and both neighbours."""
     setup = plugins.build(given["setup"], "the producer's set-up")
     if not isinstance(setup, Setup):
-        raise ConfigError(f"wanted a set-up of producers.setup, got {type(setup).__name__}.")
+        raise ConfigError(
+            f"The producer must be a producers.setup.Setup, got {type(setup).__name__}."
+        )
     host = int(given["host"])
     last = host + 1 == setup.hosts
     outputs = tcp.connect(address, token)
@@ -125,7 +135,7 @@ def _connect(
     closing.callback(above.close)
     above.send(MessageKind.LINK, json.dumps({"host": host}).encode())
     late = tcp.timeout_after(
-        rendezvous.LINK_S, f"host {host - 1} did not call within {rendezvous.LINK_S:g} s"
+        rendezvous.LINK_S, f"host {host - 1} did not connect within {rendezvous.LINK_S:g} s"
     )
 
     def idle() -> None:
@@ -152,7 +162,7 @@ def _connect(
 
 
 def _compute(part: HostAssignment) -> str:
-    """Run this host's ranks and send their outputs; returns how the run came to its end."""
+    """Run this host's ranks, send their outputs and return a one-line summary."""
     setup, own, threads = part.setup, part.ranks, part.setup.threads
     simulation.warm_up(setup.plasma, setup.far_field())
     slabs, slots = simulation.allocate_state(setup, ranks.shared_zeros)
@@ -182,14 +192,20 @@ def _compute(part: HostAssignment) -> str:
         local.close()
         watch.stop()
     early = _await_final_message(part.line, error)
-    return f"{sent} of {len(setup.outputs)} outputs{', it was stopped' * early}"
+    return f"{sent} of {len(setup.outputs)} outputs{', stopped early' * early}"
 
 
 def _await_final_message(line: Connection, error: BillowError | None) -> bool:
-    """What the producer says at the end; True: it stopped early. Raises NodeLost if it is lost."""
+    """Wait for the producer's final message and return whether it stopped early.
+
+    Raises:
+        NodeLost: The run failed or the producer disconnected.
+    """
     if isinstance(error, NodeLost) and halo.CUT_OFF not in str(error):
         raise error
-    patience = tcp.wait_forever if error is None else tcp.timeout_after(hosts.GOODBYE_S, "silent")
+    patience = (
+        tcp.wait_forever if error is None else tcp.timeout_after(hosts.GOODBYE_S, "timed out")
+    )
     try:
         kind, said = line.receive(MessageKind.BYE, MessageKind.FAILED, idle=patience)
     except StreamTimeout:

@@ -1,7 +1,7 @@
-"""The Kelvin-Helmholtz producer: PIConGPU's example of that name, run here, in PIConGPU's layout.
+"""A producer that simulates PIConGPU's Kelvin-Helmholtz example and writes the same layout.
 
-Two streams of electrons and protons pass each other in a periodic box; the shear planes roll up.
-Defaults are those of PIConGPU's KelvinHelmholtz example, two-dimensional; it has 12 cells in z.
+Two streams of electrons and protons pass each other in a periodic box, and the shear planes roll
+up. The defaults are a 2D version of PIConGPU's example, which has 12 cells in z.
 """
 
 from __future__ import annotations
@@ -21,41 +21,51 @@ from producers.solver import pic
 from workflow.errors import ConfigError
 from workflow.types import Array
 
-# Up to here a seeded wave grows at its rate (tests/physics/test_fast_flow.py).
+# Largest gamma with a verified growth rate (tests/physics/test_fast_flow.py).
 TESTED_GAMMA = {pic.Shape.CIC: 1.5, pic.Shape.TSC: 1.3, pic.Shape.PCS: 1.2}
 
 
 @dataclass(frozen=True, kw_only=True)
 class KelvinHelmholtz(Setup):
-    """A shear flow of electrons and ions along x, +v0 outside and -v0 in the middle half of y."""
+    """A shear flow of electrons and ions along x, +v0 outside and -v0 in the middle half of y.
+
+    See `producers.settings.SimulationSettings` for the common settings.
+
+    Attributes:
+        grid: Cells along x, y and optionally z; y must be a multiple of 4.
+        shear_width_m: Width of the tanh velocity profile [m]; 0 gives a step, as in PIConGPU.
+        perturbation: Mode to seed. If None, the instability grows from noise.
+    """
 
     STREAM: ClassVar[str] = "khi"
 
     grid: tuple[int, ...] = (192, 512)
-    shear_width_m: float = 0.0  # of a tanh profile of the speed; 0: a step, as PIConGPU's
-    perturbation: Perturbation | None = None  # without, noise seeds the instability
+    shear_width_m: float = 0.0
+    perturbation: Perturbation | None = None
 
     def __post_init__(self) -> None:
         super().__post_init__()
         if not 0 <= self.shear_width_m < math.inf:
-            raise ConfigError(f"shear_width_m: wanted 0 or more, got {self.shear_width_m}.")
+            raise ConfigError(
+                f"shear_width_m must be non-negative and finite, got {self.shear_width_m}."
+            )
         tested = TESTED_GAMMA[self.shape]
         if self.gamma > tested:
             warnings.warn(
-                f"gamma = {self.gamma}: above {tested} with shape {self.shape.value}, what the "
-                "grid makes up outgrows the instability: cold beams outrun the slowest light waves "
-                "of the Yee grid and radiate (numerical Cherenkov radiation), and wide shapes blur "
-                "the shear plane. Do not trust growth rates.",
+                f"gamma = {self.gamma}: above {tested} with shape {self.shape.value}, numerical "
+                "artefacts grow faster than the instability. Cold beams outrun the slowest light "
+                "waves of the Yee grid (numerical Cherenkov radiation), and wide shapes blur the "
+                "shear plane. Growth rates are unreliable.",
                 stacklevel=4,
             )
         if self.grid[1] % 4:
             raise ConfigError(
-                f"grid: wanted a multiple of 4 cells in y, so that the shear planes at 1/4 and 3/4 "
-                f"lie between cells, got {self.grid[1]}."
+                "grid must have a multiple of 4 cells in y so that the shear planes at 1/4 and "
+                f"3/4 lie between cells, got {self.grid[1]}."
             )
 
     def particles(self, seed: int, row: int) -> tuple[Array, Array, Array, Array]:
-        """See Setup; ions drift with the electrons and start where they do: neutral everywhere."""
+        """See Setup. Ions share the electrons' positions and drift, so the plasma is neutral."""
         cells, inside, rng = row_positions(self, seed, row)
         y = row + inside[1]
         ions = np.zeros((3, y.size))
@@ -68,7 +78,7 @@ class KelvinHelmholtz(Setup):
 
     @property
     def cold_growth_rate(self) -> Callable[[float], float] | None:
-        """Of a wave of k [1/m] along x on a sharp step of cold streams [1/s]; else None."""
+        """Cold-fluid growth rate [1/s] as a function of k_x [1/m]; None for a smooth profile."""
         return None if self.shear_width_m else self._growth_rate
 
     def _growth_rate(self, k: float) -> float:

@@ -1,7 +1,6 @@
-"""Looks at every iteration of a run and remembers what `billow simulate` tells at its end.
+"""Per-iteration measurements for the summary that `billow simulate` prints.
 
-It takes what the stream has: without E and B there are no field energies, without mass no kinetic
-ones, and so on; what could not be measured, and why, is said in `findings`.
+Quantities whose records are missing from the stream are skipped; `Observer.findings` reports why.
 """
 
 from __future__ import annotations
@@ -23,11 +22,17 @@ Rate = Callable[[float], float]  # k [1/m] -> growth rate [1/s]
 
 
 class Observer:
-    """What a run's iterations say.
+    """Collects energies, mode amplitudes and snapshots over a run.
 
-    rows:     one mapping per iteration, of columns in `columns`; `iteration` and `time_s`, energies
-              [J] ("Bz_J", "e_kinetic_J"), amplitudes of B_z's waves along x [T] ("Bz_wave_2_T").
-    omega_pe: [rad/s] of the first iteration, or None.
+    Args:
+        series: Stream metadata.
+        theory: Theoretical growth rate [1/s] as a function of k [1/m], or None.
+        pictures: Capacity of the snapshot buffer; 0 disables snapshots.
+
+    Attributes:
+        rows: One mapping per iteration, with `iteration`, `time_s`, energies [J] such as "Bz_J" and
+            "e_kinetic_J", and B_z mode amplitudes along x [T] such as "Bz_wave_2_T".
+        omega_pe: Plasma frequency [rad/s] at the first iteration, or None.
     """
 
     def __init__(self, series: Series, *, theory: Rate | None, pictures: int) -> None:
@@ -35,14 +40,14 @@ class Observer:
         self.album = SnapshotBuffer(pictures)
         self.rows: list[dict[str, float]] = []
         self.omega_pe: float | None = None
-        self._missing: dict[str, str] = {}  # what could not be measured: why
+        self._missing: dict[str, str] = {}  # unavailable quantity -> reason
         self._fields: tuple[str, ...] = ()
         self._species: tuple[str, ...] = ()
-        self._plasma: str | None = None  # the species that omega_pe is of
+        self._plasma: str | None = None  # species used for omega_pe
 
     @property
     def columns(self) -> tuple[str, ...]:
-        """Of the first row: the table has these to its end."""
+        """Column names, fixed by the first row."""
         return tuple(self.rows[0]) if self.rows else ()
 
     def look(self, frames: Sequence[Frame]) -> dict[str, float]:
@@ -54,7 +59,7 @@ class Observer:
             for path, value in diagnostics.field_energy(frames, self._series).items()
         }
         if len(energies) < len(diagnostics.FIELDS):
-            self._missing.setdefault("field energy", "the stream has not all of E and B")
+            self._missing.setdefault("field energy", "the stream lacks components of E or B")
         self._fields = self._fields or tuple(energies)
         for species in diagnostics.species_of(frames):
             try:
@@ -68,7 +73,9 @@ class Observer:
             self._plasma = diagnostics.lightest_species(frames, self._series)
             self.omega_pe = diagnostics.plasma_frequency(frames, self._series)
             if not self._species:
-                self._missing.setdefault("kinetic energy", "no momentum, weighting and mass")
+                self._missing.setdefault(
+                    "kinetic energy", "no species has momentum, weighting and mass"
+                )
         row |= energies
         bz = self._bz(frames)
         row |= self._waves(bz)
@@ -110,14 +117,14 @@ class Observer:
             iteration=frames[0].iteration, time_s=frames[0].time_s, density=density, bz=plane
         )
 
-    # ------------------------------------------------------------ what came of it
+    # ------------------------------------------------------------ results
 
     def column(self, name: str) -> Array:
-        """A column of the table, NaN where a row has it not."""
+        """Return one column, with NaN for missing values."""
         return np.array([row.get(name, math.nan) for row in self.rows])
 
     def energies(self) -> dict[str, Array]:
-        """Name -> energy [J] over the iterations: components, all fields, each species."""
+        """Return energy histories [J] by name: field components, all fields and each species."""
         found = {name.removesuffix("_J"): self.column(name) for name in self._fields}
         if found:
             found["all fields"] = np.sum(list(found.values()), axis=0)
@@ -126,12 +133,12 @@ class Observer:
         return found
 
     def waves(self) -> Array | None:
-        """Amplitudes (iterations, waves) [T] of B_z along x; None if it was not measured."""
+        """Return the B_z mode amplitudes [T], (iterations, modes), or None if not measured."""
         names = [name for name in self.columns if name.startswith("Bz_wave_")]
         return np.stack([self.column(name) for name in names], axis=1) if names else None
 
     def growth(self) -> Growth | None:
-        """Of the dominant wave of B_z, rate in 1/s; None without B or without a linear window."""
+        """Fit the dominant B_z mode's growth [1/s]; return None without B or a linear phase."""
         waves = self.waves()
         if waves is None or len(waves) < diagnostics.POINTS or waves.shape[1] < 2:
             return None
@@ -139,12 +146,12 @@ class Observer:
         return diagnostics.fit_growth(self.column("time_s"), waves[:, mode], mode)
 
     def findings(self) -> list[tuple[str, str]]:
-        """(what, in words), for the screen."""
+        """Return (label, text) pairs for the printed summary."""
         if not self.rows:
             return []
         said = []
         if self.omega_pe:
-            words = f"{self.omega_pe:.4g} rad/s, of {self._plasma} at its mean density here"
+            words = f"{self.omega_pe:.4g} rad/s, from the mean density of {self._plasma}"
             said.append(("omega_pe", words))
         said.append(("energy drift", self._drift()))
         said.append(("growth of B_z", self._growth_words()))
@@ -160,7 +167,7 @@ class Observer:
             return "not available: one iteration only"
         total = energies["all fields"] + np.sum([energies[name] for name in kinetic], axis=0)
         change = total[-1] - total[0]
-        parts = [f"{change / total[0]:+.2e} of the whole (fields, {', '.join(kinetic)})"]
+        parts = [f"{change / total[0]:+.2e} of the total (fields, {', '.join(kinetic)})"]
         parts += [f"{change / energies[name][0]:+.2e} of {name}" for name in kinetic]
         return "; ".join(parts) + f"; from iteration {self.rows[0]['iteration']}"
 
@@ -170,8 +177,9 @@ class Observer:
         growth = self.growth()
         if growth is None:
             return (
-                f"not measured: no wave of B_z grew by {diagnostics.EFOLDINGS:g} e-foldings along "
-                f"a straight line of {diagnostics.POINTS} outputs. Run longer, or write more often."
+                f"not measured: no B_z mode grew exponentially by {diagnostics.EFOLDINGS:g} "
+                f"e-foldings over at least {diagnostics.POINTS} outputs. Run longer, or write "
+                "outputs more often."
             )
         k = self.wavenumber(growth.mode)
         omega_pe = self.omega_pe
@@ -179,11 +187,11 @@ class Observer:
         k_words = f", k = {k * C / omega_pe:.3f} omega_pe/c" if omega_pe else ""
         first, last = (int(self.rows[i]["iteration"]) for i in growth.window)
         words = (
-            f"{growth.rate / unit[0]:.4g} {unit[1]}: wave {growth.mode} along x{k_words}, "
+            f"{growth.rate / unit[0]:.4g} {unit[1]}: mode {growth.mode} along x{k_words}, "
             f"iterations {first} to {last}, {growth.efoldings:.1f} e-foldings"
         )
         if self._theory is None:
-            return words + "; the producer gives no theory"
+            return words + "; the producer provides no theoretical rate"
         theory = self._theory(k)
         if theory == 0.0:
             return words + "; cold theory: stable"
@@ -191,20 +199,20 @@ class Observer:
         return words + f"; cold theory {theory / unit[0]:.4g} {unit[1]}, ratio {ratio:.3f}"
 
     def wavenumber(self, mode: int) -> float:
-        """k [1/m] of a wave along x."""
+        """Return the wavenumber [1/m] of a mode along x."""
         grid = self._series.grid
         return 2.0 * math.pi * mode / (grid.shape[0] * grid.spacing_m[0])
 
-    # ------------------------------------------------------------ pictures
+    # ------------------------------------------------------------ plots
 
     def draw(self, path: Path, title: str) -> None:
-        """A PNG of the vortices over time, energies and waves. Needs matplotlib."""
+        """Write a PNG of snapshots, energies and mode amplitudes. Requires matplotlib."""
         from producers import plots
 
         plots.draw(self, path, title)
 
     def film(self, path: Path, title: str) -> None:
-        """A GIF of the vortices. Needs matplotlib and its pillow."""
+        """Write a GIF of the snapshots. Requires matplotlib and Pillow."""
         from producers import plots
 
         plots.animate(self, path, title)

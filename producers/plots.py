@@ -1,4 +1,4 @@
-"""Pictures of a run: the vortices over time, its energies, its waves. Needs matplotlib."""
+"""Plots of a run's snapshots, energies and mode amplitudes. Requires matplotlib."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from producers.snapshots import PlasmaSnapshot, SnapshotBuffer
 from workflow.types import Array
 
 INSTANTS = 4
-FAINT = 0.02  # of the largest rms B_z: before it there is nothing to see
+FAINT = 0.02  # fraction of the peak rms B_z at which the field becomes visible
 FILM_HZ = 12
 
 
@@ -29,7 +29,7 @@ class Observations(Protocol):
 
 
 def select_snapshots(album: list[PlasmaSnapshot], count: int = INSTANTS) -> list[PlasmaSnapshot]:
-    """So many of these pictures, evenly from where the field is to be seen to the end."""
+    """Select `count` evenly spaced snapshots, from the first visible field to the end."""
     strength = [0.0 if p.bz is None else float(np.sqrt(np.mean(p.bz**2))) for p in album]
     seen = [s >= FAINT * max(strength) for s in strength]
     start = max(0, min(seen.index(True), len(album) - count))
@@ -38,7 +38,7 @@ def select_snapshots(album: list[PlasmaSnapshot], count: int = INSTANTS) -> list
 
 
 def draw(observer: Observations, path: Path, title: str) -> None:
-    """Electron density and B_z at some instants, energies and waves over time, as a PNG."""
+    """Write a PNG of density and B_z snapshots, with energies and mode amplitudes over time."""
     pyplot = _pyplot()
     chosen = select_snapshots(observer.album.pictures)
     rows = _planes(chosen[0])
@@ -56,7 +56,7 @@ def draw(observer: Observations, path: Path, title: str) -> None:
             figure.colorbar(image, ax=axes, shrink=0.85)
             if c == 0:
                 axes.set_ylabel(
-                    {"density": "electron density\n[of its mean]", "bz": "$B_z$ [T]"}[name]
+                    {"density": "electron density\n[relative to mean]", "bz": "$B_z$ [T]"}[name]
                 )
     _energies(figure.add_subplot(grid[len(rows), :columns]), observer)
     _waves(figure.add_subplot(grid[len(rows), columns:]), observer)
@@ -66,7 +66,7 @@ def draw(observer: Observations, path: Path, title: str) -> None:
 
 
 def animate(observer: Observations, path: Path, title: str) -> None:
-    """Electron density and B_z over the whole run, as a GIF."""
+    """Write a GIF of the electron density and B_z over the run."""
     pyplot = _pyplot()
     from matplotlib.animation import FuncAnimation, PillowWriter
 
@@ -102,12 +102,12 @@ def _pyplot() -> Any:
 
 
 def _planes(picture: PlasmaSnapshot) -> list[str]:
-    """What a picture has."""
+    """Return the names of the arrays present in a snapshot."""
     return [name for name in ("density", "bz") if getattr(picture, name) is not None]
 
 
 def _aspect(picture: PlasmaSnapshot) -> float:
-    """Height over width of the plasma, within what fits a page."""
+    """Return the plasma's height-to-width ratio, clamped to fit a page."""
     plane = picture.density if picture.density is not None else picture.bz
     return 1.0 if plane is None else min(2.0, max(0.4, plane.shape[0] / plane.shape[1]))
 
@@ -124,7 +124,7 @@ def _show(axes: Any, picture: PlasmaSnapshot, name: str) -> Any:
 
 
 def _scaled(picture: PlasmaSnapshot, name: str) -> tuple[Array, float, float]:
-    """The values of a picture and the ends of its colours."""
+    """Return the values to plot and their colour limits."""
     if name == "density":
         assert picture.density is not None
         values = picture.density / np.mean(picture.density)
@@ -165,7 +165,7 @@ def _waves(axes: Any, observer: Observations) -> None:
     if growth is not None:
         shown = np.union1d(shown[:4], [growth.mode])
     for mode in sorted(shown):
-        axes.plot(t, waves[:, mode], lw=1, label=f"wave {mode} along x")
+        axes.plot(t, waves[:, mode], lw=1, label=f"mode {mode} along x")
     if growth is not None:
         first, last = growth.window
         time = observer.column("time_s")[first : last + 1]

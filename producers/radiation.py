@@ -1,19 +1,18 @@
-"""The far field that moving charges radiate: amplitudes by direction and frequency.
+"""Far-field radiation amplitudes of moving charges, by direction and frequency.
 
     d2I / (domega dOmega) = q^2 / (16 pi^3 eps0 c) |A|^2
 
-    A(n, w) = sum over steps and particles  F V exp(i w tau),    tau = t - n.r / c
-    V = dt n x [(n - beta) x dbeta/dt] / (1 - n.beta)^2          (Jackson, eq. 14.67)
+The discretisation follows PIConGPU's radiation plugin: after each step, V is computed from the
+current and previous u, at the current position and time. Each particle contributes only at w <
+nyquist (pi - 0.01) / (dt (1 - n.beta)). F is the form factor of a macro-particle of N real
+particles, F^2 = N + (N^2 - N) C(n, w), which is N^2 for coherent and N for incoherent emission.
 
 Discrete as in PIConGPU's radiation plugin: after each step V is formed of u now and u one step
 before, with the position and the time of now. It keeps only w < nyquist (pi - 0.01) / (dt (1 -
 n.beta)) of each particle. F is the form factor of a macro-particle that stands for N particles,
 F^2 = N + (N^2 - N) C(n, w): N^2 where they radiate in phase, N where they do not.
 
-Positions are those in the periodic box: a particle that wraps around jumps in phase, as it does
-in PIConGPU. In two dimensions z = 0.
-
-Units here: dt = 1, c dt = 1; A is without dimension, for particles of unit charge.
+Units: dt = 1, c dt = 1. A is dimensionless and assumes unit charge.
 """
 
 from __future__ import annotations
@@ -40,7 +39,7 @@ from workflow.types import Array
 
 
 class FormFactor(enum.Enum):
-    """The shape of a macro-particle, as its radiation sees it."""
+    """Macro-particle shape used for the radiation form factor."""
 
     GAUSS_SPHERICAL = "gauss_spherical"  # width c dt; PIConGPU's KelvinHelmholtz example
     CIC = "cic"
@@ -52,7 +51,7 @@ class FormFactor(enum.Enum):
 
 
 class Window(enum.Enum):
-    """Weight of particles over the box, against edges in the spectrum; see `weight`."""
+    """Spatial window that suppresses box-edge artefacts in the spectrum; see `weight`."""
 
     NONE = "none"
     TRIANGLE = "triangle"  # PIConGPU's KelvinHelmholtz example
@@ -64,37 +63,54 @@ class Window(enum.Enum):
 class Acceleration(enum.Enum):
     """How a step's change of beta becomes an amplitude."""
 
-    BACKWARD = "backward"  # as PIConGPU; falls short for kicks that are large within a step
+    BACKWARD = "backward"  # as in PIConGPU; underestimates large kicks within one step
     TOTAL = "total"  # change of n x (n x beta) / (1 - n.beta), at mid-step; exact for any kick
 
 
 class Method(enum.Enum):
-    """How the sum is formed."""
+    """Summation algorithm."""
 
     DIRECT = "direct"  # term by term
-    BINNED = "binned"  # on bins of retarded time: the same numbers within BinnedSum.error
+    BINNED = "binned"  # in bins of retarded time; matches DIRECT within BinnedSum.error
 
 
 @dataclass(frozen=True, kw_only=True)
 class Radiation:
-    """What is observed. The defaults are the Artificial Scientist's (Kelling et al. 2025)."""
+    """Radiation settings. The defaults are the Artificial Scientist's (Kelling et al. 2025).
+
+    Attributes:
+        directions: Observation directions (x, y, z); they need not be normalised.
+        frequencies: Number of log-spaced frequencies from `lowest` to `highest`, inclusive.
+        lowest: Lowest frequency [omega_pe].
+        highest: Highest frequency [omega_pe].
+        form_factor: Macro-particle shape.
+        window: Spatial window over the simulation box.
+        nyquist: Cutoff as a fraction of each particle's Nyquist frequency; None disables it.
+        acceleration: Discretisation of the acceleration term.
+        method: Summation algorithm.
+        oversampling: Bins per half period of the highest frequency.
+        start: First step to include. By default, the first output covers one period.
+
+    Raises:
+        ConfigError: A setting is out of range.
+    """
 
     directions: tuple[tuple[float, float, float], ...] = (
         (1.0, 0.0, 0.0),
         (-1.0, 0.0, 0.0),
         (0.0, 1.0, 0.0),
         (0.0, 0.0, 1.0),
-    )  # any length
-    frequencies: int = 512  # logarithmic from lowest to highest, both included
-    lowest: float = 0.1  # [omega_pe]
-    highest: float = 200.0  # [omega_pe]
+    )
+    frequencies: int = 512
+    lowest: float = 0.1
+    highest: float = 200.0
     form_factor: FormFactor = FormFactor.GAUSS_SPHERICAL
     window: Window = Window.NONE
-    nyquist: float | None = 0.5  # share of the sampling limit that is kept; None: all is kept
+    nyquist: float | None = 0.5
     acceleration: Acceleration = Acceleration.BACKWARD
     method: Method = Method.BINNED
-    oversampling: int = 4  # bins per half period of the highest frequency
-    start: int | None = None  # first step that counts; None: one period before the first output
+    oversampling: int = 4
+    start: int | None = None
 
     def __post_init__(self) -> None:
         at_most(self, MAX_SIZE, "frequencies")
@@ -102,30 +118,29 @@ class Radiation:
         for i, direction in enumerate(self.directions):
             if len(direction) != 3 or not 0 < math.hypot(*direction) < math.inf:
                 raise ConfigError(
-                    f"directions.{i}: wanted a vector x, y, z that is not zero, got {direction}."
+                    f"directions.{i} must be a finite, non-zero vector [x, y, z], got {direction}."
                 )
         if not self.directions:
-            raise ConfigError("directions: wanted at least one vector x, y, z, got none.")
+            raise ConfigError("directions must contain at least one vector [x, y, z].")
         if self.frequencies < 1:
-            raise ConfigError(f"frequencies: wanted 1 or more, got {self.frequencies}.")
+            raise ConfigError(f"frequencies must be at least 1, got {self.frequencies}.")
         flat = self.lowest == self.highest and self.frequencies > 1
         if not 0 < self.lowest <= self.highest < math.inf or flat:
             raise ConfigError(
-                f"lowest, highest: wanted 0 < lowest < highest [omega_pe], or one frequency, got "
-                f"{self.lowest} and {self.highest}."
+                "lowest and highest must satisfy 0 < lowest < highest [omega_pe], got "
+                f"{self.lowest} and {self.highest}. They may be equal only if frequencies is 1."
             )
         if self.nyquist is not None and not 0 < self.nyquist <= 1:
             raise ConfigError(
-                f"nyquist: wanted more than 0 and at most 1, or nothing for no cut, got "
-                f"{self.nyquist}."
+                f"nyquist must be in (0, 1], or null for no cutoff, got {self.nyquist}."
             )
         if self.oversampling < 2:
             raise ConfigError(
-                f"oversampling: wanted 2 or more bins per half period of the highest frequency, "
+                "oversampling must be at least 2 bins per half period of the highest frequency, "
                 f"got {self.oversampling}."
             )
         if self.start is not None and self.start < 1:
-            raise ConfigError(f"start: wanted 1 (the first step) or more, got {self.start}.")
+            raise ConfigError(f"start must be at least 1 (the first step), got {self.start}.")
 
     @property
     def normals(self) -> Float64:
@@ -134,12 +149,12 @@ class Radiation:
         return np.asarray(vectors / np.linalg.norm(vectors, axis=1, keepdims=True))
 
     def omega(self, omega_dt: float) -> Float64:
-        """Frequencies [1/dt], rising, at a plasma frequency omega_dt [1/dt]."""
+        """Return the ascending frequencies [1/dt] for a plasma frequency `omega_dt` [1/dt]."""
         logs = np.linspace(math.log(self.lowest), math.log(self.highest), self.frequencies)
         return np.exp(logs) * omega_dt
 
     def detectors(self, omega_dt: float) -> dict[str, Float64]:
-        """What says where and at which frequencies A is, under PIConGPU's names.
+        """Return the detector directions and frequencies under PIConGPU's record names.
 
         DetectorDirection/x, y, z (directions, 1, 1), DetectorFrequency/omega (1, frequencies, 1)
         [1/dt].
@@ -152,9 +167,13 @@ class Radiation:
 
 
 def coherence(kind: FormFactor, omega: Float64, normals: Float64, cell: Float64) -> Float64:
-    """C (directions, frequencies): how much the particles of a macro-particle are in phase.
+    """Return the coherence C within a macro-particle, (directions, frequencies).
 
-    omega (frequencies,) [1/dt]; normals (directions, 3); cell (d,): its lengths [c dt].
+    Args:
+        kind: Macro-particle shape.
+        omega: Frequencies [1/dt], (frequencies,).
+        normals: Unit directions, (directions, 3).
+        cell: Cell size [c dt], (d,).
     """
     shape = (len(normals), len(omega))
     if kind is FormFactor.INCOHERENT:
@@ -173,14 +192,14 @@ def coherence(kind: FormFactor, omega: Float64, normals: Float64, cell: Float64)
 
 
 def form_factor(coherent: Float64, weighting: float) -> Float64:
-    """F of a macro-particle that stands for `weighting` particles."""
+    """Return the form factor F of a macro-particle of `weighting` real particles."""
     return np.sqrt(weighting + (weighting * weighting - weighting) * coherent)
 
 
 def weight(kind: Window, away: Float64) -> Float64:
-    """What a particle counts, a factor for each axis; away: from the middle [half lengths].
+    """Return the window weight along one axis; it is 1 at the centre, as in PIConGPU.
 
-    1 in the middle, as PIConGPU has them.
+    `away` is the distance from the centre of the box, in half box lengths.
     """
     round_off = np.square(np.cos(0.5 * math.pi * away))
     return {
@@ -193,18 +212,24 @@ def weight(kind: Window, away: Float64) -> Float64:
 
 
 def window_polynomial(kind: Window) -> Float64:
-    """The weight in powers of `away`, to 1e-7: as the sums want it."""
+    """Return the coefficients of `weight` as a polynomial in `away`, accurate to 1e-7."""
     degree = {Window.NONE: 0, Window.TRIANGLE: 1}.get(kind, 10)
     fit = Chebyshev.interpolate(lambda away: weight(kind, away), degree, domain=[0.0, 1.0])
     return np.asarray(fit.convert(kind=Polynomial).coef)
 
 
 class FarField:
-    """The amplitude that one rank's particles of one species have radiated since `reset()`.
+    """Accumulates the amplitude radiated by one species of one rank since `reset()`.
 
-    omega (frequencies,) [1/dt], rising. cell (d,): lengths of the unit of position [c dt].
-    length (d,): of the whole box, in units of position. lag: by how much u is older than the
-    position [dt]; 1/2 for a leapfrog.
+    Args:
+        radiation: Radiation settings.
+        omega: Ascending frequencies [1/dt], (frequencies,).
+        cell: Length of the position unit along each axis [c dt], (d,).
+        length: Size of the simulation box in position units, (d,).
+        lag: Time by which u lags the position [dt]; 1/2 for leapfrog.
+
+    Raises:
+        ConfigError: The frequencies or the number of axes are invalid.
     """
 
     def __init__(
@@ -217,9 +242,12 @@ class FarField:
         lag: float = 0.5,
     ) -> None:
         if not np.all(np.diff(omega) > 0) or not omega[0] >= 0:
-            raise ConfigError(f"omega: wanted rising frequencies from 0 up, got {omega}.")
+            raise ConfigError(f"omega must be non-negative and strictly increasing, got {omega}.")
         if not 1 <= len(cell) == len(length) <= 3:
-            raise ConfigError(f"cell, length: wanted 1 to 3 axes each, got {cell} and {length}.")
+            raise ConfigError(
+                f"cell and length must have the same number of axes (1 to 3), got {cell} and "
+                f"{length}."
+            )
         self._axes = len(length)
         normals = radiation.normals
         self._coherence = coherence(radiation.form_factor, omega, normals, np.array(cell))
@@ -244,17 +272,24 @@ class FarField:
     def add(
         self, position: Float64, before: Array, now: Array, weighting: float | Array, step: float
     ) -> None:
-        """Take in the radiation of one step.
+        """Add the radiation of one step.
 
-        position (d, n) float64 at time `step` [dt]; before, now (3, n): u = gamma beta before and
-        after the last push; weighting: real particles per macro-particle, one number or (n,).
-        Each further weighting costs a transform where the method is binned.
+        Args:
+            position: Positions at time `step`, (d, n) float64.
+            before: u = gamma beta before the last push, (3, n).
+            now: u after the last push, (3, n).
+            weighting: Real particles per macro-particle, scalar or (n,). With the binned method,
+                each additional distinct value costs one transform.
+            step: Time [dt].
+
+        Raises:
+            DataError: A shape is wrong, or the binned method encounters NaN.
         """
         n = position.shape[1]
         if len(position) != self._axes or not now.shape == before.shape == (3, n):
             raise DataError(
-                f"radiation: wanted position ({self._axes}, n) and two u (3, n), got "
-                f"{position.shape}, {before.shape}, {now.shape}."
+                f"radiation: position must have shape ({self._axes}, n) and both momenta (3, n), "
+                f"got {position.shape}, {before.shape}, {now.shape}."
             )
         if np.ndim(weighting) == 0:
             self.add_particles(ParticleBlocks.of(position, before, now), float(weighting), step)
@@ -265,7 +300,7 @@ class FarField:
             self.add_particles(parts, float(value), step)
 
     def add_particles(self, particles: ParticleBlocks, weighting: float, step: float) -> None:
-        """Take in the radiation of one step, of particles where they lie, all of one weighting."""
+        """Add one step's radiation from equally weighted particles in the solver's layout."""
         if weighting != self._weighting:
             self._settle()
             self._weighting = weighting
@@ -273,15 +308,15 @@ class FarField:
         self._sum.add(particles, step)
 
     def _settle(self) -> None:
-        """Multiply what was summed by its form factor."""
+        """Add the pending sum, times its form factor, to the amplitude."""
         self._amplitude += self._factor[:, :, None] * self._sum.take()
 
     def amplitude(self) -> Complex128:
-        """A (directions, frequencies, 3), for particles of unit charge."""
+        """Return A for particles of unit charge, (directions, frequencies, 3)."""
         self._settle()
         return self._amplitude.copy()
 
     def reset(self) -> None:
-        """Begin anew."""
+        """Reset the amplitude to zero."""
         self._sum.take()
         self._amplitude[...] = 0

@@ -1,7 +1,7 @@
-"""A recording as a producer: a series on disk put onto a stream again, at a chosen rate.
+"""A producer that streams a recorded series at a chosen rate.
 
-Whatever wrote it, the run that learns from it cannot tell it from a simulation: same records, same
-boxes, same iterations. Species and meshes keep the names that they have in the recording.
+Records, boxes, iterations and the names of species and meshes are preserved, so consumers see the
+same data as from the original simulation.
 """
 
 from __future__ import annotations
@@ -24,19 +24,24 @@ from workflow.types import Frame, Hosting, Series, StreamState
 if TYPE_CHECKING:
     from workflow.streams.probe import RecordingInfo
 
-POLL_S = 0.002  # between two looks for the next iteration: a file has no way to call us
+POLL_S = 0.002  # polling interval; files give no notification of new iterations
 
 
 @dataclass(frozen=True, kw_only=True)
 class Recording:
     """Re-streams a recording: an archive, or an openPMD series (BP4, BP5, HDF5, JSON) of any code.
 
-    path:       an archive of `billow record`, a BP folder, an .h5 or .json file, a pattern such as
-                "simData_%06T.bp5", or a folder of them.
-    rate_hz:    iterations per second; 0: as fast as they are taken. Runs in one thread never wait.
-    first_step, last_step: the first and last iteration to stream, both included.
-    period:     stream every so-manyth of them.
-    repeat:     stream all of it so often; each time the iterations and the time go on rising.
+    Attributes:
+        path: A `billow record` archive, a BP folder, an .h5 or .json file, a pattern such as
+            "simData_%06T.bp5", or a folder of such files.
+        rate_hz: Iterations per second; 0 for no limit. Inline runs ignore it.
+        first_step: First iteration to stream, inclusive.
+        last_step: Last iteration to stream, inclusive.
+        period: Stream every n-th of the selected iterations.
+        repeat: Number of passes. Iteration numbers and time keep increasing across passes.
+
+    Raises:
+        ConfigError: A setting is invalid or, on first use, the recording cannot be opened.
     """
 
     path: str
@@ -49,20 +54,22 @@ class Recording:
     def __post_init__(self) -> None:
         at_most(self, MAX_SIZE, "repeat")
         if not self.path:
-            raise ConfigError("Recording.path: wanted the path of a series, got ''.")
+            raise ConfigError("Recording.path is empty. Set it to the path of a recorded series.")
         if not 0 <= self.rate_hz < float("inf"):
             raise ConfigError(
-                f"Recording.rate_hz: wanted iterations per second, or 0 for as fast as they are "
-                f"taken, got {self.rate_hz}."
+                "Recording.rate_hz must be a finite, positive number of iterations per second, "
+                f"or 0 for no limit, got {self.rate_hz}."
             )
         if self.period < 1 or self.repeat < 1:
             raise ConfigError(
-                f"Recording: wanted period and repeat of 1 or more, got {self.period} and "
+                f"Recording: period and repeat must be at least 1, got {self.period} and "
                 f"{self.repeat}."
             )
         first, last = self.first_step, self.last_step
         if first is not None and last is not None and first > last:
-            raise ConfigError(f"Recording: wanted first_step <= last_step, got {first} and {last}.")
+            raise ConfigError(
+                f"Recording requires first_step <= last_step, got {first} and {last}."
+            )
 
     def offers(self) -> tuple[str, ...]:
         return self._described.offers
@@ -74,17 +81,17 @@ class Recording:
         return self._described.boxes
 
     def iteration_bytes(self) -> int:
-        """Of the largest recorded iteration."""
+        """Return the size of the largest recorded iteration in bytes."""
         return self._described.iteration_bytes
 
     def iterations(self, seed: int, *, hosting: Hosting) -> Iterator[tuple[Frame, ...]]:
-        """The recorded iterations; nothing is random, so the seed changes nothing."""
+        """Return an iterator over the recorded iterations. The seed is unused."""
         rate_hz = self.rate_hz if hosting is Hosting.PROCESSES else 0.0
         return _paced(self._repeated(), rate_hz)
 
     @property
     def outputs(self) -> tuple[int, ...]:
-        """The iterations that are streamed, as recorded; all of them once for each repetition."""
+        """Recorded numbers of the streamed iterations, repeated for each pass."""
         wanted = [i for i in self._described.iterations if self._wants(i)]
         return tuple(wanted[:: self.period]) * self.repeat
 
@@ -100,7 +107,7 @@ class Recording:
             if not seen:
                 raise DataError(
                     f"{self.path}: no iteration from {self.first_step} to {self.last_step}. "
-                    "Set first_step and last_step to what the recording holds."
+                    "Set first_step and last_step to a range within the recording."
                 )
             seen.sort()
             gap = seen[-1] - seen[-2] if len(seen) > 1 else 1
@@ -122,7 +129,7 @@ class Recording:
                 taken += wanted
                 passed_last |= self.last_step is not None and arrival.iteration >= self.last_step
                 if passed_last and taken >= total:
-                    return  # what follows, or that nobody closed it, is of no interest
+                    return  # ignore the rest, even if it is truncated
         finally:
             reader.close()
 
@@ -150,14 +157,14 @@ class Recording:
         path = Path(self.path)
         if not series_exists(path, detect_engine(path)):
             raise ConfigError(
-                f"Recording.path: wanted a recorded series, got '{self.path}', which does not "
-                "exist. Give its path, absolute or from where billow is started."
+                f"Recording.path: '{self.path}' does not exist. Use an absolute path, or one "
+                "relative to the working directory or the config file."
             )
         return path
 
 
 def shift_frame(frame: Frame, steps: int) -> Frame:
-    """The frame as if it had come so many simulation steps later."""
+    """Return the frame with its iteration and time advanced by `steps`."""
     if steps == 0:
         return frame
     return dataclasses.replace(
@@ -166,7 +173,7 @@ def shift_frame(frame: Frame, steps: int) -> Frame:
 
 
 def read_all_frames(arrival: Arrival, path: str) -> tuple[Frame, ...]:
-    """All boxes and records of an iteration, in order of box index."""
+    """Read all records of an iteration, as frames ordered by box index."""
     boxes = sorted(arrival.boxes, key=lambda box: box.index)
     frames: list[Frame] = []
     for outcome in arrival.read(boxes, arrival.offers()):
@@ -180,7 +187,7 @@ def read_all_frames(arrival: Arrival, path: str) -> tuple[Frame, ...]:
 
 
 def _arrivals(reader: StreamReader, path: str) -> Iterator[Arrival]:
-    """Every iteration of a closed series; StreamBroken where it was cut off."""
+    """Yield every iteration of a series; raise StreamBroken if it is truncated."""
     last: int | None = None
     while True:
         arrival = reader.poll()
@@ -192,14 +199,14 @@ def _arrivals(reader: StreamReader, path: str) -> Iterator[Arrival]:
             return
         if reader.state() is StreamState.PRODUCER_LOST:
             raise StreamBroken(
-                f"{path}: truncated: its writer never closed it; the last whole iteration is "
-                f"{last}. Set last_step to stream what is there."
+                f"{path} is truncated: its writer never closed it. The last complete iteration is "
+                f"{last}. Set last_step to stream only the complete iterations."
             )
         time.sleep(POLL_S)
 
 
 def _paced(iterations: Iterator[tuple[Frame, ...]], rate_hz: float) -> Iterator[tuple[Frame, ...]]:
-    """The same at a rate; time lost to a slow consumer is not made up for by a burst."""
+    """Limit the iteration rate, without bursting to catch up after a slow consumer."""
     due = time.monotonic()
     for frames in iterations:
         if rate_hz > 0:

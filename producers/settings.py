@@ -22,40 +22,71 @@ from workflow.utils import tcp
 class Start(enum.Enum):
     """Where the particles of a cell start."""
 
-    LATTICE = "lattice"  # quiet: the same regular places in every cell
+    LATTICE = "lattice"  # quiet start: the same regular positions in every cell
     RANDOM = "random"
 
 
 @dataclass(frozen=True, kw_only=True)
 class SimulationSettings(abc.ABC):
-    """Parameters and initial conditions of a simulation; see `producers.setup.Setup`."""
+    """Parameters and initial conditions of a simulation; see `producers.setup.Setup`.
+
+    Attributes:
+        last_step: Last step that may be written, inclusive.
+        period: Steps between outputs.
+        first_step: First step to write.
+        grid: Cells along x, y and optionally z.
+        ranks: Number of subdomains along y, each with one process and one box.
+        threads: Threads per rank.
+        hosts: Number of hosts that share the ranks. All but the first connect with `billow join`.
+            Inline runs compute all ranks locally.
+        listen: HOST:PORT at which the first host waits for the others; port 0 picks a free one.
+        join_s: Timeout for the other hosts to join [s].
+        cell_m: Cell size [m].
+        dt_s: Time step [s].
+        density_m3: Number density of each species [1/m^3].
+        gamma: Lorentz factor of the streams.
+        temperature_ev: Electron temperature [eV]. Ions are cold.
+        mass_ratio: Ion mass [m_e].
+        particles_per_cell: Macro-particles per cell and species.
+        start: Initial placement of particles within a cell.
+        shape: Particle shape.
+        pusher: Particle pusher.
+        dtype: Precision of the computation. Particles and fields are written as float32.
+        momentum_prev: Whether to write momentumPrev1, the momentum before the last push.
+        fields: Whether to write E and B.
+        radiation: Settings for the electrons' far field, written per rank; None disables it.
+        pace_s: Minimum wall time between outputs [s]; 0 for no limit.
+
+    Raises:
+        ConfigError: A setting is out of range, or the time step is too long to be stable.
+    """
 
     STREAM: ClassVar[str]  # the name of its frames' stream
 
     last_step: int
     period: int
     first_step: int = 0
-    grid: tuple[int, ...]  # cells x, y(, z)
-    ranks: int = 1  # slabs along y; a process and a box each
-    threads: int = 1  # of each rank
-    hosts: int = 1  # share the ranks; all but the first come by `billow join`; inline: all are here
-    listen: str = "127.0.0.1:0"  # where the first one waits for them; port 0: any
-    join_s: float = 60.0  # for how long it waits
+    grid: tuple[int, ...]
+    ranks: int = 1
+    threads: int = 1
+    hosts: int = 1
+    listen: str = "127.0.0.1:0"
+    join_s: float = 60.0
     cell_m: float = 93.4635e-9
     dt_s: float = 1.79e-16
-    density_m3: float = 1e25  # of electrons and of ions
-    gamma: float = 1.021  # of the streams
-    temperature_ev: float = 0.5  # of the electrons; the ions are cold
+    density_m3: float = 1e25
+    gamma: float = 1.021
+    temperature_ev: float = 0.5
     mass_ratio: float = 1836.152672
-    particles_per_cell: int = 25  # of each species
+    particles_per_cell: int = 25
     start: Start = Start.LATTICE
     shape: pic.Shape = pic.Shape.TSC
     pusher: pic.Pusher = pic.Pusher.BORIS
-    dtype: Literal["float32", "float64"] = "float32"  # of the computation; output is float32
-    momentum_prev: bool = False  # write momentumPrev1: the momentum before the last push
-    fields: bool = True  # write E and B
-    radiation: Radiation | None = None  # of the electrons; written for each rank
-    pace_s: float = 0.0  # shortest wall time between two outputs; 0: as fast as it goes
+    dtype: Literal["float32", "float64"] = "float32"
+    momentum_prev: bool = False
+    fields: bool = True
+    radiation: Radiation | None = None
+    pace_s: float = 0.0
 
     def __post_init__(self) -> None:
         at_most(self, MAX_COUNT, "first_step", "last_step", "period")
@@ -71,48 +102,52 @@ class SimulationSettings(abc.ABC):
         checks.positive(self, "cell_m", "dt_s", "density_m3", "mass_ratio", "join_s")
         checks.not_negative(self, "temperature_ev", "pace_s")
         if not 1 <= self.gamma < math.inf:
-            raise ConfigError(f"gamma: wanted 1 or more, got {self.gamma}.")
+            raise ConfigError(f"gamma must be finite and at least 1, got {self.gamma}.")
         if self.dtype not in ("float32", "float64"):
-            raise ConfigError(f"dtype: wanted 'float32' or 'float64', got '{self.dtype}'.")
+            raise ConfigError(f"dtype must be 'float32' or 'float64', got '{self.dtype}'.")
         try:
             tcp.parse_address(self.listen)
         except ConfigError as e:
             raise ConfigError(f"listen: {e}") from e
         omega_dt = self.plasma.omega_dt  # building the plasma checks grid, ranks and Courant
         if self.hosts > self.ranks:
-            raise ConfigError(
-                f"hosts: wanted at most one for each of {self.ranks} ranks, got {self.hosts}."
-            )
+            raise ConfigError(f"hosts must be at most ranks ({self.ranks}), got {self.hosts}.")
         if omega_dt >= 1.0:
             raise ConfigError(
-                f"dt_s: wanted less than {self.dt_s / omega_dt:.3g} s, to resolve the plasma "
-                f"frequency of density_m3 = {self.density_m3:g}, got {self.dt_s:g}."
+                f"dt_s must be less than {self.dt_s / omega_dt:.3g} s to resolve the plasma "
+                f"frequency at density_m3 = {self.density_m3:g}, got {self.dt_s:g}."
             )
         if self.radiation is not None and (self.radiation.start or 0) > self.last_step:
             raise ConfigError(
-                f"radiation.start: wanted at most last_step ({self.last_step}), got "
+                f"radiation.start must be at most last_step ({self.last_step}), got "
                 f"{self.radiation.start}."
             )
 
-    # ------------------------------------------------------------ what a set-up says
+    # ------------------------------------------------------------ initial conditions
 
     @abc.abstractmethod
     def particles(self, seed: int, row: int) -> tuple[Array, Array, Array, Array]:
-        """Where the particles of one grid row start, electrons and ions in the same places.
+        """Return the initial particles of one grid row. Electrons and ions share positions.
 
-        Cells x, y(, z) (d, n) int32, places in the cell (d, n), u of electrons and of ions (3, n).
-        Every row draws from a generator of its own, so that the start does not depend on the ranks.
+        Args:
+            seed: Seed of the run. Use a separate generator for each row, so that the result does
+                not depend on the number of ranks.
+            row: Cell index along y.
+
+        Returns:
+            Cell indices (d, n) int32, in-cell positions (d, n), and u = gamma beta of the electrons
+            (3, n) and of the ions (3, n).
         """
 
-    # ------------------------------------------------------------ the Producer's seam
+    # ------------------------------------------------------------ Producer interface
 
     def offers(self) -> tuple[str, ...]:
-        """Names of the records in every iteration."""
+        """Return the names of the records in every iteration."""
         particles = units.particle_records(("e", "i"), momentum_prev=self.momentum_prev)
         return particles + tuple(sorted(self._meshes))
 
     def series(self) -> Series:
-        """What holds for all iterations, in PIConGPU's units and names."""
+        """Return the series metadata, with PIConGPU's units and record names."""
         system = self.system
         constants: dict[str, float] = {}
         for species in self.plasma.species:
@@ -139,11 +174,11 @@ class SimulationSettings(abc.ABC):
         )
 
     def boxes(self) -> int:
-        """One box per rank."""
+        """Return the number of boxes, one per rank."""
         return self.ranks
 
     def iteration_bytes(self) -> int:
-        """The most that an iteration takes: particles, fields, amplitudes of every rank."""
+        """Return the maximum bytes per iteration: all particles, fields and amplitudes."""
         particles = self.particles_per_cell * math.prod(self.grid)
         seen = self.radiation
         rows = self.ranks * len(seen.directions) * seen.frequencies if seen is not None else 0
@@ -178,7 +213,7 @@ class SimulationSettings(abc.ABC):
         return math.sqrt(self.temperature_ev * units.ELEMENTARY_CHARGE / energy)
 
     def far_field(self) -> FarField | None:
-        """A rank's record of what its electrons radiate; None: nobody looks."""
+        """Create a far-field accumulator for electrons, or return None if radiation is off."""
         if self.radiation is None:
             return None
         return FarField(
@@ -189,7 +224,7 @@ class SimulationSettings(abc.ABC):
         )
 
     def radiates(self, step: int) -> bool:
-        """Whether the step that leads to iteration `step` counts for the radiation."""
+        """Return whether the step ending at iteration `step` contributes to the radiation."""
         if self.radiation is None:
             return False
         start = self.radiation.start
@@ -208,7 +243,7 @@ class SimulationSettings(abc.ABC):
         return frozenset(path.split("/")[0] for path in self._mesh_position())
 
     def _mesh_position(self) -> dict[str, tuple[float, ...]]:
-        """Where the components of meshes live in a cell; those of the radiation have none."""
+        """Return the in-cell position of each mesh component; zero for radiation meshes."""
         found = self.system.yee_position() if self.fields else {}
         if self.radiation is not None:
             found |= dict.fromkeys(self.system.of_radiation(), (0.0, 0.0, 0.0))

@@ -14,25 +14,27 @@ from workflow.types import Array, Hosting
 
 @dataclass(frozen=True, kw_only=True)
 class Setup(SimulationSettings):
-    """An electromagnetic plasma in a periodic box, 2D3V or 3D3V, of electrons and ions.
+    """Base class for periodic electromagnetic electron-ion simulations, 2D3V or 3D3V.
 
-    Fields are written as E/x.., B/x..; species are e and i. Outputs are the iterations
-    first_step, first_step + period, ... up to and with last_step. A concrete set-up says where the
-    particles start.
+    Subclasses implement `particles`; see `SimulationSettings` for the settings. The meshes E and B
+    and the species e and i are written at first_step, first_step + period, ... up to and including
+    last_step.
     """
 
     def iterations(self, seed: int, *, hosting: Hosting) -> Simulation:
-        """The outputs of one run; nothing is computed and no process is there before the first."""
+        """Return an iterator over the outputs. Ranks start when the first is requested."""
         return Simulation(self, seed, hosting)
 
 
-# ---------------------------------------------------------------- where particles start
+# ---------------------------------------------------------------- initial positions
 
 
 def row_positions(setup: Setup, seed: int, row: int) -> tuple[Array, Array, np.random.Generator]:
-    """Cells (d, n) int32 and places in them (d, n) of one species in a grid row.
+    """Generate the initial positions of one species in a grid row.
 
-    And the row's own generator, to draw the rest from.
+    Returns:
+        Cell indices (d, n) int32, in-cell positions (d, n), and the row's random generator for
+        further draws.
     """
     rng = np.random.default_rng(np.random.SeedSequence(seed, spawn_key=(row,)))
     nx, nz = setup.grid[0], math.prod(setup.grid[2:])
@@ -49,7 +51,7 @@ def row_positions(setup: Setup, seed: int, row: int) -> tuple[Array, Array, np.r
 
 
 def lattice(per_cell: int, dimensions: int = 2) -> Array:
-    """Places in a cell (d, per_cell): the most nearly square lattice in x, y, at z = 1/2."""
+    """Return in-cell positions (d, per_cell) on the squarest x-y lattice, at z = 1/2."""
     across = next(n for n in range(math.isqrt(per_cell), 0, -1) if per_cell % n == 0)
     along = per_cell // across
     x, y = np.meshgrid((np.arange(along) + 0.5) / along, (np.arange(across) + 0.5) / across)

@@ -26,18 +26,23 @@ from workflow.types import Array
 
 @dataclass(frozen=True, kw_only=True)
 class Perturbation:
-    """A seed for one mode: u_y += amplitude cos(k x) exp(-kappa |y - y_shear|) of the electrons."""
+    """A seed for one mode: u_y += amplitude cos(k x) exp(-kappa |y - y_shear|) of the electrons.
 
-    mode: int  # wavelengths in the box
-    amplitude: float = 1e-4  # [c] float32 rounding drowns 1e-6
+    Attributes:
+        mode: Number of wavelengths in the box along x.
+        amplitude: Amplitude [c]. A value of 1e-6 is lost in float32 rounding.
+    """
+
+    mode: int
+    amplitude: float = 1e-4
 
     def __post_init__(self) -> None:
         at_most(self, MAX_SIZE, "mode")
         if self.mode < 1:
-            raise ConfigError(f"perturbation.mode: wanted 1 or more, got {self.mode}.")
+            raise ConfigError(f"perturbation.mode must be at least 1, got {self.mode}.")
 
     def k(self, columns: int) -> float:
-        """Wavenumber [1/cell] in a box of so many cells along x."""
+        """Return the wavenumber [1/cell] for a box with `columns` cells along x."""
         return 2.0 * math.pi * self.mode / columns
 
 
@@ -47,7 +52,7 @@ def beta(gamma: float) -> float:
 
 
 def natural_rate(gamma: float, mass_ratio: float) -> float:
-    """W [omega_pe]."""
+    """Return the characteristic frequency W [omega_pe]."""
     return math.sqrt((1.0 + 1.0 / mass_ratio) / gamma**3)
 
 
@@ -71,7 +76,7 @@ def flow_sign(y: Array, height: float) -> Array:
 
 
 def profile(y: Array, height: float, width: float) -> Array:
-    """Speed over that far from the planes: a step, or tanh(distance / width)."""
+    """Return the velocity in units of v0: a step, or a signed tanh(distance / width)."""
     sign = flow_sign(y, height)
     return sign * np.tanh(distance_to_shear(y, height) / width) if width else sign
 

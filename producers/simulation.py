@@ -1,4 +1,4 @@
-"""The course of a particle-in-cell run: its ranks' steps, and its outputs."""
+"""The particle-in-cell simulation loop and the conversion of its outputs to frames."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ ELECTRON, ION = 0, 1
 
 
 def fill(setup: SimulationSettings, seed: int, slab: pic.Slab) -> None:
-    """Put a slab's particles into it."""
+    """Fill a slab with its initial particles."""
     for row in slab.rows:
         at, inside, electrons, ions = setup.particles(seed, row)
         pic.place(slab, ELECTRON, at, inside, electrons)
@@ -38,7 +38,7 @@ def fill(setup: SimulationSettings, seed: int, slab: pic.Slab) -> None:
 
 
 def electrons(slab: pic.Slab, chosen: Array | None = None) -> ParticleBlocks:
-    """A slab's electrons where they lie, as the radiation takes them; chosen: of which cells."""
+    """Return a view of a slab's electrons for the radiation sums; `chosen` selects cells."""
     mine = slab.particles[ELECTRON]
     return ParticleBlocks(
         block=mine.block,
@@ -54,10 +54,10 @@ def electrons(slab: pic.Slab, chosen: Array | None = None) -> ParticleBlocks:
 def radiate(
     slab: pic.Slab, far_fields: Mapping[int, FarField], weighting: float, step: int
 ) -> None:
-    """Take in what a slab's electrons radiated in the step that has just led to `step`.
+    """Accumulate the radiation of a slab's electrons for the step ending at `step`.
 
-    far_fields: of each slab, by its index, so that slabs may be in threads of their own. Needs u
-    before that step: `pic.advance(slab, keep=True)`.
+    `far_fields` has one accumulator per slab index, so that slabs can run in separate threads. The
+    previous u must have been saved with `pic.advance(slab, keep=True)`.
     """
     far_fields[slab.index].add_particles(electrons(slab), weighting, step)
 
@@ -72,7 +72,7 @@ def rank_program(
     slots: Sequence[Sequence[OutputSlot]],
     rank: int,
 ) -> Iterator[Signal]:
-    """What one rank does; yields where it needs the other ranks."""
+    """Run one rank, yielding at each synchronisation point."""
     outputs, weighting = setup.outputs, setup.system.weighting
     mine = slabs[rank * setup.threads : (rank + 1) * setup.threads]
     far_fields = {slab.index: far for slab in mine if (far := setup.far_field()) is not None}
@@ -104,7 +104,7 @@ def rank_program(
 
 
 class SlabThreadPool:
-    """Calls something for each slab of a rank, each in a thread of its own where there are more."""
+    """Applies a function to each slab of a rank, with one thread each if there are several."""
 
     def __init__(self, slabs: Slabs) -> None:
         self._slabs = slabs
@@ -145,7 +145,7 @@ def warm_up(plasma: pic.Plasma, far_field: FarField | None = None) -> None:
 def allocate_state(
     setup: SimulationSettings, zeros: pic.Allocate
 ) -> tuple[Slabs, tuple[tuple[OutputSlot, ...], ...]]:
-    """All slabs, empty, and the output slots of every rank."""
+    """Allocate empty slabs and the output slots of every rank."""
     particles = math.prod(setup.grid) * setup.particles_per_cell
     slabs = pic.allocate(setup.plasma, particles=particles, zeros=zeros)
     seen = setup.radiation
@@ -161,7 +161,7 @@ def allocate_state(
 
 
 class Simulation(Outputs):
-    """The outputs of one run."""
+    """Iterator over the outputs of a particle-in-cell run."""
 
     def __init__(self, setup: SimulationSettings, seed: int, hosting: Hosting) -> None:
         super().__init__(count=setup.ranks, outputs=setup.outputs, pace_s=setup.pace_s)
@@ -174,9 +174,9 @@ class Simulation(Outputs):
         setup, plasma = self._setup, self._setup.plasma
         inline = self._hosting is Hosting.INLINE
         far = setup.hosts > 1 and not inline
-        # first: all compile at once
+        # Gather the hosts first, so that they all compile concurrently.
         team = rendezvous.gather_hosts(setup, self._seed) if far else None
-        warm_up(plasma, setup.far_field())  # before ranks fork: none of them compiles
+        warm_up(plasma, setup.far_field())  # compile once, before the ranks fork
         slabs, self._slots = allocate_state(
             setup, pic.private_zeros if inline else ranks.shared_zeros
         )

@@ -9,7 +9,7 @@ from workflow.types import Array
 
 @dataclass(frozen=True, kw_only=True)
 class PlasmaSnapshot:
-    """The plasma at one iteration, of all boxes together."""
+    """The plasma at one iteration, assembled from all boxes."""
 
     iteration: int
     time_s: float
@@ -18,7 +18,7 @@ class PlasmaSnapshot:
 
 
 class SnapshotBuffer:
-    """At most `room` pictures, evenly over a run of unknown length, and the newest."""
+    """Keeps up to `room` evenly spaced snapshots of a run of unknown length, plus the newest."""
 
     def __init__(self, room: int) -> None:
         self.room = room
@@ -27,7 +27,7 @@ class SnapshotBuffer:
         self._seen, self._stride = 0, 1
 
     def add(self, picture: PlasmaSnapshot) -> None:
-        """Take a picture; when the album is full, every other one goes."""
+        """Add a snapshot, dropping every second one when the buffer is full."""
         if self._seen % self._stride == 0:
             self._kept.append(picture)
         if len(self._kept) > self.room:
@@ -38,7 +38,7 @@ class SnapshotBuffer:
 
     @property
     def pictures(self) -> list[PlasmaSnapshot]:
-        """In order of time."""
+        """The snapshots in chronological order."""
         if self._newest is None or self._newest is self._kept[-1]:
             return list(self._kept)
         return [*self._kept, self._newest]

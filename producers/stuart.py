@@ -12,7 +12,7 @@ eps = 0 is a tanh shear layer, eps -> 1 a row of point vortices. No speed is abo
 Units: time in dt, lengths in cells, speeds in c, a in turns, b in units of ln 2. Everything is
 float32 and free of branches, and indices are np.uintp, so that LLVM vectorises the loop; sine,
 cosine and power of two are polynomials because their library calls would prevent that. Fast
-mathematics are allowed here: the same machine gives the same bits, another one may not.
+math is enabled, so results are bitwise reproducible only on the same machine.
 """
 
 # mypy: disable-error-code="no-untyped-def, no-untyped-call, untyped-decorator"
@@ -24,11 +24,11 @@ from math import sqrt
 import numpy as np
 from numba import njit
 
-BLOCK = 1024  # particles that take all their steps while they are in the first-level cache
+BLOCK = 1024  # particles per block, sized to stay in the L1 cache across steps
 
 ZERO, HALF, ONE = np.float32(0), np.float32(0.5), np.float32(1)
 BELOW_ONE = np.float32(0.99999994)  # the rounding to float32 must not leave the cell
-FAR = np.float32(100)  # [ln 2] from the middle: 2^-FAR is next to nothing and still a float32
+FAR = np.float32(100)  # maximum height [ln 2]: 2^-FAR is negligible but fits a float32
 EXPONENT_OF_ONE, MANTISSA_BITS = np.int32(127), np.int32(23)
 
 # Interpolated at Chebyshev's points, then rounded; errors below 4e-7 in float32.
@@ -46,8 +46,8 @@ EXP = tuple(  # 2^-f in powers of f, 0 <= f < 1
 )
 
 
-# No reordering and no estimates: a loop has a vector and a scalar version, chosen by where arrays
-# happen to lie, and both must give the same bits.
+# No reassociation or approximations: each loop has a vector and a scalar version, selected by array
+# address, and both must give identical bits.
 EXACT = {"contract", "nnan", "ninf", "nsz"}
 
 
@@ -71,14 +71,14 @@ def velocity(turn, height, eps, speed):
 
 @njit(cache=True, fastmath=EXACT, error_model="numpy", inline="always")
 def _wrap(z, low, length):
-    """z in [low, low + length), after at most one period."""
+    """Wrap z into [low, low + length), by at most one period."""
     z += length if z < low else ZERO
     return z - (length if z >= low + length else ZERO)
 
 
 @njit(cache=True, fastmath=EXACT, error_model="numpy")
 def _step(count, cells, state, first, new_cells, new_state, new_first, row, flow, eps, step, mass):
-    """One step of `count` particles by the midpoint rule, from one place into another."""
+    """Advance `count` particles by one midpoint step, writing to the new arrays."""
     columns, bottom, rows = row
     turns, heights, speed = flow
     eps_mid, eps_end = eps
@@ -107,7 +107,7 @@ def _step(count, cells, state, first, new_cells, new_state, new_first, row, flow
 
 @njit(cache=True, error_model="numpy")
 def _remember(count, state, first, new_state, new_first):
-    """Note the old momenta beside the new ones; apart from `_step`, which would not vectorise."""
+    """Copy the previous momenta. Doing this inside `_step` would prevent vectorisation."""
     start, new_start = np.uintp(first), np.uintp(new_first)
     for b in range(np.uintp(count)):
         new_state[4, new_start + b] = state[2, start + b]
@@ -116,15 +116,21 @@ def _remember(count, state, first, new_state, new_first):
 
 @njit(cache=True, fastmath=EXACT, error_model="numpy")
 def advance(first, last, cells, state, new_cells, new_state, row, flow, eps, step, mass):
-    """All steps of a row's particles from one output to the next, block by block.
+    """Advance a row's particles from one output to the next, block by block.
 
-    cells (2, n) int32: column and row of the grid. state (4 or 6, n) float32: x, y in the cell,
-    momentum x, y as mass gamma beta, and, where there are six, the momentum one step before.
-    The old arrays are read and the new ones written, from `first` to before `last`; they are not
-    the same. row: (columns, first row, rows). flow: (turns per cell, heights per cell, speed [c]).
-    eps (steps, 2): at the middle and at the end of each step. step: c dt [cells]; with 0 only the
-    momentum is set. Particles leave the row nowhere: it is periodic in x, and in y, where psi and
-    v_y are the same on both edges.
+    The row is periodic in x and in y, where psi and v_y match at both edges.
+
+    Args:
+        first, last: Particle range; `last` is exclusive.
+        cells: Grid column and row, (2, n) int32.
+        state: In-cell x, y, momentum x, y as mass gamma beta, and optionally the previous momentum,
+            (4 or 6, n) float32.
+        new_cells, new_state: Output arrays, distinct from the inputs.
+        row: (columns, first row, rows).
+        flow: (turns per cell, heights per cell, speed [c]).
+        eps: Vortex strength at the middle and end of each step, (steps, 2).
+        step: c dt [cells]; 0 only sets the momentum.
+        mass: Particle mass [m_e].
     """
     room_cells = np.empty((2, 2, BLOCK), np.int32)
     room_state = np.empty((2, 4, BLOCK), np.float32)

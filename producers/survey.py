@@ -1,9 +1,8 @@
-"""What a run's page shows of the plasma: fields, waves and density, from whole iterations.
+"""Live plasma diagnostics for the dashboard: fields, mode amplitudes and density.
 
-A transform actor holds an iteration open anyway. Now and then it reads the fields of all boxes,
-too, and more rarely where particles are, and measures them when the simulation has gone on: a
-small, bounded share of its time and of the stream. It works on any openPMD stream; what one does
-not have is said in words.
+While a transform actor has an iteration open, it occasionally reads the fields of all boxes and,
+less often, the particle positions. It analyses them after releasing the iteration, within a small
+time and data budget. Any openPMD stream works; unavailable quantities are reported with a reason.
 """
 
 from __future__ import annotations
@@ -24,37 +23,40 @@ from workflow.types import Array, Frame, Series
 
 log = logging.getLogger(__name__)
 
-SHARE = 0.05  # of its time, at most
-LIMIT = 2**26  # bytes that are read at a time
-PICTURES_S = 1.0  # between two pictures, at least; in a long run a 400th of its length
-WAVES = 8  # along x that are told of, by their number of wavelengths in the box
-HISTORY = 512  # looks that the growth rate is fitted to; past it every other one goes
+SHARE = 0.05  # maximum fraction of the actor's time
+LIMIT = 2**26  # maximum bytes per read
+PICTURES_S = 1.0  # minimum interval between thumbnails; 1/400 of the elapsed time in long runs
+WAVES = 8  # number of modes along x to report
+HISTORY = 512  # measurements kept for the growth fit; thinned by half when exceeded
 POSITION = ("position", "positionOffset", "weighting")
 
-Told = tuple[str, dict[str, Any]]  # an event of the journal, and its fields
+Told = tuple[str, dict[str, Any]]  # journal event name and fields
 
 
 class PlasmaSurvey:
-    """Looks at iterations of one stream; `species` are the ones to picture, the first that is
-    there."""
+    """Samples iterations of one stream for the dashboard.
+
+    Args:
+        species: Preferred species for the density thumbnail; the first available one is used.
+    """
 
     def __init__(self, species: Sequence[str] = ()) -> None:
         self._species = tuple(species)
         self._began = time.monotonic()
         self._next_at = self._pictures_at = 0.0  # time.monotonic()
-        self._read_s = self._taken_s = 0.0  # by the last look
-        self._whole = False  # whether the frames are of all boxes
-        self._pictured = False  # whether it is time for pictures of them
+        self._read_s = self._taken_s = 0.0  # cost of the last measurement
+        self._whole = False  # whether the frames cover all boxes
+        self._pictured = False  # whether thumbnails are due
         self._frames: list[Frame] = []
-        self._kind = ""  # species whose places the frames have
+        self._kind = ""  # species whose positions were read
         self._series: Series | None = None  # while omega_pe is not known
         self._omega_pe = 0.0  # [rad/s] of the species at its mean density, when first seen
-        self._missing: dict[str, str] = {}  # what cannot be shown: why
+        self._missing: dict[str, str] = {}  # unavailable quantity -> reason
         self._told: set[tuple[str, str]] = set()
         self._seen: list[tuple[int, float, Array]] = []  # iteration, time [s], waves (...,) [T]
 
     def look(self, arrival: Arrival) -> Sequence[Frame]:
-        """Copy out what is wanted of an iteration that is held open, if it is time for it."""
+        """Read the required records from an open iteration, if a measurement is due."""
         began = time.monotonic()
         if began < self._next_at:
             return ()
@@ -71,8 +73,8 @@ class PlasmaSurvey:
         try:
             got = arrival.read(boxes, records) if records else []
             self._series = getattr(arrival, "series", lambda: None)() if weigh else None
-        except Exception as e:  # whoever reads to learn will meet it, too, and say so
-            log.debug("iteration %d was not looked at: %s", arrival.iteration, e)
+        except Exception as e:  # the read for training hits the same error and reports it
+            log.debug("plasma preview skipped iteration %d: %s", arrival.iteration, e)
             got = []
         self._frames = [frame for frame in got if isinstance(frame, Frame)]
         self._whole = self._whole and len(self._frames) == len(arrival.boxes)
@@ -82,23 +84,26 @@ class PlasmaSurvey:
         if "B" not in fields:
             self._missing |= dict.fromkeys(("waves", "field"), "the stream has no B")
         elif not self._whole:
-            why = f"the fields take over {LIMIT / 2**20:.0f} MiB an iteration: some boxes are read"
+            why = (
+                f"the fields exceed {LIMIT / 2**20:.0f} MiB per iteration, so only some boxes are "
+                "read"
+            )
             self._missing |= dict.fromkeys(("waves", "field", "density"), why)
         if arrival.boxes and not boxes:
-            why = "the stream does not say where in the grid its boxes are"
+            why = "the stream has no grid positions for its boxes"
             self._missing |= dict.fromkeys(("energy", "waves", "field", "density"), why)
         self._read_s = time.monotonic() - began
         return self._frames
 
     def told(self) -> list[Told]:
-        """What the last look has found, as events; nothing when there was none."""
+        """Analyse the frames from the last `look`, if any, and return journal events."""
         frames, self._frames = self._frames, []
         began, events = time.monotonic(), []
         if frames:
             about = {"step": frames[0].iteration, "time_s": frames[0].time_s}
             try:
                 events = [(name, {**about, **fields}) for name, fields in self._measured(frames)]
-            except Exception as e:  # what cannot be looked at can still be learnt from
+            except Exception as e:  # a failed preview must not stop training
                 self._missing["fields"] = str(e)
         new = [item for item in self._missing.items() if item not in self._told]
         self._told.update(new)
@@ -107,22 +112,23 @@ class PlasmaSurvey:
             now = time.monotonic()
             taken_s = self._read_s + now - began
             self._next_at = now + min(taken_s, self._taken_s or taken_s) / SHARE
-            self._taken_s = taken_s  # one that was interrupted does not make for a long gap
+            self._taken_s = taken_s  # one slow measurement must not cause a long gap
             if self._pictured:
                 self._pictures_at = now + max(PICTURES_S, (now - self._began) / 400)
         return events
 
     def _kind_of(self, arrival: Arrival) -> str:
-        """The species to picture; "" where none has places, or it would take too much."""
+        """Return the species to plot, or "" if positions are missing or too large to read."""
         offers = arrival.offers()
         there = [name.removesuffix("/positionOffset") for name in offers if "/positionO" in name]
         kinds = [k for k in (*self._species, *there) if all(f"{k}/{r}" in offers for r in POSITION)]
         size = 28 * sum(box.particles or 0 for box in arrival.boxes)
         if not kinds:
-            self._missing["density"] = "the stream does not say where particles are"
+            self._missing["density"] = "the stream has no particle positions"
         elif size > LIMIT:
             self._missing["density"] = (
-                f"it would take {size / 2**20:.0f} MiB an iteration, over {LIMIT / 2**20:.0f} MiB"
+                f"particle positions need {size / 2**20:.0f} MiB per iteration, above the limit "
+                f"of {LIMIT / 2**20:.0f} MiB"
             )
         return kinds[0] if kinds and size <= LIMIT else ""
 
@@ -161,11 +167,11 @@ class PlasmaSurvey:
             self._missing["density"] = str(e)
             return []
         x, y = _cells(nx, "x"), _cells(ny, "y")
-        picture = encode_thumbnail("density", f"of {self._kind}", "of its mean", density, x=x, y=y)
+        picture = encode_thumbnail("density", f"of {self._kind}", "x mean", density, x=x, y=y)
         return [(EVENT, picture)]
 
     def _frequency(self, frames: Sequence[Frame], series: Series) -> float:
-        """That of the electrons [rad/s]; 0 for others, and where charge and mass are not told."""
+        """Return omega_pe [rad/s], or 0 for non-electrons or unknown charge or mass."""
         try:
             return diagnostics.electron_frequency(frames, series, self._kind)
         except DataError as e:
@@ -173,12 +179,12 @@ class PlasmaSurvey:
             return 0.0
 
     def _grown(self, frame: Frame, bz: Array) -> dict[str, Any]:
-        """Amplitudes of the waves of B_z along x, and how fast the leading one has grown."""
+        """Return the B_z mode amplitudes along x and the growth fit of the dominant mode."""
         found = diagnostics.wave_amplitudes(bz)[: diagnostics.max_unstable_mode(bz.shape[-1]) + 1]
         if self._seen and (
             frame.time_s <= self._seen[-1][1] or len(found) != len(self._seen[-1][2])
         ):
-            self._seen = []  # another simulation
+            self._seen = []  # a new simulation started
         self._seen.append((frame.iteration, frame.time_s, found))
         if len(self._seen) > HISTORY:
             self._seen = self._seen[::2]
@@ -205,7 +211,7 @@ class PlasmaSurvey:
 
 
 def relative_density(frames: Sequence[Frame], species: str) -> tuple[Array, tuple[int, int]]:
-    """Macro-particles' weight by place over its mean, (y, x), averaged over z; and cells y, x."""
+    """Return the z-averaged density per pixel over its mean, (y, x), and the cells (ny, nx)."""
     first = np.min([frame.box.offset for frame in frames], axis=0)
     last = np.max([np.add(frame.box.offset, frame.box.extent) for frame in frames], axis=0)
     nx, ny = (int(n) for n in (last - first)[:2])
@@ -228,7 +234,7 @@ def _bins(cells: int) -> Array:
 
 
 def _reduced(plane: Array) -> Array:
-    """Means over the cells of each pixel."""
+    """Average the cells of each pixel."""
     for axis in (0, 1):
         bins = _bins(plane.shape[axis])
         sums = np.add.reduceat(plane, np.flatnonzero(np.diff(bins, prepend=-1)), axis=axis)
@@ -241,7 +247,7 @@ def _cells(count: int, axis: str) -> Axis:
 
 
 def _within(arrival: Arrival, cell_bytes: int) -> Sequence[Any]:
-    """All boxes, or evenly spread ones within the limit; none where they have no place."""
+    """Select evenly spaced boxes within LIMIT bytes, or none if a box has no extent."""
     if not all(box.extent for box in arrival.boxes):
         return []
     size = cell_bytes * sum(math.prod(box.extent) for box in arrival.boxes)

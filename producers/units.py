@@ -1,4 +1,4 @@
-"""PIConGPU's system of units, and what it writes about a run into every openPMD iteration."""
+"""PIConGPU's unit system and the attributes that it writes to each openPMD iteration."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ YEE_POSITION: dict[str, tuple[float, ...]] = {
 
 
 def software_version() -> str:
-    """Billow's own."""
+    """Return the installed Billow version, or "" if it is not installed."""
     try:
         return metadata.version("billow")
     except metadata.PackageNotFoundError:  # run from a bare checkout
@@ -77,12 +77,12 @@ class UnitSystem:
 
     @property
     def efield(self) -> float:
-        """[V/m] m_e c / (e dt)."""
+        """Unit of the electric field, m_e c / (e dt) [V/m]."""
         return ELECTRON_MASS * C / (ELEMENTARY_CHARGE * self.dt_s)
 
     @property
     def bfield(self) -> float:
-        """[T]"""
+        """Unit of the magnetic field [T]."""
         return self.efield / C
 
     def of_species(self, name: str) -> dict[str, Unit]:
@@ -110,16 +110,16 @@ class UnitSystem:
         return {f"E/{a}": electric for a in AXES} | {f"B/{a}": magnetic for a in AXES}
 
     def yee_position(self) -> dict[str, tuple[float, ...]]:
-        """Where the components of E and B live in the cell."""
+        """Return the in-cell positions of the components of E and B."""
         return {path: at[: self.dimensions] for path, at in YEE_POSITION.items()}
 
     @property
     def radiated(self) -> float:
-        """[J s] d2I / (domega dOmega) of |A|^2 = 1: charge^2 / (16 pi^3 eps0 c)."""
+        """d2I / (domega dOmega) for |A|^2 = 1, equal to charge^2 / (16 pi^3 eps0 c) [J s]."""
         return self.charge_c**2 / (16.0 * np.pi**3 * EPS0 * C)
 
     def of_radiation(self) -> dict[str, Unit]:
-        """Units of the radiation's meshes by path. As in PIConGPU, that of A is for |A|^2."""
+        """Return the radiation units by path. As in PIConGPU, the unit of A applies to |A|^2."""
         amplitude = Unit(si=self.radiated, dimension=ACTION)
         return {
             **{f"Amplitude_distributed/{a}": amplitude for a in AXES},
@@ -128,7 +128,7 @@ class UnitSystem:
         }
 
     def constants(self, name: str, *, charge: float, mass: float) -> dict[str, float]:
-        """Charge [e] and mass [m_e] of a real particle in these units, float32 as PIConGPU's."""
+        """Convert a real particle's charge [e] and mass [m_e], with PIConGPU's float32 rounding."""
         return {
             f"{name}/mass": float(np.float32(mass / self.weighting)),
             f"{name}/charge": float(np.float32(charge / self.weighting)),
@@ -165,9 +165,9 @@ def particle_records(species: Sequence[str], *, momentum_prev: bool) -> tuple[st
 
 
 def iteration_bytes(series: Series, *, particles: int) -> int:
-    """Of an iteration with so many particles of each species, in numbers of 4 bytes. [bytes]
+    """Return the bytes per iteration for `particles` particles of each species.
 
-    Without what lies on no grid: radiation.
+    Assumes 4 bytes per value and excludes radiation.
     """
     paths = series.units.keys() - series.constants.keys()
     meshes = {path for path in paths if path.split("/")[0] in series.meshes}
@@ -176,7 +176,7 @@ def iteration_bytes(series: Series, *, particles: int) -> int:
 
 
 def boundaries(dimensions: int) -> dict[str, Any]:
-    """How the box ends, as every iteration says it."""
+    """Return the boundary condition attributes of an iteration."""
     return {
         "particleBoundary": ["periodic"] * (2 * dimensions),
         "particleBoundaryParameters": ["none"] * (2 * dimensions),
@@ -186,14 +186,14 @@ def boundaries(dimensions: int) -> dict[str, Any]:
 def algorithm_attributes(
     *, species: Sequence[str], dimensions: int, shape_order: int, pusher: str, fields: bool
 ) -> dict[str, Any]:
-    """What the ED-PIC extension of openPMD wants to know, by path below the iteration."""
+    """Return the attributes of openPMD's ED-PIC extension, by path within the iteration."""
     found = boundaries(dimensions)
     if fields:
         found |= {
             "fields/fieldSolver": "Yee",
             "fields/fieldBoundary": ["periodic"] * (2 * dimensions),
             "fields/fieldBoundaryParameters": ["none"] * (2 * dimensions),
-            # PIConGPU says it of the iteration only; ED-PIC's validator looks for it here
+            # PIConGPU sets these on the iteration only; the ED-PIC validator expects them here
             **{f"fields/{name}": value for name, value in boundaries(dimensions).items()},
             "fields/chargeCorrection": "none",
             "fields/currentSmoothing": "none",

@@ -1,19 +1,19 @@
-"""The fast sum's inner loop, compiled: what particles radiate, spread over bins of retarded time.
+"""Compiled inner loop of the binned sum: spreads radiation over bins of retarded time.
 
-Particles are read where the solver keeps them (layout: `producers.solver.kernels`), a block of
-LANES at a time, in all directions. Units: dt = 1, c dt = 1. With n a direction, e a unit vector
-across it, b and a beta after and before the push, d = b - a, s = 1 - n.b:
+Particles are read in the solver's layout (`producers.solver.kernels`), one block of LANES at a
+time, for all directions. Units: dt = 1, c dt = 1. Let n be a direction, e a unit vector
+perpendicular to it, b and a beta after and before the push, d = b - a and s = 1 - n.b. Then
 
     V.e = -[d.e + (r.e) (n.d) / (1 - n.r)] / s,    r = b (backward) or a (total)
 
-is what `kernels.emit_backward` and `emit_total` say, in a form that loses no digits where
-d is small. Neither does d = (du - a dgamma) / gamma(b), dgamma = du.(u(b) + u(a)) / (gamma(b) +
-gamma(a)). The retarded time is that of the cell, in float64, and the place in the cell. So all that
-is done per particle may be done in the data's own precision, float32 included.
+equals `kernels.emit_backward` and `emit_total`, but avoids cancellation for small d. So does
+d = (du - a dgamma) / gamma(b), with dgamma = du.(u(b) + u(a)) / (gamma(b) + gamma(a)). The retarded
+time is split into a float64 term for the cell and an in-cell term. All per-particle work can
+therefore use the precision of the data, including float32.
 
-Loops over lanes are written to be vectorised (see `producers.solver.kernels`); bins are added to
-one by one, for a longer vector that overlaps what was just written would wait for it. Constants are
-exact np.float32 numbers, so that they do not promote float32 data.
+Loops over lanes are written to vectorise (see `producers.solver.kernels`). Bins are updated one at
+a time, because a longer vector load that overlaps a recent store would stall. Constants are exact
+np.float32 values, so that they do not promote float32 data.
 """
 
 # mypy: disable-error-code="no-untyped-def, no-untyped-call, untyped-decorator"
@@ -47,26 +47,27 @@ from producers.solver.unrolled import round_down, unrolled
 from producers.solver.vectors import add_to_bins, prefetch
 
 ZERO, ONE = np.float32(0), np.float32(1)
-LOST = -1  # a particle fell out of the bins: it is where no number is
-AIM = 15  # numbers per direction: n, two unit vectors across it, n along axes of the box, way along
-# n per unit of position
-TAPS = 6.0  # the bins are too large by this factor
-# Rows of the scratch array, of LANES numbers each: place, d, r, b, way since the kick; distance
-# from the middle, weight in the window, and on the way to it
+LOST = -1  # a particle fell outside the bins because its data is NaN
+# Values per direction: n, two perpendicular unit vectors, n restricted to the box axes, and the
+# path length along n per position unit.
+AIM = 15
+TAPS = 6.0  # sum of the unnormalised spline weights
+# Scratch rows of LANES values each: position, d, r, b, displacement since the kick, distance from
+# the box centre, total window weight, and window weight along the current axis.
 X, D, R, B, M, AWAY, SHARE, WEIGHT, SCRATCH = (
     np.uintp(n * LANES) for n in (0, 3, 6, 9, 12, 15, 16, 17, 18)
 )
-TOGETHER = 4  # directions, so that none waits for what is computed for another
+TOGETHER = 4  # directions processed together, to hide latency
 WIDE = 6 * LANES  # V in two components, weights of four bins
 U_AIM, U_WIDE, U_TOGETHER, ROW_2 = np.uintp(AIM), np.uintp(WIDE), np.uintp(TOGETHER), N2 * U_LANES
 
 
 @njit(error_model="numpy", nogil=True, fastmath={"contract"})
 def weigh(block, base, work, slope, height, window):
-    """What a block's particles count in the window: row SHARE of the scratch array.
+    """Write the window weights of a block's particles to scratch row SHARE.
 
-    slope, height (3,): |slope x + height| is the distance from the middle of the box along an axis,
-    in half lengths; window (n,): what the weight is in powers of it.
+    |slope x + height|, with both of shape (3,), is the distance from the box centre along an axis,
+    in half box lengths. `window` (n,) holds the weight's polynomial coefficients in that distance.
     """
     away, weight, highest = AWAY, WEIGHT, np.uintp(len(window)) - N1
     for lane in range(U_LANES):
@@ -88,9 +89,9 @@ def weigh(block, base, work, slope, height, window):
 
 @njit(error_model="numpy", nogil=True, fastmath={"contract"})
 def motion(block, base, before, work, total, age, mix):
-    """Where a block's particles are and how they move: rows X to M of the scratch array.
+    """Write the positions and velocities of a block's particles to scratch rows X to M.
 
-    before: index of u one step before. age: times bins per dt. Row SHARE is there.
+    `before` is the index of the previous u, and `age` is in bins. Row SHARE must be filled.
     """
     for lane in range(U_LANES):
         p, q = base + lane, before + lane
@@ -124,11 +125,14 @@ def motion(block, base, before, work, total, age, mix):
 
 @unrolled(AT_ONCE, "contract")
 def emit(work, lane, slow, lows, parts, at, wide, to, aims, aim, place):
-    """What some of a block radiate into one direction, and when it arrives.
+    """Compute the amplitudes and retarded times of a group of particles for one direction.
 
-    place: of the cell [bins], such that no particle's is negative. From `at` on, slow: s; lows: the
-    bins below; parts: of s in the table of passing frequencies. From `to` on, wide: V in two
-    components, and the weights of four bins, those of the cubic B-spline times TAPS.
+    Args:
+        slow, lows, parts: Outputs from index `at`: s, the lower bin, and the index of s in the
+            cutoff table.
+        wide: Output from index `to`: two components of V, and the cubic B-spline weights of four
+            bins times TAPS.
+        place: Retarded time of the cell [bins], offset so that no particle's is negative.
     """
     x, d, r, b, m = (
         [work[lane + (int(row) + i * LANES)] for i in range(3)] for row in (X, D, R, B, M)
@@ -176,13 +180,19 @@ def assign(
     quick,
     to,
 ):
-    """Where in the bins each particle's first number goes; 0, LOST, or a count without a slot + 1.
+    """Write each particle's first bin index to `to`, and prefetch these scattered bins.
 
-    start: of the particles in slow, lows, parts and to; lowest: low bin 0, less 1; row: of the bins
-    in slot 0; of_slot: numbers per slot. What is there is asked for, since it lies far apart.
+    Args:
+        start: Offset of the particles in `slow`, `lows`, `parts` and `to`.
+        lowest: The bin that corresponds to `lows` = 0, minus 1.
+        row: Offset of this direction's bins in slot 0.
+        of_slot: Values per slot.
+
+    Returns:
+        0 on success, LOST, or 1 + a frequency count that has no slot yet.
     """
     for lane in range(start, start + alive):
-        low, part = np.uintp(lowest + lows[lane]), np.uint32(parts[lane])  # below 0: very large
+        low, part = np.uintp(lowest + lows[lane]), np.uint32(parts[lane])  # negatives wrap
         if (low > last) | (part > PARTS):
             return np.int64(LOST)
         slot = quick[part]
@@ -198,7 +208,7 @@ def assign(
 
 @njit(error_model="numpy", nogil=True)
 def approach(c, grid, corner, slopes, paths, starts, reach, height, lowest, place):
-    """The window and the retarded times of cell c: height (3,), lowest and place (directions,)."""
+    """Compute cell c's window offset `height` (3,) and times `lowest`, `place` (directions,)."""
     c, rows, columns = np.uint32(c), np.uint32(grid[1]), np.uint32(grid[2])
     line = c // columns
     x, y, z = (corner[0] + (c - line * columns), corner[1] + line % rows, corner[2] + line // rows)
@@ -235,20 +245,28 @@ def add_binned(
     quick,
     bins,
 ):
-    """Spread what particles radiate over bins of retarded time with a cubic B-spline.
+    """Spread the particles' radiation over bins of retarded time with a cubic B-spline.
 
-    cells (n,): which; block, first, count, width: see `producers.solver.kernels`; grid: (planes,
-    rows, columns); corner (3,): place of the first cell. slopes (3,), window (n,): see `weigh`; one
-    number: no window. aims (directions, AIM), in the precision of block; paths (directions, 3): way
-    along n per unit of position; starts (directions,): the bin of place 0; reach (directions,): how
-    much lower than its cell a particle may be, all in bins. age [bins], mix, total, limits, table:
-    see `kernels`. slots (frequencies + 1,): which of bins (slots, directions, bins, 2) takes the
-    particles whose count of passing frequencies is the index, or -1; quick (PARTS + 1,) int32: the
-    same by part of s, or -1 where the count varies.
+    The loop stops before a block that needs a missing slot, and can be resumed from `state`.
 
-    Begins at state (3,), index in cells, block of the cell, direction; stops before a block that
-    needs a slot which is not there. Returns 1 more than the count to make a slot for, LOST, or 0 at
-    the end.
+    Args:
+        state: Index in `cells`, block within the cell, and direction, (3,). Updated in place.
+        cells: Cells to process, (n,).
+        block, first, count, width: See `producers.solver.kernels`.
+        grid: (planes, rows, columns).
+        corner: Position of the first cell, (3,).
+        slopes, window: See `weigh`. A single coefficient means no window.
+        aims: Direction vectors in the precision of `block`, (directions, AIM).
+        paths: Path length along n per position unit [bins], (directions, 3).
+        starts: Bin of the origin, (directions,).
+        reach: How much earlier than its cell a particle can be [bins], (directions,).
+        age, mix, total, limits, table: See `producers.farfield.kernels`; `age` is in bins.
+        slots: Slot for each count of frequencies below the cutoff, or -1, (frequencies + 1,).
+        quick: Slot for each interval of s, or -1 if the count varies in it, (PARTS + 1,) int32.
+        bins: Accumulator, (slots, directions, bins, 2).
+
+    Returns:
+        0 when finished, LOST, or 1 + the frequency count that needs a slot.
     """
     number, directions = block.dtype.type, len(paths)
     work, wide = np.zeros(SCRATCH, block.dtype), np.zeros(TOGETHER * WIDE)

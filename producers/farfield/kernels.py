@@ -1,4 +1,4 @@
-"""The inner loops of the far-field radiation, compiled: the direct sum, the bins' transform.
+"""Compiled far-field kernels: the direct sum and the Fourier transform of the bins.
 
 Units: dt = 1, c dt = 1. n is a direction's unit vector, s = 1 - n.beta, tau = t - n.r the retarded
 time. Everything here is float64 whatever the solver computes in.
@@ -16,11 +16,11 @@ from numba import njit
 from producers.solver.layout import LANES as BLOCK_LANES
 
 LANES = 64  # frequencies that are advanced together
-PARTS = 8192  # of the table that says which frequencies pass a given s in [0, 2]
+PARTS = 8192  # intervals of s in [0, 2] in the cutoff table
 
 EIGHT = 8  # bins that are transformed together
-FEW = 4  # frequencies that are transformed one by one: distinct cuts leave many such
-ROWS = 16  # of LANES numbers each, of the transform's scratch array
+FEW = 4  # transform up to this many frequencies singly; distinct cutoffs leave many small groups
+ROWS = 16  # rows of LANES values in the transform's scratch array
 
 _0, _1, _2, _3, _4, _5, _6, _7, _8, _9, _10, _11, _12, _13, _14, _15 = (
     np.uintp(i) for i in range(ROWS)
@@ -70,7 +70,7 @@ def beta_of(ux, uy, uz):
 
 @njit(cache=True, nogil=True, error_model="numpy")
 def weight_of(away, window):
-    """A window's weight so far from the middle of the box [half lengths]; see `add_direct`."""
+    """Return the window weight at `away` half box lengths from the centre; see `add_direct`."""
     if away > 1.0:
         return 0.0
     weight = 0.0
@@ -81,10 +81,10 @@ def weight_of(away, window):
 
 @njit(cache=True, nogil=True, error_model="numpy")
 def count_below_cutoff(s, limits, table):
-    """How many frequencies lie below the cut of a particle, which falls as 1 / s.
+    """Count the frequencies below a particle's cutoff, which is proportional to 1 / s.
 
-    limits (frequencies,), falling: frequency f passes where s < limits[f]. table (PARTS + 1,): how
-    many pass at the lower end of each part of [0, 2].
+    Frequency f is kept if s < limits[f], with `limits` (frequencies,) descending. `table` (PARTS +
+    1,) holds the count at the lower end of each interval of [0, 2].
     """
     count = table[min(np.uintp(max(s, 0.0) * (PARTS / 2)), np.uintp(PARTS))]
     while count > _0 and s >= limits[count - _1]:
@@ -117,13 +117,19 @@ def add_direct(
 ):
     """Add sum_k V_k exp(i w tau_k) to amplitude (directions, frequencies, 3), term by term.
 
-    cells (n,): which; block, first, count, width: see `producers.solver.kernels`; grid: (planes,
-    rows, columns); corner (3,): place of the first cell. slopes (3,), window (n,): a particle at x
-    counts for the product over axes of sum_k window[k] |slope x - 1|^k. normals (directions, 3);
-    drifts (directions, 3): the same along the axes of the box, else 0; paths (directions, 3): n_i
-    cell_i [c dt per cell]. tau is taken `age` before the time `when` of the position, having moved
-    since with (1 - mix) beta(now) + mix beta(before). total: V is a difference (`emit_total`), else
-    `emit_backward`.
+    Args:
+        cells: Cells to process, (n,).
+        block, first, count, width: See `producers.solver.kernels`.
+        grid: (planes, rows, columns).
+        corner: Position of the first cell, (3,).
+        slopes, window: Shapes (3,) and (n,). The weight at x is the product over axes of sum_k
+            window[k] |slope x - 1|^k.
+        normals: Unit directions, (directions, 3).
+        drifts: `normals` with zeros for axes that the box lacks, (directions, 3).
+        paths: n_i cell_i [c dt per cell], (directions, 3).
+        when, age, mix: Positions are at time `when`. tau is evaluated `age` earlier, assuming a
+            velocity of (1 - mix) beta(now) + mix beta(before) in between.
+        total: Whether to use `emit_total` instead of `emit_backward`.
     """
     lanes, before = np.uintp(BLOCK_LANES), np.uintp(width) - _3
     rows = (_0, _1, _5)  # of x, y, z
@@ -165,16 +171,19 @@ def add_direct(
 def transform(bins, order, counts, first_bin, used, per_step, omega, levels, amplitude):
     """Add sum_m bins[m] exp(i w m / per_step) to amplitude, and empty the bins.
 
-    amplitude (directions, frequencies, 2). levels (frequencies,), falling: how often the bins are
-    halved in number for a frequency. bins (slots, directions, bins, 2), first_bin
-    (directions,): as they were filled; used (directions,): bins that were. order
-    (slots,): slots by falling counts (slots,) of passing frequencies, so that a frequency gets what
-    all slots hold up to the last one where it passes.
+    Args:
+        bins: Binned amplitudes, (slots, directions, bins, 2).
+        order: Slots sorted by descending `counts`, (slots,). Each frequency receives the running
+            total up to the last slot that keeps it.
+        counts: Frequencies below the cutoff for each entry of `order`, (slots,).
+        first_bin, used: First bin number and number of bins in use, (directions,).
+        levels: How often to halve the bins for each frequency, descending, (frequencies,).
+        amplitude: Accumulator, (directions, frequencies, 2).
     """
     work = np.empty(ROWS * LANES)
     for d in range(len(used)):
         total = np.zeros((used[d], 2))
-        above = -1  # frequencies from here on are done; -1: nothing is there yet
+        above = -1  # frequencies from this index on are done; -1: no data yet
         for i in range(len(order) + 1):
             if i < len(order) and _empty(bins, order[i], d, used[d]):
                 continue
@@ -197,7 +206,7 @@ def transform(bins, order, counts, first_bin, used, per_step, omega, levels, amp
 
 @njit(cache=True, nogil=True, error_model="numpy")
 def _descend(bins, first_bin, per_step, omega, levels, amplitude, work):
-    """Add the transform of bins to amplitude (frequencies, 2), halving them on the way down."""
+    """Add the transform to amplitude (frequencies, 2), coarsening bins for lower frequencies."""
     first, rate, high, level = int(first_bin), per_step, len(omega), 0
     while high > 0:
         low = high
@@ -209,7 +218,7 @@ def _descend(bins, first_bin, per_step, omega, levels, amplitude, work):
             for f in range(low, high):
                 _turn_one(bins, first, omega[f] / rate, amplitude[f], work)
         if low > 0:
-            lead = 2 + first % 2  # wide bins lie at even numbers, so that they are always the same
+            lead = 2 + first % 2  # align coarse bins to even numbers, independent of the start
             bins, first, rate, level = (
                 _halved(bins, lead),
                 (first - lead) // 2,
@@ -221,10 +230,10 @@ def _descend(bins, first_bin, per_step, omega, levels, amplitude, work):
 
 @njit(cache=True, nogil=True, error_model="numpy")
 def _halved(bins, lead):
-    """Bins twice as wide, the first of them `lead` old ones before the first.
+    """Return bins of twice the width, starting `lead` old bins earlier.
 
-    A cubic B-spline is the sum of five of half its width, times 1, 4, 6, 4, 1 over 8: this is what
-    spreading over the wider bins would have given.
+    A cubic B-spline is the sum of five of half its width, with weights (1, 4, 6, 4, 1) / 8, so the
+    result equals spreading directly over the wider bins.
     """
     n = np.intp(len(bins))
     half = np.empty(((n + 1 + lead) // 2 + 1, 2))
@@ -241,7 +250,7 @@ def _halved(bins, lead):
 
 @njit(cache=True, nogil=True, error_model="numpy")
 def _empty(bins, slot, direction, used):
-    """Whether nothing is in the bins of a slot."""
+    """Return whether all bins of a slot are zero."""
     for m in range(used):
         if bins[slot, direction, m, 0] != 0.0 or bins[slot, direction, m, 1] != 0.0:
             return False
@@ -250,7 +259,7 @@ def _empty(bins, slot, direction, used):
 
 @njit(cache=True, nogil=True, error_model="numpy")
 def _drain_bins(bins, slot, direction, total):
-    """Move what is in the bins of a slot over to total (used, 2)."""
+    """Add a slot's bins to `total` (used, 2) and clear them."""
     into, of = total.reshape(total.size), bins[slot, direction].reshape(2 * bins.shape[2])
     for n in range(np.uintp(len(into))):
         into[n] += of[n]
@@ -266,7 +275,7 @@ def _turn(bins, first_bin, per_step, omega, amplitude, work):
 
         sum_m x_m exp(i w m) = exp(i P) sum_k [(x_k + x_-k) cos h_k + i (x_k - x_-k) sin h_k]
 
-    work (ROWS LANES,): cosines and sines of P, of the way to the next eight, of h_0 to h_3; real
+    work (ROWS LANES,): cosines and sines of P, of its increment per group, of h_0 to h_3; real
     and imaginary sums of both components.
     """
     even, odd = np.zeros((4, 2)), np.zeros((4, 2))
@@ -286,7 +295,7 @@ def _turn(bins, first_bin, per_step, omega, amplitude, work):
 
 @njit(cache=True, nogil=True, error_model="numpy", fastmath={"contract"})
 def _turn_one(bins, first_bin, turn, amplitude, work):
-    """The same of one frequency, phase `turn` per bin, LANES bins at a time; amplitude (2,)."""
+    """Like `_turn` for one frequency, with phase `turn` per bin and amplitude (2,)."""
     work[: 6 * LANES] = 0.0
     c, s, cr, ci = cos(turn * first_bin), sin(turn * first_bin), cos(turn), sin(turn)
     for j in range(_lanes):
@@ -318,7 +327,7 @@ def _turn_one(bins, first_bin, turn, amplitude, work):
 
 @njit(cache=True, nogil=True, error_model="numpy")
 def _init_phases(work, j, turn, middle):
-    """Cosines and sines of lane j: phase `turn` per bin, `middle` of the first eight bins."""
+    """Initialise lane j for phase `turn` per bin; `middle` is the centre of the first 8 bins."""
     work[j], work[j + _lanes] = cos(turn * middle), sin(turn * middle)
     c, s = cos(0.5 * turn), sin(0.5 * turn)
     cr, ci = c * c - s * s, 2.0 * c * s
@@ -342,7 +351,7 @@ def _fold(bins, m, even, odd):
 
 @njit(cache=True, nogil=True, error_model="numpy", fastmath={"contract"})
 def _accumulate_bins(work, even, odd, lanes):
-    """Add eight bins to the sums of all lanes, and turn the phases on to the next eight."""
+    """Add eight bins to the sums of all lanes and advance the phases by eight bins."""
     a0, a1, a2, a3 = even[0, 0], even[1, 0], even[2, 0], even[3, 0]
     b0, b1, b2, b3 = even[0, 1], even[1, 1], even[2, 1], even[3, 1]
     p0, p1, p2, p3 = odd[0, 0], odd[1, 0], odd[2, 0], odd[3, 0]

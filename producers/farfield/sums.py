@@ -1,6 +1,6 @@
-"""Two ways to sum up V exp(i w tau) over particles and steps: term by term, and on bins.
+"""Direct and binned summation of V exp(i w tau) over particles and steps.
 
-Units here: dt = 1, c dt = 1.
+Units: dt = 1, c dt = 1.
 """
 
 from __future__ import annotations
@@ -20,27 +20,27 @@ from workflow.types import Array
 Float64 = NDArray[np.float64]
 Complex128 = NDArray[np.complex128]
 
-FINE = 16.0  # bins per half period of a low frequency, or more: echoes of 2e-6
+FINE = 16.0  # minimum bins per half period at low frequencies; gives an aliasing error of 2e-6
 MOST_LEVELS = 12
-ROOM = 64.0  # [dt] for which the bins last beyond the first step that they take
+ROOM = 64.0  # extra time [dt] that the bins cover beyond their first step
 
 
 @dataclass(frozen=True, kw_only=True)
 class ParticleBlocks:
-    """Particles where they lie: by cell, in blocks. See `producers.solver.kernels`."""
+    """Particles in the solver's blocked per-cell layout; see `producers.solver.kernels`."""
 
     block: Array  # (size,): rows x, y, ux, uy, uz(, z), u one step before
     first: Array  # (cells + 1,) int64
     count: Array  # (cells,) int32
     width: int  # rows of a block: 8 in two dimensions, 9 in three
     grid: tuple[int, int, int]  # cells z, y, x
-    corner: Float64  # (3,) place of the first cell x, y, z
-    span: Float64 = field(default_factory=lambda: np.ones(3))  # (3,) how far a cell reaches
+    corner: Float64  # (3,) position x, y, z of the first cell
+    span: Float64 = field(default_factory=lambda: np.ones(3))  # (3,) extent of a cell
     cells: Array | None = None  # (n,) int64: which cells; None: all
 
     @classmethod
     def of(cls, position: Float64, before: Array, now: Array) -> Self:
-        """Of arrays, as one cell: position (d, n), u before and after the push (3, n)."""
+        """Pack positions (d, n) and u before and after the push (3, n) into a single cell."""
         axes, n = position.shape
         blocks = -(-n // LANES)
         numbers = np.zeros((9, blocks * LANES))
@@ -60,31 +60,31 @@ class ParticleBlocks:
 
     @property
     def which(self) -> Array:
-        """The cells (n,)."""
+        """Indices of the selected cells, (n,)."""
         return np.arange(self.count.size) if self.cells is None else self.cells
 
     @property
     def bounds(self) -> tuple[Float64, Float64]:
-        """Where the particles are at most: lowest and highest places (3,)."""
+        """Lower and upper bounds of the particle positions, (3,) each."""
         return self.corner, self.corner + np.array(self.grid[::-1]) - 1.0 + self.span
 
 
 @dataclass(frozen=True, kw_only=True)
 class Detector:
-    """What a sum is of: directions, frequencies, which of them pass, and the time of a kick."""
+    """Parameters of a sum: directions, frequencies, cutoffs, window and emission time."""
 
     normals: Float64  # (directions, 3) unit vectors
-    across: Float64  # (directions, 2, 3) unit vectors, across these and each other
-    paths: Float64  # (directions, 3) n_i cell_i: way along n per unit of position [c dt]
-    drifts: Float64  # (directions, 3) n along the axes of the box: z counts only where there is z
-    slopes: Float64  # (3,) 2 / length of the box [1 / unit of position], 0 where no window is
+    across: Float64  # (directions, 2, 3) orthonormal basis perpendicular to each direction
+    paths: Float64  # (directions, 3) n_i cell_i: path along n per position unit [c dt]
+    drifts: Float64  # (directions, 3) n restricted to the box axes; z is 0 in 2D
+    slopes: Float64  # (3,) 2 / box length [1 / position unit]; 0 without a window
     window: Float64  # (n,) a particle's weight, in powers of |slope x - 1|
-    omega: Float64  # (frequencies,) [1/dt], rising
-    limits: Float64  # (frequencies,) a frequency passes where 1 - n.beta is less
-    table: NDArray[np.uintp]  # see kernels.passing
+    omega: Float64  # (frequencies,) [1/dt], ascending
+    limits: Float64  # (frequencies,) a frequency is kept if 1 - n.beta is below its limit
+    table: NDArray[np.uintp]  # see kernels.count_below_cutoff
     total: bool  # V is the change of n x (n x beta) / (1 - n.beta)
-    age: float  # [dt] by which tau is taken before the position is,
-    mix: float  # the particle having moved since with (1 - mix) beta(now) + mix beta(before)
+    age: float  # [dt] tau is evaluated this long before the time of the position
+    mix: float  # velocity over that interval: (1 - mix) beta(now) + mix beta(before)
 
     @classmethod
     def of(
@@ -99,7 +99,7 @@ class Detector:
         slopes: Float64 | None = None,
         window: Float64 | None = None,
     ) -> Self:
-        """cell (d,): lengths of the unit of position [c dt]; lag [dt]: how much u is older."""
+        """Build a detector for position units `cell` (d,) [c dt], with u lagging by `lag` [dt]."""
         aside = np.cross(normals, np.eye(3)[np.abs(normals).argmin(axis=1)])
         aside /= np.linalg.norm(aside, axis=1, keepdims=True)
         with np.errstate(divide="ignore"):
@@ -122,19 +122,19 @@ class Detector:
 
 
 class AmplitudeSum(Protocol):
-    """Sums up."""
+    """An accumulator of far-field amplitudes."""
 
     def add(self, particles: ParticleBlocks, step: float) -> None:
-        """Add one step."""
+        """Add the radiation of the particles at time `step` [dt]."""
         ...
 
     def take(self) -> Complex128:
-        """The sum (directions, frequencies, 3) since the last time."""
+        """Return the sum, (directions, frequencies, 3), and reset it."""
         ...
 
 
 class DirectSum:
-    """The reference: term by term."""
+    """Reference implementation that sums term by term."""
 
     def __init__(self, view: Detector) -> None:
         self._view = view
@@ -174,17 +174,17 @@ class DirectSum:
 
 
 class BinnedSum:
-    """The fast way: V is spread over bins of retarded time, and transformed only when taken.
+    """Fast sum that spreads V over bins of retarded time and transforms them on demand.
 
-    A step costs the same for any number of frequencies. A cubic B-spline over bins of width dtau
-    (twice, four times ... as wide for low frequencies, see `kernels.transform`)
-    turns exp(i w tau) into sinc^4(x) exp(i w tau), x = w dtau / 2, which is divided out, and into
-    echoes at w + 2 pi j / dtau, which stay: see `error`. Particles whose cuts differ go to
-    different bins, so that the cut is that of the direct sum. V is across the direction, so two
-    numbers per bin do. Memory: 16 bytes x directions x bins (the retarded times that the box spans)
-    x distinct cuts (rounded up to a power of two).
+    The cost of a step does not depend on the number of frequencies. A cubic B-spline over bins of
+    width dtau (2, 4, ... times wider at low frequencies; see `kernels.transform`) multiplies exp(i
+    w tau) by sinc^4(x), with x = w dtau / 2. That factor is divided out, but aliases at w + 2 pi j
+    / dtau remain; see `error`. Particles with different cutoffs use separate bins, so the cutoff
+    matches the direct sum. V is transverse, so each bin needs two values.
 
-    Particles in float32 are treated in float32; see `producers.farfield.bins` for why they may be.
+    Memory is 16 bytes x directions x bins (the retarded times that the box spans) x distinct
+    cutoffs (rounded up to a power of two). float32 particles are processed in float32;
+    `producers.farfield.bins` explains why that is accurate enough.
     """
 
     def __init__(self, view: Detector, *, oversampling: int) -> None:
@@ -194,23 +194,23 @@ class BinnedSum:
         over = oversampling * view.omega[-1] / np.maximum(view.omega, 1e-300)
         levels = np.floor(np.log2(over / max(FINE, oversampling))).clip(0, MOST_LEVELS)
         self._levels = levels.astype(np.int64)  # (frequencies,): bins are 2^level as wide
-        self._slots = np.full(frequencies + 1, -1, np.intp)  # of each count of passing frequencies
-        self._quick = np.full(kernels.PARTS + 1, -1, np.int32)  # the same by part of s
+        self._slots = np.full(frequencies + 1, -1, np.intp)  # by frequency count below cutoff
+        self._quick = np.full(kernels.PARTS + 1, -1, np.int32)  # slot by interval of s
         self._first = np.zeros(directions, np.int64)  # number of the first bin
         self._used = np.zeros(directions, np.int64)  # bins that may be filled
         self._bins: Float64 = np.zeros((1, directions, 0, 2))  # (slots, directions, bins, across)
         self._amplitude = np.zeros((directions, frequencies, 2), np.complex128)
         smooth = np.sinc(self._half_phase / math.pi) ** 4 * bins.TAPS
         self._sharpen = 1.0 / smooth[:, None]  # (frequencies, 1)
-        self._across = view.across.astype(np.complex128)  # a product of one dtype is BLAS's
+        self._across = view.across.astype(np.complex128)  # equal dtypes let matmul use BLAS
 
     @property
     def error(self) -> Float64:
-        """Bound (frequencies,) on |binned - direct| / sum |V|: what the echoes can add up to.
+        """Upper bound on the aliasing error |binned - direct| / sum |V|, (frequencies,).
 
-        sum over j != 0 of (x / (x + pi j))^4 = x^4 (csc^4 x - 2/3 csc^2 x) - 1; at the highest
-        frequency 1.5e-2, 6.1e-4, 3.4e-5 for an oversampling of 2, 4, 8, and 2e-6 or less from an
-        octave or three below it on down.
+        It is the sum over j != 0 of (x / (x + pi j))^4 = x^4 (csc^4 x - 2/3 csc^2 x) - 1. At the
+        highest frequency this gives 1.5e-2, 6.1e-4 and 3.4e-5 for an oversampling of 2, 4 and 8. It
+        falls to 2e-6 or less within one to three octaves.
         """
         x = np.maximum(self._half_phase, 1e-3)
         inverse = np.square(1.0 / np.sin(x))
@@ -222,7 +222,7 @@ class BinnedSum:
         return np.asarray(0.5 * self._view.omega / self._per_step * 2.0**self._levels)
 
     def add(self, particles: ParticleBlocks, step: float) -> None:
-        """See AmplitudeSum. Raises DataError on positions or momenta that are no numbers."""
+        """See AmplitudeSum. Raises DataError if a position or momentum is NaN."""
         v, p = self._view, particles
         self._reserve(*p.bounds, step)
         paths, age = v.paths * self._per_step, v.age * self._per_step
@@ -259,13 +259,13 @@ class BinnedSum:
             self._make_slot(missing - 1)
 
     def _reserve(self, lowest: Float64, highest: Float64, step: float) -> None:
-        """See to bins for all retarded times of a step of particles between two places (3,)."""
+        """Ensure that the bins cover this step's retarded times between two corners (3,)."""
         v = self._view
         low, high = v.paths * lowest, v.paths * highest
         way = np.minimum(low, high).sum(axis=1), np.maximum(low, high).sum(axis=1)
         if not np.isfinite(way).all():
             raise DataError(f"radiation, step {step}: a position is not a number.")
-        # a push moves a particle by less than its age; two bins more for the spline and rounding
+        # A particle moves less than `age`; add two bins for the spline and for rounding.
         first = np.floor((step - 2.0 * v.age - way[1]) * self._per_step).astype(np.int64) - 2
         last = np.floor((step - way[0]) * self._per_step).astype(np.int64) + 4
         end = self._first + self._bins.shape[2]
@@ -279,7 +279,7 @@ class BinnedSum:
             self._bins = np.zeros((*self._bins.shape[:2], room, 2))
 
     def _make_slot(self, count: int) -> None:
-        """Bins for particles of which so many frequencies pass; room doubles."""
+        """Add a slot for particles that keep `count` frequencies, doubling storage if needed."""
         slot = int(self._slots.max()) + 1
         if slot == len(self._bins):
             self._bins = np.concatenate([self._bins, np.zeros_like(self._bins)])

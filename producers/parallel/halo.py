@@ -1,10 +1,10 @@
-"""What crosses between hosts that share the ranks of one run: edges of slabs, and outputs.
+"""Transfer of slab boundaries (halos) and outputs between the hosts of one run.
 
-A rank reads of its neighbours only what `producers.solver.pic` says: before `exchange_boundaries`
-their J guards and boxes of movers, before `finish` their outermost rows of E. Where a neighbour
-lives on another host, its slab stands here, too, as memory of which nothing is ever touched but
-these parts; an `SlabBoundary` fills them at each MEET, with one message each way. So the solver
-does not know of other hosts, and its sums have the same order: the same numbers, bit for bit.
+A rank reads its neighbours' J guards and mover buffers before `pic.exchange_boundaries`, and their
+outermost E rows before `pic.finish`. A remote neighbour is represented by a local slab of which
+only these regions are ever touched. A `SlabBoundary` fills them at each MEET, with one message in
+each direction. The solver is thus unaware of other hosts and sums in the same order, so results are
+bitwise identical.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from workflow.utils.tcp import Connection, Idle, MessageKind, exchange
 if TYPE_CHECKING:
     from producers.parallel.slots import OutputSlot
 
-CUT_OFF = "is cut off from"  # marks an error that another host's end has caused
+CUT_OFF = "is disconnected from"  # marks errors caused by another host's exit
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -37,17 +37,17 @@ class SlabBoundary:
 
     wire: Connection
     own: pic.Slab
-    other: pic.Slab  # filled here
-    way: int  # DOWN or UP: where the other lies
+    other: pic.Slab  # local copy of the remote slab
+    way: int  # direction of the neighbour: DOWN or UP
 
     def pack(self, kind: MessageKind) -> bytes:
-        """What the neighbour will read of the own slab: MOVERS before the exchange, else FIELD."""
+        """Serialise the MOVERS or FIELD halo that the neighbour needs from the local slab."""
         parts = [np.array([p.gone[self.way] for p in self.own.particles], np.int64)]
         parts = [*parts, *_movers(self.own, self.way)] if kind is MessageKind.MOVERS else []
         return b"".join(array.tobytes() for array in (*parts, _rows(self.own, self.way, kind)))
 
     def unpack(self, kind: MessageKind, payload: bytearray) -> None:
-        """Put into the other slab what it has packed."""
+        """Copy a received halo into the local copy of the remote slab."""
         back = UP if self.way == DOWN else DOWN
         at = 0
         if kind is MessageKind.MOVERS:
@@ -56,7 +56,8 @@ class SlabBoundary:
             for mine, n in zip(self.other.particles, counts, strict=True):
                 if not 0 <= n <= mine.targets.shape[1]:
                     raise DataError(
-                        f"{self.wire.peer}: wanted at most {mine.targets.shape[1]} movers, got {n}."
+                        f"{self.wire.peer}: expected at most {mine.targets.shape[1]} migrating "
+                        f"particles, got {n}."
                     )
                 mine.gone[back] = n
             for array in _movers(self.other, back):
@@ -64,20 +65,22 @@ class SlabBoundary:
             self._check_targets(back)
         at = _unpack_into(_rows(self.other, back, kind), payload, at)
         if at != len(payload):
-            raise DataError(f"{self.wire.peer}: wanted {at} bytes, got {len(payload)}.")
+            raise DataError(
+                f"{self.wire.peer}: halo message has {len(payload)} bytes, expected {at} bytes."
+            )
 
     def _check_targets(self, back: int) -> None:
-        """No mover may go to a cell that is not there: compiled code would not notice."""
+        """Validate the movers' target cells, because compiled code has no bounds checks."""
         for theirs, mine in zip(self.other.particles, self.own.particles, strict=True):
             targets = theirs.targets[back, : theirs.gone[back]]
             if targets.size and not (targets.min() >= 0 and targets.max() < mine.count.size):
                 raise DataError(
-                    f"{self.wire.peer}: wanted movers to cells 0 to {mine.count.size - 1}, got "
-                    f"{targets.min()} to {targets.max()}."
+                    f"{self.wire.peer}: migrating particles must target cells 0 to "
+                    f"{mine.count.size - 1}, got {targets.min()} to {targets.max()}."
                 )
 
     def limit(self) -> int:
-        """Bytes of a message at most."""
+        """Return the maximum message size in bytes."""
         slab = self.other
         particles = sum(
             p.targets[0].nbytes + p.numbers[0].nbytes + p.gone.itemsize for p in slab.particles
@@ -86,7 +89,7 @@ class SlabBoundary:
 
 
 def _movers(slab: pic.Slab, way: int) -> Iterator[Array]:
-    """Boxes of movers, of each species, as far as they are full."""
+    """Yield the filled part of each species' mover buffers."""
     for mine in slab.particles:
         n = int(mine.gone[way])
         yield mine.targets[way, :n]
@@ -94,7 +97,7 @@ def _movers(slab: pic.Slab, way: int) -> Iterator[Array]:
 
 
 def _rows(slab: pic.Slab, way: int, kind: MessageKind) -> Array:
-    """J in the guard towards the neighbour, or E in the own rows beside it; not contiguous."""
+    """Return a non-contiguous view of the J guard or the E rows next to the neighbour."""
     if kind is MessageKind.MOVERS:
         return slab.current[..., -GUARD:, :] if way == UP else slab.current[..., :GUARD, :]
     rows = slice(-2 * GUARD, -GUARD) if way == UP else slice(GUARD, 2 * GUARD)
@@ -102,10 +105,12 @@ def _rows(slab: pic.Slab, way: int, kind: MessageKind) -> Array:
 
 
 def _unpack_into(array: Array, payload: bytearray, at: int) -> int:
-    """Fill an array from a place in the payload; returns the place behind."""
+    """Fill an array from offset `at` of the payload and return the next offset."""
     end = at + array.nbytes
     if end > len(payload):
-        raise DataError(f"an edge: wanted {end} bytes or more, got {len(payload)}.")
+        raise DataError(
+            f"Truncated halo message: expected at least {end} bytes, got {len(payload)}."
+        )
     array[...] = np.frombuffer(payload, array.dtype, array.size, at).reshape(array.shape)
     return end
 
@@ -113,7 +118,7 @@ def _unpack_into(array: Array, payload: bytearray, at: int) -> int:
 def slab_boundaries(
     slabs: Sequence[pic.Slab], own: range, *, below: Connection, above: Connection
 ) -> Mapping[int, tuple[SlabBoundary, ...]]:
-    """The two edges of the slabs `own` of a host, by slab."""
+    """Return the two outer boundaries of a host's slabs `own`, keyed by slab index."""
     lowest, highest = slabs[own.start], slabs[own.stop - 1]
     under, over = slabs[own.start - 1], slabs[own.stop % len(slabs)]
     down = SlabBoundary(wire=below, own=lowest, other=under, way=DOWN)
@@ -128,10 +133,10 @@ def with_halo_exchange(
     at: Mapping[int, tuple[SlabBoundary, ...]],
     sockets: Sequence[Connection | socket.socket],
 ) -> Program:
-    """A host's program for its ranks `own`, numbered from 0, of a program for all ranks.
+    """Add halo exchange to a program and restrict it to the ranks `own`, renumbered from 0.
 
-    `sockets`: all of the host's; a rank's process closes those that are not its own, so that a
-    connection ends with the process whose it is.
+    `sockets` lists all of the host's sockets. Each rank closes those that it does not use, so that
+    a connection closes when its owner exits.
     """
     parent = os.getpid()
 
@@ -155,7 +160,7 @@ def with_halo_exchange(
 
 
 def _exchange_halos(rank: int, mine: Sequence[SlabBoundary], kind: MessageKind, idle: Idle) -> None:
-    """Exchange a rank's edges with the hosts beside."""
+    """Exchange a rank's halos with the neighbouring hosts."""
     try:
         payloads = exchange(
             [edge.wire for edge in mine],
@@ -182,21 +187,23 @@ def receive_output(wire: Connection, slot: OutputSlot, idle: Idle) -> None:
     """Receive one rank's output into its slot here."""
     _, length = wire.head(MessageKind.OUTPUT, idle=idle)
     if length < slot.counts.nbytes:
-        raise DataError(f"{wire.peer}: wanted an output, got {length} bytes.")
+        raise DataError(f"{wire.peer}: truncated output message of {length} bytes.")
     wire.fill(slot.counts, idle)
     for n, table in zip(slot.counts, slot.cells, strict=True):
         if not 0 <= n <= table.shape[1]:
-            raise DataError(f"{wire.peer}: wanted at most {table.shape[1]} particles, got {n}.")
+            raise DataError(
+                f"{wire.peer}: expected at most {table.shape[1]} particles in an output, got {n}."
+            )
     parts = list(_filled(slot))
     wanted = slot.counts.nbytes + sum(part.nbytes for part in parts)
     if length != wanted:
-        raise DataError(f"{wire.peer}: wanted an output of {wanted} bytes, got {length}.")
+        raise DataError(f"{wire.peer}: output message has {length} bytes, expected {wanted} bytes.")
     for part in parts:
         wire.fill(part, idle)
 
 
 def _filled(slot: OutputSlot) -> Iterator[Array]:
-    """Contiguous parts of a slot, as far as they are full."""
+    """Yield the filled regions of a slot as contiguous arrays."""
     for tables in (slot.cells, slot.floats):
         for n, table in zip(slot.counts, tables, strict=True):
             for row in table:

@@ -1,15 +1,14 @@
-"""One run on several hosts: the producer's own, and others that join it (`producers.join`).
+"""Multi-host runs: the producer's host and the hosts that join it (`producers.join`).
 
     host 0    ranks 0, 1    shared memory; the consumer of all outputs
-      │ ▲  links: edges of slabs, both ways, from rank to rank, at every MEET
+      │ ▲  links: slab halos, in both directions, from rank to rank, at every MEET
       ▼ │
     host 1    ranks 2, 3    shared memory; sends its outputs to host 0
 
-Each host runs its share of the ranks as `producers.parallel.ranks` does. The hosts form a ring of
-links, over which only the ranks at the edges talk, directly and not through the producer. Besides,
-every joined host has two connections with the producer: one for outputs, and the *line*, on which
-nobody speaks while all is well. So any event on a line means an end: what it says, or its closing.
-Then the links are cut, and with them everything else ends, on all hosts.
+Each host runs its ranks with `producers.parallel.ranks`. The hosts form a ring of links, over which
+boundary ranks communicate directly. Every joined host also has two connections to the producer: one
+for outputs and a control connection (`line`), which is idle during normal operation. Any message or
+disconnect on it ends the run: the links are shut down, which stops the ranks on all hosts.
 """
 
 from __future__ import annotations
@@ -40,14 +39,14 @@ from workflow.utils.tcp import Connection, MessageKind
 if TYPE_CHECKING:
     from producers.parallel.slots import OutputSlot, Slabs
 
-REASON_S = 0.5  # how long to listen for who was lost first
+REASON_S = 0.5  # time allowed for identifying the host that failed first
 GOODBYE_S = 1.0
 
 
 class ConnectionMonitor:
-    """A thread that looks at lines; when one is not silent, it cuts the links.
+    """A thread that shuts down the links on any activity on a control connection.
 
-    A host whose ranks are cut off ends; so everyone learns of a loss, whatever they wait for.
+    A host exits when its links close, so a failure reaches every host wherever it is blocked.
     """
 
     def __init__(
@@ -85,7 +84,7 @@ class ConnectionMonitor:
             tcp.refuse(Connection(sock, str(place[0])), group_full_message(len(self._lines) + 1))
 
     def stop(self) -> None:
-        """Look no more."""
+        """Stop the monitor thread."""
         os.write(self._woken, b"w")
         self._thread.join()
         os.close(self._wake)
@@ -93,7 +92,7 @@ class ConnectionMonitor:
 
 
 class MultiHostRanks:
-    """The ranks of a run on several hosts, as the consumer on the first of them sees them."""
+    """The ranks of a multi-host run, as seen by the consumer on host 0."""
 
     def __init__(
         self,
@@ -106,7 +105,7 @@ class MultiHostRanks:
         self._name, self._team, self._slots = type(setup).__name__, team, slots
         self._shares = [
             host_ranks(host, setup.hosts, setup.ranks) for host in range(1, setup.hosts)
-        ]  # of the joined
+        ]  # ranks of each joined host
         self._lost = ""
         own, threads = host_ranks(0, setup.hosts, setup.ranks), setup.threads
         edges = halo.slab_boundaries(
@@ -122,7 +121,7 @@ class MultiHostRanks:
             raise
         lines = [host.line for host in team.joined]
         self._watch = ConnectionMonitor(lines, (team.below, team.above), team.listener)
-        self._farewell = [(MessageKind.BYE, "")]  # the last is said
+        self._farewell = [(MessageKind.BYE, "")]  # only the last entry is sent
         self._end = weakref.finalize(
             self, _end, os.getpid(), self._local, self._watch, team, self._farewell
         )
@@ -158,34 +157,34 @@ class MultiHostRanks:
             self._lose(e)
 
     def close(self) -> None:
-        """See Ranks; tells the other hosts."""
+        """See Ranks; notifies the other hosts."""
         self._end()
 
     def _heed(self) -> None:
         if self._watch.alarm.is_set():
-            raise NodeLost(f"{halo.CUT_OFF} the others")
+            raise NodeLost(f"{halo.CUT_OFF} the other hosts")
 
     def _look(self) -> None:
-        """Raise NodeLost if someone is known to be lost."""
+        """Raise NodeLost if a host or a local rank has failed."""
         self._heed()
         self._local.rest(1e-3)
 
     def _lose(self, error: BillowError) -> NoReturn:
-        """Find out who was lost first, take all ranks down, and raise."""
+        """Identify the first failure, stop all ranks and raise NodeLost."""
         if isinstance(error, NodeLost) and halo.CUT_OFF not in str(error):
             self._lost = str(error)
         else:
             why = self._who(str(error)).partition(" The other ranks ")[0].rstrip(".")
             self._lost = (
-                f"{self._name}: {why}. The other hosts were ended with it; "
-                "start the producer again, and let them join again."
+                f"{self._name}: {why}. The other hosts were stopped. Restart the producer and run "
+                "`billow join` on them again."
             )
         self._farewell.append((MessageKind.FAILED, self._lost))
         self.close()
         raise NodeLost(self._lost)
 
     def _who(self, error: str) -> str:
-        """The host that was lost, and why: one that did not only lose its neighbour, if any."""
+        """Describe the failed host, preferring one that did not merely lose its neighbour."""
         listening = {host.line: host.name for host in self._team.joined}
         end = time.monotonic() + REASON_S
         found = error
@@ -205,7 +204,7 @@ def _end(
     team: HostGroup,
     farewell: list[tuple[MessageKind, str]],
 ) -> None:
-    """Say goodbye, end the own ranks, close everything; not in a fork that inherited them."""
+    """Notify the hosts, stop local ranks and close all sockets. Does nothing in a fork."""
     if os.getpid() != owner:
         return
     if watch is not None:
@@ -213,7 +212,11 @@ def _end(
     for host in team.joined:
         with contextlib.suppress(StreamError):
             for kind, why in farewell[-1:]:
-                host.line.send(kind, why.encode(), idle=tcp.timeout_after(GOODBYE_S, "no goodbye"))
+                host.line.send(
+                    kind,
+                    why.encode(),
+                    idle=tcp.timeout_after(GOODBYE_S, "timed out sending the final message"),
+                )
     if local is not None:
         local.close()
     team.listener.close()

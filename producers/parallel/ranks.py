@@ -1,20 +1,19 @@
-"""Ranks: the parts of one simulation, run in turn in one thread or each in its own process.
+"""Execution of a simulation's ranks, in one thread or in one process each.
 
-What a rank does is a generator, its `Program`: it computes and yields a `Signal` where it needs the
-others. Both hostings drive the same generators, so both give the same bits.
+A rank's `Program` is a generator that yields a `Signal` at each synchronisation point. Both hosting
+modes drive the same generators and give bitwise identical results.
 
-    MEET    go on when both neighbours have come to the same MEET
-    CLAIM   go on when the consumer is done with the output slot that is filled next
-    SHOW    the slot is filled
+    MEET    wait until both neighbours reach the same MEET
+    CLAIM   wait until the consumer releases the next output slot
+    SHOW    publish the filled slot
 
-In processes, ranks are forked children over shared memory that has no name, so that nothing can be
-left behind in /dev/shm; MEET is one byte through a pipe to and from each neighbour, so that a rank
-that waits leaves its core to others. Outputs go through two slots: the ranks compute the next one
-while the consumer works on the last one. A rank that dies closes its pipes, which ends those beside
-it, and so all, whatever the consumer does; it learns which was the first when it asks again. A rank
-whose parent is gone ends itself within PARENT_CHECK_S. Linux and macOS.
+Rank processes are forked and use anonymous shared memory, which leaves nothing in /dev/shm. MEET
+exchanges one byte with each neighbour through pipes, so a waiting rank frees its core. Outputs are
+double-buffered, and `Outputs` presents them to the consumer as an iterator of frames.
 
-The outputs of a run of ranks, one iteration after the other, as its consumer takes them.
+When a rank dies its pipes close, which stops its neighbours and in turn all ranks. The consumer
+learns which rank failed first on its next request. An orphaned rank exits within PARENT_CHECK_S.
+Linux and macOS are supported.
 """
 
 from __future__ import annotations
@@ -45,13 +44,13 @@ log = logging.getLogger(__name__)
 
 SLOTS = 2  # output buffers of each rank
 PARENT_CHECK_S = 0.2
-BEREFT = 3  # exit code of a rank that ended because one beside it did
+BEREFT = 3  # exit code of a rank that stopped because its neighbour did
 REASON_S = 1.0  # how long to look for the rank that ended first
 _NO_RESERVE = 0x4000 if os.uname().sysname == "Linux" else 0  # MAP_NORESERVE: commit when touched
 
 
 class Signal(enum.Enum):
-    """Where a rank needs the others."""
+    """A synchronisation point of a rank."""
 
     MEET = "meet"
     CLAIM = "claim"
@@ -64,18 +63,18 @@ Program = Callable[[int], Iterator[Signal]]
 class Ranks(Protocol):
     """The ranks of one simulation as its consumer sees them."""
 
-    pids: tuple[int, ...]  # of the ranks' processes; empty when they have none
+    pids: tuple[int, ...]  # rank process ids; empty for inline ranks
 
     def next_slot(self) -> int | None:
-        """Give the last slot back and wait for the next one; None at the end."""
+        """Release the previous slot and wait for the next; return its index, or None when done."""
         ...
 
     def rest(self, seconds: float) -> None:
-        """Let time pass, but not over a rank's death."""
+        """Sleep for `seconds`, raising NodeLost if a rank dies meanwhile."""
         ...
 
     def close(self) -> None:
-        """End the ranks; the slots must not be read any more."""
+        """Stop the ranks. The slots must not be read afterwards."""
         ...
 
 
@@ -87,7 +86,7 @@ def start(program: Program, ranks: int, *, hosting: Hosting, name: str) -> Ranks
 
 
 def shared_zeros(shape: tuple[int, ...], dtype: np.dtype[np.generic]) -> Array:
-    """Zeros that forked processes share; freed with the last view of the last process."""
+    """Allocate zeros shared with forked processes; freed when the last view is dropped."""
     count = int(np.prod(shape))
     flags = mmap.MAP_SHARED | mmap.MAP_ANONYMOUS | _NO_RESERVE
     memory = mmap.mmap(-1, max(1, count * dtype.itemsize), flags=flags)
@@ -95,7 +94,7 @@ def shared_zeros(shape: tuple[int, ...], dtype: np.dtype[np.generic]) -> Array:
 
 
 class InlineRanks:
-    """All ranks in the caller's thread, one after the other from signal to signal."""
+    """Runs all ranks in the calling thread, advancing each in turn to its next signal."""
 
     def __init__(self, program: Program, ranks: int) -> None:
         self.pids: tuple[int, ...] = ()
@@ -106,7 +105,7 @@ class InlineRanks:
         """See Ranks."""
         while True:
             signals = [next(life, None) for life in self._lives]
-            assert len(set(signals)) == 1, f"ranks are out of step: {signals}"
+            assert len(set(signals)) == 1, f"ranks are out of sync: {signals}"
             if signals[0] is None:
                 return None
             if signals[0] is Signal.SHOW:
@@ -124,12 +123,12 @@ class InlineRanks:
 
 
 class ProcessRanks:
-    """Each rank in a forked process of its own. The parent computes nothing."""
+    """Runs each rank in a forked process. The parent does no computation."""
 
     def __init__(self, program: Program, ranks: int, *, name: str) -> None:
         self._name = name
         self._shown = 0
-        self._lost = ""  # why, once a rank is
+        self._lost = ""  # error message, once a rank has failed
         self._ended: set[int] = set()
         up = [os.pipe() for _ in range(ranks)]  # from rank to the one above
         down = [os.pipe() for _ in range(ranks)]
@@ -152,7 +151,7 @@ class ProcessRanks:
                 target=port.live, args=(program, rank), name=f"{name} rank {rank}", daemon=True
             )
             with warnings.catch_warnings():
-                # Newer Pythons warn of forks beside threads. A rank takes no lock that a thread
+                # Newer Pythons warn about forking with threads. A rank takes no lock that a thread
                 # of ours could hold: it runs compiled loops and reads and writes pipes.
                 warnings.simplefilter("ignore", DeprecationWarning)
                 process.start()
@@ -206,7 +205,7 @@ class ProcessRanks:
             try:
                 os.write(grant, b"g")
             except BrokenPipeError:
-                log.debug("%s: a rank left before it was granted a slot", self._name)
+                log.debug("%s: a rank exited before it was granted a slot", self._name)
 
     def rest(self, seconds: float) -> None:
         """See Ranks; raises NodeLost when a rank died."""
@@ -217,7 +216,7 @@ class ProcessRanks:
     def _watch(
         self, reports: dict[int, connection.Connection[bytes, bytes]], timeout: float | None
     ) -> None:
-        """Wait for a report, a death or the time; raise NodeLost for a death."""
+        """Wait for a report or the timeout; raise NodeLost if a rank dies."""
         living = {p.sentinel: r for r, p in enumerate(self._processes) if p.exitcode is None}
         for rank, process in enumerate(self._processes):
             if process.exitcode not in (None, 0):
@@ -233,7 +232,7 @@ class ProcessRanks:
                 self._lose(rank)
 
     def _lose(self, rank: int, why: str = "") -> None:
-        """Take all ranks down, and raise."""
+        """Stop all ranks and raise NodeLost."""
         rank = rank if why else self._first_lost(rank)
         code = self._processes[rank].exitcode
         why = why or self._last_words(rank)
@@ -242,16 +241,16 @@ class ProcessRanks:
         elif code is not None and code < 0:
             what = f"was killed by {signal.Signals(-code).name}"
         else:
-            what = f"ended with exit code {code}"
+            what = f"exited with code {code}"
         self._lost = (
             f"{self._name}: rank {rank} (process {self.pids[rank]}) {what}. The other ranks were "
-            "ended with it; start the producer again."
+            "stopped. Restart the producer."
         )
         self.close()
         raise NodeLost(self._lost)
 
     def _first_lost(self, rank: int) -> int:
-        """The rank whose end has ended this one, or this one."""
+        """Return the rank whose failure stopped `rank`, or `rank` itself."""
         self._processes[rank].join(REASON_S)
         end = time.monotonic() + REASON_S
         while self._processes[rank].exitcode == BEREFT and time.monotonic() < end:
@@ -262,7 +261,7 @@ class ProcessRanks:
         return rank
 
     def _last_words(self, rank: int) -> str:
-        """The error that a rank reported before it ended, behind outputs that nobody took."""
+        """Return the error that a rank reported before exiting, skipping unread outputs."""
         report = self._reports[rank]
         while report.poll():
             try:
@@ -284,7 +283,7 @@ def _end(
     grants: list[int],
     reports: list[connection.Connection[bytes, bytes]],
 ) -> None:
-    """Kill and bury the ranks, close the pipes; not in a fork that inherited them."""
+    """Kill and reap the ranks and close the pipes. Does nothing in a fork."""
     if os.getpid() != owner:
         return
     for process in processes:
@@ -299,7 +298,7 @@ def _end(
 
 
 class _Port:
-    """A rank's own end of its pipes; lives in the rank's process."""
+    """The pipe ends used inside a rank's process."""
 
     def __init__(
         self,
@@ -317,22 +316,22 @@ class _Port:
         self._claims = 0
 
     def live(self, program: Program, rank: int) -> None:
-        """The life of a rank's process."""
-        signal.signal(signal.SIGINT, signal.SIG_IGN)  # the terminal's ^C is the parent's business
+        """Run the main loop of a rank's process."""
+        signal.signal(signal.SIGINT, signal.SIG_IGN)  # the parent handles Ctrl-C
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
-        for end in self._others:  # so that a pipe closes with the rank whose it is
+        for end in self._others:  # so that a pipe closes when its owner exits
             os.close(end)
         try:
             for asked in program(rank):
                 self._answer(asked)
             self._report.send_bytes(b"end")
-            while os.getppid() == self._parent:  # which ends all together; those beside may not
-                time.sleep(PARENT_CHECK_S)  # be done
+            while os.getppid() == self._parent:  # the parent stops all ranks together,
+                time.sleep(PARENT_CHECK_S)  # because neighbours may still be running
         except _Orphaned:
             os._exit(1)
         except _PeerLost:
             os._exit(BEREFT)
-        except Exception as e:  # it must reach the parent, whatever it is
+        except Exception as e:  # report every error to the parent
             kind = "" if isinstance(e, BillowError) else f"{type(e).__name__}: "
             self._report.send_bytes(f"{kind}{e}"[:2000].encode() or b"?")
             os._exit(1)
@@ -354,10 +353,10 @@ class _Port:
             self._report.send_bytes(b"show")
 
     def _read(self, pipe: int) -> None:
-        """Read one byte, unless the parent or a rank beside this one goes first."""
+        """Read one byte; raise if the parent or a neighbour exits first."""
         poll = select.poll()
         for heard in self._heard:
-            poll.register(heard, 0)  # tells of its closing only
+            poll.register(heard, 0)  # report hang-ups only
         poll.register(pipe, select.POLLIN)
         while True:
             events = dict(poll.poll(1000 * PARENT_CHECK_S))
@@ -371,18 +370,22 @@ class _Port:
 
 
 class _Orphaned(Exception):
-    """The parent is gone."""
+    """The parent process has exited."""
 
 
 class _PeerLost(Exception):
-    """A rank beside this one is gone."""
+    """A neighbouring rank has exited."""
 
 
 class Outputs(abc.ABC, Iterator[tuple[Frame, ...]]):
-    """The frames of each output, one per rank; nothing is started before the first is asked for.
+    """Iterator over a run's outputs, each a tuple with one frame per rank.
 
-    A concrete one says how its ranks start and how a slot becomes a frame. outputs: the iterations
-    that are written. pace_s: shortest wall time between two.
+    Ranks start on the first request. Subclasses implement `_start` and `_frame`.
+
+    Args:
+        count: Number of ranks.
+        outputs: Iteration numbers to write.
+        pace_s: Minimum wall time between outputs [s].
     """
 
     def __init__(self, *, count: int, outputs: Iterable[int], pace_s: float) -> None:
@@ -392,7 +395,7 @@ class Outputs(abc.ABC, Iterator[tuple[Frame, ...]]):
 
     @property
     def pids(self) -> tuple[int, ...]:
-        """The ranks' processes, once they run."""
+        """Process ids of the ranks; empty until they start."""
         return self._ranks.pids if self._ranks is not None else ()
 
     def __next__(self) -> tuple[Frame, ...]:
@@ -407,7 +410,7 @@ class Outputs(abc.ABC, Iterator[tuple[Frame, ...]]):
         return tuple(self._frame(rank, iteration, slot) for rank in range(self._count))
 
     def close(self) -> None:
-        """End the run before its end; frames must not be read any more."""
+        """Stop the run. Frames must not be read afterwards."""
         if self._ranks is not None:
             self._ranks.close()
 
@@ -417,4 +420,4 @@ class Outputs(abc.ABC, Iterator[tuple[Frame, ...]]):
 
     @abc.abstractmethod
     def _frame(self, rank: int, iteration: int, slot: int) -> Frame:
-        """A rank's output; its arrays hold until the next is asked for."""
+        """Return a rank's frame. Its arrays are valid until the next output is requested."""

@@ -1,11 +1,10 @@
-"""The hosts of one run come together: see `producers.parallel.hosts` for what they then are to each
-other.
+"""Rendezvous of the hosts of one run. See `producers.parallel.hosts` for the topology.
 
-a host    JOIN, what it is          over its line           producer    listens
-producer  SETUP, its part           to every host, when all have joined
-a host    OUTPUTS                   another call            producer    listens
-a host    LINK                      to the host above       which listens; the producer is above
-                                                            the last, and calls the first, last
+JOIN      host to producer, on the control connection: version and host details
+SETUP     producer to every host, once all have joined: the host's assignment
+OUTPUTS   host to producer, on a second connection
+LINK      host to the next host in the ring; the last host connects to the producer, which
+          finally connects to the first
 """
 
 from __future__ import annotations
@@ -33,14 +32,14 @@ from workflow.utils.tcp import Connection, Idle, MessageKind
 log = logging.getLogger(__name__)
 
 TOKEN = "BILLOW_TOKEN"  # the environment variable
-PROTOCOL = 1  # of what the hosts say to each other
+PROTOCOL = 1  # version of the protocol between hosts
 LINK_S = 60.0  # for all hosts to import the set-up and to connect
-REASON_S = 0.5  # how long a word may take
-GONE = "is gone: it was killed, or its machine or network is down"
+REASON_S = 0.5  # timeout for receiving a failure message
+GONE = "is unreachable: it was killed, or its machine or network is down"
 
 
 def host_info(port: int) -> dict[str, Any]:
-    """What a host says of itself when it joins."""
+    """Return the details that a host sends when it joins."""
     return {
         "version": _version(),
         "name": socket.gethostname(),
@@ -55,15 +54,15 @@ def _version() -> str:
 
 
 def host_ranks(host: int, hosts: int, ranks: int) -> range:
-    """The ranks of a host."""
+    """Return the ranks assigned to a host."""
     return range(host * ranks // hosts, (host + 1) * ranks // hosts)
 
 
 def token() -> str:
-    """What proves that a host belongs to the run: from the environment, or drawn."""
+    """Return the run's shared secret from the environment, or generate one."""
     given = os.environ.get(TOKEN, "")
     if given and len(given) < 12:
-        raise ConfigError(f"{TOKEN}: wanted 12 characters or more, got {len(given)}.")
+        raise ConfigError(f"{TOKEN} must have at least 12 characters, got {len(given)}.")
     return given or secrets.token_hex(12)
 
 
@@ -92,7 +91,12 @@ class HostGroup:
 
 
 def gather_hosts(setup: SimulationSettings, seed: int) -> HostGroup:
-    """Wait for the other hosts, give each its part, and connect them; raises StreamTimeout."""
+    """Wait for the other hosts, send their assignments and connect them.
+
+    Raises:
+        StreamTimeout: Too few hosts joined or connected in time.
+        NodeLost: A host failed while connecting.
+    """
     secret = token()
     listener = tcp.listen(setup.listen)
     with contextlib.ExitStack() as undo:
@@ -134,8 +138,8 @@ def _wait_for_hosts(
     )
     patience = tcp.timeout_after(
         setup.join_s,
-        f"{type(setup).__name__}: wanted {setup.hosts} hosts, {missing} to join within "
-        f"{setup.join_s:g} s, too few came. On each of the others, run `{command}` while the "
+        f"{type(setup).__name__}: timed out after {setup.join_s:g} s waiting for {missing} of "
+        f"{setup.hosts} hosts to join. Run `{command}` on each of the other hosts while the "
         "producer waits, or set hosts: 1.",
     )
 
@@ -153,16 +157,22 @@ def _wait_for_hosts(
         caller, kind, facts = called
         undo.callback(caller.close)
         if kind is not MessageKind.JOIN or facts.get("version") != _version():
-            tcp.refuse(caller, f"wanted Billow {_version()}, got {facts.get('version')}.")
+            tcp.refuse(
+                caller,
+                (
+                    f"version mismatch: the producer runs Billow {_version()}, but this host runs "
+                    f"{facts.get('version')}."
+                ),
+            )
             continue
-        idle()  # numbers are those of who is still there
+        idle()  # drop disconnected hosts before counting
         name = f"({facts['name']}, process {facts['pid']})"
         joined.append(JoinedHost(name=name, port=int(facts["port"]), line=caller))
-        log.warning("a host %s has joined, %d to come", name, missing - len(joined))
+        log.warning("host %s joined, %d remaining", name, missing - len(joined))
         if facts["cpu"] != get_host_cpu_name():
             log.warning(
-                "host %s has another processor (%s, here %s): its compiled loops may round "
-                "otherwise, and the run need not repeat bit for bit on one host",
+                "host %s has a different CPU (%s, local: %s): its kernels may round differently, "
+                "so results may not be bitwise identical to a single-host run",
                 name,
                 facts["cpu"],
                 get_host_cpu_name(),
@@ -176,10 +186,10 @@ def _wait_for_hosts(
 def _connect(
     joined: Sequence[JoinedHost], listener: socket.socket, secret: str, undo: contextlib.ExitStack
 ) -> HostGroup:
-    """Take the calls of all hosts, then call the one above."""
+    """Accept the connections of all hosts, then connect to host 1."""
     outputs: dict[int, Connection] = {}
     below: Connection | None = None
-    patience = tcp.timeout_after(LINK_S, f"wanted all hosts to be connected within {LINK_S:g} s")
+    patience = tcp.timeout_after(LINK_S, f"not all hosts connected within {LINK_S:g} s")
 
     def idle() -> None:
         for host in joined:
@@ -217,26 +227,30 @@ def _connect(
 
 
 def join_command(listener: socket.socket, secret: str) -> str:
-    """The command with which a host joins."""
+    """Return the command that joins a host to this run."""
     host, port = listener.getsockname()[:2]
     host = socket.gethostname() if host in ("0.0.0.0", "::") else _bracket(host)
-    known = f"   (with {TOKEN} set as here)" if os.environ.get(TOKEN) else f" --token {secret}"
+    known = (
+        f"   (with {TOKEN} set to the same value)"
+        if os.environ.get(TOKEN)
+        else f" --token {secret}"
+    )
     return f"billow join {host}:{port}{known}"
 
 
 def accept_host(
     listener: socket.socket, secret: str, idle: Idle
 ) -> tuple[Connection, MessageKind, dict[str, Any]] | None:
-    """The next one who knows the token, and what it wants; None for one who does not."""
+    """Accept a connection and read its first message; return None if the handshake fails."""
     try:
         caller = tcp.accept(listener, secret, idle=idle)
-        late = tcp.timeout_after(tcp.HANDSHAKE_S, f"{caller.peer} called and said nothing")
+        late = tcp.timeout_after(tcp.HANDSHAKE_S, f"{caller.peer} connected but sent nothing")
         with tcp.closed_on_error(caller):
             kind, payload = caller.receive(
                 MessageKind.JOIN, MessageKind.OUTPUTS, MessageKind.LINK, idle=late
             )
     except (ConfigError, DataError, StreamError) as e:
-        idle()  # raises again if it was the one who raised
+        idle()  # re-raises if the error came from idle
         log.warning("%s", e)
         return None
     return caller, kind, dict(json.loads(payload))
@@ -251,13 +265,13 @@ def _bracket(host: str) -> str:
 
 
 def group_full_message(hosts: int) -> str:
-    return f"the run has its {hosts} hosts. Give a larger `hosts:` in its config."
+    return f"the run already has {hosts} hosts. Increase source.producer.hosts to add more."
 
 
 def disconnect_reason(line: Connection) -> str:
-    """Why a host's line is not silent, as the end of a sentence."""
+    """Describe why a control connection became readable, as text to follow the host's name."""
     try:
-        _, said = line.receive(MessageKind.FAILED, idle=tcp.timeout_after(REASON_S, "silent"))
+        _, said = line.receive(MessageKind.FAILED, idle=tcp.timeout_after(REASON_S, "timed out"))
     except StreamError:
         return GONE
     return f"failed: {tcp.decode_text(said)}"

@@ -20,7 +20,7 @@ class OutputSlot:
     """One rank's output of one iteration, in shared memory."""
 
     cells: tuple[Array, ...]  # per species (d, capacity) int32
-    floats: tuple[Array, ...]  # per species (rows, capacity) float32: places, p(, p before)
+    floats: tuple[Array, ...]  # per species (rows, capacity) float32: position, p(, p before)
     counts: Array  # (species,) int64
     fields: Array  # (6(, z), y, x) float32
     amplitude: Array  # (3, directions, frequencies) complex128; (3, 0, 0) without radiation
@@ -29,7 +29,7 @@ class OutputSlot:
     def of(
         cls, slabs: Slabs, zeros: pic.Allocate, detectors: tuple[int, int] = (0, 0)
     ) -> OutputSlot:
-        """Room for the output of a rank's slabs, and of so many directions and frequencies."""
+        """Allocate a slot for a rank's slabs. `detectors` is (directions, frequencies)."""
         plasma = slabs[0].plasma
         dimensions, single = len(plasma.grid), np.dtype(np.float32)
         room = [
@@ -57,10 +57,10 @@ class OutputSlot:
             self.fields[..., rows, :] = slab.inside(slab.fields)
 
     def _pack(self, slab: pic.Slab, index: int, first: int) -> int:
-        """Copy one species of a slab to place `first` and on; returns how many particles."""
+        """Copy one species of a slab, starting at index `first`; return the particle count."""
         mine, species = slab.particles[index], slab.plasma.species[index]
         if len(mine) > mine.capacity:
-            raise DataError(pic.overflow_message(slab, index, "output", mine.capacity))
+            raise DataError(pic.overflow_message(slab, index, "output buffer", mine.capacity))
         n: int = cells.pack(
             mine.block,
             mine.starts,
@@ -76,7 +76,7 @@ class OutputSlot:
         return n
 
     def observe(self, far_fields: Sequence[FarField], charge: float) -> None:
-        """Copy what was radiated since the last time, by particles of such a charge."""
+        """Store the far-field amplitudes, scaled by `charge`, and reset the accumulators."""
         self.amplitude[...] = 0
         for far_field in far_fields:
             self.amplitude[...] += charge * np.moveaxis(far_field.amplitude(), -1, 0)

@@ -1,7 +1,7 @@
-"""Where the particles of a slab are kept: by cell, each cell with room to spare. Compiled.
+"""Compiled routines that store a slab's particles by cell, with spare capacity in each.
 
-The layout is the one of `producers.solver.kernels`: block, first, count. A cell that would overflow
-makes the whole slab move over to its second store with more room (`allocate_cells`, `relocate`).
+See `producers.solver.kernels` for the layout (block, first, count). If a cell would overflow, the
+slab's particles are copied to a second store with a new layout (`allocate_cells`, `relocate`).
 """
 
 # mypy: disable-error-code="no-untyped-def, no-untyped-call, untyped-decorator"
@@ -16,18 +16,18 @@ from numba import njit
 from producers.solver.layout import CACHE_LINE, LANES, N1, U_LANES
 from producers.solver.vectors import prefetch
 
-AHEAD = 8  # movers whose memory is asked for before it is needed
+AHEAD = 8  # prefetch distance, in movers
 
 
 @njit(error_model="numpy", forceinline=True)
 def lane_of(start, m, size):
-    """Where particle m of a cell lies: its blocks, of `size` numbers each, are from `start` on."""
+    """Return the index of particle m in a cell whose blocks of `size` values begin at `start`."""
     return start + (m // U_LANES) * size + m % U_LANES
 
 
 @njit(error_model="numpy", forceinline=True)
 def prefetch_cell(block, first, count, c, size):
-    """Ask for the particles of a cell that is needed soon: no hardware guesses where they lie."""
+    """Prefetch a cell's particles, whose address the hardware cannot predict."""
     start, blocks = np.uintp(first[c]) * size, (np.uintp(count[c]) + U_LANES - N1) // U_LANES
     for at in range(start, start + blocks * size, np.uintp(CACHE_LINE // block.itemsize)):
         prefetch(block, at)
@@ -35,19 +35,19 @@ def prefetch_cell(block, first, count, c, size):
 
 @njit(error_model="numpy", forceinline=True)
 def cell_capacity(first, cell):
-    """Particles for which a cell has a place."""
+    """Return the number of particles that a cell can hold."""
     return np.uintp(first[cell + N1] - first[cell]) * U_LANES
 
 
 @njit(cache=True, error_model="numpy", nogil=True)
 def blocks_with_headroom(n):
-    """Blocks for a cell of n particles: four standard deviations of chance and a few more."""
+    """Return the blocks needed for n particles plus four standard deviations and a margin."""
     return (n + ceil(4.0 * sqrt(n)) + 8 + LANES - 1) // LANES
 
 
 @njit(cache=True, error_model="numpy", nogil=True)
 def count_incoming(first, count, incoming, targets, n):
-    """Count n movers to each cell as incoming; returns whether there is room for all of them."""
+    """Add n movers to the incoming counts of their cells; return whether they all fit."""
     fits = True
     for m in range(n):
         c = np.uintp(targets[m])
@@ -58,7 +58,7 @@ def count_incoming(first, count, incoming, targets, n):
 
 @njit(cache=True, error_model="numpy", nogil=True)
 def allocate_cells(first, count, incoming):
-    """Give every cell a roomy place; returns the blocks that it takes."""
+    """Lay out all cells with headroom and return the total number of blocks."""
     used = 0
     for c in range(count.size):
         first[c] = used
@@ -80,7 +80,7 @@ def relocate(block, first, count, width, new_block, new_first):
 
 @njit(error_model="numpy", forceinline=True)
 def next_slot(first, count, cell, width):
-    """Where the next particle of a cell goes."""
+    """Return the index of a cell's next free particle slot."""
     c = np.uintp(cell)
     size = np.uintp(width) * U_LANES
     return lane_of(np.uintp(first[c]) * size, np.uintp(count[c]), size)
@@ -88,7 +88,7 @@ def next_slot(first, count, cell, width):
 
 @njit(cache=True, error_model="numpy", nogil=True)
 def insert(block, first, count, incoming, width, targets, numbers, n):
-    """Put n movers into their cells, which have room."""
+    """Insert n movers into their cells, which must have enough capacity."""
     for m in range(n):
         soon = next_slot(first, count, targets[min(m + AHEAD, n - 1)], width)
         for q in range(numbers.shape[1]):
@@ -103,7 +103,7 @@ def insert(block, first, count, incoming, width, targets, numbers, n):
 
 @njit(cache=True, error_model="numpy", nogil=True)
 def read(block, first, count, width, cells, numbers):
-    """All particles, cell by cell: cell numbers (n,), rows of their blocks (width, n)."""
+    """Copy out all particles by cell: cell indices (n,) and block rows (width, n)."""
     size = np.uintp(width) * U_LANES
     p = 0
     for c in range(count.size):
@@ -117,11 +117,14 @@ def read(block, first, count, width, cells, numbers):
 
 @njit(cache=True, error_model="numpy", nogil=True)
 def pack(block, first, count, width, grid, first_row, mass, rows, out_cells, out_floats):
-    """Copy a species as openPMD numbers: cells x, y(, z) (d, n) int32, `rows` as float32.
+    """Copy a species to openPMD output arrays and return the particle count.
 
-    grid: (planes, rows, columns) of the slab. rows: (kind, row of a block) of each output: kind 0 a
-    place in the cell, 1 a momentum, which is u m/m_e: of a macro-particle in units of w m_e c.
-    Returns n.
+    Args:
+        grid: (planes, rows, columns) of the slab.
+        rows: (kind, block row) for each row of `out_floats`. Kind 0 is an in-cell position. Kind 1
+            is u m/m_e, the momentum of a macro-particle in units of w m_e c.
+        out_cells: Receives the cell indices x, y(, z), (d, n) int32.
+        out_floats: Receives the selected rows as float32.
     """
     below_one = np.float32(0.99999994)  # the rounding to float32 must not leave the cell
     height, columns = grid[1], grid[2]

@@ -1,6 +1,6 @@
-"""Particles that leave their cell: their current, and where they go. Compiled.
+"""Compiled current deposition and relocation for particles that leave their cell.
 
-Units and arrays as in `producers.solver.kernels`; deposition by Esirkepov, as there.
+Units, arrays and the Esirkepov scheme are as in `producers.solver.kernels`.
 """
 
 # mypy: disable-error-code="no-untyped-def, no-untyped-call, untyped-decorator"
@@ -32,17 +32,19 @@ from producers.solver.vectors import add_flow, add_shape, add_up, put_shape
 
 @njit(error_model="numpy", forceinline=True)
 def window(cell, order):
-    """First and last + 1 of the wide nodes that count for a particle that goes to `cell`."""
+    """Return the half-open range of wide-stencil nodes touched by a move of `cell` cells."""
     nodes, _, _, _ = reach(order)
     return np.uintp(1 + min(cell, 0)), np.uintp(1 + nodes + max(cell, 0))
 
 
 @njit(error_model="numpy", nogil=True, fastmath={"contract"})
 def deposit_wide(work, current, k, j, i, my, mz, amount, twelfth, way, order, depth):
-    """The current of one particle that leaves its cell, on the nodes that count.
+    """Deposit the current of one cell-crossing particle on the wide stencil.
 
-    my, mz: cells that it goes. twelfth: 1/12 in the precision of the data. way: along z, which
-    in two dimensions is current out of the plane.
+    Args:
+        my, mz: Cells moved along y and z.
+        twelfth: 1/12 in the precision of the data.
+        way: Displacement along z, which gives the out-of-plane current in 2D.
     """
     _, height, rows, columns = current.shape
     line = np.uintp(columns)
@@ -90,7 +92,7 @@ def deposit_wide(work, current, k, j, i, my, mz, amount, twelfth, way, order, de
 
 @njit(error_model="numpy", forceinline=True)
 def split_coordinate(x):
-    """(cells moved, place in the cell) of a coordinate; never 1, to which a tiny step may round."""
+    """Split a coordinate into (cells moved, in-cell position), never rounding the latter to 1."""
     cell = np.floor(x)
     inside = x - cell
     if inside >= ONE:
@@ -100,13 +102,13 @@ def split_coordinate(x):
 
 @njit(error_model="numpy", forceinline=True)
 def wrap_periodic(n, size):
-    """n in a periodic direction."""
+    """Wrap index n along a periodic axis."""
     return n + size if n < 0 else (n - size if n >= size else n)
 
 
 @njit(error_model="numpy", forceinline=True)
 def within_one_cell(work, lane, depth):
-    """Whether a particle has come to a neighbouring cell at most; not so if it is not a number."""
+    """Return whether a particle moved no further than an adjacent cell; False for NaN."""
     x, y, z = work[U_NEW + lane], work[U_NEW + lane + U_LANES], work[U_NEW + lane + N2 * U_LANES]
     near = (x >= -ONE) & (x < TWO) & (y >= -ONE) & (y < TWO)
     return near & ((len(depth) == 0) | ((z >= -ONE) & (z < TWO)))
@@ -114,7 +116,7 @@ def within_one_cell(work, lane, depth):
 
 @njit(error_model="numpy", forceinline=True)
 def move(work, lane, depth):
-    """How many cells a particle goes along x, y, z, and its place in the new one."""
+    """Return the cells moved along x, y and z, and the position in the new cell."""
     new = U_NEW + lane
     mx, x = split_coordinate(work[new])
     my, y = split_coordinate(work[new + U_LANES])
@@ -126,7 +128,7 @@ def move(work, lane, depth):
 
 @njit(error_model="numpy", forceinline=True)
 def deposit_crossing(work, lane, current, k, j, i, way, amount, twelfth, order, depth):
-    """Add the current of a particle that leaves its cell; way: cells that it goes."""
+    """Deposit the current of a particle that moves by `way` cells."""
     old, new = U_OLD + lane, U_NEW + lane
     put_shape(work, U_WEIGHTS, U_CHANGES, work[old], work[new], order)
     add_up(work, U_FLOW, U_CHANGES, order)
@@ -141,7 +143,7 @@ def deposit_crossing(work, lane, current, k, j, i, way, amount, twelfth, order, 
 
 @njit(error_model="numpy", forceinline=True)
 def target(x, y, z, way, grid):
-    """(which box of movers, cell of the receiver) for one that leaves cell x, y, z of a slab."""
+    """Return (mover buffer, cell in the receiving slab) for a particle leaving cell x, y, z."""
     x, y, z = np.int64(x) + way[0], np.int64(y) + way[1], np.int64(z) + way[2]
     planes, rows, columns, rows_below, rows_above = grid
     side, height = WITHIN, rows

@@ -18,10 +18,10 @@ _1 = np.uintp(1)
 
 @njit(cache=True, error_model="numpy", nogil=True)
 def half_step_b(fields, half_step, up):
-    """B forward by dt/2 from curl E, everywhere but in the last plane, row and column.
+    """Advance B by dt/2 from curl E, except in the last plane, row and column.
 
-    Guards too: from equal E a guard takes the very steps of the cell that it mirrors, so that B
-    needs no exchange.
+    Guards are updated too. They see the same E as the cells that they mirror, so B needs no halo
+    exchange.
     """
     ex, ey, ez, bx, by, bz = fields[0], fields[1], fields[2], fields[3], fields[4], fields[5]
     up = np.uintp(up)
@@ -46,7 +46,7 @@ def half_step_b(fields, half_step, up):
 
 @njit(cache=True, error_model="numpy", nogil=True)
 def step_e(fields, current, step, up):
-    """E forward by dt from curl B and the current at mid-step, in the slab's own cells."""
+    """Advance E by dt from curl B and the mid-step current, in the slab's own cells."""
     ex, ey, ez, bx, by, bz = fields[0], fields[1], fields[2], fields[3], fields[4], fields[5]
     jx, jy, jz = current[0], current[1], current[2]
     guard, up = np.uintp(GUARD), np.uintp(up)

@@ -1,24 +1,24 @@
-"""The inner loop of the particle-in-cell solver, compiled: push, deposit, change of cell.
+"""Compiled inner loop of the particle-in-cell solver: push, deposition and cell crossing.
 
 Units: time in dt, positions in cells, u = gamma beta, E and B in m_e c / (e dt), current in units
 of E per dt. Field arrays are (components, z, y, x) and carry GUARD cells on both sides of y and x,
 and of z in three dimensions; in two z has one plane and no guard.
 
-Particles of a cell lie together, in blocks of LANES: `first[c]` is the first block of cell c of the
-slab (z, y, x; x running first), `count[c]` the number of its particles; the blocks up to
-`first[c + 1]` are its room. A block is `width` rows of LANES numbers: x, y in the cell, ux, uy, uz,
-in three dimensions z, and where it is kept u one step before. All particles of a cell read the same
-field values and reach the same nodes, so a block is pushed and deposited by vector instructions;
-its current is summed over the cell before it goes to the grid. A particle that leaves its cell
-takes the scalar way (`producers.solver.crossing`) and is put behind those of its new cell, which
-know by `incoming[c]` how many have come; so nothing is sorted and only what moves is moved. Who
-finds no room there, or leaves the slab, goes to a box of movers, from which `cells.insert` takes
-it.
+Particles are stored by cell in blocks of LANES. `first[c]` is the first block of cell c (ordered z,
+y, x, with x fastest), `count[c]` is its particle count, and it owns the blocks up to `first[c +
+1]`. A block has `width` rows of LANES values: in-cell x, y, then ux, uy, uz, then z in 3D, and
+optionally the previous u. All particles of a cell use the same grid nodes, so a block is pushed and
+deposited with vector instructions, and the current is summed per cell before it is added to the
+grid.
 
-The loops are written to be vectorised: indices are np.uintp (signed ones bring wrap-around
-selects); all rows of a block have constant distances in one flat array (separate arrays might
-overlap, for all that the compiler knows); blocks are whole: lanes beyond `count` hold numbers
-of weight zero. NUMBA_SLP_VECTORIZE=1 would spoil it.
+A particle that leaves its cell takes the scalar path (`producers.solver.crossing`), is appended to
+its new cell and is counted in `incoming[c]`, so no sorting is needed. If that cell is full or in
+another slab, the particle becomes a *mover*: it waits in a buffer for `cells.insert`.
+
+The loops are written to vectorise. Indices are np.uintp, because signed ones add wrap-around
+selects. Block rows have constant offsets in one flat array, because the compiler must assume that
+separate arrays alias. Blocks are processed in full, with zero weight for lanes beyond `count`.
+NUMBA_SLP_VECTORIZE=1 breaks this vectorisation.
 
 Deposition: T. Zh. Esirkepov, Comput. Phys. Commun. 135, 144 (2001). Push: J. P. Boris, Proc. 4th
 Conf. Num. Sim. Plasmas (1970); A. V. Higuera & J. R. Cary, Phys. Plasmas 24, 052104 (2017).
@@ -76,7 +76,7 @@ def load_component(work, at, fields, component, k, j, i, planes, rows, columns):
 
 @njit(error_model="numpy", nogil=True)
 def load_fields(work, fields, k, j, i, order, depth):
-    """The nodes of all six components around cell (k, j, i), each at its place in the Yee cell."""
+    """Load the Yee-staggered nodes of all six field components around cell (k, j, i)."""
     w, wo, h, ho = reach(order)
     wz, wzo, hz, hzo = reach(depth)
     wj, wi, hj, hi = j + np.uintp(wo), i + np.uintp(wo), j + np.uintp(ho), i + np.uintp(ho)
@@ -91,7 +91,7 @@ def load_fields(work, fields, k, j, i, order, depth):
 
 @njit(error_model="numpy", forceinline=True)
 def load(work, alive, block, base, keep, last, depth):
-    """Take a block into `work`; `keep`: note u in its rows from `last`."""
+    """Load a block into `work`. With `keep`, save u in the block's rows starting at `last`."""
     for q in range(N5 + np.uintp(len(depth) > 0)):
         copy_row(work, U_OLD + q * U_LANES, block, base + q * U_LANES, LANES)
     if keep:
@@ -101,10 +101,10 @@ def load(work, alive, block, base, keep, last, depth):
 
 @njit(error_model="numpy", forceinline=True)
 def store(work, alive, block, base, depth):
-    """Give a block its u at n + 1/2 and places at n + 1.
+    """Store u at n + 1/2 and the positions at n + 1 in a block.
 
-    alive: where in `work` there is a 1 for each particle that is one. Behind them lie those that
-    came in this step: they stay as they are.
+    `alive` is the offset of the active-lane mask in `work`. The other lanes may hold particles that
+    arrived in this step and are left unchanged.
     """
     copy_alive(block, base, work, U_NEW, alive)
     copy_alive(block, base + ROW_Y, work, U_NEW + ROW_Y, alive)
@@ -116,7 +116,7 @@ def store(work, alive, block, base, depth):
 
 @njit(error_model="numpy", nogil=True)
 def push_block(work, alive, half_kick, step, order, depth, pusher):
-    """Push the block in `work`: u to n + 1/2, places to n + 1."""
+    """Push the block in `work`: u to n + 1/2, positions to n + 1."""
     for lane in range(N0, alive, U_PARTS):
         gather(work, lane, half_kick, order, depth)
     for lane in range(N0, alive, U_PARTS):
@@ -170,7 +170,7 @@ def flush_all(work, current, k, j, i, order, depth):
 
 @njit(error_model="numpy", forceinline=True)
 def close_gaps(block, start, high, gaps, left, width):
-    """Fill the places of those that left, `gaps` in their order, from the end of the cell."""
+    """Fill the ascending `gaps` of departed particles with particles from the end of the cell."""
     size = np.uintp(width) * U_LANES
     low = N0
     while low < left:
@@ -186,7 +186,7 @@ def close_gaps(block, start, high, gaps, left, width):
 
 @njit(error_model="numpy", forceinline=True)
 def export_particle(to, at, apart, inside, work, lane, block, base, width, depth):
-    """Write a particle that left its cell to to[at], to[at + apart] .. ; inside: its new place."""
+    """Write a departing particle at position `inside` to to[at], to[at + apart], and so on."""
     to[at], to[at + apart] = inside[0], inside[1]
     for q in range(N2, N5):
         to[at + q * apart] = work[U_OLD + lane + q * U_LANES]
@@ -219,12 +219,20 @@ def advance(
 ):
     """Push one species of a slab by one step and add its current.
 
-    block, first, count, incoming: see above. grid: (planes, rows, columns, rows of the slab below,
-    rows of the slab above). targets (3, room), numbers (3, room, width), gone (3,): the movers for
-    this slab, the one below, the one above: cells, rows of a block, how many. half_kick: q/m / 2
-    [e/m_e]. amount: charge of a macro-particle in units of the current. step: c dt [cells]. keep:
-    note u(n - 1/2) in the last three rows. order, depth: shape along x, y and along z; pusher: ()
-    Boris, (0,) Higuera-Cary. Returns 0, TOO_FAST or TOO_MANY.
+    Args:
+        block, first, count, incoming, width, fields, current: See the module docstring.
+        grid: (planes, rows, columns, rows of the slab below, rows of the slab above).
+        targets, numbers, gone: Mover buffers for this slab, the one below and the one above: target
+            cells (3, size), particle data (3, size, width) and counts (3,).
+        half_kick: q/m / 2 [e/m_e].
+        amount: Charge of a macro-particle, in units of the current.
+        step: c dt [cells].
+        keep: Whether to save u(n - 1/2) in the last three rows.
+        order, depth: Shape order along x and y, and along z.
+        pusher: () for Boris, (0,) for Higuera-Cary.
+
+    Returns:
+        0, TOO_FAST or TOO_MANY.
     """
     planes, rows, columns = np.uintp(grid[0]), np.uintp(grid[1]), np.uintp(grid[2])
     work = np.zeros(WORK, block.dtype)
@@ -248,7 +256,7 @@ def advance(
         for b in range((n + U_LANES - N1) // U_LANES):
             base = start + b * size
             alive = min(n - b * U_LANES, U_LANES)
-            flags = U_ALIVE + U_LANES - alive  # where a 1 stands for each of them
+            flags = U_ALIVE + U_LANES - alive  # offset of the active-lane mask
             load(work, flags, block, base, keep, base + size - N3 * U_LANES, depth)
             push_block(work, alive, half_kick, step, order, depth, pusher)
             deposit_block(work, alive, flags, along, order, depth)

@@ -1,6 +1,6 @@
 """Electromagnetic particle-in-cell, two or three dimensions in space and three in velocity.
 
-One step, in PIConGPU's order, each line with the time at which it leaves its quantity:
+A step follows PIConGPU's order. Each line gives the time level of its result:
 
     keep u(n - 1/2)          when the next output shows momentumPrev1
     push                     E(n), B(n) -> u(n + 1/2), x(n + 1)
@@ -9,11 +9,10 @@ One step, in PIConGPU's order, each line with the time at which it leaves its qu
     step of E                E(n + 1)
     half step of B           B(n + 1)
 
-The grid is cut into slabs along y, one per thread of every rank. Work on a slab touches no other,
-except that it reads its two neighbours' J guards and boxes of movers (`exchange_boundaries`) and
-their outermost E rows (`finish`); before each of these two the neighbours must have come as far. So
-slabs may be run by one thread, by threads or by processes over shared memory, and give the same
-bits.
+The grid is split along y into slabs, one per thread of each rank. A slab writes only its own data.
+It reads its neighbours' J guards and mover buffers (particles that changed slab) in
+`exchange_boundaries` and their outermost E rows in `finish`, so neighbours must synchronise before
+both. Results are bitwise identical in one thread, in several, or in processes over shared memory.
 
 Units as in `producers.solver.kernels`: c dt, dt, m_e c / (e dt); u = gamma beta.
 """
@@ -33,7 +32,7 @@ from producers.solver.plasma import MIN_ROWS, Plasma, Pusher, Shape, Species
 from workflow.errors import DataError
 from workflow.types import Array
 
-__all__ = ["MIN_ROWS", "Plasma", "Pusher", "Shape", "Species"]  # as pic.Plasma, to who runs one
+__all__ = ["MIN_ROWS", "Plasma", "Pusher", "Shape", "Species"]  # re-exported for callers
 
 Allocate = Callable[[tuple[int, ...], np.dtype[np.generic]], Array]
 
@@ -42,18 +41,18 @@ Allocate = Callable[[tuple[int, ...], np.dtype[np.generic]], Array]
 class Particles:
     """The particles of one species in one slab, as in `producers.solver.kernels`.
 
-    Only the boxes of movers are looked at by others; the rest is the memory of whoever runs it.
+    Other slabs read only the mover buffers; the rest is private to the owning process.
     """
 
-    capacity: int  # particles at most
+    capacity: int  # maximum number of particles
     blocks: Array  # (2, size): two stores, of which one is in use
     first: Array  # (2, cells + 1) int64
     used: Array  # (1,) int64: which store
     count: Array  # (cells,) int32
-    incoming: Array  # (cells,) int32: who came to each cell, before they count
-    targets: Array  # (3, room) int32: movers to full cells WITHIN, DOWN, UP, by receiver's cell
-    numbers: Array  # (3, room, width)
-    gone: Array  # (3,) int64: how many
+    incoming: Array  # (cells,) int32: arrivals not yet included in `count`
+    targets: Array  # (3, size) int32: target cells of movers WITHIN (to full cells), DOWN, UP
+    numbers: Array  # (3, size, width): mover data
+    gone: Array  # (3,) int64: mover counts
 
     @property
     def block(self) -> Array:
@@ -70,7 +69,7 @@ class Particles:
 
 @dataclass(frozen=True, kw_only=True)
 class Slab:
-    """A part of the state: all that one thread works on. May be shared between processes."""
+    """The subdomain that one thread works on. May be shared between processes."""
 
     plasma: Plasma
     index: int
@@ -84,21 +83,21 @@ class Slab:
 
     @property
     def shape(self) -> tuple[int, int, int]:
-        """Own cells z, y, x."""
+        """Cells along z, y and x, without guards."""
         return self.plasma.planes, len(self.rows), self.plasma.grid[0]
 
     def inside(self, array: Array) -> Array:
-        """The slab's own cells of a padded array: (..., y, x) or (..., z, y, x)."""
+        """Return a view of a padded array without guards: (..., y, x) or (..., z, y, x)."""
         if not self.plasma.up:
             return array[..., 0, GUARD:-GUARD, GUARD:-GUARD]
         return array[..., GUARD:-GUARD, GUARD:-GUARD, GUARD:-GUARD]
 
 
 def allocate(plasma: Plasma, *, particles: int, zeros: Allocate) -> tuple[Slab, ...]:
-    """All slabs, empty. `particles`: of one species in the whole box.
+    """Allocate empty slabs for a total of `particles` particles per species.
 
-    Room for particles is four times an even share, or the whole box: memory that is never touched
-    is never committed.
+    Each slab can hold four times its even share, up to the total. Untouched memory is never
+    committed.
     """
     nx, ny = plasma.grid[:2]
     slabs = []
@@ -124,10 +123,10 @@ def allocate(plasma: Plasma, *, particles: int, zeros: Allocate) -> tuple[Slab, 
 def _allocate_species(
     plasma: Plasma, grid: int, particles: int, share: int, zeros: Allocate
 ) -> Particles:
-    """Room for one species in a slab of `grid` cells."""
+    """Allocate one species for a slab of `grid` cells."""
     small, number = np.dtype(np.int32), np.dtype(np.int64)
     capacity = min(particles, 4 * share + 1024)
-    # cells.roomy, summed over cells: most when all hold the same
+    # The sum of cells.blocks_with_headroom is largest when all cells are equally full.
     blocks = math.ceil((capacity + 4.0 * math.sqrt(capacity * grid)) / LANES) + 3 * grid
     room = min(particles, 2 * share + 1024) + 1
     mine = Particles(
@@ -148,10 +147,14 @@ def _allocate_species(
 
 
 def place(slab: Slab, index: int, at: Array, inside: Array, u: Array) -> None:
-    """Put particles of species `index` into a slab.
+    """Insert particles into a slab.
 
-    at (d, n): cells x, y(, z) of the whole grid, all in this slab. inside (d, n): places in the
-    cell, [0, 1). u (3, n): half a step before the start (PIConGPU: as at the start).
+    Args:
+        slab: Destination slab.
+        index: Species index.
+        at: Global cell indices x, y(, z), all within this slab, (d, n).
+        inside: In-cell positions in [0, 1), (d, n).
+        u: Momenta half a step before the start, (3, n). PIConGPU uses those at the start.
     """
     plasma = slab.plasma
     x, y = at[0], at[1] - slab.rows.start
@@ -163,7 +166,7 @@ def place(slab: Slab, index: int, at: Array, inside: Array, u: Array) -> None:
 
 
 def _put(slab: Slab, index: int, movers: Sequence[tuple[Array, Array, int]]) -> None:
-    """Put movers (cells, numbers, how many) into their cells; makes room where there is none."""
+    """Insert movers (cells, data, count), reallocating if a cell is full."""
     mine, width = slab.particles[index], slab.plasma.width
     fit = [
         cells.count_incoming(mine.starts, mine.count, mine.incoming, targets, n)
@@ -176,13 +179,13 @@ def _put(slab: Slab, index: int, movers: Sequence[tuple[Array, Array, int]]) -> 
 
 
 def _move_over(slab: Slab, index: int) -> None:
-    """Move a species to its other store, laid out for what there is and what comes in."""
+    """Move a species to its other store, sized for the current and incoming particles."""
     mine, width = slab.particles[index], slab.plasma.width
     other = 1 - int(mine.used[0])
     wanted = cells.allocate_cells(mine.first[other], mine.count, mine.incoming)
     room = mine.blocks.shape[1] // (width * LANES)
     if wanted > room:
-        raise DataError(overflow_message(slab, index, "room", mine.capacity))
+        raise DataError(overflow_message(slab, index, "particle store", mine.capacity))
     cells.relocate(
         mine.block, mine.starts, mine.count, width, mine.blocks[other], mine.first[other]
     )
@@ -190,23 +193,23 @@ def _move_over(slab: Slab, index: int) -> None:
 
 
 def overflow_message(slab: Slab, index: int, what: str, room: int) -> str:
-    """The message for too many particles in one place."""
+    """Return the error message for a full particle buffer."""
     return (
-        f"{slab.plasma.species[index].name}: the {what} of slab {slab.index} is full: wanted at "
-        f"most {room} particles. The plasma piles up there, which a sound run does not do: check "
-        "dt_s and cell_m, or use fewer ranks."
+        f"{slab.plasma.species[index].name}: the {what} of slab {slab.index} is full (capacity: "
+        f"{room} particles). Such a pile-up suggests an unstable simulation. Check dt_s and "
+        "cell_m, or use fewer ranks."
     )
 
 
 def advance(slab: Slab, *, keep: bool = False) -> None:
-    """First part of a step: everything that needs no neighbour. `keep`: note u(n - 1/2)."""
+    """Run phase 1 of a step, which needs no neighbour data. `keep` saves u(n - 1/2)."""
     push_particles(slab, keep=keep)
     _fold(slab)
     _half_step_b(slab)
 
 
 def push_particles(slab: Slab, *, keep: bool = False) -> None:
-    """u, x and J of all particles; those that leave the slab wait in the boxes of movers."""
+    """Update u, x and J. Particles that leave the slab go to the mover buffers."""
     plasma = slab.plasma
     scalar = plasma.dtype.type
     slab.current.fill(0)
@@ -234,16 +237,18 @@ def push_particles(slab: Slab, *, keep: bool = False) -> None:
         )
         if error == TOO_FAST:
             raise DataError(
-                f"{species.name}: a particle of slab {slab.index} wanted to pass more than one "
-                "cell in a step, or is not a number any more. The run has become unstable: use a "
-                "shorter dt_s, a smaller cell_m or more particles_per_cell."
+                f"{species.name}: a particle in slab {slab.index} moved more than one cell in a "
+                "step or became NaN. The simulation is unstable: use a shorter dt_s, a smaller "
+                "cell_m or more particles_per_cell."
             )
         if error:
-            raise DataError(overflow_message(slab, index, "box of movers", mine.targets.shape[1]))
+            raise DataError(
+                overflow_message(slab, index, "migration buffer", mine.targets.shape[1])
+            )
 
 
 def _fold(slab: Slab) -> None:
-    """Add what was deposited beyond the edges in x and z to the cells that it belongs to."""
+    """Add the current in the x and z guards to its periodic image cells."""
     for axis in slab.plasma.wrapped:
         j = np.moveaxis(slab.current, axis, 0)
         j[-2 * GUARD : -GUARD] += j[:GUARD]
@@ -251,7 +256,7 @@ def _fold(slab: Slab) -> None:
 
 
 def exchange_boundaries(slab: Slab, slabs: Sequence[Slab]) -> None:
-    """Second part: take over the neighbours' current and movers, then step E."""
+    """Run phase 2 of a step: add the neighbours' current and movers, then advance E."""
     below, above = (slabs[r] for r in slab.plasma.neighbours(slab.index))
     slab.current[..., GUARD : 2 * GUARD, :] += below.current[..., -GUARD:, :]
     slab.current[..., -2 * GUARD : -GUARD, :] += above.current[..., :GUARD, :]
@@ -269,7 +274,7 @@ def insert_movers(slab: Slab, slabs: Sequence[Slab]) -> None:
 
 
 def finish(slab: Slab, slabs: Sequence[Slab]) -> None:
-    """Third part: mirror E into the guards, then the second half step of B."""
+    """Run phase 3 of a step: fill the E guards, then do the second half step of B."""
     fill_guards(slab, slabs, 0, 3)
     _half_step_b(slab)
 
@@ -292,7 +297,7 @@ def fill_guards(slab: Slab, slabs: Sequence[Slab], first: int, last: int) -> Non
 
 
 def step(slabs: Sequence[Slab], *, keep: bool = False) -> None:
-    """One whole step of all slabs in this thread."""
+    """Advance all slabs by one step in the calling thread."""
     for slab in slabs:
         advance(slab, keep=keep)
     for slab in slabs:
@@ -302,10 +307,11 @@ def step(slabs: Sequence[Slab], *, keep: bool = False) -> None:
 
 
 def read(slab: Slab, index: int) -> tuple[Array, Array, Array]:
-    """Particles of species `index`, cell by cell.
+    """Read the particles of species `index`, ordered by cell.
 
-    Cells x, y(, z) of the whole grid (d, n), places in them (d, n), u (3, n), or (6, n) with u one
-    step before.
+    Returns:
+        Global cell indices (d, n), in-cell positions (d, n), and u (3, n), or (6, n) if the
+        previous u is kept.
     """
     mine, plasma = slab.particles[index], slab.plasma
     n, dimensions = len(mine), len(plasma.grid)
@@ -318,14 +324,14 @@ def read(slab: Slab, index: int) -> tuple[Array, Array, Array]:
 
 
 def output_rows(plasma: Plasma) -> Array:
-    """(kind, row of a block) of places x, y(, z), u(, u before), as `cells.pack` wants them."""
+    """Return (kind, block row) of position, u and any previous u, for `cells.pack`."""
     places = [0, 1, 5][: len(plasma.grid)]
     before = range(plasma.width - 3, plasma.width) if plasma.keep_previous else ()
     return np.array([(0, row) for row in places] + [(1, row) for row in (2, 3, 4, *before)])
 
 
 def minimal_plasma(plasma: Plasma) -> Plasma:
-    """The smallest plasma that runs through the same kernels."""
+    """Return the smallest plasma that uses the same kernels."""
     return dataclasses.replace(
         plasma,
         grid=(MIN_ROWS,) * len(plasma.grid),
@@ -337,7 +343,7 @@ def minimal_plasma(plasma: Plasma) -> Plasma:
 
 
 def private_zeros(shape: tuple[int, ...], dtype: np.dtype[np.generic]) -> Array:
-    """Plain memory of this process, from a cache line on: no block crosses one."""
+    """Allocate process-private zeros, aligned so that blocks start on cache lines."""
     size = math.prod(shape) * dtype.itemsize
     memory = np.zeros(size + CACHE_LINE, np.uint8)
     start = -memory.ctypes.data % CACHE_LINE

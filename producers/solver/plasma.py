@@ -1,4 +1,4 @@
-"""What a plasma is made of: its grid, species, shapes and pusher, and its cut into slabs."""
+"""Solver parameters: grid, species, particle shape, pusher and slab decomposition."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import numpy as np
 
 from workflow.errors import ConfigError
 
-MIN_ROWS = 4  # of a slab: its guards reach into the next slab, and no further
+MIN_ROWS = 4  # per slab, so that guards reach only into the adjacent slab
 
 
 class Shape(enum.Enum):
@@ -26,19 +26,19 @@ class Shape(enum.Enum):
 
 
 class Pusher(enum.Enum):
-    """How u turns around B: Boris (PIConGPU's default), or Higuera-Cary, exact for E x B drifts."""
+    """The particle pusher: Boris (PIConGPU's default) or Higuera-Cary (exact E x B drift)."""
 
     BORIS = "boris"
     HIGUERA_CARY = "higuera-cary"
 
     @property
     def code(self) -> tuple[int, ...]:
-        """As `producers.solver.kernels` wants it."""
+        """The pusher's encoding for `producers.solver.kernels`."""
         return {Pusher.BORIS: (), Pusher.HIGUERA_CARY: (0,)}[self]
 
     @property
     def label(self) -> str:
-        """As the ED-PIC extension of openPMD names it; "other" where it has no name."""
+        """The name in openPMD's ED-PIC extension, or "other" if it has none."""
         return {Pusher.BORIS: "Boris", Pusher.HIGUERA_CARY: "other"}[self]
 
 
@@ -53,7 +53,7 @@ class Species:
 
 @dataclass(frozen=True, kw_only=True)
 class Plasma:
-    """What a run is made of; fixes all coefficients of the step."""
+    """The parameters that determine all coefficients of the time step."""
 
     grid: tuple[int, ...]  # cells x, y(, z); periodic
     step: float  # c dt [cells]
@@ -69,25 +69,29 @@ class Plasma:
 
     def __post_init__(self) -> None:
         if len(self.grid) not in (2, 3):
-            raise ConfigError(f"grid: wanted cells x, y or x, y, z, got {len(self.grid)} numbers.")
+            raise ConfigError(
+                "grid must have 2 or 3 entries (cells in x, y and optionally z), got "
+                f"{len(self.grid)}."
+            )
         for axis, n in zip("xz", (self.grid[0], *self.grid[2:]), strict=False):
             if n < MIN_ROWS:
-                raise ConfigError(f"grid: wanted at least {MIN_ROWS} cells in {axis}, got {n}.")
+                raise ConfigError(f"grid must have at least {MIN_ROWS} cells in {axis}, got {n}.")
         most = self.grid[1] // MIN_ROWS
         if not 1 <= self.ranks <= most:
             raise ConfigError(
-                f"ranks: wanted 1 to {most} for {self.grid[1]} cells in y, got {self.ranks}. "
-                f"Each rank needs {MIN_ROWS} rows: use fewer ranks or a taller grid."
+                f"ranks must be between 1 and {most} for {self.grid[1]} cells in y, got "
+                f"{self.ranks}. Each rank needs {MIN_ROWS} rows: use fewer ranks or a taller grid."
             )
         if not 1 <= self.threads <= most // self.ranks:
             raise ConfigError(
-                f"threads: wanted 1 to {most // self.ranks} for {self.ranks} ranks and "
-                f"{self.grid[1]} cells in y, got {self.threads}. Each thread needs {MIN_ROWS} rows."
+                f"threads must be between 1 and {most // self.ranks} for {self.ranks} ranks and "
+                f"{self.grid[1]} cells in y, got {self.threads}. Each thread needs {MIN_ROWS} "
+                "rows."
             )
         limit = len(self.grid) ** -0.5
         if not 0 < self.step < limit:
             raise ConfigError(
-                f"c dt / cell: wanted more than 0 and less than {limit:.3f} (Courant limit in "
+                f"c dt / cell must be positive and less than {limit:.3f} (Courant limit in "
                 f"{len(self.grid)} dimensions), got {self.step:.3f}. Use a shorter dt_s or a "
                 "larger cell_m."
             )
@@ -99,22 +103,22 @@ class Plasma:
 
     @property
     def up(self) -> int:
-        """Planes that a difference along z spans: 1, or 0 where there is no z."""
+        """Stride of finite differences along z: 1 in 3D, 0 in 2D."""
         return len(self.grid) - 2
 
     @property
     def wrapped(self) -> tuple[int, ...]:
-        """Axes of padded arrays whose two ends meet within a slab: x and, where there is one, z."""
+        """Axes of padded arrays that are periodic within a slab: x, and z in 3D."""
         return (-1, -3)[: 1 + self.up]
 
     @property
     def width(self) -> int:
-        """Numbers per particle: places, u, and u one step before where it is kept."""
+        """Values per particle: position, u and, if kept, the previous u."""
         return len(self.grid) + 3 + 3 * self.keep_previous
 
     @property
     def order(self) -> tuple[tuple[int, ...], tuple[int, ...]]:
-        """The shape along x and y, and along z, as `producers.solver.kernels` wants it."""
+        """Shape orders along x and y, and along z, encoded for `producers.solver.kernels`."""
         order = (0,) * self.shape.order
         return order, order if self.up else ()
 

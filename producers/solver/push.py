@@ -1,8 +1,7 @@
-"""What a step does to a few particles of one cell at a time: gather, push, deposit.
+"""Vectorised gather, push and deposition for a group of particles in one cell.
 
-Rules (`producers.solver.unrolled`) on the scratch array of `producers.solver.kernels`, whose head
-says what the units are and where the algorithms are from. `lane`: the first of the particles in
-their block.
+These are rules (`producers.solver.unrolled`) on the scratch array of `producers.solver.kernels`,
+which documents the units and references. `lane` is the group's first index in its block.
 """
 
 # mypy: disable-error-code="no-untyped-def, no-untyped-call"
@@ -41,7 +40,7 @@ from producers.solver.unrolled import FINITE, FLAGS, sqrt, unrolled
 
 @unrolled(PARTS, *FLAGS)
 def gather(work, lane, half_kick, order, depth):
-    """E and B of t = n at the particles, times half_kick = q/m / 2 [e/m_e]."""
+    """Interpolate E and B at t = n to the particles, times half_kick = q/m / 2 [e/m_e]."""
     x, y, z = _places(work, lane + OLD, 5, depth)
     wx, wy, wz = integer_weights(x, order), integer_weights(y, order), integer_weights(z, depth)
     hx, hy, hz = (
@@ -57,7 +56,7 @@ def gather(work, lane, half_kick, order, depth):
 
 @unrolled(PARTS, *FLAGS)
 def push(work, lane, step, depth, pusher):
-    """Push u from n - 1/2 to n + 1/2; leave places at n + 1 and the way along z.
+    """Push u from n - 1/2 to n + 1/2; store the positions at n + 1 and the z displacement.
 
     step: c dt [cells].
     """
@@ -73,7 +72,7 @@ def push(work, lane, step, depth, pusher):
 
 
 def kick(u, e, b, pusher):
-    """u after dt; e, b: q/m dt / 2 times E, B."""
+    """Return u after one step; e and b are E and B times q/m dt / 2."""
     u = [p + q for p, q in zip(u, e, strict=True)]
     turn = 1.0 / _rotation_gamma(u, b, pusher)
     t = [component * turn for component in b]
@@ -83,7 +82,7 @@ def kick(u, e, b, pusher):
 
 
 def _rotation_gamma(u, b, pusher):
-    """gamma with which a pusher turns u, after half the kick; pusher: 0 Boris, 1 Higuera-Cary."""
+    """Return the rotation's gamma from the half-kicked u; pusher 0 is Boris, 1 Higuera-Cary."""
     square = 1.0 + dot(u, u)
     if pusher == 0:
         return sqrt(square)
@@ -97,17 +96,17 @@ def _cross(a, b):
 
 
 def _places(work, at, z, depth):
-    """x, y and, if there is one, z, which is row `z` of those from `at`."""
+    """Return x, y and z from the rows starting at `at`; z is row `z`, or 0 in 2D."""
     return work[at], work[at + LANES], work[at + z * LANES] if depth else 0.0
 
 
 @unrolled(PARTS, *FINITE)
 def weigh(work, lane, alive, amount, order, depth):
-    """Note for each direction the shape's mean of n and n + 1, its change, and what flows.
+    """Store the shape weights' mean over n and n + 1, their change and the flux for each axis.
 
-    alive: where in `work` there is a 1 for each particle that is one; those that leave their cell
-    do not count either. amount: charge that one macro-particle carries over one cell in dt, in
-    units of the current.
+    Args:
+        alive: Offset of the active-lane mask in `work`. Cell-crossing particles are masked too.
+        amount: Charge that a macro-particle carries over one cell in dt, in units of the current.
     """
     old, new = _places(work, lane + OLD, 5, depth), _places(work, lane + NEW, 2, depth)
     charge = amount * work[alive]
@@ -125,9 +124,9 @@ def weigh(work, lane, alive, amount, order, depth):
 
 @unrolled(PARTS, *FINITE)
 def deposit(work, order, depth, groups):
-    """Add the current of a block to the partial sums, from what `weigh` noted.
+    """Add a block's current to the partial sums, using the results of `weigh`.
 
-    groups: a zero for each PARTS of its particles that there are, so that sums are loaded once.
+    `groups` has one zero per occupied group of PARTS particles, so each sum is loaded only once.
     """
     along_x, along_y, along_z = [], [], []
     for n in range(groups):

@@ -1,20 +1,20 @@
-"""Particle shapes, and sums over them that unroll when they are compiled.
+"""Particle shape functions, and sums over them that are unrolled at compile time.
 
 A particle lies at x in [0, 1) of its cell. The nodes that its shape reaches and their order are the
 same for all particles of a cell, so that many can be pushed by one vector instruction:
 
-    order 1, CIC    2 whole nodes from 0     3 half nodes from -1
-    order 2, TSC    4 whole nodes from -1    3 half nodes from -1
-    order 3, PCS    4 whole nodes from -1    5 half nodes from -2
+    order 1, CIC    2 integer nodes from 0     3 half nodes from -1
+    order 2, TSC    4 integer nodes from -1    3 half nodes from -1
+    order 3, PCS    4 integer nodes from -1    5 half nodes from -2
 
 (node n at n; half node n at n + 1/2). Weights: the centred B-splines of that order, by truncated
 powers (I. J. Schoenberg 1946; C. K. Birdsall & A. B. Langdon, section 4-8).
 
-All but `reach` and `padded` are rules (`producers.solver.unrolled`): a number is one of several
-particles. Compiled code passes an order as a tuple of that many zeros, for then its length is part
-of the type: each order gets a kernel of its own, with all loops over nodes unrolled. The empty
-tuple is the order of a direction that is not there (z in two dimensions): one node of weight 1.
-Constants of compiled code are np.float32 and exact, so that they do not promote float32 data.
+All functions except `reach` and `padded` are rules (`producers.solver.unrolled`), whose values are
+vectors over particles. Compiled code passes an order as a tuple of that many zeros. Its length is
+part of the type, so each order gets its own kernel with all node loops unrolled. The empty tuple
+denotes a missing axis (z in 2D), with one node of weight 1. Constants in compiled code are exact
+np.float32 values, so that they do not promote float32 data.
 """
 
 # mypy: disable-error-code="no-untyped-def, no-untyped-call, untyped-decorator"
@@ -35,25 +35,25 @@ ZERO, ONE, TWO = np.float32(0), np.float32(1), np.float32(2)
 
 
 def reach(order):
-    """(whole nodes, first whole node, half nodes, first half node) of an order."""
-    raise TypeError("for compiled code only")
+    """(integer nodes, first integer node, half nodes, first half node) of an order."""
+    raise TypeError("reach() can only be called from compiled code.")
 
 
 REACH = ((1, 0, 1, 0), (2, 0, 3, -1), (4, -1, 3, -1), (4, -1, 5, -2))
 
 
 def nodes_of(order):
-    """Whole nodes of an order."""
+    """Return the number of integer nodes of an order."""
     return REACH[order][0]
 
 
 def first_of(order):
-    """The first whole node of an order."""
+    """The first integer node of an order."""
     return REACH[order][1]
 
 
 def wide_nodes(order):
-    """Whole nodes that a particle can reach which leaves its cell, from one before the first on."""
+    """Return the stencil size for a cell-crossing particle; it starts one node earlier."""
     return nodes_of(order) + 2
 
 
@@ -61,12 +61,12 @@ def wide_nodes(order):
 def _reach(order):
     w, wo, h, ho = (
         np.int64(n) for n in REACH[order.count]
-    )  # literals would be types, each with its own code
+    )  # literals would be distinct types, each compiled separately
     return lambda order: (w, wo, h, ho)
 
 
 def integer_weights(x, order):
-    """Weights of the whole nodes."""
+    """Weights of the integer nodes."""
     if order == 0:
         return (1.0,)
     if order == 1:
@@ -111,7 +111,7 @@ def staggered_weights(x, order):
 
 
 def centred(distance, order):
-    """The weight of a whole node so far from a particle; a `VectorValue` that may be a vector."""
+    """Return the weight of an integer node at `distance`, a `VectorValue`, from a particle."""
     if order == 1:
         return maximum(1.0 - distance, 0.0)
     far, near = maximum((order + 1) / 2 - distance, 0.0), maximum((order - 1) / 2 - distance, 0.0)
@@ -124,9 +124,9 @@ def centred(distance, order):
 
 
 def cube(nodes, at, x, y, z):
-    """Sum of z[k] y[j] x[i] of the nodes from `at`, i running first.
+    """Sum the nodes from `at` with weights z[k] y[j] x[i], where i varies fastest.
 
-    Of every node there are PARTS copies.
+    Each node is stored PARTS times.
     """
 
     def row(n):
@@ -139,7 +139,7 @@ def cube(nodes, at, x, y, z):
 
 
 def dot(weights, values):
-    """Sum of their products, from the last on."""
+    """Return the dot product, accumulated from the last term."""
     *others, (weight, value) = zip(weights, values, strict=True)
     total = weight * value
     for weight, value in reversed(others):
@@ -161,7 +161,7 @@ def change(a, b):
 
 
 def outer(a, b, factor=1.0):
-    """factor a[j] b[k], j running first; each is computed where it is used."""
+    """Lazily yield factor a[j] b[k], where j varies fastest."""
     return (p * (factor * q) for q in b for p in a)
 
 
@@ -175,7 +175,7 @@ def flow(change, amount):
 
 @register_jitable
 def padded(nodes):
-    """Nodes of a row of partial sums, with those that fill it up to a vector."""
+    """Return the length of a row of partial sums, padded to the vector width."""
     return nodes if nodes < 3 else 4
 
 

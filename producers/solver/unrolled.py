@@ -1,16 +1,16 @@
-"""Rules: what is done to several particles at once, written as plain Python.
+"""Tracing of plain Python functions ("rules") into vector instructions.
 
-numba would compile a function anew for every length of every tuple, and may or may not find vector
-instructions for its loops. Here a *rule* is run instead, once, on stand-ins for numbers: what it
-does with them is written down as vector instructions, in place of the call. So a rule may use
-loops, comprehensions and conditions on lengths, but none on numbers.
+numba recompiles a function for every tuple length and does not reliably vectorise its loops. A rule
+instead runs at compile time on symbolic values, and its operations are emitted inline as vector
+instructions. It may use loops, comprehensions and conditions on lengths, but cannot branch on
+values. Arguments are converted as follows:
 
-    floats                    `VectorValue`, the same in every lane; Python's numbers mix with them
+    floats                    `VectorValue`, broadcast to all lanes; mixes with Python numbers
     orders (tuples of zeros)  their length
-    arrays                    `FlatArray`: from each index on as many as there are lanes
-    indices                   `OffsetIndex`, to which a whole number may be added
+    arrays                    `FlatArray`; indexing accesses one consecutive value per lane
+    indices                   `OffsetIndex`, which supports adding an integer
 
-All numbers have one precision, that of the data; constants take it.
+All values, including constants, have the precision of the data.
 """
 
 # mypy: disable-error-code="no-untyped-call, attr-defined"
@@ -26,15 +26,15 @@ from numba import types
 from numba.core import cgutils
 from numba.extending import intrinsic
 
-FLAGS = ("contract", "arcp")  # a * b + c at once; a division by a constant may be a product
-FINITE = (*FLAGS, "nnan", "nsz")  # sums of finite numbers: a product with an exact zero may go
+FLAGS = ("contract", "arcp")  # allow fused multiply-add and multiplication by a reciprocal
+FINITE = (*FLAGS, "nnan", "nsz")  # finite values only, so products with zero can be dropped
 
 
 def _register() -> int:
-    """Bytes of a vector here."""
+    """Return this CPU's vector register size in bytes."""
     try:
         return 64 if binding.get_host_cpu_features().get("avx512f") else 32
-    except RuntimeError:  # not every system tells
+    except RuntimeError:  # some systems do not report CPU features
         return 32
 
 
@@ -42,7 +42,7 @@ REGISTER = _register()
 
 
 def unrolled(lanes: int, *flags: str) -> Callable[[Callable[..., None]], Any]:
-    """Make a rule callable from compiled code; flags: what LLVM may do with its arithmetic."""
+    """Make a rule callable from compiled code, with the given LLVM fast-math flags."""
 
     def made(rule: Callable[..., None]) -> Any:
         def define(typingctx: Any, *kinds: Any) -> Any:
@@ -71,7 +71,7 @@ def unrolled(lanes: int, *flags: str) -> Callable[[Callable[..., None]], Any]:
 
 
 def _given(pen: VectorBuilder, number: Any, kind: Any, value: Any) -> Any:
-    """What a rule gets for an argument."""
+    """Convert a numba argument to the value passed to a rule."""
     if isinstance(kind, types.Array):
         return FlatArray(pen, kind, value)
     if isinstance(kind, types.Integer):
@@ -82,7 +82,7 @@ def _given(pen: VectorBuilder, number: Any, kind: Any, value: Any) -> Any:
 
 
 class VectorBuilder:
-    """Writes instructions for vectors of numbers."""
+    """Emits LLVM vector instructions."""
 
     def __init__(
         self, context: Any, builder: Any, kind: Any, flags: tuple[str, ...], first: int = 0
@@ -91,7 +91,7 @@ class VectorBuilder:
         self.first = first  # lane
 
     def same(self, value: Any) -> VectorValue:
-        """One number for every lane."""
+        """Broadcast a scalar to all lanes."""
         index, lanes = ir.IntType(32), self.kind.count
         one = self.builder.insert_element(ir.Constant(self.kind, ir.Undefined), value, index(0))
         none = ir.Constant(ir.VectorType(index, lanes), [0] * lanes)
@@ -107,7 +107,7 @@ class VectorBuilder:
         return VectorValue(self, getattr(self.builder, operation)(*values, flags=self.flags))
 
     def call(self, function: str, a: VectorValue) -> VectorValue:
-        """One of LLVM's own functions of a number."""
+        """Call a unary LLVM intrinsic."""
         name = f"llvm.{function}.v{self.kind.count}{self.kind.element.intrinsic_name}"
         kind = ir.FunctionType(self.kind, [self.kind])
         code = cgutils.get_or_insert_function(self.builder.module, kind, name)
@@ -122,7 +122,7 @@ class VectorBuilder:
 
 
 class VectorValue:
-    """A number of every lane, which will be there when the code runs."""
+    """A symbolic value with one number per lane."""
 
     def __init__(self, pen: VectorBuilder, value: Any) -> None:
         self.pen, self.value = pen, value
@@ -156,7 +156,7 @@ class VectorValue:
 
 
 def maximum(a: VectorValue, b: VectorValue | float) -> VectorValue:
-    """The larger one."""
+    """Return the lane-wise maximum."""
     return a.pen.where(a, ">", b, a, b)
 
 
@@ -171,12 +171,12 @@ def sqrt(a: VectorValue) -> VectorValue:
 
 
 def round_down(a: VectorValue) -> VectorValue:
-    """The next whole number below."""
+    """Return the lane-wise floor."""
     return a.pen.call("floor", a)
 
 
 class OffsetIndex:
-    """An index, and a distance from it that is known."""
+    """A run-time index plus a compile-time offset."""
 
     def __init__(self, pen: VectorBuilder, index: Any, away: int) -> None:
         self.pen, self.index, self.away = pen, index, away
@@ -186,7 +186,7 @@ class OffsetIndex:
 
 
 class FlatArray:
-    """An array, contiguous and seen flat; what is put there takes its type."""
+    """A flat view of a contiguous array. Stored values are cast to its element type."""
 
     def __init__(self, pen: VectorBuilder, kind: Any, value: Any) -> None:
         self.pen = pen
@@ -217,5 +217,5 @@ class FlatArray:
         self.pen.builder.store(value, target, align=self._align)
 
     def same(self, place: OffsetIndex | int) -> VectorValue:
-        """The one number there, for every lane."""
+        """Load one element and broadcast it to all lanes."""
         return self.pen.same(self.pen.builder.load(self._at(place, 0)))

@@ -1,8 +1,8 @@
-"""Short runs of numbers as one vector instruction each, where the compiler would go one by one.
+"""Explicit vector intrinsics for short operations that the compiler would leave scalar.
 
-numba leaves straight-line code scalar (its SLP vectoriser is off, for it spoils the loops over
-lanes), so these write the vector into LLVM's code. Arrays are C-contiguous and indexed flat;
-`n` is a literal. Nothing beyond the n numbers is read or written; nothing is checked.
+numba does not vectorise straight-line code (its SLP vectoriser is off, because it breaks the loops
+over lanes), so these functions emit LLVM vectors directly. Arrays are C-contiguous and indexed
+flat, and `n` is a literal. Only the n elements are accessed, without bounds checks.
 """
 
 # mypy: disable-error-code="no-untyped-def, no-untyped-call, untyped-decorator"
@@ -21,7 +21,7 @@ from producers.solver.splines import centred, first_of, wide_nodes
 from producers.solver.unrolled import FLAGS, VectorBuilder, VectorValue, absolute
 
 _NUMBER = ir.IntType(32)
-intrinsic: Any = extending.intrinsic  # its type wants the first argument, which no one passes
+intrinsic: Any = extending.intrinsic  # its annotation requires typingctx, which callers omit
 
 
 def _at(context, builder, kind, array, index, n):
@@ -34,21 +34,21 @@ def _at(context, builder, kind, array, index, n):
 
 
 def _from_to(context, builder, kinds, args, n):
-    """What args 2, 3 (array, index) hold, the pointer to args 0, 1, and the alignment of both."""
+    """Return the vector at args 2, 3 (array, index), a pointer to args 0, 1, and the alignment."""
     source, size = _at(context, builder, kinds[2], args[2], args[3], n)
     target, _ = _at(context, builder, kinds[0], args[0], args[1], n)
     return builder.load(source, align=size), target, size
 
 
 def _splat(builder, value, n):
-    """A vector of n times one number."""
+    """Broadcast a scalar to a vector of length n."""
     vector = ir.VectorType(value.type, n)
     one = builder.insert_element(ir.Constant(vector, ir.Undefined), value, _NUMBER(0))
     return builder.shuffle_vector(one, one, ir.Constant(ir.VectorType(_NUMBER, n), [0] * n))
 
 
 def _pick(builder, a, b, lanes):
-    """The lanes of a and b, one after the other, by number."""
+    """Select lanes by index from the concatenation of a and b."""
     return builder.shuffle_vector(a, b, ir.Constant(ir.VectorType(_NUMBER, len(lanes)), lanes))
 
 
@@ -69,8 +69,8 @@ def copy_row(typingctx, to, at, of, index, n):
 def copy_alive(typingctx, to, at, of, index, alive):
     """to[at + n] = of[index + n] where of[alive + n] is 1 and not 0, n below LANES.
 
-    Bits are mixed, for the compiler would make a masked store of a choice, and some processors take
-    ten times as long for one.
+    Blend bitwise, because a select compiles to a masked store, which is ten times slower on some
+    processors.
     """
 
     def code(context, builder, signature, args):
@@ -106,7 +106,7 @@ def repeat(typingctx, to, at, number, n):
 
 @intrinsic
 def add_flow(typingctx, current, index, work, factor, order):
-    """current[index ..] += factor times what flows along x, on wide nodes."""
+    """Add factor times the x flux to current[index ..], on the wide stencil."""
 
     def code(context, builder, signature, args):
         _add_wide(context, builder, signature, args, (U_FLOW,))
@@ -117,7 +117,7 @@ def add_flow(typingctx, current, index, work, factor, order):
 
 @intrinsic
 def add_shape(typingctx, current, index, work, factor, other, order):
-    """current[index ..] += factor times weights along x, other times changes, on wide nodes."""
+    """Add factor * x weights + other * their changes to current[index ..], on the wide stencil."""
 
     def code(context, builder, signature, args):
         _add_wide(context, builder, signature, args, (U_WEIGHTS, U_CHANGES))
@@ -145,7 +145,7 @@ def _add_wide(context, builder, signature, args, rows):
 def add_to_bins(typingctx, bins, index, of, at, step):
     """bins[index + 2 k + c] += of[at + c step] of[at + (2 + k) step], k = 0 to 3, c = 0, 1.
 
-    One bin after the other: a longer vector that overlaps what was just written would wait for it.
+    Update one bin at a time, because a longer vector that overlaps a recent store would stall.
     """
 
     def code(context, builder, signature, args):
@@ -200,9 +200,9 @@ def _lanes(order):
 
 @intrinsic
 def put_shape(typingctx, mean_to, at, change_at, old, new, order):
-    """The weights of a particle on the wide nodes of an order, between two places.
+    """Compute a particle's wide-stencil weights at its old and new positions.
 
-    mean_to[at ..]: the mean of both; mean_to[change_at ..]: new less old.
+    Their mean goes to mean_to[at ..], and new minus old to mean_to[change_at ..].
     """
 
     def code(context, builder, signature, args):
@@ -244,7 +244,7 @@ def add_up(typingctx, work, to, of, order):
 
 @intrinsic
 def outside(typingctx, work, at, depth):
-    """A bit for each lane of a block that is not in [0, 1) of its cell, or is not a number.
+    """Return a bit mask of the lanes whose position is outside [0, 1) or NaN.
 
     x, y and, if `depth` is not empty, z are rows from `at`.
     """
@@ -267,7 +267,7 @@ def outside(typingctx, work, at, depth):
 
 @intrinsic
 def lowest(typingctx, bits):
-    """The number of the lowest bit that is set; some is."""
+    """Return the index of the lowest set bit. `bits` must be non-zero."""
 
     def code(context, builder, signature, args):
         return builder.cttz(args[0], ir.Constant(ir.IntType(1), 1))
@@ -277,7 +277,7 @@ def lowest(typingctx, bits):
 
 @intrinsic
 def prefetch(typingctx, of, index):
-    """Ask for the memory of of[index], which may be anywhere, to be brought near."""
+    """Prefetch of[index] into the cache. The index may be out of bounds."""
 
     def code(context, builder, signature, args):
         made = context.make_array(signature.args[0])(context, builder, args[0])
@@ -285,7 +285,7 @@ def prefetch(typingctx, of, index):
         pointer = builder.bitcast(builder.gep(made.data, [args[1]]), byte)
         kind = ir.FunctionType(ir.VoidType(), [byte, _NUMBER, _NUMBER, _NUMBER])
         ask = cgutils.get_or_insert_function(builder.module, kind, "llvm.prefetch.p0")
-        builder.call(ask, [pointer, _NUMBER(1), _NUMBER(3), _NUMBER(1)])  # to write, near, data
+        builder.call(ask, [pointer, _NUMBER(1), _NUMBER(3), _NUMBER(1)])  # write, L1, data
         return context.get_dummy_value()
 
     return types.void(of, types.uintp), code
