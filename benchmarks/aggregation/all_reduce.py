@@ -1,11 +1,11 @@
-"""What it takes to make one mean of all learners' gradients, against torch's all_reduce over gloo.
+"""Time to average the learners' gradients, compared with torch's all_reduce over gloo.
 
     billow bench all_reduce
 
-Four processes have a vector each, and a round is over when all have the mean. Ours is the way of a
-run: offers lie in Ray's object store, the reducer checks and measures each of them and makes the
-update, learners fetch it. gloo believes every value, and ends when a process dies. Median of the
-rounds, both in the same minutes, in turn.
+Four processes hold one vector each, and a round ends when all have the mean. Billow works as in a
+run: gradients are in Ray's object store, the reducer validates and measures each and computes the
+update, and the learners fetch it. gloo does no validation and fails if a process dies. The two are
+timed alternately, and the median round is reported.
 """
 
 from __future__ import annotations
@@ -77,7 +77,7 @@ def run(*, quick: bool) -> list[dict[str, Any]]:
         )
         for size, (ours, theirs) in times.items()
     ]
-    show("until all have the mean", rows, 1)
+    show("time until all processes have the mean", rows, 1)
     return rows
 
 
@@ -105,7 +105,7 @@ def _round(host: RayExecutor, holders: list[ActorHandle], reducer: ActorHandle, 
     )
     takes = [host.call(node, "take", reduced.payloads[0]) for node in holders]
     if len({host.result(call) for call in takes}) != 1:
-        raise RuntimeError("not all have the same mean")
+        raise RuntimeError("the processes computed different means")
     return time.perf_counter() - began
 
 

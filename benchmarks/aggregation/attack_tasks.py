@@ -1,4 +1,4 @@
-"""What `billow bench attack` trains: handwritten digits, and the phase space of our plasma."""
+"""Training tasks for `billow bench attack`: handwritten digits and plasma phase space."""
 
 from __future__ import annotations
 
@@ -85,7 +85,7 @@ def digits() -> Task:
     data = load_digits()
     image, digit = data.data.astype(np.float32) / 16, np.eye(10, dtype=np.float32)[data.target]
     return Task(
-        name="digits: share of wrong answers",
+        name="digits: error rate",
         score="wrong",
         model=Classifier(),
         optimizer=Adam(lr=5e-3),
@@ -116,7 +116,7 @@ def plasma() -> Task:
     )
     clouds = (clouds - clouds.mean(axis=(0, 1))) / clouds.std(axis=(0, 1))
     return Task(
-        name="plasma: loss of the autoencoder",
+        name="plasma: autoencoder loss",
         score="distance",
         model=PointCloudVAE(points=POINTS, features=6),
         optimizer=Adam(lr=3e-3),

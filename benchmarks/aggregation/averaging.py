@@ -1,17 +1,17 @@
-"""How long several reducers take for a mean, and what it costs when one is killed or stands still.
+"""Latency of averaging with several reducers, including when one is killed or stopped.
 
     python -m benchmarks.aggregation.averaging [--values 1000000] [--rounds 30]
     python -m benchmarks.aggregation.averaging --virtual
     python -m benchmarks.aggregation.averaging --bytes
 
-Four reducers, each a process of its own, four offers. One gets a real SIGKILL in the middle of a
-round, then another one a SIGSTOP. Prints a Markdown table in ms: the median round, the one that was
-struck, and the slowest after it. Every mean is checked.
+Four reducer processes average four gradients. One receives SIGKILL during a round, and later
+another receives SIGSTOP. Prints a Markdown table in ms of the median round, the faulted round and
+the slowest round after it. Every mean is verified.
 
-With `--virtual` peers in memory: each is killed after each of its messages, with 20 orders of
-arrival. The slowest round, in a time in which a message takes 20 ms and a death is known after 100.
+`--virtual` simulates the peers in memory and kills each after each of its messages, with 20 arrival
+orders. It reports the slowest round, assuming 20 ms per message and 100 ms to detect a failure.
 
-With `--bytes` what the busiest of n peers sends until all have the mean, counted hop by hop.
+`--bytes` reports the bytes that the busiest of n peers sends in a round, counting every hop.
 """
 
 from __future__ import annotations
@@ -104,7 +104,7 @@ class Rounds:
         receipt, update = came
         took_s = time.perf_counter() - began
         if not np.array_equal(self.host.fetch(update).values, self.right):
-            raise AssertionError(f"step {self.step}: wanted the mean of all offers, got another.")
+            raise AssertionError(f"step {self.step}: the result is not the mean of all gradients.")
         self.step += 1
         return {**receipt, "took_s": took_s}
 
@@ -113,8 +113,8 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.split("\n")[0])
     parser.add_argument("--values", type=int, default=1_000_000)
     parser.add_argument("--rounds", type=int, default=30)
-    parser.add_argument("--virtual", action="store_true", help="peers in memory, no processes")
-    parser.add_argument("--bytes", action="store_true", help="what travels, for each plan")
+    parser.add_argument("--virtual", action="store_true", help="simulate the peers in memory")
+    parser.add_argument("--bytes", action="store_true", help="report the traffic of each plan")
     asked = parser.parse_args()
     if asked.bytes:
         on_the_wire()
@@ -123,7 +123,7 @@ def main() -> None:
         in_virtual_time()
         return
     host = RayExecutor(address=None, object_store_mb=512, cpus={}, gpus={})
-    print("| reducers add up | median | killed in it | slowest after | stopped | slowest after |")
+    print("| averaging | median | killed | slowest after | stopped | slowest after |")
     print("|---|---|---|---|---|---|")
     try:
         for averaging in PLANS:
@@ -156,14 +156,14 @@ def on_the_wire() -> list[dict[str, Any]]:
             mb = max(sent.values()) / plan.pieces * 2 * OFFER_MB  # ours are in float64
             rows.append(row(f"{averaging}, n = {count}", "MB", mb, "gloo's ring", ring))
         to_all = count * OFFER_MB
-        rows.append(row(f"one for all, n = {count}", "MB", to_all, "gloo's ring", ring))
-    show("what the busiest sends until all have the mean", rows, 1)
+        rows.append(row(f"single reducer, n = {count}", "MB", to_all, "gloo's ring", ring))
+    show("data sent by the busiest peer per round", rows, 1)
     return rows
 
 
 def in_virtual_time() -> None:
     """A line for each plan."""
-    print("| four peers | nobody dies | one is killed | one stands still |")
+    print("| four peers | no fault | one killed | one stopped |")
     print("|---|---|---|---|")
     names = [f"peer-{i}" for i in range(COUNT)]
     for averaging in PLANS:

@@ -1,18 +1,18 @@
-"""What a killed process costs those that average: Billow beside hivemind and torchft.
+"""Cost of a killed process during averaging, compared with hivemind and torchft.
 
     billow bench recovery --peer-python P/bin/python
 
-The median round, the slowest from the kill on, and how many of these gave no mean, with 1,000,000
-values. How to install the peers: benchmarks.peers. Three real programs, and not alike:
+Reports the median round, the slowest round from the kill onwards and the number of failed rounds,
+for 1,000,000 values. See benchmarks.peers for installation. The three set-ups differ:
 
-- Ours kills one of four reducers. What the learners offer outlives it and still counts, and every
-  mean is checked. Theirs kills one that offers, too: its offer is gone, and no mean is checked.
-- hivemind averages in pairs (2 x 2), so that one of three is left over; it gives up after the 8 s
-  that we set. In one group of all four it lost only 0 and 2 of 24 in two trials. Its rounds are
-  counted for each survivor, and include the search for the other peer.
-- torchft has three replicas, and its steps are counted for each survivor. 0.5 s of the slowest is
-  the time that we let it wait for the dead one.
-- Only ours starts the killed process again.
+- Billow loses one of four reducers. The gradients survive and are included, and every mean is
+  verified. The others lose a process together with its gradient, and their means are not verified.
+- hivemind averages in pairs (2 x 2), so one of three survivors is unmatched and hits our 8 s
+  timeout. With one group of four, it lost only 0 and 2 of 24 rounds in two trials. Rounds are
+  counted per survivor and include matchmaking.
+- torchft has three replicas, and steps are counted per survivor. The slowest step includes our 0.5
+  s timeout for the dead replica.
+- Only Billow restarts the killed process.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ def run(*, quick: bool) -> list[dict[str, Any]]:
     if not peers:
         rows.append(row("clean round", "ms", mine["clean_ms"]))
         rows.append(row("slowest after a kill", "ms", mine["slowest_ms"]))
-    show("one of those that average is killed (of ours no round is lost)", rows, 0)
+    show("averaging with one process killed (Billow loses no round)", rows, 0)
     return rows
 
 

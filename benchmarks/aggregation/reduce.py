@@ -1,12 +1,13 @@
-"""Rules that make one update of many offers, timed against ByzFL's: the same offers, one thread.
+"""Speed of the aggregation rules compared with ByzFL, on the same gradients and one thread.
 
-Processor time of the fastest of three calls, each library in a process of its own. The offers are
-normal numbers, and liars who send the mean of the honest less 1.5 standard deviations. `equal` says
-whether both make the same update: ByzFL's geometric median stops after three rounds, and its
-clipping starts at zero, ours at the geometric median. How to install it: benchmarks.peers.
+Reports the CPU time of the fastest of three calls, with each library in its own process. Honest
+gradients are normally distributed; Byzantine workers send the honest mean minus 1.5 standard
+deviations. `equal` shows whether the updates match. ByzFL's geometric median stops after three
+iterations, and its clipping starts at zero while ours starts at the geometric median. See
+benchmarks.peers for installation.
 
-Then, unless it has to be quick, what it takes until all learners have a mean (`bench all_reduce`),
-how many bytes travel for it, and what it costs when one that averages is killed (`bench recovery`).
+Except in quick mode, this also measures averaging latency (`bench all_reduce`), its traffic and the
+cost of a killed process (`bench recovery`).
 """
 
 from __future__ import annotations
@@ -43,7 +44,7 @@ class Case:
     skip: str = ""
 
     def __str__(self) -> str:
-        return f"{self.offers} offers ({self.liars} lies) x {self.values:,}"
+        return f"{self.offers} gradients ({self.liars} Byzantine) x {self.values:,}"
 
 
 QUICK = (Case(offers=15, liars=3, values=1_000_000),)
@@ -112,7 +113,7 @@ def _row(
 
 
 def _show(case: Case, rows: list[dict[str, Any]], console: Console) -> None:
-    table = Table(title=f"{case}: processor time in ms")
+    table = Table(title=f"{case}: CPU time in ms")
     for column in ("rule", "billow", PEER, "ratio", "equal"):
         table.add_column(column, justify="left" if column == "rule" else "right")
     for r in rows:

@@ -1,4 +1,4 @@
-"""Time Billow's rules on offers in a file; see benchmarks/peers/rule_case.py."""
+"""Time Billow's rules on gradients from a file; see benchmarks/peers/rule_case.py."""
 
 from __future__ import annotations
 

@@ -1,22 +1,22 @@
-"""How soon votes name liars, and whether they ever name somebody honest: many runs in virtual time.
+"""Detection time and false positives of gradient voting, over many simulated runs.
 
     python -m benchmarks.aggregation.votes [--runs 200] [--steps 10000]
     python -m benchmarks.aggregation.votes --cost [--values 1000000]
 
-Prints two Markdown tables. Runs differ in who lies, in the weights and in the order of arrival. A
-run ends when all liars are excluded, or when too few are left of those that lie only when they win.
+Prints two Markdown tables. Runs vary the Byzantine workers, the weights and the arrival order. A
+run ends when all Byzantine workers are excluded, or when too few colluders remain to win a vote.
 
-    named     runs in which every liar was excluded
-    never     runs in which one was left that had told no lie, and tells none: alone it wins no vote
-    once      runs in which one was left that had lied before, of a part that only liars were dealt
-    honest    honest learners that were excluded, in all runs
-    steps     until then: median and slowest run
-    wrong     parts with a wrong gradient in the update, per run
-    votes     counted for each part until it was decided, on average
+    detected  runs in which every Byzantine worker was excluded
+    never     runs that left a colluder that never attacked and cannot win a vote alone
+    once      runs that left one that had attacked a micro-batch assigned only to colluders
+    honest    honest learners excluded, over all runs
+    steps     steps until the run ended: median and maximum
+    wrong     micro-batches per run whose wrong gradient entered an update
+    votes     mean number of votes needed to decide a micro-batch
 
-With --cost instead what the reducer of a run does with votes in a step, in processor time: it
-checks the gradient of each part against the digest that its three voters told, and makes the median
-of all, with its lengths and angles. Say `OMP_NUM_THREADS=1` before it, as a run does.
+`--cost` instead reports the reducer's CPU time per step: it checks each micro-batch's gradient
+against the digest from its three voters, then computes the median, norms and angles. Set
+`OMP_NUM_THREADS=1`, as a run does.
 """
 
 from __future__ import annotations
@@ -47,8 +47,8 @@ MOST_STEPS = 400
 FOR_EVER = 10**6
 HOW: dict[str, WorkerBehaviour] = {
     "always": ByzantineWorker(attack=SignFlip()),
-    "20 % of its parts": ByzantineWorker(attack=SignFlip(), share=0.2),
-    "only when it wins": ColludingWorker(attack=SignFlip()),
+    "20 % of micro-batches": ByzantineWorker(attack=SignFlip(), share=0.2),
+    "only with a majority": ColludingWorker(attack=SignFlip()),
 }
 
 
@@ -95,7 +95,7 @@ def trial(count: int, liars: int, how: str, *, settle: bool, seed: int, found: F
 
 
 def honest_steps(steps: int) -> tuple[int, int]:
-    """Without a liar, a learner lost in every second step: (pairs that disagreed, excluded)."""
+    """Without a liar, a learner lost every other step: (pairs that disagreed, excluded)."""
     names = [f"learner-{i}" for i in range(4)]
     voted = SimulatedRun(
         dict.fromkeys(names, HonestWorker()), seed=1, parts=1, evidence=Evidence(liars=1)
@@ -110,7 +110,7 @@ def honest_steps(steps: int) -> tuple[int, int]:
 
 def costs(values: int) -> None:
     """A line for each number of learners: the fastest of 15 steps."""
-    print("| learners, three for a part | parts | ms | ms a learner |")
+    print("| learners (3 per micro-batch) | micro-batches | ms | ms per learner |")
     print("|---|---|---|---|")
     for learners in (45, 105, 315):
         parts = learners // COPIES
@@ -140,14 +140,14 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.split("\n")[0])
     parser.add_argument("--runs", type=int, default=200)
     parser.add_argument("--steps", type=int, default=10_000)
-    parser.add_argument("--cost", action="store_true", help="of a step, instead")
-    parser.add_argument("--values", type=int, default=1_000_000, help="of a gradient, for --cost")
+    parser.add_argument("--cost", action="store_true", help="measure the CPU time per step instead")
+    parser.add_argument("--values", type=int, default=1_000_000, help="gradient size for --cost")
     asked = parser.parse_args()
     if asked.cost:
         costs(asked.values)
         return
     print(
-        "| learners | liars | lie | settled | named | never | once "
+        "| learners | Byzantine | attack | settled | detected | never | once "
         "| honest | steps | wrong | votes |\n" + "|---" * 11 + "|"
     )
     for count, liars in ((9, 2), (15, 2), (15, 4)):
@@ -165,7 +165,7 @@ def main() -> None:
                     flush=True,
                 )
     pairs, excluded = honest_steps(asked.steps)
-    print("\n| honest steps, a learner lost in every second | disagreements | excluded |")
+    print("\n| honest steps, a learner lost every other step | disagreements | excluded |")
     print(f"|---|---|---|\n| {asked.steps:,} | {pairs} | {excluded} |")
 
 

@@ -1,4 +1,4 @@
-"""The processes that benchmarks start, and the interpreter that has the peers."""
+"""Subprocess helpers, and selection of the interpreter that has the peer libraries."""
 
 from __future__ import annotations
 
@@ -21,7 +21,9 @@ def call(command: Sequence[str | Path], *, folder: Path = ROOT) -> str:
     words = [str(word) for word in command]
     done = subprocess.run(words, cwd=folder, capture_output=True, text=True)
     if done.returncode != 0:
-        raise RuntimeError(f"{' '.join(words)} ended with {done.returncode}: {done.stderr[-2000:]}")
+        raise RuntimeError(
+            f"{' '.join(words)} exited with code {done.returncode}: {done.stderr[-2000:]}"
+        )
     return done.stdout
 
 
@@ -41,8 +43,9 @@ def installed(peer: str, console: Console, *, module: str = "") -> bool:
     except (RuntimeError, OSError) as e:
         why = (str(e).strip().splitlines() or ["no message"])[-1]
         console.print(
-            f"{peer_python()} cannot import {peer} ({why}): only ours is run. To have the peer, "
-            "see benchmarks/peers/__init__.py, and name its interpreter: --peer-python P.",
+            f"{peer_python()} cannot import {peer} ({why}); running Billow only. Install the peer "
+            "as described in benchmarks/peers/__init__.py and pass its interpreter with "
+            "--peer-python.",
             highlight=False,
             soft_wrap=True,
         )

@@ -1,4 +1,4 @@
-"""What benchmarks share: a stopwatch, a row of their result, and its table."""
+"""Timing helpers, result rows and result tables."""
 
 from __future__ import annotations
 

@@ -1,5 +1,4 @@
-"""What the comparisons with PIConGPU share as commands, `python -m benchmarks.physics.NAME
-PICTURE`."""
+"""Common command-line arguments of the comparisons with PIConGPU."""
 
 from __future__ import annotations
 

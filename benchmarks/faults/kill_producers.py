@@ -1,21 +1,21 @@
-"""Trials of killing the producer: real processes, real signals, at seeded moments.
+"""Fault trials that kill or stop a real producer process at seeded times.
 
     python -m benchmarks.faults.kill_producers --trials 100
 
-A trial is a run whose producer streams over SST to three transform actors, and is killed or frozen:
-before or in its first step, between two steps or in the middle of a put, at its last step or in its
-goodbye. What must hold, by ledger, journal and summary, else the trial has failed:
+In each trial a producer streams over SST to three transform actors. The signal arrives before or
+during the first step, between steps, during a put, at the last step or while the stream closes. The
+ledger, journal and summary must then show:
 
     stop      the stream is `producer_lost` and the run `failed`, never `ended`, unless the producer
-              had said goodbye: then every box was read, and the reason says that it was killed
-    restart   the producer is started again, and the run ends
-    wait      somebody else's producer comes back under the same contact path: it is picked up
-              within 2 s, and the run ends; no reader dies of it, but one that hung in a call to the
-              lost producer is replaced
-    file      as `stop`, with a BP5 file that is read while it grows, not a stream
-    freeze    the stream is `stalled`; the producer goes on before the deadline, and the run ends
+              had closed the stream: then every box was read and the reason mentions the kill
+    restart   the producer is restarted and the run finishes
+    wait      an external producer returns at the same contact path, readers reconnect within 2 s
+              and the run finishes; only readers that hung in a call to the lost producer are
+              replaced
+    file      as `stop`, but reading a growing BP5 file
+    freeze    the stream is `stalled`, the producer resumes before the timeout and the run finishes
 
-In each the ledger closes, and no sample is taken in twice.
+In every case the ledger must balance and no sample may be ingested twice.
 """
 
 from __future__ import annotations
@@ -112,9 +112,9 @@ def _ours(folder: Path, rng: random.Random, how: str) -> Outcome:
     wrong += _judged(made, "failed" if lost else "ended", "producer_lost" if lost else "ended")
     states = [event["value"] for event in made.of("stream/state")]
     if how == "freeze" and "producer_lost" in states:
-        wrong.append("a frozen producer was counted as lost")
+        wrong.append("a stopped producer was reported as lost")
     if how == "freeze" and blow.after >= 0 and "stalled" not in states:
-        wrong.append("a frozen producer was not seen to stand still")
+        wrong.append("a stopped producer was not reported as stalled")
     if how == "restart" and not said_goodbye and made.summary["restarts"] != 1:
         wrong.append(f"{made.summary['restarts']} restarts")
     facts = made.comebacks() if how == "restart" else {}
@@ -129,7 +129,11 @@ def _has_said_goodbye(made: Trial, blow: Blow) -> bool:
         file.life(),
     ):
         return True
-    return blow.after == LAST and _is_whole(made) and "after its goodbye" in made.summary["reason"]
+    return (
+        blow.after == LAST
+        and _is_whole(made)
+        and "after closing the stream" in made.summary["reason"]
+    )
 
 
 def _is_whole(made: Trial) -> bool:
@@ -176,11 +180,11 @@ def _elsewhere(folder: Path, rng: random.Random) -> Outcome:
     picked_up = [event["age_s"] for event in made.of("stream/reach")[1:]]
     came = len(writers) - 1
     if len(picked_up) != came and not (blow.after == LAST and _is_whole(made)):
-        wrong.append(f"{came} came back, {len(picked_up)} were picked up")
+        wrong.append(f"{came} producers returned, {len(picked_up)} were reconnected")
     lost = [event["why"] for event in made.of("transform/lost")]
     wrong += [f"a transform actor was lost: {why}" for why in lost if "hung in" not in why]
-    late = [f"picked up after {age_s:.2f} s" for age_s in picked_up if age_s > PICK_UP_S]
-    return Outcome(f"killed {blow}, {came} came back", wrong, late, made.comebacks())
+    late = [f"reconnected after {age_s:.2f} s" for age_s in picked_up if age_s > PICK_UP_S]
+    return Outcome(f"killed {blow}, {came} returned", wrong, late, made.comebacks())
 
 
 def _judged(made: Trial, status: str, state: str) -> list[str]:
@@ -188,7 +192,7 @@ def _judged(made: Trial, status: str, state: str) -> list[str]:
     got = (summary["status"], summary["stream_state"])
     if got == (status, state):
         return []
-    return [f"wanted {status}, {state}; got {got[0]}, {got[1]}: {summary['reason']}"]
+    return [f"expected {status}, {state}; got {got[0]}, {got[1]}: {summary['reason']}"]
 
 
 def _number(file: Path) -> int:

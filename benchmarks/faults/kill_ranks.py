@@ -1,11 +1,11 @@
-"""How long the other ranks of a simulation outlive one that is killed, and when its name is known.
+"""Time to shut down a simulation and report the error after one rank is killed.
 
     python -m benchmarks.faults.kill_ranks [--trials 40]
 
-Four ranks, each a process; one is drawn and killed with SIGKILL at a drawn moment, while their
-consumer waits for an output or, in every other trial, does something else, as a producer does
-whose stream is full. Prints the median and the longest time [ms] from the kill until no rank is
-left, and until the consumer, who then asks, has the error that names it.
+One of four rank processes, chosen at random, receives SIGKILL at a random time. In alternate trials
+the consumer is waiting for an output or is busy, like a producer whose stream is full. Prints the
+median and maximum time [ms] from the kill until all ranks have exited, and until the consumer's
+next request raises an error naming the rank.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ def trial(rng: random.Random, *, waits: bool) -> tuple[float, float]:
     except NodeLost as e:
         named = time.monotonic() - killed[0]
         if f"rank {victim} " not in str(e):
-            raise SystemExit(f"wanted an error about rank {victim}, got: {e}") from e
+            raise SystemExit(f"expected an error about rank {victim}, got: {e}") from e
     return (named if waits else ended), named
 
 
@@ -74,11 +74,11 @@ def main() -> None:
     parser.add_argument("--trials", type=int, default=40)
     options = parser.parse_args()
     rng = random.Random(1)
-    for waits, does in ((True, "waits for an output"), (False, "does something else")):
+    for waits, does in ((True, "waits for an output"), (False, "is busy")):
         found = [trial(rng, waits=waits) for _ in range(options.trials // 2)]
         ended, named = ([1e3 * t[i] for t in found] for i in (0, 1))
         print(
-            f"the consumer {does}: others gone after {statistics.median(ended):.0f} ms "
+            f"the consumer {does}: other ranks exited after {statistics.median(ended):.0f} ms "
             f"(longest {max(ended):.0f}), error after {statistics.median(named):.0f} "
             f"({max(named):.0f}), {len(found)} trials"
         )

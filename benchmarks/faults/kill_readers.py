@@ -1,17 +1,16 @@
-"""Trials of killing readers: real processes, real signals, at seeded moments.
+"""Fault trials that kill or stop real reader processes at seeded times.
 
     python -m benchmarks.faults.kill_readers --trials 100 --how one
 
-A trial is a run whose producer streams over SST to three transform actors. At a drawn moment (in an
-open, while it looks for an iteration, while it takes one) an actor is killed, or frozen. What must
-hold at the end of the run, else the trial has failed:
+In each trial a producer streams over SST to three transform actors. An actor is killed or stopped
+while it opens the stream, polls for an iteration or reads one. The trial passes if:
 
-- the run ended, and the ledger closes: every box that the producer says it made has one end;
-- every lost box has a reason, was dealt to a victim, and to one that was still believed alive:
-  from the next iteration on all boxes go to the survivors, and nothing passes unseen
-  (except with `three`, when nobody is left to see it);
-- the producer never stood still for longer than one silence limit, by its own journal; with a
-  frozen reader, which is taken down after just that, a second more.
+- The run finishes and the ledger balances: every produced box has exactly one outcome.
+- Every lost box has a reason and was assigned to a victim before its failure was detected. From the
+  next iteration on, all boxes go to survivors and none is missed (except with `three`, which leaves
+  no survivor).
+- The producer's journal shows no stall longer than one timeout. A stopped reader is killed only
+  after that timeout, so one more second is allowed.
 """
 
 from __future__ import annotations
@@ -65,7 +64,7 @@ class Blow:
         where = "" if self.method == "open" else f" after iteration {self.iteration}"
         return (
             f"{self.signal.name} to {', '.join(self.victims)} in '{self.method}'{where}, "
-            f"{1e3 * self.after_s:.0f} ms on"
+            f"{1e3 * self.after_s:.0f} ms into the call"
         )
 
     def is_due(self, run: Run) -> bool:
@@ -102,7 +101,7 @@ def trial(folder: Path, rng: random.Random, how: str) -> Outcome:
     handed = sum(e["value"] for e in run.of("stream/redeal"))
     lost = run.summary["frames_lost"]
     facts = {"stall_s": run.stall_s(), "lost": lost, "handed_over": handed}
-    slow = [f"the producer stood still for {run.stall_s():.2f} s"]
+    slow = [f"the producer stalled for {run.stall_s():.2f} s"]
     limit_s = LIMIT_S + (TAKEN_DOWN_S if how == "freeze" else 0.0)
     return Outcome(str(blow), judged(run, blow), slow if run.stall_s() > limit_s else [], facts)
 
@@ -112,7 +111,7 @@ def judged(run: Trial, blow: Blow) -> list[str]:
     summary = run.summary
     wrong = run.unbalanced()
     if not blow.struck:
-        wrong.append("the blow was never dealt")
+        wrong.append("the fault was never injected")
     if summary["status"] != "ended":
         wrong.append(f"the run is {summary['status']}: {summary['reason']}")
     for reason, boxes in summary["ledger"]["reasons"].items():

@@ -1,7 +1,6 @@
-"""A learner without a network: it learns the mean of what it is trained on.
+"""A minimal learner that estimates the mean of its training data.
 
-For trials and tests of all that is around learners. It needs NumPy alone, so that its process
-starts in no time.
+It is used in fault trials and infrastructure tests. It needs only NumPy, so it starts quickly.
 
     learners:
       use: "benchmarks.faults.mean_learner:Learner"

@@ -1,6 +1,6 @@
-"""A producer for trials of the stream plane: boxes of random particles in one process, no ranks.
+"""A single-process producer of random particles for stream fault trials.
 
-It starts in no time and keeps a pace; what it makes is not physics.
+It starts quickly and writes at a fixed rate. Its output has no physical meaning.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""The room for trials: whole small runs on one Ray, struck at drawn moments, judged when over.
+"""Harness for fault trials: small runs on one Ray cluster, with faults at random times.
 
-A run is real in every part: a producer's process, SST, Ray actors; only its plasma is random
-numbers and its learner learns a mean, so that a trial takes seconds.
+Runs use a real producer process, SST and Ray actors, and are checked when they end. The data is
+random and the learner only estimates a mean, so a trial takes seconds.
 """
 
 from __future__ import annotations
@@ -129,7 +129,7 @@ class Trial:
             wrong.append(f"{len(told)} boxes were produced, {ledger['produced']} are in the ledger")
         kept = summary["samples"] + summary["held_out_samples"]
         if kept != ledger["transformed"]:
-            wrong.append(f"{ledger['transformed']} samples were made, {kept} were taken in")
+            wrong.append(f"{ledger['transformed']} samples were created, {kept} were ingested")
         if summary["weights_agree"] is False:  # None: it ended before there were any
             wrong.append("the learners' weights differ")
         return wrong
@@ -169,7 +169,7 @@ def main(
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--how", choices=[*kinds, "all"], default="all")
     parser.add_argument("--json", type=Path)
-    parser.add_argument("--keep", type=Path, help="folder where runs that failed stay")
+    parser.add_argument("--keep", type=Path, help="folder in which to keep failed runs")
     options = parser.parse_args(argv)
     logging.disable(logging.WARNING)
     start_ray(None, 128)

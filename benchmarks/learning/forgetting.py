@@ -1,15 +1,16 @@
-"""What learners forget of earlier simulation time, for every way to replay it.
+"""Forgetting of early simulation time under each replay strategy.
 
     billow bench forgetting --json forgetting.json
-    python -m benchmarks.learning.forgetting forgetting.json docs/forgetting.png  (needs matplotlib)
+    python -m benchmarks.learning.forgetting forgetting.json docs/images/forgetting.png
 
-For each seed a simulation of its own is recorded, through the whole growth of the instability, for
-noise decides when and how it grows. From that recording every strategy learns in turn, in one
-thread, with the same first weights, the same buffers and equally many training steps; so does the
-reference, `offline`: the same model, trained after the end of the stream on draws from all samples
-alike. Losses are of the last weights, on held-out windows that are the same for all, as is the
-normalisation by then. The config is configs/khi-forgetting.yaml. In a second study the simulation
-goes on long after the growth, so that its quiet start is a small part of it.
+The second command needs matplotlib.
+
+Noise determines when and how the instability grows, so each seed records its own simulation of the
+full growth phase. Every strategy trains on that recording in one thread, with the same initial
+weights, buffer sizes and number of steps. The `offline` reference trains the same model after the
+stream ends, sampling uniformly from all data. Losses use the final weights, with identical
+validation windows and normalisation. The config is configs/khi-forgetting.yaml. A second study
+continues long after the growth phase, so that the quiet start is a small fraction of the data.
 """
 
 from __future__ import annotations
@@ -196,7 +197,7 @@ def compare(found: Sequence[Learnt], *, after: str = "") -> list[dict[str, Any]]
 
 def show(rows: Sequence[Mapping[str, Any]], *, steps: int, seeds: int) -> None:
     """The table: times the loss of the offline model, median and range over seeds."""
-    table = Table(title=f"loss / that of the offline model; {steps} steps, {seeds} seed(s)")
+    table = Table(title=f"loss relative to the offline model; {steps} steps, {seeds} seed(s)")
     for column in ("replay", "earliest window", "newest window", "all windows"):
         justify: Any = "left" if column == "replay" else "right"
         table.add_column(column, justify=justify, no_wrap=True)
@@ -235,13 +236,13 @@ def draw(rows: Sequence[Mapping[str, Any]], picture: Path) -> None:
         panel.set_xticks(range(len(steps)), steps, rotation=90)
         panel.set_yticks(range(len(steps)), steps)
         panel.set(title=name, xlabel="window [simulation step]")
-    axes[0].set(ylabel="learnt up to")
+    axes[0].set(ylabel="trained up to")
     figure.colorbar(image, ax=axes[-2], label="loss")
     for name, row in known.items():
         at = [int(window.rpartition("/")[2]) for window in row["windows"]]
         style = {"color": "k", "lw": 2} if name == OFFLINE else {}
         axes[-1].plot(at, np.median(row["losses"], axis=0), label=name, **style)
-    axes[-1].set(yscale="log", title="in the end", xlabel="window [simulation step]")
+    axes[-1].set(yscale="log", title="final weights", xlabel="window [simulation step]")
     axes[-1].legend(fontsize=7)
     figure.savefig(picture, dpi=90)
 

@@ -1,11 +1,11 @@
-"""What the inversion of spectra learns from our own simulation is worth on PIConGPU's.
+"""Accuracy on PIConGPU data of a spectrum inversion model trained on Billow simulations.
 
     billow bench inversion --data FOLDER
 
-FOLDER has real boxes, at any depth: box_NN.npz (the Artificial Scientist's published ones, with
-what their model made of them) and khi3d_pairs.npz (pairs through the growth of the instability).
-Without them the model is tried on a seed of ours that it has not seen. Simulations, checkpoints and
-tables are kept in runs/bench-inversion/, and a bench that was interrupted goes on from there.
+FOLDER is searched recursively for box_NN.npz (the Artificial Scientist's published boxes and
+predictions) and khi3d_pairs.npz (pairs spanning the growth of the instability). Without them, the
+model is evaluated on a Billow simulation with an unseen seed. Simulations, checkpoints and tables
+are cached in runs/bench-inversion/, so an interrupted benchmark resumes.
 """
 
 from __future__ import annotations
@@ -235,7 +235,7 @@ def on_boxes(size: Size, data: Path | None, folder: Path) -> list[Row]:
     guessers = trial.guessers(checkpoints(learnt)[trial.recipe.steps], trial.seen)
     if data is None:
         rows = trial.judged(trial.unseen(), guessers)
-        trial.say("Boxes of an unseen simulation of ours", by_region(rows))
+        trial.say("Boxes of an unseen Billow simulation", by_region(rows))
         return compared("unseen simulation, boxes", rows, NEAREST)
     real = cases.published(data)
     samples = [box.sample for box in real]
@@ -258,7 +258,7 @@ def on_pairs(size: Size, data: Path | None, folder: Path) -> list[Row]:
     last = checkpoints(learnt)[trial.recipe.steps]
     if data is None:
         rows = trial.judged(trial.unseen(), trial.guessers(last, trial.seen))
-        trial.say("Pairs of an unseen simulation of ours", by_time(rows))
+        trial.say("Pairs of an unseen Billow simulation", by_time(rows))
         return compared("unseen simulation, pairs", rows, NEAREST)
     real = cases.recorded(next(data.rglob("khi3d_pairs.npz")))
     early = [s for s in real if s.box.index not in LEFT_OUT and s.iteration <= EARLY]

@@ -1,21 +1,22 @@
-"""What `billow bench inversion` learns from and is tried on: pairs of electrons and their light.
+"""Data sets for `billow bench inversion`: pairs of electrons and their radiation.
 
     python -m benchmarks.learning.inversion_cases FOLDER --case boxes --seeds 1 2 3
 
-writes what our own simulation has, a file for each seed; the bench does it itself where a file is
-missing. Cases, each as a PIConGPU run was observed:
+This writes one file of simulated data per seed; the benchmark generates missing files itself. Each
+case reproduces the diagnostics of a PIConGPU run:
 
-    boxes   one step of light into +x at 512 frequencies, of 48 x 32 x 12 cells, 9 electrons per
-            cell; the published boxes. Ours: 48 x 256 x 12 cells, of which the bulk is learnt from
-    thermal the same boxes beside the shear planes, from thermal noise on, around the published step
-            950; 96 x 128 x 12 cells. Both lie in the middle of the published 192 x 256, under the
-            window that lay over all of them (see benchmarks/physics/khi_spectra.py)
-    pairs   20 steps of light in 4 directions at 64 frequencies, of 24 x 24 x 12 cells, 25 electrons
-            per cell; the recorded pairs. Ours: the same run of 48 x 96 x 12 cells
+    boxes    The published boxes: one step of radiation into +x at 512 frequencies, from 48 x 32 x
+             12 cells with 9 electrons per cell. We simulate 48 x 256 x 12 cells and train on the
+             bulk.
+    thermal  The same boxes next to the shear planes, grown from thermal noise, around the published
+             step 950; 96 x 128 x 12 cells. Both cases are centred in the published 192 x 256 grid
+             and use its window (see benchmarks/physics/khi_spectra.py).
+    pairs    The recorded pairs: 20 steps of radiation in 4 directions at 64 frequencies, from 24 x
+             24 x 12 cells with 25 electrons per cell. We simulate the same 48 x 96 x 12 cells.
 
-A rank of the producer is a slab along y. These boxes are cut along x, too, so that each has a far
-field of its own (benchmarks/physics/radiation_case.py); solver, start and radiation are the
-producer's.
+The producer splits its grid only along y. These boxes are also split along x, each with its own far
+field (benchmarks/physics/radiation_case.py). The solver, initial conditions and radiation code are
+the producer's.
 """
 
 from __future__ import annotations
@@ -267,7 +268,7 @@ def published(folder: Path) -> list[Published]:
             )
         )
     if not found:
-        raise ConfigError(f"{folder}: wanted files box_NN.npz, got none.")
+        raise ConfigError(f"{folder} contains no box_NN.npz files.")
     return found
 
 

@@ -1,11 +1,11 @@
-"""How the inversion of the published boxes gains from more simulations of our own.
+"""Inversion error on the published boxes as a function of the number of training simulations.
 
     python -m benchmarks.learning.inversion_scaling DATA [--simulations 1 2 4 6] [--trainings 3]
 
-DATA has the published boxes, as for `billow bench inversion`. Its model learns from so many
-simulations that differ in their noise, each time as many steps, and several times over with other
-first weights and other draws; errors are means over all draws of all published boxes, and of the
-trainings there are median and range. What is in runs/bench-inversion/ is not done again.
+DATA holds the published boxes, as for `billow bench inversion`. For each number of simulations,
+which differ in their noise, the model is trained for the same number of steps, several times with
+different initial weights and batches. Errors are averaged over all draws and boxes, and the table
+gives their median and range over training runs. Results in runs/bench-inversion/ are reused.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ def main() -> None:
     parser.add_argument("--trainings", type=int, default=3)
     options = parser.parse_args()
     published = [box.sample for box in cases.published(options.data)]
-    print("| simulations from noise | W1 u_x | spectrum, mean square | direction right |")
+    print("| simulations from noise | W1 u_x | spectrum, mean square | correct direction |")
     print("|---|---|---|---|")
     for simulations in options.simulations:
         rows = [errors(published, simulations, 1 + i) for i in range(options.trainings)]

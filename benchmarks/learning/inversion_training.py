@@ -1,8 +1,8 @@
-"""How `billow bench inversion` trains: a replay shard and a learner of a run, in one thread.
+"""Training loop of `billow bench inversion`: one replay shard and one learner in one thread.
 
-Samples come in the order in which simulations streamed them, so many batches after each, and stay;
-then training goes on from replay. The state after any step is a pure function of recipe, samples
-and step, so that a training that was interrupted goes on from its last checkpoint.
+Samples are added in stream order and retained, with a fixed number of batches after each. Training
+then continues from replay. The state is a pure function of the recipe, samples and step, so
+interrupted training resumes from its last checkpoint.
 """
 
 from __future__ import annotations

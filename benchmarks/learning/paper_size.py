@@ -1,9 +1,9 @@
-"""What a training step of the Artificial Scientist's model takes here: time and memory.
+"""Time and memory of one training step of the Artificial Scientist's model.
 
     python -m benchmarks.learning.paper_size [--rows 8] [--steps 3] [--threads 2]
 
-Takes the model and the optimizer of configs/paper-size.yaml and random data of its size, in one
-learner: a gradient, and its update.
+One learner computes a gradient and applies the update, using the model and optimizer of
+configs/paper-size.yaml and random data of matching size.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ def main() -> None:
         )
         peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 2**20
         took, loss = time.perf_counter() - began, receipt["loss"]["total"]
-        print(f"step {step}: {took:.1f} s, loss {loss:.3f}, peak of the process {peak:.2f} GiB")
+        print(f"step {step}: {took:.1f} s, loss {loss:.3f}, peak memory {peak:.2f} GiB")
 
 
 if __name__ == "__main__":

@@ -1,15 +1,15 @@
-"""What a batch from replay costs, beside the buffer of the Artificial Scientist and a plain list.
+"""Cost of sampling a replay batch, compared with the Artificial Scientist's buffer and a list.
 
-All hold the same samples, and a batch has as many rows of each. The published buffer is written
-anew from its description (benchmarks/peers/published_replay.py); the list draws evenly from all
-that it was given. Both stack their rows and do no more. A replay shard also names every row and
-counts how often it was drawn, and its draws can be repeated, which costs the same for samples of
-any size. What normalisation by the newest moments adds is a row of its own; the peers normalise
-samples once, by constants. Rounds of all take turns; medians, in time of the processor.
+All three use the same samples and batch size. The published buffer is reimplemented from its
+description (benchmarks/peers/published_replay.py); the list samples uniformly from all data. Both
+only stack rows. A replay shard also identifies each row, counts its draws and samples reproducibly,
+at a cost independent of sample size. Normalisation with running moments is reported separately,
+because the peers normalise once with constants. Rounds are interleaved; results are median CPU
+times.
 
-`bytes copied` is the memory that a batch allocates at its peak, in copies of the batch. `ever
-replayed` is what all this is for: the share of the samples of a run that came back from the memory
-at least once, with so many batches for each new sample as the published system has.
+`bytes copied` is the peak allocation per batch, as a multiple of the batch size. `ever replayed` is
+the fraction of a run's samples drawn from the reservoir at least once, at the published number of
+batches per new sample.
 """
 
 from __future__ import annotations

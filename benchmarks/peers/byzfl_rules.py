@@ -1,7 +1,7 @@
-"""Time ByzFL's rules on offers in a file; see benchmarks/peers/rule_case.py.
+"""Time ByzFL's rules on gradients from a file; see benchmarks/peers/rule_case.py.
 
-Its front page imports what trains on pictures (torchvision, which on PyPI brings 5 GB of CUDA). The
-rules need none of that and are imported past it.
+ByzFL's top-level package imports torchvision, which pulls in 5 GB of CUDA from PyPI. The rules do
+not need it, so they are imported directly.
 """
 
 import importlib.util

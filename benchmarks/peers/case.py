@@ -1,6 +1,6 @@
 """The case that every code runs, and the one JSON line it reports. Standard library only.
 
-A Kelvin-Helmholtz flow as in `producers.khi`, with warm electrons and particles at random places:
+A Kelvin-Helmholtz flow as in `producers.khi`, with warm electrons and particles placed at random:
 a periodic square of two streams of electrons and protons, +x in the outer half and -x in the inner.
 """
 
@@ -29,9 +29,9 @@ def arguments(description: str) -> argparse.ArgumentParser:
     """What every code's command line has."""
     parser = argparse.ArgumentParser(description=description)
     parser.add_argument("--grid", type=int, default=128, help="cells along each side")
-    parser.add_argument("--per-cell", type=int, default=16, help="particles of each species")
-    parser.add_argument("--steps", type=int, default=10, help="of one timed stretch")
-    parser.add_argument("--warm-up", type=int, default=10, help="steps before them")
+    parser.add_argument("--per-cell", type=int, default=16, help="particles per cell and species")
+    parser.add_argument("--steps", type=int, default=10, help="steps per timed interval")
+    parser.add_argument("--warm-up", type=int, default=10, help="untimed steps at the start")
     parser.add_argument("--threads", type=int, default=1)
     return parser
 

@@ -2,9 +2,9 @@
 
     P/bin/python benchmarks/peers/hivemind_rounds.py VALUES ROUNDS
 
-So many rounds before the kill and so many from it on. A round begins for all peers at once, each
-meets one other peer in it, and two rounds make the mean. Who finds no other gives up after 8 s.
-Prints a JSON line. hivemind leaves sockets in /tmp.
+Runs ROUNDS rounds before the kill and ROUNDS from it onwards. All peers start a round together and
+average in pairs, so two rounds give the global mean. An unmatched peer times out after 8 s. Prints
+a JSON line. hivemind leaves sockets in /tmp.
 """
 
 import contextlib

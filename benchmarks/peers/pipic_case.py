@@ -1,4 +1,4 @@
-"""Time pi-PIC on the case, as near as it comes: Boris, float64, but spectral fields; no output.
+"""Time pi-PIC on its closest match to the case: Boris, float64, but spectral fields; no output.
 
     P/bin/python benchmarks/peers/pipic_case.py --grid 128 --per-cell 16 --threads 2
 

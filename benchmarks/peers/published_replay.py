@@ -1,10 +1,10 @@
-"""The replay of the Artificial Scientist (Kelling et al. 2025), written anew from its description.
+"""The Artificial Scientist's replay (Kelling et al. 2025), reimplemented from its description.
 
-A now-buffer of 10 samples and a memory of 20, kept by reservoir sampling; a batch is a draw from
-the one and a draw from the other. The published memory takes the first slots, as many as a batch
-needs, and shuffles only those: what lies in the others is never learnt from.
+Each batch draws from a buffer of the 10 most recent samples and from a reservoir of 20. The
+published sampler takes only the first reservoir slots, as many as a batch needs, and shuffles
+those. Samples in the other slots are never replayed.
 
-    replay: {now: 10, reservoir: 20, draw: "benchmarks.peers.published_replay:FirstSlots"}
+    replay: {recent: 10, reservoir: 20, draw: "benchmarks.peers.published_replay:FirstSlots"}
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What every library of robust rules is timed on: one thread, the offers of a file. Needs NumPy."""
+"""Harness that times robust rules in one thread on gradients from a file. Needs NumPy."""
 
 import argparse
 import json
@@ -16,9 +16,13 @@ ENOUGH_S = 5.0  # of one rule: then no further call
 def arguments(description: str | None) -> argparse.Namespace:
     """The options; binds the threads, so call it before numpy or torch is imported."""
     parser = argparse.ArgumentParser(description=description)
-    parser.add_argument("folder", type=Path, help="has offers.npy (k, d); updates are put there")
-    parser.add_argument("--liars", type=int, required=True, help="for which rules are set up")
-    parser.add_argument("--skip", default="", help="names of rules, with commas")
+    parser.add_argument(
+        "folder",
+        type=Path,
+        help="folder with the gradients, offers.npy (k, d); receives the updates",
+    )
+    parser.add_argument("--liars", type=int, required=True, help="Byzantine workers to tolerate")
+    parser.add_argument("--skip", default="", help="comma-separated rules to skip")
     for name in ("OMP", "OPENBLAS", "MKL"):
         os.environ[f"{name}_NUM_THREADS"] = "1"
     return parser.parse_args()

@@ -2,9 +2,9 @@
 
     P/bin/python benchmarks/peers/torchft_steps.py VALUES STEPS
 
-So many steps before the kill and so many from it on. What is not committed is lost; the time of a
-step is that since the last committed one. The lighthouse waits 500 ms for a replica that does not
-come. Prints a JSON line.
+Runs STEPS steps before the kill and STEPS from it onwards. Uncommitted steps count as lost, and
+step time is measured from the last committed step. The lighthouse waits 500 ms for a missing
+replica. Prints a JSON line.
 """
 
 import json

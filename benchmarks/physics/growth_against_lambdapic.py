@@ -1,12 +1,12 @@
-"""An independent code as oracle: the same particles, run by ours and by lambdapic, grow alike.
+"""Growth rates in Billow and in lambdapic, an independent code, from identical initial particles.
 
-Both start from the very particles of a seeded Kelvin-Helmholtz run (one wavelength, cold, TSC,
+Both start from the particles of a seeded Kelvin-Helmholtz run (one wavelength, cold, TSC,
 float64; see tests/physics/test_kelvin_helmholtz.py) and have the same Yee, Boris and Esirkepov
 steps, except that lambdapic splits the step of E, not of B, into halves and starts with u half a
 step later. The cold-fluid rate is theory for an infinitely fine grid: the particle shape makes
 both codes slower, by the same amount.
 
-    billow bench growth-against-lambdapic --peer-python P      to install it: benchmarks.peers
+    billow bench growth-against-lambdapic --peer-python P      installation: see benchmarks.peers
 """
 
 from __future__ import annotations
@@ -124,7 +124,7 @@ def _rows(
         return float(np.polyfit(time[window], np.log(wave[window]), 1)[0] / theory)
 
     row = {
-        "case": f"{case}: growth rate over the cold-fluid rate",
+        "case": f"{case}: growth rate / cold-fluid rate",
         "unit": "1",
         "billow": rate(ours),
         "peer": None,
@@ -137,7 +137,7 @@ def _rows(
     row |= {"peer": "lambdapic", "peer_value": rate(theirs)}
     quotient = theirs[window] / (ours[window] * config.system.bfield)
     wave = {
-        "case": f"{case}: |B_z(k)| over ours, mean in the window",
+        "case": f"{case}: |B_z(k)| / Billow's, mean in the window",
         "billow": 1.0,
         "peer_value": float(quotient.mean()),
         "range": [float(quotient.min()), float(quotient.max())],

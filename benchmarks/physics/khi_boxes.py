@@ -1,14 +1,14 @@
-"""Momenta of our boxes beside those of six real boxes of a PIConGPU Kelvin-Helmholtz run.
+"""Momentum distributions compared with six boxes of a PIConGPU Kelvin-Helmholtz run.
 
     python -m benchmarks.physics.khi_boxes PICTURE.png [--seeds 3] [--steps 950]  (needs matplotlib)
 
-The real run is 3-D (192 x 256 x 12 cells on 4 x 8 ranks, step 950); ours is 2-D (192 x 256 cells,
-cut into the same 4 x 8 boxes), with the same gamma, cells, time step, temperature and 9 electrons
-per cell at random places. Boxes beside a shear plane are `vortex`, the others `bulk`. A wave that
-starts from less noise comes later, so several steps can be given. Prints a Markdown table of
+The PIConGPU run is 3-D (192 x 256 x 12 cells on 4 x 8 ranks, step 950). Ours is 2-D (192 x 256
+cells in the same 4 x 8 boxes), with the same gamma, cell size, time step, temperature and 9
+randomly placed electrons per cell. Boxes next to a shear plane are `vortex`, the others `bulk`. The
+onset depends on the initial noise, so several steps can be compared. Prints a Markdown table:
 
     u_x along the flow, mean and spread; spreads of u_y and u_z   [m_e c], of the electrons
-    counter     share of electrons that move against the box's flow
+    counter     fraction of electrons that move against the box's flow
     W1          mean distance of the quantiles of u_x from those of the region's real boxes [m_e c]
 """
 
@@ -144,7 +144,7 @@ def draw(real: list[Momenta], ours: dict[int, list[Momenta]], picture: Path) -> 
             axes.plot(m.quantiles, share, "k--", lw=1.3)
         axes.plot([], [], "k--", label="real boxes (PIConGPU, 3-D), step 950")
         axes.set(title=region, xlabel="$u_x$ along the flow [$m_e c$]")
-        axes.set(ylabel="share of electrons below", yscale="log", ylim=(5e-3, 1))
+        axes.set(ylabel="cumulative fraction", yscale="log", ylim=(5e-3, 1))
         axes.legend(fontsize=8)
     figure.savefig(picture, dpi=110)
 
@@ -153,7 +153,11 @@ def main() -> None:
     """Run the seeds one after the other, print the table, draw the picture."""
     parser = arguments("khi_boxes", __doc__, seeds=3)
     parser.add_argument(
-        "--steps", type=int, nargs="+", default=[900, 950, 1000], help="rising evenly"
+        "--steps",
+        type=int,
+        nargs="+",
+        default=[900, 950, 1000],
+        help="ascending, evenly spaced steps",
     )
     options = parser.parse_args()
     ours: dict[int, list[Momenta]] = {}

@@ -1,19 +1,19 @@
-"""What boxes of our Kelvin-Helmholtz run radiate into +x, beside six published spectra.
+"""Radiation into +x from Kelvin-Helmholtz boxes, compared with six published spectra.
 
     python -m benchmarks.physics.khi_spectra PICTURE.png [--seeds 1] [--steps 900 950 1000]
     [--window triplett] [--own]     (needs matplotlib)
 
-The published boxes are of a 3-D PIConGPU run at step 950: 192 x 256 x 12 cells, 9 electrons per
-cell at random places, boxes of 48 x 32 x 12 cells. Spectra are ln(|A|^2 + 1e-9) of one step at 512
-frequencies. Ours: 48 x 256 x 12 cells with the same boxes and all else the same, so that only one
-wave of the instability fits into the run along x. Boxes beside a shear plane are `vortex`, the
-others `bulk`; +x and -x are the directions of the stream. Prints, in Markdown, means of ln(|A|^2 +
-1e-9) over a band [omega_pe], smallest to largest box.
+The published boxes come from step 950 of a 3-D PIConGPU run with 192 x 256 x 12 cells, 9 randomly
+placed electrons per cell and boxes of 48 x 32 x 12 cells. Spectra are ln(|A|^2 + 1e-9) for one step
+at 512 frequencies. Our run is the same except for its 48 x 256 x 12 cells, which fit only one
+wavelength of the instability along x. Boxes next to a shear plane are `vortex`, the others `bulk`;
++x and -x are the flow directions. Prints a Markdown table of the spectrum's mean in each band
+[omega_pe], as a range over boxes.
 
-The published run has PIConGPU's Triplett window over its box (radiation.param of its repository,
-Photon-AI-Research/InSituML, as it was until March 2024), which makes boxes at its edges thousands
-of times darker than those in the middle. So ours are weighed as the second of its four columns of
-boxes; --own: the window lies over our run's box.
+The published run applies PIConGPU's Triplett window to its whole domain (radiation.param in
+Photon-AI-Research/InSituML, until March 2024), which makes edge boxes thousands of times dimmer
+than central ones. Our boxes are therefore weighted like the second of its four columns. With --own,
+the window spans our own domain instead.
 """
 
 from __future__ import annotations
@@ -113,7 +113,7 @@ def title(vortex: bool, forward: bool) -> str:
 def table(spectra: list[Spectra], frequency: Array) -> str:
     """Means over bands, in Markdown."""
     names = " | ".join(f"{low:g} to {high:g}" for low, high in BANDS)
-    lines = [f"| boxes | of | {names} |", f"|---|---|{'---|' * len(BANDS)}"]
+    lines = [f"| boxes | source | {names} |", f"|---|---|{'---|' * len(BANDS)}"]
     for group in GROUPS:
         for one in spectra:
             cells = []
@@ -153,7 +153,7 @@ def main() -> None:
     parser = arguments("khi_spectra", __doc__, seeds=1)
     parser.add_argument("--threads", type=int, default=2)
     parser.add_argument("--window", type=Window, default=Window.TRIPLETT)
-    parser.add_argument("--own", action="store_true", help="lay it over our run's box")
+    parser.add_argument("--own", action="store_true", help="apply the window to our own domain")
     parser.add_argument("--steps", type=int, nargs="+", default=[900, 950, 1000], help="rising")
     options = parser.parse_args()
     found = ours(options.steps, options.seeds, options.threads, options.window, own=options.own)

@@ -1,15 +1,15 @@
-"""Our Kelvin-Helmholtz run beside PIConGPU's: the same parameters, field energies over time.
+"""Kelvin-Helmholtz field energies over time, compared with PIConGPU at the same parameters.
 
     python -m benchmarks.physics.picongpu_energy PICTURE.png [--seeds 5]     (needs matplotlib)
 
-128 x 128 cells, 25 electrons and protons per cell on a lattice, TSC, float32, 2000 steps, from
-thermal noise: each seed of ours is another noise, and so is PIConGPU's. A wave that starts from
-less noise comes later, so curves are also compared shifted in time: `ahead` is how many steps
-sooner than PIConGPU's step 900 the energy of B_z is as large. Prints a Markdown table:
+The runs use 128 x 128 cells, 25 electrons and protons per cell on a lattice, TSC, float32 and 2000
+steps. Each starts from different thermal noise, which shifts the onset, so the curves are also
+compared after a time shift. `ahead` is how many steps earlier the B_z energy reaches PIConGPU's
+value at step 900. Prints a Markdown table:
 
-    rate        half the slope of ln(energy of B_z), steps 800 to 1000, least squares [omega_pe]
-    rate, shifted    the same over steps 800 - ahead to 1000 - ahead
-    energy      of B_z at step 2000, over PIConGPU's
+    rate           half the least-squares slope of ln(B_z energy), steps 800 to 1000 [omega_pe]
+    rate, shifted  the same over steps 800 - ahead to 1000 - ahead
+    energy         B_z energy at step 2000, relative to PIConGPU
 """
 
 from __future__ import annotations
@@ -143,9 +143,9 @@ def draw(runs: list[Curves], reference: Curves, picture: Path) -> None:
             axes.plot(run.steps + early, run.bz, "C0", lw=0.8, alpha=0.8)
         axes.plot([], [], "C0", label=f"Billow, {len(runs)} seeds")
         axes.plot(reference.steps, reference.bz, "k--", label="PIConGPU")
-        axes.axvspan(*WINDOW, color="0.92", label="window of the rate")
+        axes.axvspan(*WINDOW, color="0.92", label="fit window")
     left.set(title="energy of $B_z$", ylabel="energy [J]")
-    middle.set(title="the same, shifted to meet at step 900")
+    middle.set(title="aligned at step 900")
     for path in COMPONENTS:
         name = f"${path[0]}_{path[2]}$"
         for run in runs:
@@ -154,9 +154,9 @@ def draw(runs: list[Curves], reference: Curves, picture: Path) -> None:
         right.plot([], [], MARKS[path], label=name)
     for run in runs:
         right.plot(run.kinetic_steps, run.kinetic, "C2", lw=0.7)
-    right.plot(reference.kinetic_steps, reference.kinetic, "k--", lw=1, label="PIConGPU, each")
+    right.plot(reference.kinetic_steps, reference.kinetic, "k--", lw=1, label="PIConGPU")
     right.plot([], [], "C2", label="electrons, kinetic")
-    right.set(title="all fields and the electrons")
+    right.set(title="field and electron energies")
     for axes in (left, middle, right):
         axes.set(yscale="log", ylim=(1e-15, 1e-6), xlim=(0, LAST), xlabel="step")
         axes.legend(fontsize=8)

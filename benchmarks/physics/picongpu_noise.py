@@ -1,11 +1,11 @@
-"""When the instability comes from PIConGPU's own thermal noise, and from that noise moved about.
+"""Onset of the instability from PIConGPU's thermal noise and from rearrangements of it.
 
     python -m benchmarks.physics.picongpu_noise [--draws 8]
 
-The thermal momenta of the electrons of a real PIConGPU start (32 x 64 cells, 25 per cell on a
-lattice; see tests/data/README.md) go into our solver: as they are; shifted around the box, by other
-numbers of cells in each draw; dealt to other electrons; and new ones, normal with that spread.
-Prints the steps at which the energy of B_z reaches 1e-11 J, about the middle of the growth.
+Our solver starts from the thermal electron momenta of a PIConGPU run (32 x 64 cells, 25 per cell on
+a lattice; see tests/data/README.md) in four variants: unchanged, shifted periodically by a random
+number of cells, permuted among the electrons, and redrawn from a normal distribution of the same
+spread. Prints the step at which the B_z energy reaches 1e-11 J, about midway through the growth.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ def main() -> None:
     print(f"| PIConGPU's | {arrival(own):.0f} |")
     for name, draw in (
         ("PIConGPU's, shifted around the box", shifted),
-        ("PIConGPU's, dealt to other electrons", dealt),
+        ("PIConGPU's, permuted among electrons", dealt),
         ("new", lambda: rng.normal(0.0, SPREAD, (3, rows, columns, per_cell))),
     ):
         steps = sorted(round(arrival(draw())) for _ in draws)

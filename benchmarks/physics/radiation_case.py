@@ -1,4 +1,4 @@
-"""A Kelvin-Helmholtz run of ours with a far field for every box, and how far it has grown."""
+"""A Kelvin-Helmholtz run with one far field per box, and measures of its growth stage."""
 
 from __future__ import annotations
 

@@ -1,21 +1,22 @@
-"""What boxes of our Kelvin-Helmholtz run radiate, beside the same boxes of a PIConGPU run.
+"""Radiation from Kelvin-Helmholtz boxes, compared with the same boxes of a PIConGPU run.
 
     python -m benchmarks.physics.radiation_pairs PICTURE.png [--seeds 3] [--window triangle]
 
-(needs matplotlib). PIConGPU's run: 3-D, 48 x 96 x 12 cells, 25 electrons and protons per cell on a
-lattice, TSC, float32, on 2 x 4 ranks, each a box of 24 x 24 x 12 cells, of which six are known.
-Each of its dumps, steps 720 to 1100, holds what the electrons of a box radiated in the 20 steps up
-to it, in 4 directions from +x to +y and 64 frequencies. Form factor, cut and window are the
-example's: gauss_spherical, half of the sampling limit, a triangle over the whole run's box.
+Needs matplotlib. The PIConGPU run has 48 x 96 x 12 cells, 25 electrons and protons per cell on a
+lattice, TSC and float32. Its 2 x 4 ranks each hold a box of 24 x 24 x 12 cells, six of which are
+available. Each dump (steps 720 to 1100) contains a box's electron radiation over the preceding 20
+steps, in 4 directions from +x to +y at 64 frequencies. It uses the example's settings: the
+gauss_spherical form factor, a cutoff at half the Nyquist frequency and a triangular window over the
+whole domain.
 
-Ours: the same run from our own thermal noise, one far field per box. Each of the two shear planes
-grows from its own noise; one that got less of the growing waves comes later. So a plane's boxes are
-compared as many steps `ahead` as a quantity in its half of the run's box passes sooner what
-PIConGPU's has at step MIDDLE. Three such clocks: the mean square of an electron's change of u per
-step, for it is acceleration that radiates; the energy of B_z; and that of E_x (of PIConGPU's
-energies only the sum of both planes is known). Powers are means of |A|^2 over a band of
-frequencies. Boxes are equivalent where their streams have the same direction.
-Prints, in Markdown, by stage of growth, directions of the stream and of observation, and band:
+We repeat the run from our own thermal noise, with one far field per box. The onset at each shear
+plane depends on its noise, so its boxes are shifted by `ahead` steps: how much earlier a quantity
+in its half of the domain reaches PIConGPU's value at step MIDDLE. Three such clocks are used: the
+mean square change of electron u per step (acceleration causes the radiation), the B_z energy and
+the E_x energy. PIConGPU's energies are known only summed over both planes. Power is the mean of
+|A|^2 in a frequency band, and boxes with the same flow direction are pooled.
+
+Prints a Markdown table by growth stage, flow direction, observation direction and band:
 
     ratio     median over PIConGPU's boxes / median over ours, means of logarithms over a stage
     scatter   exp(sqrt(a^2 + b^2)), standard deviations a, b of ln(power) over their boxes and ours
@@ -209,7 +210,7 @@ def verdict(cells: Cells) -> str:
     good = cells.agree.mean() >= 0.9 and np.all(np.abs(np.log(means)) <= np.log(1.5))
     return (
         f"{int(cells.agree.sum())} of {cells.agree.size} cells agree; geometric mean of the ratios "
-        f"of a band [omega_pe]: {told}. The runs {'agree' if good else 'do not agree'}."
+        f"per band [omega_pe]: {told}. The runs {'agree' if good else 'do not agree'}."
     )
 
 
@@ -241,7 +242,7 @@ def draw(theirs: Growth, ours: Growth, omega: Array, steps: Array, picture: Path
     for axes in all_axes[1]:
         axes.set(xlabel="frequency [omega_pe]")
     for axes in all_axes[:, 0]:
-        axes.set(ylabel="$|A|^2$ of a box and 20 steps")
+        axes.set(ylabel="$|A|^2$ per box over 20 steps")
     figure.savefig(picture, dpi=100)
 
 

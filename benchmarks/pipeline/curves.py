@@ -1,4 +1,4 @@
-"""A picture of a run's learning curves, from its journal.
+"""Plot a run's learning curves from its journal.
 
 python -m benchmarks.pipeline.curves RUNFOLDER PICTURE.png        (needs matplotlib: extra `plot`)
 """
@@ -43,7 +43,7 @@ def draw(folder: Path, picture: Path) -> None:
             *zip(*curves[learner], strict=True), lw=0.6, alpha=0.6, label=f"{learner}, training"
         )
     if held_out:
-        top.plot(*zip(*held_out, strict=True), "k.-", label="held out")
+        top.plot(*zip(*held_out, strict=True), "k.-", label="validation")
     for at, what in events:
         top.axvline(at, color="crimson", ls=":", label=what)
     top.set(yscale="log", ylabel="loss", title=_title(folder))

@@ -1,16 +1,15 @@
-"""What the journal costs a run, and how long it takes to load one of any length.
+"""Overhead of writing the journal, and the time to load it.
 
 python -m benchmarks.pipeline.journal [--seconds S] [--events N]        (or `billow bench journal`)
 
-Said at 1,000 events a second, ten at a time as a driver does that has so much to deal with, and
-then one at a time; in between the thread does other work, after which caches are cold. Shares are
-processor time over the time that passed: of the thread that says them, which is what a run waits
-for (without what calls cost that do nothing), and of the one that writes them. Who shows the run on
-a screen reads the lines again in the same process, and mirrors them to TensorBoard, where it is
-installed: the last two rows.
+Events are emitted at 1,000 per second, first in bursts of ten, as by a busy driver, then singly.
+Other work in between leaves the caches cold. Overhead is CPU time divided by wall time, for the
+emitting thread (which delays the run; the cost of empty calls is subtracted) and for the writer
+thread. The last two rows cover rereading the events in the same process for the terminal display
+and exporting them to TensorBoard, if it is installed.
 
-Loaded are N events, three quarters of them losses with their terms, by `workflow.load_run`, beside
-what one would write by hand: `json.loads` on each line, and an array for each field.
+The load test reads N events, three quarters of them losses with their terms, with
+`workflow.load_run`. Its baseline calls `json.loads` on each line and builds one array per field.
 """
 
 from __future__ import annotations
@@ -50,8 +49,8 @@ def run(*, quick: bool, seconds: float = 10.0, events: int = 1_000_000) -> list[
             ours, apart, theirs = written(Path(place), seconds, burst)
             peer = ("json.dumps, flush", theirs)
             rows += [
-                row(f"say them, {burst} at a time", "% of time", ours, *peer),
-                row("write them, in another thread", "% of time", apart),
+                row(f"emit events, {burst} at a time", "% of time", ours, *peer),
+                row("write events (background thread)", "% of time", apart),
             ]
         rows += [*followed(Path(place) / f"{FOLDER}-10", seconds), *loads(Path(place), events)]
     show(f"the journal at {RATE:,} events per second", rows, 2)
@@ -112,13 +111,13 @@ def followed(folder: Path, seconds: float) -> Iterator[dict[str, Any]]:
     new, view = tail(folder).new(), LiveView(folder)
     view.take(new)
     shown = time.thread_time()
-    yield row("read again for the terminal", "% of time", 100 * (shown - began) / seconds)
+    yield row("reread for the terminal display", "% of time", 100 * (shown - began) / seconds)
     if (mirror := make_exporter(folder)) is not None:
         for event in new:
             mirror.feed(event)
         mirror.close()
         taken_s = time.thread_time() - shown
-        yield row("mirrored to TensorBoard", "% of time", 100 * taken_s / seconds)
+        yield row("export to TensorBoard", "% of time", 100 * taken_s / seconds)
 
 
 def loads(folder: Path, events: int) -> list[dict[str, Any]]:
@@ -135,7 +134,7 @@ def loads(folder: Path, events: int) -> list[dict[str, Any]]:
     by_hand_s = timed(lambda: _by_hand(file, few))
     return [
         row(f"load {events:,} events, {size:,.0f} MB", "s", ours_s),
-        row("each", "us", 1e6 * ours_s / events, "json.loads a line", 1e6 * by_hand_s / few),
+        row("per event", "us", 1e6 * ours_s / events, "json.loads per line", 1e6 * by_hand_s / few),
     ]
 
 
@@ -172,8 +171,12 @@ def _by_hand(file: Path, events: int) -> dict[tuple[str, str], np.ndarray]:
 
 
 if __name__ == "__main__":
-    parser = argparse.ArgumentParser(description="What the journal costs.")
-    parser.add_argument("--seconds", type=float, default=10.0, help="of paced writing (10)")
-    parser.add_argument("--events", type=int, default=1_000_000, help="to load (1000000)")
+    parser = argparse.ArgumentParser(description="Measure journal overhead and load time.")
+    parser.add_argument(
+        "--seconds", type=float, default=10.0, help="seconds of writing (default: 10)"
+    )
+    parser.add_argument(
+        "--events", type=int, default=1_000_000, help="events to load (default: 1000000)"
+    )
     options = parser.parse_args()
     run(quick=False, seconds=options.seconds, events=options.events)

@@ -1,14 +1,13 @@
-"""How long the page of a run takes to open, by the length of its journal.
+"""Time to open a run's dashboard, as a function of journal length.
 
 python -m benchmarks.pipeline.page [--events N] [--folder FOLDER] [--kept]  (or `billow bench page`)
 
-A journal of N events (10 million: 2.2 GB) is written to FOLDER, unless it is there from before, as
-a run with two learners writes it: three quarters are losses with their terms, and every second has
-its heartbeat. Then `billow watch --page` is started twice. The first time nothing is kept of the
-run, and all of the journal is read; the second time the page goes on from what was kept, as it does
-where the run has kept it. Each time the clock runs from the start of the command until every chart
-has come, drawn for 800 pixels; curves from a first look come before. On a busy machine the server's
-processor time says more. `--kept` leaves out the first time, where FOLDER has been opened before.
+A journal of N events (10 million: 2.2 GB) is written to FOLDER unless it exists. It imitates a run
+with two learners: three quarters of the events are losses with their terms, and there is one
+heartbeat per second. `billow watch --page` is then started twice: without a cache, reading the
+whole journal, and with the cache that a run would leave. Each is timed from launch until all charts
+have arrived at a width of 800 pixels; preview curves arrive earlier. On a busy machine, the
+server's CPU time is more reliable. `--kept` skips the first start if FOLDER has been opened before.
 """
 
 from __future__ import annotations
@@ -50,17 +49,17 @@ def run(
     with tempfile.TemporaryDirectory(prefix="billow-page-") as place:
         home = folder or Path(place)
         size = written(home, events)
-        ways = ["read from its beginning", "gone on from what was kept"][int(kept) :]
+        ways = ["without cache", "with cache"][int(kept) :]
         if not kept:
             (home / NAME).unlink(missing_ok=True)
         rows = []
         for what in ways:
             first_s, opened_s, busy_s, peak = opened(home, events)
             rows.append(row(f"{events:,} events, {size:,.0f} MB: {what}", "s", opened_s))
-            rows.append(row("  first curves of the loss", "s", first_s))
-            rows.append(row("  processor time of the server", "s", busy_s))
-            rows.append(row("  memory of the server at most", "MB", peak))
-    show("from the command until every chart of the page is there", rows, 1)
+            rows.append(row("  first loss curves", "s", first_s))
+            rows.append(row("  server CPU time", "s", busy_s))
+            rows.append(row("  server peak memory", "MB", peak))
+    show("time from launch until all charts are loaded", rows, 1)
     return rows
 
 
@@ -118,9 +117,11 @@ def _asked(url: str, path: str) -> Any:
 
 
 if __name__ == "__main__":
-    parser = argparse.ArgumentParser(description="How long the page of a run takes to open.")
-    parser.add_argument("--events", type=int, default=10_000_000, help="in the journal (10000000)")
-    parser.add_argument("--folder", type=Path, help="where the journal is kept for another time")
-    parser.add_argument("--kept", action="store_true", help="only from what was kept there")
+    parser = argparse.ArgumentParser(description="Measure the time to open a run's dashboard.")
+    parser.add_argument(
+        "--events", type=int, default=10_000_000, help="events in the journal (default: 10000000)"
+    )
+    parser.add_argument("--folder", type=Path, help="folder in which to keep the journal for reuse")
+    parser.add_argument("--kept", action="store_true", help="measure only with the existing cache")
     options = parser.parse_args()
     run(quick=False, events=options.events, folder=options.folder, kept=options.kept)

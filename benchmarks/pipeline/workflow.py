@@ -1,8 +1,7 @@
-"""The whole path, timed: learning in transit against writing files first and learning from them.
+"""End-to-end time of in-transit training, compared with writing files and then training.
 
-Both do the same work on the same machine in the same minutes: the same plasma, samples and
-training. `billow` is one `billow run`; the peer, the file way, lets the simulation write a BP5
-series to its end and then trains on the recording of it.
+Both use the same plasma, samples and training, back to back on one machine. `billow` is one `billow
+run`. The baseline writes a complete BP5 series and then trains on that recording.
 """
 
 from __future__ import annotations
@@ -66,7 +65,7 @@ def _run(folder: Path, overrides: list[str], config: Path = CONFIG) -> dict[str,
     )
     wall_s = time.monotonic() - began
     if done.returncode != 0:
-        raise RuntimeError(f"{' '.join(command)} ended with {done.returncode}: {done.stderr}")
+        raise RuntimeError(f"{' '.join(command)} exited with code {done.returncode}: {done.stderr}")
     summary: dict[str, Any] = json.loads((folder / "summary.json").read_text())
     before_s = wall_s - summary["wall_s"]  # imports and checks, before the run itself
     return summary | {"wall_s": wall_s, "first_step_s": summary["first_step_s"] + before_s}

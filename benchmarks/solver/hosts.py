@@ -1,10 +1,9 @@
-"""What a link between hosts costs: one run on two hosts against the same run over shared memory.
+"""Overhead of running a simulation on two hosts, compared with shared memory.
 
-Both "hosts" are processes of this machine and talk over 127.0.0.1, so that processors and memory
-are the same: what differs is the transport. Two ranks, TSC, float32, 25 particles of each species
-per cell (24 in three dimensions). A step's time is the best of many stretches without output, of
-runs of both kinds in turn. A real network adds its own latency, twice a step, and the time of the
-bytes that the table says.
+Both "hosts" are local processes connected over 127.0.0.1, so only the transport differs. The case
+uses two ranks, TSC, float32 and 25 particles per cell and species (24 in 3D). Step time is the best
+of many intervals without output, from alternating runs. A real network adds its latency twice per
+step, plus the transfer time of the bytes in the table.
 """
 
 from __future__ import annotations
@@ -62,13 +61,13 @@ def _of_exchange(size: int) -> dict[str, Any]:
         other.start()
         listener.setblocking(True)
         sock, _ = listener.accept()
-        each_s = _exchanges(Connection(sock, "the other"), size)
+        each_s = _exchanges(Connection(sock, "peer"), size)
         other.join()
     return row(f"exchange of {size >> 10} KiB each way", "us", 1e6 * each_s)
 
 
 def _echo(address: tuple[str, int], size: int) -> None:
-    _exchanges(Connection(socket.create_connection(address), "the other"), size)
+    _exchanges(Connection(socket.create_connection(address), "peer"), size)
 
 
 def _exchanges(end: Connection, size: int) -> float:
@@ -91,7 +90,7 @@ def _of_case(case: str, setup: Setup, steps: int, *, rounds: int) -> list[dict[s
         with _joined(setup) as far:
             far_s = min(far_s, _step_s(far, steps))
     return [
-        row(f"{case}: a step's bytes, each way and edge", "KiB", _edge_bytes(setup) / 1024),
+        row(f"{case}: bytes per step, direction and boundary", "KiB", _edge_bytes(setup) / 1024),
         row(f"{case}: a step on two hosts", "ms", 1e3 * far_s, "shared memory", 1e3 * near_s),
     ]
 

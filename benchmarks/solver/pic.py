@@ -1,14 +1,12 @@
-"""The particle-in-cell solver, timed against the codes a physicist can install with pip.
+"""Speed of the particle-in-cell solver, compared with pip-installable codes.
 
-All run the case of `benchmarks.peers.case` in the same minutes, alternately (ours, peer, ours,
-peer ...), each in a process of its own; the ratio is the median of the ratios within the rounds.
-lambdapic has the same algorithm as ours at TSC float64 (Yee, Boris, Esirkepov) and is the
-like-for-like peer; pi-PIC has spectral fields. How to install them: `benchmarks.peers`.
+The codes run `benchmarks.peers.case` alternately, each in its own process, and the ratio is the
+median of the per-round ratios. lambdapic is the like-for-like peer at TSC float64 (Yee, Boris,
+Esirkepov); pi-PIC uses spectral fields. See `benchmarks.peers` for installation.
 
-Wall time decides, in the least crowded of five stretches of a process; rounds in which other work
-still took cores away count only if there are no others. Processor time per thread stands beside it,
-and so does the crowding that was left. (A code that spins while it waits for a crowded-out thread
-burns processor time, too.)
+The main result is the wall time of the least contended of five intervals per process. Rounds that
+were still contended count only if there are no others. CPU time per thread and the remaining
+contention are also shown. A code that spin-waits for a descheduled thread uses CPU time too.
 """
 
 from __future__ import annotations
@@ -38,7 +36,7 @@ ITEMSIZE = {"float32": 4, "float64": 8}
 WALL, CPU, BANDWIDTH = "ns_per_particle_step", "cpu_ns_per_particle_step", "gb_per_s"
 UNITS = {
     WALL: "ns per particle-step",
-    CPU: "processor ns per particle-step and thread",
+    CPU: "CPU ns per particle-step and thread",
     BANDWIDTH: "GB/s",
 }
 Lap = dict[str, Any]  # what a process reports
@@ -58,7 +56,7 @@ PEERS = (
     Peer(name="pipic", is_like="spectral fields, its own shape"),
 )
 NOTES = "; ".join(f"{peer.name}: {peer.is_like}" for peer in PEERS) + (
-    "; crowd: cores wanted beyond those there are, in the rounds that count (of: how many)"
+    "; crowd: demand beyond the available cores in the counted rounds (of: their number)"
 )
 
 
@@ -103,8 +101,8 @@ def run(*, quick: bool) -> list[Row]:
         against += _against_peers(size, peers, rounds, console)
     for size in (small,) if quick else (small, small_2):
         ours += _against_memory(size, rounds, console)
-    _print(f"Ours and peers, median of {rounds}", against, console)
-    _print(f"Ours and memory, median of {rounds}", ours, console)
+    _print(f"Billow and peers, median of {rounds}", against, console)
+    _print(f"Billow and the memory bound, median of {rounds}", ours, console)
     for size in (small, small_2):
         parts = [_parts(size, shape, dtype) for shape in SHOWN for dtype in ITEMSIZE]
         _print_parts(parts, size, console)
@@ -223,7 +221,7 @@ def _part_rows(lap: Lap, size: Size) -> list[Row]:
 
 def _print_parts(laps: Sequence[Lap], size: Size, console: Console) -> None:
     """A table: parts down, shapes and precisions across."""
-    table = Table(title=f"Ours by part, {size}: {UNITS[WALL]}")
+    table = Table(title=f"Billow by phase, {size}: {UNITS[WALL]}")
     table.add_column("part")
     for lap in laps:
         table.add_column(lap["name"], justify="right")

@@ -1,10 +1,10 @@
-"""Where a step of the solver spends its time: ns per particle-step of every part, one thread.
+"""Time per phase of a solver step, in ns per particle-step on one thread.
 
     python -m benchmarks.solver.pic_parts --shape tsc --dtype float32      one JSON line
 
-Whole parts are timed as they run (median of many steps). The particle loop (`kernels.advance`) is
-one function; its parts are loops over the same cells that do only that part: gather and push,
-deposition of the particles that stay. What is left of the loop is particles that leave their cell.
+Top-level phases are timed directly (median of many steps). The particle loop (`kernels.advance`) is
+one function, so its phases are timed with separate loops over the same cells: gather and push, and
+deposition of particles that stay in their cell. The remainder is attributed to cell crossing.
 """
 
 # mypy: disable-error-code="no-untyped-def, no-untyped-call, untyped-decorator"

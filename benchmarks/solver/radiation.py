@@ -1,8 +1,9 @@
-"""What the far field costs: binned against the direct sum, and against the particle step itself.
+"""Cost of the binned far-field sum, compared with the direct sum and the particle step.
 
-Electrons of a warm Kelvin-Helmholtz flow (500 eV, so that their cuts differ as they do after the
-vortices), 4 directions x 512 frequencies, one thread. The particle step is that of the same box:
-electrons and ions, TSC or CIC, float32. Best of several repetitions.
+The case is a warm Kelvin-Helmholtz flow (500 eV, so that the electrons' cutoffs vary as they do
+after vortices form), with 4 directions x 512 frequencies on one thread. The particle step covers
+the electrons and ions of the same box, with TSC or CIC in float32. Reports the best of several
+repetitions.
 """
 
 from __future__ import annotations
@@ -60,7 +61,7 @@ def _of_box(electrons: int, height: int, repetitions: int) -> list[dict[str, Any
     direct_s = _direct(config, slabs[0], max(2, repetitions // 10))  # per particle
     size = f"{electrons:,} electrons"
     return [
-        row(f"{size}: to bins", "ns/(particle, direction)", 1e9 * add_s / electrons / n_directions),
+        row(f"{size}: binning", "ns/(particle, direction)", 1e9 * add_s / electrons / n_directions),
         row(f"{size}: transform of all directions", "ms", 1e3 * transform_s),
         row(
             f"{size}: direct sum",

@@ -1,4 +1,4 @@
-"""Time what memory gives: a[i] += s b[i], which moves three numbers, and no others, per element.
+"""Measure memory bandwidth with a[i] += s b[i], which moves exactly three values per element.
 
     python -m benchmarks.solver.triad --mib 1024 --threads 2
 
@@ -25,7 +25,7 @@ def bound(*, dtype: str, gb_per_s: float) -> float:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--mib", type=int, default=1024, help="both arrays together")
+    parser.add_argument("--mib", type=int, default=1024, help="total size of both arrays in MiB")
     parser.add_argument("--threads", type=int, default=1)
     options = parser.parse_args()
     case.hold_threads(options.threads)

@@ -1,9 +1,9 @@
-"""Is a series read as openPMD-api, written by others, reads it? Every value, unit, place and time.
+"""Check that Billow and openPMD-api read the same values, units, positions and times.
 
     python -m benchmarks.streaming.against_openpmd_api PATH...     (needs the extra hdf5)
 
-A path is a BP folder, an .h5 or .json file, a pattern such as simData_%06T.bp5, or a folder, of
-which everything in it is compared. Prints a line for each series; exit code 1 if one differs.
+A path is a BP folder, an .h5 or .json file, a pattern such as simData_%06T.bp5, or a folder of
+series. Prints one line per series and exits with code 1 if any differs.
 """
 
 from __future__ import annotations
@@ -181,8 +181,8 @@ def differences(told: Iterator[tuple[int, Told]], reader: StreamReader) -> Itera
     for number, wanted in told:
         arrival = _next(reader)
         if arrival is None or arrival.iteration != number:
-            got = "the end" if arrival is None else f"iteration {arrival.iteration}"
-            yield f"wanted iteration {number}, got {got}"
+            got = "end of stream" if arrival is None else f"iteration {arrival.iteration}"
+            yield f"expected iteration {number}, got {got}"
             return
         frames = arrival.read(arrival.boxes, arrival.offers())
         arrival.release()
@@ -190,9 +190,9 @@ def differences(told: Iterator[tuple[int, Told]], reader: StreamReader) -> Itera
             yield f"iteration {number}: {words}"
     more = _next(reader)
     if more is not None:
-        yield f"iteration {more.iteration}, which is not there"
+        yield f"unexpected iteration {more.iteration}"
     elif reader.state() is not StreamState.ENDED:
-        yield f"the end: {reader.state().value}"
+        yield f"unexpected final state: {reader.state().value}"
 
 
 def _next(reader: StreamReader) -> Any:
@@ -276,12 +276,12 @@ def of_mesh(whole: Array, got: Sequence[Array], mesh: Mesh, boxes: Sequence[Box]
 
 def _differs(what: str, got: Any, wanted: Any) -> Iterator[str]:
     if got != wanted:
-        yield f"{what}: wanted {wanted}, got {got}"
+        yield f"{what}: expected {wanted}, got {got}"
 
 
 def _unlike(what: str, got: Array, wanted: Array) -> Iterator[str]:
     if got.dtype != wanted.dtype or got.shape != wanted.shape:
-        yield f"{what}: wanted {wanted.shape} {wanted.dtype}, got {got.shape} {got.dtype}"
+        yield f"{what}: expected {wanted.shape} {wanted.dtype}, got {got.shape} {got.dtype}"
     elif got.tobytes() != wanted.tobytes():
         yield f"{what}: {np.count_nonzero(got != wanted)} of {got.size} numbers differ"
 
@@ -336,7 +336,7 @@ def main(paths: Sequence[str]) -> int:
         except BillowError as e:
             count, found = 0, [str(e)]
         bad += bool(found)
-        print(f"{path}: {count} iterations, " + (f"{len(found)} DIFFER" if found else "the same"))
+        print(f"{path}: {count} iterations, " + (f"{len(found)} DIFFER" if found else "identical"))
         for words in found[:10]:
             print(f"    {words}")
     return bool(bad)

@@ -1,8 +1,8 @@
-"""The load generator, timed: what a stream can be offered, and what one SST reader gets of it.
+"""Throughput of the load generator, in memory and over SST to one reader.
 
-The peers are bounds, measured in the same minutes: of memory, numpy copies of the same frame by as
-many threads as the generator has ranks; of transport, a plain TCP socket between two processes on
-the loopback, as SST uses it. Bytes are those of the frames, counted once.
+The baselines are upper bounds measured alongside it. For memory, numpy copies the same frame with
+one thread per rank. For transport, two processes use a plain loopback TCP socket, as SST does. Only
+frame bytes are counted, once.
 """
 
 from __future__ import annotations
@@ -72,8 +72,8 @@ def run(*, quick: bool) -> list[dict[str, Any]]:
     ns["rare"] = [value / BATCH for value in ns["rare"]]
     alone, together = "numpy copy", f"numpy copy, {RANKS} threads"
     rows = [
-        _row("a particle's step, an output each step", "ns", ns["inline"], alone, ns["copy"]),
-        _row(f"a particle's step, an output each {BATCH}", "ns", ns["rare"]),
+        _row("particle step, output every step", "ns", ns["inline"], alone, ns["copy"]),
+        _row(f"particle step, output every {BATCH}", "ns", ns["rare"]),
         _row("frames in memory, one thread", "GB/s", rate["inline"], alone, rate["copy"]),
         _row(f"frames in memory, {RANKS} ranks", "GB/s", rate["ranks"], together, rate["copies"]),
         _row("SST to one reader, vortex", "GB/s", rate["sst vortex"], alone, rate["copy"]),
@@ -145,7 +145,9 @@ def _stream(motion: Motion, outputs: int) -> float:
             ended = time.perf_counter()
         reader.close()
         if writer.wait() or count != outputs + 1:
-            raise RuntimeError(f"the writer ended with {writer.returncode} after {count} outputs")
+            raise RuntimeError(
+                f"the writer exited with code {writer.returncode} after {count} outputs"
+            )
     return (ended - began) / (count - 2)
 
 
@@ -164,7 +166,7 @@ def _tcp(size: int, outputs: int) -> float:
 
             seconds = _each(frame, outputs)
         if sender.returncode:
-            raise RuntimeError(f"the sender ended with {sender.returncode}")
+            raise RuntimeError(f"the sender exited with code {sender.returncode}")
     return seconds
 
 

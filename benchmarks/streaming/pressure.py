@@ -1,11 +1,10 @@
-"""What a queue in front of the stream costs, against ADIOS2's own; and what the spool costs.
+"""Overhead of the queued writer process compared with ADIOS2's queue, and of the spool.
 
-The same iterations cross SST from a producer's process to this one: plain `block`, where the
-simulation's process is the SST writer, and the same choice with a pump, where all is delivered,
-too. `drain`: the reader takes as fast as it can. `put`: the simulation computes for a while between
-two iterations, and what a put holds it up is measured. The ratio is plain over pump: above 1 the
-pump is better. Rounds of both kinds take turns; medians. The spool's
-figures are means, since every eighth iteration begins an archive and removes one.
+The same iterations are sent over SST with the lossless `block` policy, either directly from the
+simulation (plain) or through a writer process (pump). `drain` measures a reader at full speed.
+`put` measures how long a put delays a simulation that computes between iterations. The ratio is
+plain / pump, so above 1 the writer process is faster. Results are medians of alternating rounds.
+Spool results are means, because every eighth iteration creates one archive and removes another.
 """
 
 from __future__ import annotations
@@ -47,7 +46,7 @@ def run(*, quick: bool) -> list[dict[str, Any]]:
     for size in SIZES:
         rows += _of_pump(size, rounds, iterations)
         rows.append(_of_spool(size, rounds))
-    show("a pump against ADIOS2's own queue; the spool against BP5", rows, 2)
+    show("writer process vs. ADIOS2's queue; spool vs. BP5", rows, 2)
     return rows
 
 
@@ -62,7 +61,10 @@ def _of_pump(size: int, rounds: int, iterations: int) -> list[dict[str, Any]]:
     medians = {key: 1e3 * statistics.median(times) for key, times in found.items()}
     return [
         row(f"{size} MiB: {what}", "ms", medians[how, "pump"], "plain block", medians[how, "plain"])
-        for how, what in (("drain", "an iteration, drained"), ("put", "a put, with time between"))
+        for how, what in (
+            ("drain", "iteration at full speed"),
+            ("put", "put between compute steps"),
+        )
     ]
 
 
@@ -152,7 +154,7 @@ def _through_bp5(path: Path, frames: Sequence[Frame]) -> Sequence[Frame]:
 
 def _same(put: Sequence[Frame], taken: Sequence[Frame]) -> None:
     if not all(np.array_equal(taken[0].arrays[n], a) for n, a in put[0].arrays.items()):
-        raise RuntimeError("what was taken is not what was put")
+        raise RuntimeError("the data read differs from the data written")
 
 
 def _series() -> Series:

@@ -1,13 +1,13 @@
-"""What it costs and what it changes to read a few ranges of a box instead of all of its particles.
+"""Cost and sampling error of reading a few particle ranges instead of a whole box.
 
-The transfer: momentum, now and a step before, of 30,000 electrons of a box crosses SST on this
-machine, as so many ranges, and the peer is the box read whole. A request costs the same whatever it
-brings: ranges are always fewer bytes, but less time only for large boxes or on a slow network.
+Transfer: the current and previous momenta of 30,000 electrons are read over local SST in a varying
+number of ranges; the baseline reads the whole box. Each request has a fixed cost, so ranges always
+save bytes but save time only for large boxes or slow networks.
 
-The error: how far means and histograms (32 equal parts) of u_x and u_y of the electrons that were
-drawn are from those of the whole box, as root mean square over draws and boxes. The peer is a
-uniform draw of as many. The boxes are PIConGPU's, sheared (step 800) and mixed (step 1400), and
-those of configs/khi-laptop.yaml, all of two-dimensional Kelvin-Helmholtz instabilities.
+Error: the rms deviation, over draws and boxes, of the sample's means and 32-bin histograms of u_x
+and u_y from those of the whole box. The baseline is a uniform sample of equal size. The boxes come
+from 2D Kelvin-Helmholtz runs: PIConGPU's at step 800 (sheared) and step 1400 (mixed), and
+configs/khi-laptop.yaml.
 """
 
 from __future__ import annotations
@@ -45,13 +45,13 @@ BINS = 32
 def run(*, quick: bool) -> list[dict[str, Any]]:
     """Time transfers, then draw from real boxes; print both tables."""
     transfers = [r for size in BOXES for r in _transfer(size, 3 if quick else 9)]
-    show(f"{WANTED} electrons of a box over SST, least time", transfers, 2)
+    show(f"{WANTED} electrons of a box over SST, best time", transfers, 2)
     errors = []
     for whose, boxes in (("PIConGPU", _picongpu()), ("our KHI", _ours())):
         known = list(boxes)
         for learnt in LEARNT:
             errors += _errors(whose, known, learnt, 50 if quick else 300)
-    show("error of what is drawn, % of the spread or of the particles", errors, 2)
+    show("sampling error, % of the spread or of the particles", errors, 2)
     return transfers + errors
 
 
@@ -80,7 +80,7 @@ def _transfer(size: int, rounds: int) -> list[dict[str, Any]]:
                 if not isinstance(frame, Frame) or len(frame.arrays[NAMES[0]]) != (
                     WANTED if ranges else size
                 ):
-                    raise RuntimeError(f"{ranges} ranges: not what was asked for")
+                    raise RuntimeError(f"{ranges} ranges: the data read does not match the request")
                 arrival.release()
             reader.close()
     return [

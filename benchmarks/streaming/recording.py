@@ -1,11 +1,10 @@
-"""What a recording takes: size and CPU time of an archive, beside a BP5 series of the same data.
+"""Size and CPU time of an archive, compared with a BP5 series of the same data.
 
-The data is a Kelvin-Helmholtz plasma of ours with two species and all its fields, one iteration
-put again and again, and for the size also what PIConGPU wrote. `recorded live`: the same iterations
-cross SST from a simulation's process into an archive, as `billow record` does it; the peer is the
-same reader without an archive. Times are those of the processors and not of the clock: what a
-recorder takes from a simulation on the same machine. Files lie in the temporary folder. Rounds of
-all kinds take turns; medians.
+The data is one repeated iteration of a Kelvin-Helmholtz run with two species and all fields; size
+is also measured on PIConGPU output. `recorded live` streams the iterations over SST into an
+archive, like `billow record`; its baseline is the same reader without an archive. CPU time is
+reported because it is what a recorder takes from a simulation on the same machine. Files go to the
+temporary folder. Results are medians of interleaved rounds.
 """
 
 from __future__ import annotations
@@ -80,7 +79,7 @@ def run(*, quick: bool) -> list[dict[str, Any]]:
             ),
             row(f"{what}: size, lz4", "MiB", one["size, lz4"] / MIB, "BP5", one["size, BP5"] / MIB),
         ]
-    show("a recording, for each iteration", rows, 2)
+    show("recording cost per iteration", rows, 2)
     return rows
 
 
@@ -181,7 +180,7 @@ def _live(grid: tuple[int, int], count: int, archive: Path | None) -> float:
                 time.sleep(POLL_S)
         recorder.close() if recorder else reader.close()
     if len(times) != count:
-        raise RuntimeError(f"{len(times)} of {count} iterations came over SST")
+        raise RuntimeError(f"{len(times)} of {count} iterations arrived over SST")
     return (times[-1] - times[0]) / (count - 1)
 
 
@@ -199,7 +198,9 @@ def _simulation(grid: tuple[int, int], count: int) -> Iterator[Path]:
         with subprocess.Popen([*command, str(count)], cwd=ROOT) as process:
             yield path
             if process.wait():
-                raise RuntimeError(f"the simulation's process ended with {process.returncode}")
+                raise RuntimeError(
+                    f"the simulation's process exited with code {process.returncode}"
+                )
 
 
 def _simulate(path: str, x: str, y: str, count: str) -> None:

@@ -1,11 +1,10 @@
-"""What a stream costs from the producer's process to a sample in replay, against the other ways.
+"""Streaming cost from the producer process to a sample in replay, compared with three baselines.
 
-One run of `billow run` without learning, and on the same bytes, in turn: a bare ADIOS2 loop over
-SST (the ceiling), a loader on openPMD-api that reads the very same stream (the peer), and a BP5
-file written to its end and then read (the file way). All take the same records
-(benchmarks/streaming/stream_case.py) and are real processes
-(benchmarks/streaming/stream_baselines.py). A step's time is fitted as bytes / rate + overhead.
-Medians of rounds; ratios are the other way's time over Billow's.
+A `billow run` without training alternates with a bare ADIOS2 loop over SST (the upper bound), an
+openPMD-api loader on the same stream, and a BP5 file that is written completely and then read. All
+read the same records (benchmarks/streaming/stream_case.py) in real processes
+(benchmarks/streaming/stream_baselines.py). Step time is fitted as bytes / rate + overhead. Results
+are medians over rounds; ratios are baseline time / Billow time.
 """
 
 from __future__ import annotations
@@ -57,7 +56,7 @@ def run(*, quick: bool) -> list[dict[str, Any]]:
     steps = stream_memory.growth(total_mb, step_mb) / (1e6 * step_mb)
     more.append(row(f"peak memory of a receiver, {total_mb / 1000:g} GB streamed", "steps", steps))
     show(f"a step from producer to replay: median of {rounds} round(s)", rows, 2)
-    show("what readers, push-down and the settings of workflow/streams/tuning.py do", more, 2)
+    show("effect of reader count, push-down and workflow/streams/tuning.py", more, 2)
     return rows + more
 
 
@@ -102,14 +101,14 @@ def _choices(rounds: int) -> list[dict[str, Any]]:
             for n in READERS[1:]
         ),
         (
-            f"{BIG:g} MB, 32 % of it wanted",
+            f"{BIG:g} MB, 32 % requested",
             billow,
             "all of it sent",
             partial(billow, parameters=PUSHED),
             BIG,
         ),
         (
-            f"bare loop, {SMALL:g} MB in 7 requests, prompt",
+            f"bare loop, {SMALL:g} MB in 7 requests, no delay",
             partial(loop, (*selected, "prompt")),
             "Nagle's algorithm",
             partial(loop, selected),
@@ -118,14 +117,14 @@ def _choices(rounds: int) -> list[dict[str, Any]]:
         (
             f"bare loop, {BIG:g} MB, memory kept",
             partial(loop, ("kept",)),
-            "given back",
+            "memory released",
             partial(loop, ()),
             BIG,
         ),
         (
-            f"reader, {LONG} steps of {TINY:g} MB, variables stay",
+            f"reader, {LONG} steps of {TINY:g} MB, variables stay in place",
             partial(read, ("placed",)),
-            "they move",
+            "variables move",
             partial(read, ()),
             TINY,
         ),
@@ -145,7 +144,7 @@ def _fits(
     """Overhead [ms] and time for the bytes [ms per MB] of every way."""
     rows = []
     for name, theirs in others.items():
-        pairs = zip(fit(ours), fit(theirs), ("overhead", "each MB"), strict=True)
+        pairs = zip(fit(ours), fit(theirs), ("overhead", "per MB"), strict=True)
         rows += [row(f"fitted {what}", "ms", mine, name, other) for mine, other, what in pairs]
     return rows
 
@@ -183,7 +182,7 @@ def billow(
         summary = Run(built, folder, inline=False).go()
         came = [(e["seen"], e["t"]) for e in read_journal(folder) if e["event"] == "replay/fill"]
     if summary["status"] != "ended" or not came or came[-1][0] != steps * boxes:
-        raise RuntimeError(f"{came[-1:]} of {steps} iterations came: {summary['reason']}")
+        raise RuntimeError(f"{came[-1:]} of {steps} iterations arrived: {summary['reason']}")
     begun = next(entry for entry in came if entry[0] >= steps * boxes // 4)
     return boxes * (came[-1][1] - begun[1]) / (came[-1][0] - begun[0])
 
@@ -199,7 +198,7 @@ def two_ends(
             sending.communicate()
     if sending.returncode or receiving.returncode:
         raise RuntimeError(
-            f"{writer} and {reader} ended with {sending.returncode}, {receiving.returncode}"
+            f"{writer} and {reader} exited with codes {sending.returncode}, {receiving.returncode}"
         )
     return float(told)
 

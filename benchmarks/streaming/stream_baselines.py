@@ -1,15 +1,15 @@
-"""The ways that `billow bench stream` sets beside Billow's, each end a process of its own.
+"""Baselines for `billow bench stream`, with the writer and the reader in separate processes.
 
     python -m benchmarks.streaming.stream_baselines WAY PATH MEGABYTES STEPS [SETTING ...]
 
-put, get    ADIOS2 and nothing else: the variables of an iteration, without one attribute, over SST
-            or into a BP5 file and out of it; the ceiling of whatever stands on it
-produce     Billow's writer, which `load` reads from
-read        Billow's reader, in a process with its environment if `placed` is set
-load        a loader as openPMD-api's documentation has it: the whole records that are learnt from,
-            and a sample of them into a buffer
+    put, get    plain ADIOS2: an iteration's variables without attributes, over SST or through a BP5
+                file; the upper bound for anything built on ADIOS2
+    produce     Billow's writer, which `load` reads from
+    read        Billow's reader; with `placed`, it runs with its usual process environment
+    load        a loader that follows openPMD-api's documentation: reads the training records in
+                full and samples them into a buffer
 
-A reading end prints the seconds that a step takes, without the first quarter of them.
+Readers print the seconds per step, excluding the first quarter of the steps.
 """
 
 from __future__ import annotations
@@ -154,7 +154,7 @@ def _sample(
 def report(ends: Sequence[float], steps: int) -> None:
     """Print the seconds of a step, from the moments at which each had come."""
     if len(ends) != steps:
-        raise RuntimeError(f"{len(ends)} of {steps} steps came")
+        raise RuntimeError(f"{len(ends)} of {steps} steps arrived")
     warm = steps // 4
     print((ends[-1] - ends[warm]) / (steps - 1 - warm))
 

@@ -1,7 +1,7 @@
-"""What `billow bench stream` sends, and who takes it: a producer that costs nothing, no learning.
+"""Workload of `billow bench stream`: a producer with negligible cost, and no training.
 
-An iteration has electrons and ions with the records and attributes that PIConGPU writes, 88 bytes a
-pair; samples are made of the electrons' momentum, that of the step before, and weighting: 28 bytes.
+An iteration has electrons and ions with PIConGPU's records and attributes, 88 bytes per pair.
+Samples use 28 of these bytes: the electron's momentum, previous momentum and weighting.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
-"""The memory of a receiver: a process that reads a whole stream as a transform actor does.
+"""Peak memory of a process that reads a whole stream, as a transform actor does.
 
     python -m benchmarks.streaming.stream_memory TOTAL_MB STEP_MB
 
-prints by how many bytes its peak rose above that of reading small steps, in one process. It takes
-every record of every iteration, so that nothing is saved by leaving data where they are.
+Prints the increase in peak memory, in bytes, over reading small steps in the same process. Every
+record of every iteration is read, so selective reads save nothing.
 """
 
 from __future__ import annotations
@@ -69,7 +69,7 @@ def _receive(step_mb: float, steps: int) -> int:
                 writer.kill()  # it would wait for readers for ever
                 raise
     if came != steps:
-        raise RuntimeError(f"{came} of {steps} iterations came")
+        raise RuntimeError(f"{came} of {steps} iterations arrived")
     return _peak()
 
 

@@ -1,11 +1,10 @@
-"""Where the time of an iteration goes, on both ends of a stream: processor time by what it is for.
+"""CPU time per iteration by category, for the writer and the reader of a stream.
 
     python -m benchmarks.streaming.stream_profile [MEGABYTES]
 
-The kernel's profiler, `perf`, counts what every process of three ways does at each moment (see
-benchmarks/streaming/stream_baselines.py): a bare ADIOS2 loop, Billow's reader, and a loader on
-openPMD-api. Each way runs with few iterations and with many; the difference is free of what a start
-takes.
+Uses Linux `perf` to sample a bare ADIOS2 loop, Billow's reader and an openPMD-api loader (see
+benchmarks/streaming/stream_baselines.py). Each runs with few and with many iterations, and the
+difference removes the start-up cost.
 """
 
 from __future__ import annotations
@@ -70,7 +69,7 @@ def profile(way: str, megabytes: float, steps: int) -> list[Counter[str]]:
             for file in files
         ]
         if any(codes := [end.wait() for end in ends]):
-            raise RuntimeError(f"{way}: its ends ended with {codes}")
+            raise RuntimeError(f"{way}: the writer and reader exited with codes {codes}")
         return [_counted(call(["perf", "script", "-F", "ip,sym,dso", "-i", f])) for f in files]
 
 
@@ -89,7 +88,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     megabytes = parser.parse_args(argv).megabytes
     if shutil.which("perf") is None:
         sys.exit("perf is not installed: apt install linux-perf, or linux-tools of your kernel")
-    table = Table(title=f"ms of processor time for an iteration of {megabytes:g} MB")
+    table = Table(title=f"CPU ms per iteration of {megabytes:g} MB")
     for column in ("", *KINDS, "all"):
         table.add_column(column, justify="right" if column else "left")
     for way, ends in WAYS.items():
