@@ -19,7 +19,7 @@ def mine(tmp_path, monkeypatch):
     """The config of the page, with a stream of the test's own."""
     (text,) = re.findall(r"```yaml\n(.*?)```", (ROOT / "docs/your-simulation.md").read_text(), re.S)
     contact = tmp_path / "simData.sst"
-    (tmp_path / "mine.yaml").write_text(text.replace("/tmp/simData.sst", str(contact)))
+    (tmp_path / "mine.yaml").write_text(text.replace("simData.sst", str(contact)))
     monkeypatch.chdir(tmp_path)
     return contact
 
@@ -41,7 +41,7 @@ def test_a_first_try_on_a_live_stream_in_one_thread(mine, capsys):
     said = capsys.readouterr().out.replace("\n", "")
     assert "limits.max_steps=40" in said  # with which it would go on
     assert main(["run", "--resume", "r", "--inline", "--plain"]) == 2
-    assert "wanted more than the 20 training steps" in capsys.readouterr().err
+    assert "limits.max_steps is 20" in capsys.readouterr().err
     assert json.loads(Path("r/summary.json").read_text()) == summary
 
 

@@ -1,0 +1,28 @@
+"""Find the pages of the manual and their code blocks."""
+
+import re
+from pathlib import Path
+
+ROOT = Path(__file__).parents[2]
+DOCS = ROOT / "docs"
+PAGES = sorted([*ROOT.glob("*.md"), *DOCS.glob("*.md"), *ROOT.glob("*/data/README.md")])
+FENCE = re.compile(r"^```(\w*)\n(.*?)^```$", re.S | re.M)
+
+
+def name(page):
+    return str(page.relative_to(ROOT))
+
+
+def blocks(page):
+    """Return the (language, code) of each fenced block."""
+    return FENCE.findall(page.read_text(encoding="utf-8"))
+
+
+def prose(page):
+    return FENCE.sub("", page.read_text(encoding="utf-8"))
+
+
+def file_name(code):
+    """Return the file name in a block's first line, or None."""
+    match = re.match(r"# (\w+\.(?:py|yaml))\n", code)
+    return match and match[1]

@@ -1,0 +1,81 @@
+"""Check that the manual refers to things that exist, and covers the public interfaces."""
+
+import argparse
+import inspect
+import re
+import shlex
+from pkgutil import resolve_name
+
+import pytest
+
+import billow
+from tests.docs.pages import DOCS, PAGES, ROOT, blocks, name, prose
+from workflow.cli.app import _benchmarks, _parse, _parser
+
+PACKAGES = "billow|workflow|producers|transforms|learners|benchmarks"
+each_page = pytest.mark.parametrize("page", PAGES, ids=name)
+
+
+def links(page):
+    """Yield the (file, anchor) of each local link."""
+    for link in re.findall(r"\]\((?!https?:)([^)]+)\)", prose(page)):
+        path, _, anchor = link.partition("#")
+        yield (page.parent / path).resolve() if path else page, anchor
+
+
+def anchors(page):
+    headings = re.findall(r"^#+ (.*)", prose(page), re.M)
+    return {re.sub(r"[^\w -]", "", heading).lower().replace(" ", "-") for heading in headings}
+
+
+@each_page
+def test_links_resolve(page):
+    for file, anchor in links(page):
+        assert file.exists()
+        assert not anchor or anchor in anchors(file)
+
+
+def test_readme_links_to_every_page():
+    assert set(DOCS.glob("*.md")) <= {file for file, _ in links(ROOT / "README.md")}
+
+
+@each_page
+def test_paths_modules_and_plugins_exist(page):
+    text = page.read_text(encoding="utf-8")
+    for path in re.findall(rf"[` ]((?:{PACKAGES}|tests|configs|docs)/[\w./-]*)", text):
+        assert (ROOT / path.rstrip(".")).exists()
+    for module in re.findall(rf"python -m ((?:{PACKAGES})\.[\w.]+)", text):
+        assert (ROOT / f"{module.replace('.', '/')}.py").is_file()
+    for plugin in re.findall(rf"\b(?:{PACKAGES})\.[\w.]+:\w+", text):
+        resolve_name(plugin)
+    for benchmark in re.findall(r"billow bench ([a-z_]+)", text):
+        assert benchmark in _benchmarks()
+
+
+@each_page
+def test_commands_parse(page):
+    for language, code in blocks(page):
+        assert language in ("sh", "python", "yaml", "json", "text")
+        if language == "sh":
+            for arguments in re.findall(r"^billow ([^>&|\n]*)", code.replace("\\\n", " "), re.M):
+                _parse(shlex.split(arguments, comments=True))
+
+
+def test_api_page_lists_exactly_the_public_names():
+    rows = re.findall(r"^\| `(\w+)(\(.*?\))?`", prose(DOCS / "api.md"), re.M)
+    assert sorted(public for public, _ in rows) == sorted(billow.__all__)
+    for public, signature in rows:
+        if signature:
+            parameters = inspect.signature(getattr(billow, public)).parameters
+            assert re.findall(r"[(* ](\w+)", signature) == list(parameters)
+
+
+def test_cli_page_lists_exactly_the_commands_and_flags():
+    root = _parser()
+    (commands,) = (a.choices for a in root._actions if isinstance(a, argparse._SubParsersAction))
+    intro, *parts = re.split(r"^## ([a-z-]+)$", prose(DOCS / "cli.md"), flags=re.M)
+    sections = dict(zip(parts[::2], parts[1::2], strict=True))
+    assert sections.keys() == commands.keys()
+    for parser, text in [(root, intro), *((commands[c], sections[c]) for c in commands)]:
+        flags = {flag for action in parser._actions for flag in action.option_strings}
+        assert {"-h", "--help", *re.findall(r"--[a-z][a-z-]*", text)} == flags, parser.prog
