@@ -1,5 +1,6 @@
 """`import billow`: the public Python interface."""
 
+import copy
 import json
 import os
 import shlex
@@ -41,6 +42,7 @@ def test_run_and_resume_work_in_a_thread(tmp_path):
         first = pool.submit(billow.run, config, "limits.max_steps=4", out=out, inline=True).result()
         rest = pool.submit(billow.resume, out, "limits.max_steps=null", inline=True).result()
     assert (first.state, rest.state) == ("stopped", "ended")
+    assert list(copy.deepcopy(rest.learner).loss.step) == list(whole.learner.loss.step)
     assert rest.summary["weights_digest"] == whole.summary["weights_digest"]
 
 

@@ -85,12 +85,18 @@ def read_frames(paths: Sequence[Path], chain: Sequence[Transform]) -> Iterator[F
     """Yield the frames of the first series, joined by iteration with the other series."""
     readers = [streams.open_reader(detect_engine(p), p, name=p.stem, follow=False) for p in paths]
     try:
-        beside: dict[int, tuple[int, list[Frame | Dropped]]] = {}
+        unread = [set(streams.describe(path, detect_engine(path)).iterations) for path in paths[1:]]
+        ahead: list[dict[int, list[Frame | Dropped]]] = [{} for _ in unread]
+        needed = set(
+            streams.describe(paths[0], detect_engine(paths[0])).iterations if unread else ()
+        )
         while (main := _next(readers[0], chain)) is not None:
-            for i, reader in enumerate(readers[1:]):
-                while beside.get(i, (-1,))[0] < main[0] and (more := _next(reader, chain)):
-                    beside[i] = more
-            there = [f for number, found in beside.values() if number == main[0] for f in found]
+            for reader, left, kept in zip(readers[1:], unread, ahead, strict=True):
+                while main[0] in left and (more := _next(reader, chain)):
+                    left.discard(more[0])
+                    if more[0] in needed:
+                        kept[more[0]] = more[1]
+            there = [frame for kept in ahead for frame in kept.pop(main[0], ())]
             yield from (merge_frames(frame, there) for frame in main[1])
     finally:
         for reader in readers:

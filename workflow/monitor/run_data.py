@@ -60,7 +60,9 @@ class EventTable:
         return self.columns[column]
 
     def __getattr__(self, name: str) -> Array:
-        for column in self.__dict__.get("columns", ()):
+        if "columns" not in self.__dict__:  # being copied or unpickled
+            raise AttributeError(name)
+        for column in self.columns:
             if identifier(column) == name:
                 return self.columns[column]
         raise AttributeError(f"{self.name} has no column '{name}'. Available: {', '.join(self)}")
@@ -224,7 +226,9 @@ class TableGroup:
         self._tables = tables  # keyed by identifier
 
     def __getattr__(self, quantity: str) -> EventTable:
-        tables: Mapping[str, EventTable] = self.__dict__.get("_tables", {})
+        if "_tables" not in self.__dict__:  # being copied or unpickled
+            raise AttributeError(quantity)
+        tables = self._tables
         if quantity not in tables:
             raise AttributeError(
                 f"{self._name} has no table '{quantity}'. Available: {', '.join(tables)}"

@@ -11,6 +11,8 @@ import billow
 from producers.recording import Recording
 from tests.support import foreign_series
 from tests.support.foreign_series import BOXES, config_for, write_series
+from workflow.driver.evaluate import read_frames
+from workflow.driver.launch import load_plan
 from workflow.ingest.coordinator import IngestCoordinator
 
 SHUFFLED = [10, 20, 40, 30, 50, 90, 60, 70, 80]
@@ -76,6 +78,10 @@ def test_two_streams_in_the_same_order_are_joined(tmp_path, numbers):
         config_for(main), f"source.partners.w={other}", out=tmp_path / "run", inline=True
     )
     assert used(run) == 9 * BOXES
+    frames = list(read_frames([main, other], load_plan(run.folder / "config.yaml").chain))
+    assert [frame.iteration for frame in frames if "e/weighting" in frame.arrays][
+        ::BOXES
+    ] == numbers
 
 
 @dataclass(frozen=True, kw_only=True)
