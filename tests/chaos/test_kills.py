@@ -194,7 +194,7 @@ def test_a_frozen_shard_or_reducer_is_taken_down_and_replaced(
     assert summary["restarts"] == 1
     assert summary["weights_agree"]
     (lost,) = finished.events("shard/lost") + finished.events("reducer/lost")
-    assert "no answer" in lost["why"]
+    assert "no response" in lost["why"]
     if node == "reducer":  # a lost shard loses its samples, which changes the batches
         clean = reference_run(*WORKLOAD, light=True)
         assert summary["weights_digest"] == clean.summary["weights_digest"], moment

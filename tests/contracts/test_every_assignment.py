@@ -89,7 +89,7 @@ def test_a_deal_is_told_by_nothing_but_its_arguments(assignment, boxes, readers)
 
 @every
 def test_without_a_reader_the_error_says_so(assignment):
-    with pytest.raises(DataError, match=r"wanted at least one reader.*got none"):
+    with pytest.raises(DataError, match=r"no readers to assign boxes to"):
         assignment.deal([Box(index=0, offset=(0, 0), extent=(1, 1))], {}, iteration=0)
 
 
@@ -193,5 +193,5 @@ def test_slabs_across_an_axis_that_boxes_do_not_have_are_refused_in_words():
 def test_a_deal_that_forgets_or_repeats_a_box_is_refused(dealt):
     boxes = even(3)
     wrong = {f"r{i}": [boxes[j] for j in hand] for i, hand in enumerate(dealt)}
-    with pytest.raises(ConfigError, match=r"each of the boxes \[0, 1\] once.*dealt \["):
+    with pytest.raises(ConfigError, match=r"each of the boxes \[0, 1\] once.*assigned \["):
         check_assignment(wrong, boxes[:2], SameHostFirst())

@@ -114,7 +114,7 @@ def test_lying_sometimes_is_being_honest_else():
 
 def test_what_lies_before_there_is_a_gradient_cannot_be_wrapped():
     for wrap in (Sometimes, InOneLayer):
-        with pytest.raises(ConfigError, match=r"got OldWeights\(age=3\), which lies before"):
+        with pytest.raises(ConfigError, match=r"but OldWeights\(age=3\) acts before"):
             wrap(attack=OldWeights(age=3))
 
 
@@ -122,5 +122,5 @@ def test_an_old_gradient_is_as_old_as_was_asked():
     attack, rng = OldGradient(age=2), np.random.default_rng(1)
     made = [attack(np.full(3, s, np.float32), step=s, rng=rng)[0] for s in range(6)]
     assert made == [0, 0, 0, 1, 2, 3]
-    with pytest.raises(ConfigError, match="1 step or more"):
+    with pytest.raises(ConfigError, match="at least 1 step"):
         OldGradient(age=0)

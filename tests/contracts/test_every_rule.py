@@ -84,11 +84,11 @@ def test_equal_offers_are_the_update(rule):
 def test_one_offer_is_the_update_or_too_few(rule):
     x = offers(k=1)
     made = update_or_refusal(rule, x)
-    assert "wanted more than" in made if isinstance(made, str) else np.allclose(made, x[0])
+    assert "needs more than" in made if isinstance(made, str) else np.allclose(made, x[0])
 
 
 def test_no_offers_are_refused(rule):
-    with pytest.raises(DataError, match=r"wanted more than \d+ offers"):
+    with pytest.raises(DataError, match=r"needs more than \d+ gradients"):
         rule(np.empty((0, 3), dtype=np.float32))
 
 
@@ -118,7 +118,7 @@ def test_a_value_that_is_not_finite_is_never_hidden(rule, wrong):
     x[2, 5] = wrong
     made = update_or_refusal(rule, x)
     if isinstance(made, str):
-        assert f"wanted finite values, got {wrong} at 5:" in made
+        assert f"contains {wrong} at index 5," in made
     elif np.isnan(wrong):  # an infinite one is only very large, and may be left out
         assert np.isnan(made[5])
         assert np.isfinite(np.delete(made, 5)).all()

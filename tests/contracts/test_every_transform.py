@@ -112,7 +112,7 @@ def test_a_frame_without_particles_does_not_break_it(stage):
 @pytest.mark.parametrize(
     ("use", "fields", "wanted"),
     [
-        ("select:Boxes", {}, "got neither"),
+        ("select:Boxes", {}, "requires 'region' or 'indices'"),
         ("select:Boxes", {"region": [[3, 3]]}, "start < stop"),
         ("select:Boxes", {"indices": []}, "indices"),
         ("select:Boxes", {"indices": [-1]}, "indices"),
@@ -133,7 +133,11 @@ def test_a_frame_without_particles_does_not_break_it(stage):
         ("normalise:RunningNormaliser", {"mean": "median"}, "mean"),
         ("normalise:RunningNormaliser", {"freeze_after": 0}, "freeze_after"),
         ("normalise:RunningNormaliser", {"floor": 0.0}, "floor"),
-        ("normalise:RunningNormaliser", {"groups": {"p": [[0, 1], [1]]}}, "none twice"),
+        (
+            "normalise:RunningNormaliser",
+            {"groups": {"p": [[0, 1], [1]]}},
+            "distinct column indices",
+        ),
         ("normalise:RunningNormaliser", {"groups": {"p": [[]]}}, "non-empty"),
     ],
 )

@@ -89,5 +89,5 @@ def test_beams_start_without_charge_and_current(start):
     [({"particles_per_cell": 9}, "particles_per_cell"), ({"along": "r"}, "along")],
 )
 def test_a_wrong_setting_is_refused_by_name(wrong, name):
-    with pytest.raises(ConfigError, match=rf"{name}.*wanted .*got"):
+    with pytest.raises(ConfigError, match=rf"{name}.* must .*got"):
         CounterBeams(last_step=0, period=1, **wrong)

@@ -248,7 +248,7 @@ def test_a_number_that_is_none_is_refused_by_name(what):
 def test_arrays_that_do_not_fit_are_refused():
     position, before, now = crowd(30)
     field = field_of(DIRECTIONS, waves(), 3)
-    with pytest.raises(DataError, match=r"wanted position \(3, n\)"):
+    with pytest.raises(DataError, match=r"position must have shape \(3, n\)"):
         field.add(position, before, now, 1.0, 3)
 
 

@@ -60,11 +60,11 @@ def test_what_is_read_depends_on_run_seed_and_box_alone():
 def test_a_part_is_read_only_where_no_earlier_stage_wants_the_whole():
     chains.check([Boxes(indices=(0,)), FEW, PhaseSpace()], None)
     chains.check([Subsample(particles=9, species="i"), FEW, PhaseSpace()], None)
-    with pytest.raises(ConfigError, match=r"'e' read.*got it after Subsample"):
+    with pytest.raises(ConfigError, match=r"subset of 'e'.*comes after Subsample"):
         chains.check([Subsample(particles=99), FEW, PhaseSpace()], None)
 
 
 @pytest.mark.parametrize("ranges", [0, 31])
 def test_ranges_that_cannot_be_are_refused(ranges):
-    with pytest.raises(ConfigError, match="1 to as many"):
+    with pytest.raises(ConfigError, match="between 1 and the number of particles"):
         Subsample(particles=30, ranges=ranges)

@@ -46,7 +46,7 @@ ABOUT = (
         nothing="No samples have arrived yet.",
     ),
     ChartInfo(
-        name="replay/ages", title="Age of what is kept", unit="samples", x="age",
+        name="replay/ages", title="Sample age", unit="samples", x="age",
         meaning="Age of the samples currently in replay, in simulation iterations.",
         nothing="No samples have arrived yet.",
     ),
@@ -92,7 +92,7 @@ ABOUT = (
         nothing="No validation results yet.",
     ),
     ChartInfo(
-        name="learners/members", title="Who was there", unit="",
+        name="learners/members", title="Active learners", unit="",
         meaning="Each bar shows when a learner was active. A gap is a restart.",
         nothing="No learner has joined yet.",
     ),
@@ -108,13 +108,13 @@ ABOUT = (
         nothing="No training step was taken yet.",
     ),
     ChartInfo(
-        name="reducer/heard", title="Offers to each update", unit="offers", x="step",
+        name="reducer/heard", title="Gradients per update", unit="gradients", x="step",
         meaning="Gradients received and missing in each step. With voting, this counts "
         "micro-batches instead of learners.",
         nothing="No update yet.",
     ),
     ChartInfo(
-        name="reducer/norms", title="Length of each offer", unit="norm, no unit", x="step",
+        name="reducer/norms", title="Gradient norms", unit="norm, no unit", x="step",
         meaning="Norm of each learner's gradient and of the aggregated update. An outlier "
         "suggests a faulty or Byzantine learner.",
         nothing="No update yet.",
@@ -126,7 +126,7 @@ ABOUT = (
         nothing="No update yet, or aggregation is sharded and no reducer sees complete gradients.",
     ),
     ChartInfo(
-        name="events/times", title="When it happened", unit="",
+        name="events/times", title="Event timeline", unit="",
         meaning="One mark per event, on the same time axis as the other charts.",
         nothing="No events yet.",
     ),

@@ -100,7 +100,7 @@ def test_more_liars_than_it_can_stand_end_the_run_in_words(run_small):
     run = run_small("reducer.copies=3", liars(1), other, SHORT, inline=True)
     assert run.summary["status"] == "failed"
     assert QuorumError.__name__ in run.summary["reason"]
-    assert "no 2 reducers made the same update" in run.summary["reason"]
+    assert "fewer than 2 reducers computed the same update" in run.summary["reason"]
 
 
 def test_an_update_unlike_its_digest_is_not_taken():
@@ -109,7 +109,7 @@ def test_an_update_unlike_its_digest_is_not_taken():
 
     nothing = update(None, "quorum")
     assert find_by_digest([update(None), nothing], digest_of_update(nothing)) is nothing
-    with pytest.raises(DataError, match="none of 1 updates"):
+    with pytest.raises(DataError, match="None of the 1 updates"):
         find_by_digest([update(None)], digest_of_update(nothing))
 
 

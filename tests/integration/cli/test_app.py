@@ -40,7 +40,7 @@ def fails_with(capsys, tmp_path, *arguments):
         ("source.producer.use=producers.khi:Kelvin", ["has no 'Kelvin'", "KelvinHelmholtz"]),
         ("source.producer.use=nobody.has:This", ["there is no module 'nobody.has'"]),
         ("source.producer.momentum_prev=false", ["e/momentumPrev1", "PhaseSpace", "offers"]),
-        ("transforms.chain.1.species=muon", ["a species of the stream", "'muon'", "e, i"]),
+        ("transforms.chain.1.species=muon", ["the stream has no species", "'muon'", "e, i"]),
         ("transforms.boxes_per_actor=3", ["2 actors", "need 6 boxes", "has 4"]),
         ("transforms.count=9", ["need 9 boxes", "has 4"]),
     ],
@@ -117,7 +117,7 @@ def test_the_template_checks_and_the_schema_is_json(capsys, tmp_path):
 
 def test_watching_something_that_is_no_run_folder_is_refused(capsys, tmp_path):
     assert main(["watch", str(tmp_path)]) == 2
-    assert "wanted a run folder" in capsys.readouterr().err
+    assert "is not a run folder" in capsys.readouterr().err
 
 
 def test_an_unknown_benchmark_names_those_there_are(capsys):
@@ -168,7 +168,7 @@ def test_the_doctor_finds_this_machine_fit():
         timeout=150,
     )
     assert done.returncode == 0, done.stdout + done.stderr
-    assert "3 iterations from a process of our own" in done.stdout
+    assert "3 iterations from a subprocess" in done.stdout
     assert "this machine can run Billow" in done.stdout
 
 
@@ -179,7 +179,7 @@ def fail_to_load(path):
 
 def test_b13_an_adios2_that_cannot_stream_is_told_by_the_doctor(monkeypatch):
     monkeypatch.setattr(doctor, "_write_steps", fail_to_load)
-    with pytest.raises(OSError, match=r"ended with exit code 1: wanted an ADIOS2 that can stream"):
+    with pytest.raises(OSError, match=r"exited with code 1. Install ADIOS2 .* with SST support"):
         doctor._self_stream()
 
 
@@ -196,7 +196,7 @@ def test_two_outputs_do_not_go_to_one_place(capsys, tmp_path):
     radiation = str(ROOT / "configs" / "khi-radiation.yaml")
     place = str(tmp_path / "r.bp5")
     assert main(["simulate", radiation, "--out", place, "--radiation", place]) == 2
-    assert "wanted a path for each output" in capsys.readouterr().err
+    assert "is used for two outputs" in capsys.readouterr().err
     assert not list(tmp_path.iterdir())
 
 

@@ -92,12 +92,12 @@ def test_regions_are_found_in_what_picongpu_wrote():
 @pytest.mark.parametrize(
     ("arguments", "says"),
     [
-        (["nowhere", "--on", "x"], "wanted a run folder with a whole checkpoint"),
+        (["nowhere", "--on", "x"], "has no usable checkpoint"),
         (["RUN", "--on", "nothing.bp5"], "there is no such recording"),
         (["RUN", "--on", "RUN"], "source.record=true"),
-        (["RUN", "--on", str(GROWTH)], "wanted e/momentum"),
+        (["RUN", "--on", str(GROWTH)], "transforms need e/momentum"),
         (["RUN", "--on", str(GROWTH), "--draws", "0"], "--draws"),
-        (["RUN", "--on", str(GROWTH), "--out", "RUN"], "taken"),
+        (["RUN", "--on", str(GROWTH), "--out", "RUN"], "already exists"),
     ],
 )
 def test_what_cannot_be_judged_is_said_in_words(made, capsys, arguments, says):

@@ -73,13 +73,13 @@ def test_what_does_not_fit_is_refused_by_name(trained, tmp_path, capsys):
     surrogate = load(file)
     with pytest.raises(DataError, match="got 'spektrum'"):
         surrogate.predict({"spektrum": np.zeros((1, 16))})
-    with pytest.raises(DataError, match=r"'particles': wanted .* shape \(None, 6\)"):
+    with pytest.raises(DataError, match=r"'particles' must have .* shape \(None, 6\)"):
         surrogate.predict({"particles": np.zeros((1, 16, 3, 6))})
     assert main(["export", str(tmp_path), "--out", str(tmp_path / "x")]) == 2
-    assert "wanted a run folder with a whole checkpoint" in capsys.readouterr().err
+    assert "has no usable checkpoint" in capsys.readouterr().err
     other = tmp_path / "other.safetensors"
     save_file({"a": np.zeros(3)}, other)
-    with pytest.raises(CheckpointError, match="wanted a file of `billow export`"):
+    with pytest.raises(CheckpointError, match="is not a `billow export` file"):
         load(other)
 
 
@@ -102,7 +102,7 @@ def test_others_may_read_what_is_exported_as_any_file_of_the_user(trained, tmp_p
         (None, "damaged"),
         ("{", "damaged"),
         ("{}", "damaged"),
-        ('{"model": {"use": "learners.surrogate:Path"}, "normaliser": null}', "wanted a model"),
+        ('{"model": {"use": "learners.surrogate:Path"}, "normaliser": null}', "is not a model"),
     ],
 )
 def test_a_damaged_header_is_told(trained, tmp_path, about, says):
@@ -119,6 +119,6 @@ def test_a_file_has_only_plug_ins_built_that_its_user_trusts(trained, tmp_path):
     header = {"about": '{"model": {"use": "antigravity:fly"}, "normaliser": null}'}
     strange = tmp_path / "strange.safetensors"
     save_file(load_file(file), strange, metadata={"format": "billow surrogate 1", **header})
-    with pytest.raises(CheckpointError, match=r"got 'antigravity:fly'.*trust=\('antigravity',\)"):
+    with pytest.raises(CheckpointError, match=r"'antigravity:fly'.*trust=\('antigravity',\)"):
         load(strange)
     assert "antigravity" not in sys.modules

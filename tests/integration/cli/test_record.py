@@ -150,13 +150,15 @@ def test_a_lost_producer_is_lost_in_the_archive_and_in_its_replay(processes, tmp
     writer.kill()
     said, code = ended(recorder)
     assert code == 3, said
-    assert "the producer was lost, and the archive says so: 2 iterations, 0 to 10; " in said
+    assert (
+        "the producer was lost; the archive is marked incomplete: 2 iterations, 0 to 10; " in said
+    )
     replay = processes.billow("replay", archive, "--stream", again, "--every", "0")
     seen, state = read("sst", again)
     said, code = ended(replay)
     assert (code, state) == (3, StreamState.PRODUCER_LOST), said
     assert [iteration for iteration, *_ in seen] == [0, 10]
-    assert "broke off" in said
+    assert "aborted (the producer was lost" in said
 
 
 def test_an_interrupted_recording_is_closed(processes, tmp_path):
@@ -171,7 +173,7 @@ def test_an_interrupted_recording_is_closed(processes, tmp_path):
     recorder.send_signal(signal.SIGINT)
     said, code = ended(recorder)
     assert code == 130, said
-    assert "interrupted, and the archive is closed: 1 iterations, 0 to 0; " in said
+    assert "interrupted; the archive was closed: 1 iterations, 0 to 0; " in said
     seen, state = read("zarr", archive)
     assert state is StreamState.ENDED
     assert [(n, offers) for n, offers, *_ in seen] == [(0, ("e/charge", "e/mass", "e/momentum"))]

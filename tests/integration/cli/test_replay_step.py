@@ -40,7 +40,7 @@ def test_a_step_of_a_run_on_ray_that_lost_a_learner_comes_out_the_same(
         assert main(["replay-step", str(run.folder), str(step)]) == 0
         said = capsys.readouterr().out
         assert source in said
-        assert "the same as in the journal" in said
+        assert "the weights match the journal" in said
 
 
 @pytest.mark.parametrize(
@@ -110,10 +110,10 @@ def test_a_step_with_votes_is_taken_again_and_one_that_was_forged_in_the_journal
     assert main(["replay-step", str(run.folder), "9"]) == 3
     assert "the first step that differs is 7" in capsys.readouterr().out
     assert main(["replay-step", str(run.folder), "900"]) == 2
-    assert "wanted a training step of" in capsys.readouterr().err
+    assert "Step 900 is not in the journal of" in capsys.readouterr().err
     for event in events:
         if event["event"] == "vote/deal" and event["step"] == 5:
             event["groups"][0].reverse()
     journal.write_text("".join(json.dumps(event) + "\n" for event in events))
     assert main(["replay-step", str(run.folder), "6"]) == 3
-    assert "step 5: who computed what is not what the seed gives" in capsys.readouterr().out
+    assert "step 5: the micro-batch assignment does not match the seed" in capsys.readouterr().out

@@ -43,10 +43,10 @@ def test_a_seeded_wave_is_simulated_measured_drawn_and_written(capsys, tmp_path)
     overrides = [f"source.producer.{o}" for o in shape + course + seed]
     assert main(["simulate", LAPTOP, *overrides, "--out", str(out), "--plot"]) == 0
     said = capsys.readouterr().out
-    for words in ("Bz", "e kinetic", "energy drift", "of the whole", "iteration 900 (76 of 76)"):
+    for words in ("Bz", "e kinetic", "energy drift", "of the total", "iteration 900 (76 of 76)"):
         assert words in said
     growth = next(line for line in said.splitlines() if line.startswith("growth of B_z"))
-    assert "wave 1 along x" in growth
+    assert "mode 1 along x" in growth
     assert 0.88 < float(growth.rsplit("ratio ", 1)[1]) < 0.95  # 40 cells per wavelength, TSC
     rows = read(tmp_path / "wave.energies.csv")
     assert [int(row["iteration"]) for row in rows] == list(range(0, 901, 12))
@@ -72,7 +72,7 @@ def test_of_a_recording_without_fields_the_rest_is_told(capsys, monkeypatch, tmp
 def test_a_taken_path_is_refused_and_nothing_starts(capsys, tmp_path):
     (tmp_path / "x.bp5").mkdir()
     assert main(["simulate", LAPTOP, "--out", str(tmp_path / "x.bp5")]) == 2
-    assert "taken" in capsys.readouterr().err
+    assert "already exists" in capsys.readouterr().err
 
 
 class Simulation:

@@ -26,7 +26,7 @@ def test_batches_are_not_spent_while_a_learner_that_the_quorum_needs_starts_anew
 def test_a_machine_that_is_too_small_is_told(run_light):
     run = run_light("cluster.gpus={learner: 1}", "learners.count=3", inline=False)
     assert run.summary["status"] == "failed"
-    assert "cluster: wanted 3 GPUs, got 0" in run.summary["reason"]
+    assert "this machine is too small. The run needs 3 GPUs (0 available)" in run.summary["reason"]
 
 
 def slow_flow(**producer):

@@ -94,7 +94,7 @@ def test_a_run_that_was_stopped_and_killed_ends_as_one_that_never_was(
     weights = list_checkpoints(folder)[0] / "weights.safetensors"
     weights.write_bytes(weights.read_bytes()[:-8])
     summary = go_on(folder, *inline)
-    assert "step-000030: wanted a whole checkpoint, got weights.safetensors" in caplog.text
+    assert "step-000030 is incomplete or corrupt: weights.safetensors" in caplog.text
     assert_same(whole, summary, folder)
 
 
@@ -137,7 +137,7 @@ def test_compression_may_begin_in_a_resumed_run_and_not_end(tmp_path, capsys):
     command = ["run", "--resume", str(folder), "--inline", "limits.max_steps=16"]
     assert main([*command, "reducer.compression=null", "reducer.count=1"]) == 2
     told = capsys.readouterr().err
-    assert "reducer.compression.use: wanted" in told
+    assert "reducer.compression.use is '<not set>', but the checkpoint has" in told
     assert "reducer.count" not in told
 
 
@@ -195,11 +195,11 @@ def test_a_live_stream_goes_on_with_what_comes_and_the_gap_is_counted(tmp_path):
     [
         (
             "learners.model.latent=16",
-            "learners.model.latent: wanted 8 as in the checkpoint, got 16",
+            "learners.model.latent is 16, but the checkpoint has 8",
         ),
-        ("replay.reservoir=40", "replay.reservoir: wanted 20 as in the checkpoint, got 40"),
-        ("seed=6", "seed: wanted 5 as in the checkpoint, got 6"),
-        ("learners.count=3", "replay.parts: wanted 2 as in the checkpoint, got 3"),
+        ("replay.reservoir=40", "replay.reservoir is 40, but the checkpoint has 20"),
+        ("seed=6", "seed is 6, but the checkpoint has 5"),
+        ("learners.count=3", "replay.micro_batches is 3, but the checkpoint has 2"),
     ],
 )
 def test_what_cannot_change_is_refused_by_name_before_anything_starts(
@@ -209,13 +209,13 @@ def test_what_cannot_change_is_refused_by_name_before_anything_starts(
     assert main(["run", "--resume", str(whole.folder), override]) == 2
     said = capsys.readouterr().err
     assert says in said
-    assert "leave them as they were, or start a new run" in said
+    assert "Restore them, or start a new run" in said
     assert (whole.folder / "journal" / "run.jsonl").read_bytes() == journal
 
 
 def test_a_folder_without_a_checkpoint_is_refused(capsys, tmp_path):
     assert main(["run", "--resume", str(tmp_path)]) == 2
-    assert "wanted a run folder with a whole checkpoint" in capsys.readouterr().err
+    assert "has no usable checkpoint" in capsys.readouterr().err
 
 
 def test_a_run_that_runs_is_refused(whole, capsys, tmp_path):
@@ -225,4 +225,4 @@ def test_a_run_that_runs_is_refused(whole, capsys, tmp_path):
     with Journal(folder / "journal" / "run.jsonl", source="run") as journal:
         journal.write("run/start", pid=os.getpid())
     assert main(["run", "--resume", str(folder)]) == 2
-    assert f"got one that runs (process {os.getpid()})" in capsys.readouterr().err
+    assert f"the run is still running (process {os.getpid()})" in capsys.readouterr().err

@@ -111,10 +111,10 @@ def test_b10_a_frozen_transform_is_evicted_and_the_simulation_goes_on(run_slow):
     summary = check(finished)
     (lost,) = finished.events("transform/lost")
     assert lost["node"] == "transform-1"
-    assert "silent for more than 4 s" in lost["why"]
+    assert "unresponsive for more than 4 s" in lost["why"]
     dropped = finished.events("producer/dropped")
     assert summary["frames_dropped"] == BOXES * len(dropped)
-    why = "on_full block, and readers stood still for more than 0.5 s"
+    why = "on_full block, and readers stalled for more than 0.5 s"
     assert {e["why"] for e in dropped} == {why}
     put = {e["step"]: e["t"] for e in finished.events("producer/iteration")}
     meanwhile = [step for step, t in put.items() if struck[0] < t < lost["t"]]

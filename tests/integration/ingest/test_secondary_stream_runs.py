@@ -198,5 +198,5 @@ def test_a_partner_that_is_not_there_is_named(learn, tmp_path):
         plasma.kill()
         plasma.wait()
     assert finished.summary["status"] == "failed"
-    assert "its partner 'radiation' is not there" in finished.summary["reason"]
+    assert "secondary stream 'radiation' is not connected" in finished.summary["reason"]
     assert "elsewhere.sst" in finished.summary["reason"]

@@ -206,7 +206,7 @@ def test_a_stream_that_breaks_alone_is_told_and_the_other_goes_on(tmp_path, want
     assert rig.intake.iterations == 30
     assert len(rig.samples) + balance.fates["dropped"] == 60
     assert balance.fates["dropped"] >= 2 * 15
-    assert "its partner 'radiation' was lost after iteration" in rig.intake.matching.lost()
+    assert "secondary stream 'radiation' was lost after iteration" in rig.intake.matching.lost()
 
 
 @pytest.mark.slow

@@ -259,7 +259,7 @@ def test_watching_a_page_on_a_port_that_is_taken_is_refused_in_words(tmp_path, c
     with page(tmp_path) as url:
         port = str(urlsplit(url).port)
         assert main(["watch", str(tmp_path), "--page", "--port", port]) == 2
-    assert "wanted a free port" in capsys.readouterr().err
+    assert "Cannot listen on --host 127.0.0.1 --port" in capsys.readouterr().err
 
 
 def test_a_long_run_without_a_page_has_one_read_along_for_whoever_opens_it_later(tmp_path):

@@ -150,7 +150,7 @@ def test_hosts_give_the_same_bits(case, port, joins):
                 np.testing.assert_array_equal(far_arrays[path], array, err_msg=path)
     for host in hosts:
         assert host.code() == 0, host.said
-        assert f"the run is over: {len(inline)} of {len(inline)} outputs" in host.said
+        assert f"run finished: {len(inline)} of {len(inline)} outputs" in host.said
     electrons = [[len(arrays["e/weighting"]) for _, _, arrays in far[n]] for n in (0, -1)]
     assert electrons[0] != electrons[1]  # some went to another host
 
@@ -208,7 +208,9 @@ def test_when_nobody_joins_the_command_is_in_the_error(port, monkeypatch):
         listen=f"127.0.0.1:{port}",
     )
     command = rf"run `billow join 127\.0\.0\.1:{port} --token \w+`"
-    with pytest.raises(StreamTimeout, match=rf"KelvinHelmholtz: wanted 2 hosts.*{command}"):
+    with pytest.raises(
+        StreamTimeout, match=rf"KelvinHelmholtz: timed out .* 1 of 2 hosts.*{command}"
+    ):
         next(setup.iterations(1, hosting=Hosting.PROCESSES))
     with socket.create_server(("127.0.0.1", port)):
         pass  # the port is free again
@@ -220,7 +222,7 @@ def test_a_wrong_token_is_refused_and_the_producer_waits_on(endless, joins, monk
     monkeypatch.setenv("BILLOW_TOKEN", "some other token")
     stranger = joins()
     assert stranger.code() == 2
-    assert "the token is wrong. Give the one that the producer printed" in stranger.said
+    assert "the token is wrong. Use the one that the producer printed" in stranger.said
     assert "was refused: its token is wrong" in producer.said
     monkeypatch.setenv("BILLOW_TOKEN", TOKEN)
     assert joins().code() == 0
@@ -228,7 +230,7 @@ def test_a_wrong_token_is_refused_and_the_producer_waits_on(endless, joins, monk
 
 
 def test_a_host_too_many_is_refused(running, port):
-    with pytest.raises(ConfigError, match=r"refused: the run has its 2 hosts"):
+    with pytest.raises(ConfigError, match=r"refused: the run already has 2 hosts"):
         tcp.connect(f"127.0.0.1:{port}", TOKEN)
 
 
@@ -241,7 +243,7 @@ def test_without_a_producer_joining_gives_up_and_says_so(joins):
 def test_a_host_that_leaves_before_the_run_begins_is_not_counted(endless, joins):
     producer = endless("last_step=20", "hosts=3", "join_s=60")
     first = joins()
-    producer.says("has joined, 1 to come")
+    producer.says("joined, 1 remaining")
     first.process.kill()
     others = [joins(), joins()]
     assert [host.code() for host in others] == [0, 0]
@@ -257,7 +259,8 @@ def test_a_killed_host_ends_the_run_and_is_named(running):
     os.kill(joined.pid, signal.SIGKILL)
     assert producer.code() == 3
     assert re.search(
-        rf"NodeLost: KelvinHelmholtz: host 1 \(\S+, process {joined.pid}\) is gone", producer.said
+        rf"NodeLost: KelvinHelmholtz: host 1 \(\S+, process {joined.pid}\) is unreachable",
+        producer.said,
     ), producer.said
     assert "Traceback" not in producer.said
     assert gone(ranks)
@@ -271,7 +274,7 @@ def test_a_killed_rank_of_another_host_is_named(running, local):
     assert joined.code() == 3
     for process in (producer, joined):
         what = rf"rank {local} \(process {ranks[2 + local]}\) was killed by SIGKILL"
-        assert re.search(rf"host 1 \(ranks 2 to 3, here from 0\): {what}", process.said)
+        assert re.search(rf"host 1 \(ranks 2 to 3, numbered locally from 0\): {what}", process.said)
         assert "Traceback" not in process.said
     assert gone(ranks)
 
@@ -290,7 +293,7 @@ def test_a_killed_producer_ends_the_hosts(running):
     producer, joined, ranks = running
     os.kill(producer.pid, signal.SIGKILL)
     assert joined.code() == 3
-    assert "NodeLost: the producer is gone: it was killed" in joined.said
+    assert "NodeLost: the producer is unreachable: it was killed" in joined.said
     assert gone(ranks)
 
 
@@ -299,7 +302,7 @@ def test_a_producer_that_is_stopped_says_goodbye(running):
     producer.process.send_signal(signal.SIGINT)
     assert producer.code() == 130
     assert joined.code() == 0, joined.said
-    assert re.search(r"the run is over: \d+ of \d+ outputs, it was stopped", joined.said)
+    assert re.search(r"run finished: \d+ of \d+ outputs, stopped early", joined.said)
     assert gone(ranks)
 
 
@@ -311,7 +314,7 @@ def test_of_three_hosts_the_one_that_was_killed_is_named(endless, joins):
     assert len(ranks) == 4
     os.kill(hosts[1].pid, signal.SIGKILL)
     assert producer.code() == 3
-    assert re.search(rf"host \d \(\S+, process {hosts[1].pid}\) is gone", producer.said)
+    assert re.search(rf"host \d \(\S+, process {hosts[1].pid}\) is unreachable", producer.said)
     assert hosts[0].code() == 3
-    assert f"process {hosts[1].pid}) is gone" in hosts[0].said
+    assert f"process {hosts[1].pid}) is unreachable" in hosts[0].said
     assert gone(ranks)

@@ -19,7 +19,7 @@ from workflow.types import StreamState
 
 pytestmark = pytest.mark.slow
 
-NOBODY = "nobody read the stream"
+NOBODY = "the stream had no reader"
 BROKE = "the stream broke while it waited in the producer's queue"
 READER = """
 import sys, time
@@ -168,7 +168,7 @@ def test_b10_a_frozen_reader_stops_a_simulation_no_longer_than_max_stall_s(cast)
     assert frozen.stdout.readline() == "0\n"
     os.kill(frozen.pid, signal.SIGSTOP)
     answer = producer.do("put 1 30")  # 1 is with the pump, 2 waits, the others drop
-    why = "on_full block, and readers stood still for more than 0.3 s"
+    why = "on_full block, and readers stalled for more than 0.3 s"
     assert answer["missed"] == [[n, "dropped", why] for n in range(3, 31)]
     assert answer["stats"]["blocked_s"] >= 0.3
     kill(frozen)  # as the driver does with a silent one

@@ -138,7 +138,7 @@ def test_b34_a_simulation_that_never_sends_its_first_iteration_is_told(run_light
         writer.wait()
     assert finished.summary["status"] == "failed", finished.explain()
     assert "no first iteration after" in finished.summary["reason"]
-    assert "last sign of life: its contact file" in finished.summary["reason"]
+    assert "producer status: its contact file" in finished.summary["reason"]
     assert len(finished.events("stream/no_first_iteration")) == 1
 
 
@@ -161,5 +161,5 @@ def test_damaged_iterations_are_dropped_by_name_and_the_run_goes_on(run_small, t
     assert why[20] == "unreadable: e/momentum/y has 10 values, for 11 particles of e"
     assert why[30] == "missing: e/momentum"
     assert why[40].startswith("non-finite: 3 of 9 values")
-    assert why[50].startswith("unreadable: /data/particles/e/momentum/y/unitSI: wanted a number")
+    assert why[50].startswith("unreadable: /data/particles/e/momentum/y/unitSI must be a number")
     assert finished.summary["samples"] + finished.summary["held_out_samples"] == 12

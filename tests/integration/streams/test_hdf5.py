@@ -119,7 +119,7 @@ def test_a_pattern_names_a_file_per_iteration(series, ending, pattern):
 def test_a_file_that_does_not_come_is_a_timeout_and_a_late_one_is_awaited(series, tmp_path):
     with pytest.raises(StreamTimeout, match=r"nothing\.h5"):
         streams.open_reader("hdf5", tmp_path / "nothing.h5", name="s", deadline_s=0.1)
-    with pytest.raises(StreamTimeout, match="none"):
+    with pytest.raises(StreamTimeout, match="no file appeared"):
         streams.open_reader("hdf5", tmp_path / "x_%T.h5", name="s", deadline_s=0.1)
 
 
@@ -242,7 +242,7 @@ def test_a_closed_reader_leaves_no_process_behind(series):
 
 def test_without_the_extra_the_error_says_how_to_install_it(series, monkeypatch):
     monkeypatch.setattr(hdf5_reader, "find_spec", lambda name: None)
-    with pytest.raises(ConfigError, match=r"pip install 'billow\[hdf5\]'"):
+    with pytest.raises(ConfigError, match=r"pip install .*/.*\[hdf5\]"):
         streams.open_reader("hdf5", series / "all.h5", name="s")
 
 
@@ -259,7 +259,7 @@ def test_openpmd_api_is_not_imported_by_the_process_that_reads(series):
 def test_a_producer_cannot_be_asked_to_write_hdf5(tmp_path):
     with pytest.raises(ConfigError, match="a producer writes to sst or bp5"):
         small_config(tmp_path, "source.stream.engine=hdf5")
-    with pytest.raises(ConfigError, match="wanted one of sst, bp5"):
+    with pytest.raises(ConfigError, match="must be one of sst, bp5"):
         streams.open_writer("hdf5", tmp_path / "x.h5", kit.series())
 
 

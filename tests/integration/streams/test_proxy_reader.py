@@ -65,7 +65,7 @@ def test_a_reader_that_is_not_let_in_in_time_says_so_and_leaves_the_writer_in_pe
     first = streams.open_reader("sst", path, name="first")
     go_on(writer, first, [0])
     contact, _ = read_contact(path)
-    with pytest.raises(StreamTimeout, match="lets readers in at a step"):
+    with pytest.raises(StreamTimeout, match="readers are admitted once per step"):
         streams.open_reader("sst", path, contact=contact, name="late", deadline_s=-4.0, apart=True)
     go_on(writer, first, [10, 20, 30])
     assert writer.process.poll() is None
@@ -93,7 +93,7 @@ def test_a_dead_receiver_is_a_lost_node_and_not_a_lost_producer(tmp_path, start)
     reader = streams.open_reader("sst", path, name="a", apart=True)
     go_on(writer, reader, [0])
     os.kill(reader.receiver_pid, signal.SIGKILL)
-    with pytest.raises(NodeLost, match="receives its stream is gone"):
+    with pytest.raises(NodeLost, match="reader process has exited"):
         kit.wait_for(reader.poll, "error")
     reader.close()
 

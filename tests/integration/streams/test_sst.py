@@ -191,7 +191,7 @@ def test_an_open_that_hangs_ends_its_process_with_a_reason(tmp_path, start):
     )
     assert child.returncode == -signal.SIGKILL
     assert "stream 'a'" in child.stderr
-    assert "another version of SST" in child.stderr
+    assert "another SST version" in child.stderr
 
 
 def test_two_readers_each_take_their_own_box(tmp_path, start):
@@ -299,7 +299,7 @@ def test_a_truncated_copy_of_a_recording_is_refused(tmp_path):
         for iteration in kit.ITERATIONS:
             writer.put(kit.frames(iteration))
     os.truncate(path / "data.0", 100)
-    with pytest.raises(DataError, match="wanted at least"):
+    with pytest.raises(DataError, match="truncated: the index requires at least"):
         streams.open_reader("bp5", path, name="a")
 
 
@@ -311,13 +311,13 @@ def test_a_file_that_is_not_openpmd_is_an_error_that_says_so(tmp_path):
         other.write("temperature", np.zeros(3), [3], [0], [3])
         other.end_step()
     reader = streams.open_reader("bp5", tmp_path / "x.bp", name="a")
-    with pytest.raises(DataError, match=r"a: wanted openPMD.*got temperature"):
+    with pytest.raises(DataError, match=r"a is not openPMD.*found temperature"):
         reader.poll()
     reader.close()
     (tmp_path / "text.bp5").write_text("hello")
-    with pytest.raises(DataError, match="wanted a BP5 or BP4 folder"):
+    with pytest.raises(DataError, match="not a BP5 or BP4 folder"):
         streams.open_reader("bp5", tmp_path / "text.bp5", name="a")
-    with pytest.raises(StreamTimeout, match="wanted a BP folder"):
+    with pytest.raises(StreamTimeout, match="no BP folder appeared"):
         streams.open_reader("bp5", tmp_path / "none.bp5", name="a", deadline_s=0.1)
 
 

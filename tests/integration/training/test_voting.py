@@ -262,7 +262,7 @@ def test_who_computes_the_same_part_is_a_choice(
 
 
 def test_squares_that_do_not_go_with_the_learners_are_refused(run_small):
-    with pytest.raises(ConfigError, match="Latin: wanted r x l learners"):
+    with pytest.raises(ConfigError, match="Latin needs r x l learners"):
         run_small(
             "learners.count=9", "reducer.redundancy=3", "reducer.placement=Latin", inline=True
         )

@@ -119,12 +119,12 @@ def exchange(end):
 @pytest.mark.parametrize(
     ("sent", "says"),
     [
-        (HEADER.pack(MessageKind.FIELD, 0), "wanted a message MOVERS, got FIELD"),
-        (HEADER.pack(99, 0), "got the unknown kind 99"),
-        (b"GET / HTTP/1.1\r\n\r\n", "got the unknown kind 71"),
+        (HEADER.pack(MessageKind.FIELD, 0), "expected message MOVERS but received FIELD"),
+        (HEADER.pack(99, 0), "received unknown kind 99"),
+        (b"GET / HTTP/1.1\r\n\r\n", "received unknown kind 71"),
         (
             HEADER.pack(MessageKind.MOVERS, 1 << 50),
-            "at most 100 bytes, got one of 1125899906842624",
+            "1125899906842624 bytes exceeds the limit of 100",
         ),
     ],
 )
@@ -222,17 +222,17 @@ def test_a_caller_that_speaks_something_else_is_told_apart(listener):
     accepted = in_a_thread(lambda: tcp.accept(listener, TOKEN, idle=patience()))
     with socket.create_connection(listener.getsockname()[:2]) as sock:
         sock.sendall(struct.pack("<16s", b"GET / HTTP/1.1\r\n"))
-        with pytest.raises(DataError, match="wanted a message ANSWER"):
+        with pytest.raises(DataError, match="expected message ANSWER"):
             accepted()
 
 
 def test_nobody_listens_is_said(listener):
     nobody = address(listener)
     listener.close()
-    with pytest.raises(StreamTimeout, match=f"nobody answers at {nobody}"):
+    with pytest.raises(StreamTimeout, match=f"cannot connect to {nobody}"):
         tcp.connect(nobody, TOKEN)
 
 
 def test_a_taken_address_is_said(listener):
-    with pytest.raises(ConfigError, match=r"cannot listen at .*port 0 takes any"):
+    with pytest.raises(ConfigError, match=r"cannot listen at .*port 0 selects one"):
         tcp.listen(address(listener))

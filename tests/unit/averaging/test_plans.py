@@ -187,7 +187,7 @@ def test_who_is_cut_off_is_told():
 
 
 def test_a_mesh_that_is_too_small_is_refused():
-    with pytest.raises(ConfigError, match="wanted at most 2 x 2 members, got number 4"):
+    with pytest.raises(ConfigError, match="member 4 is outside the 2 x 2 mesh"):
         Mesh(rows=2, columns=2).plan(range(5), size=1, links=LinkCosts())
 
 

@@ -27,7 +27,7 @@ def task():
 
 
 def test_two_of_nine_ruin_the_mean_and_not_the_median(task):
-    attack = ATTACKS["sign flipped, ten times as long"]
+    attack = ATTACKS["sign flip x10"]
     clean = trained(task, RULES["mean"](1), None, 0)
     assert clean < 0.1
     assert trained(task, RULES["mean"](2), attack, 2) > 0.5

@@ -20,5 +20,5 @@ def test_what_is_written_at_a_pace_is_all_there(tmp_path):
     said, written, by_hand = journal.written(tmp_path, 0.05, 10)
     assert min(said, written, by_hand) > 0
     cases = [row["case"] for row in journal.followed(tmp_path / "journal-10", 0.05)]
-    assert cases[0] == "read again for the terminal"
+    assert cases[0] == "reread for the terminal display"
     assert len((tmp_path / "journal-10" / "run.jsonl").read_bytes().splitlines()) == 50

@@ -61,5 +61,5 @@ def test_a_missing_peer_is_said_in_words(monkeypatch):
 
 
 def test_a_process_that_fails_is_quoted():
-    with pytest.raises(RuntimeError, match=r"ended with 1: .*no such physics"):
+    with pytest.raises(RuntimeError, match=r"exited with code 1: .*no such physics"):
         processes.call([processes.peer_python(), "-c", "raise SystemExit('no such physics')"])

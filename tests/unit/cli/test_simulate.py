@@ -45,7 +45,7 @@ def test_everything_lies_beside_the_series_or_in_a_folder_of_its_own(config, tmp
 @pytest.mark.parametrize("taken", ["khi.bp5", "khi.energies.csv"])
 def test_nothing_is_written_over(config, tmp_path, taken):
     (tmp_path / taken).write_text("results")
-    with pytest.raises(ConfigError, match=f"{taken}.*taken"):
+    with pytest.raises(ConfigError, match=f"{taken}.*already exists"):
         placed(config, out=tmp_path / "khi.bp5")
 
 

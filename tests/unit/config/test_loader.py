@@ -130,9 +130,9 @@ def test_a_problem_is_named_with_its_line_and_key(write, old, new, says):
         ("source.stream.silence_s=10s", "a plain number, without a unit"),
         ("source.producer.grid=48x96", r"a list, such as \[48, 96\]"),
         ("learners.model.use=PointCloudVAE", "mean 'learners.autoencoder:PointCloudVAE'"),
-        ("transforms.chain.0.species=electrons", "a species of the stream, got 'electrons'"),
-        ("transforms.normaliser.groups={particles: [[0, 9]]}", "wanted columns 0 to 5, got 9"),
-        ("transforms.normaliser.groups={particle: [[0]]}", "wanted arrays that the transforms"),
+        ("transforms.chain.0.species=electrons", "the stream has no species 'electrons'"),
+        ("transforms.normaliser.groups={particles: [[0, 9]]}", "must use columns 0 to 5, got 9"),
+        ("transforms.normaliser.groups={particle: [[0]]}", "name arrays that the transforms"),
     ],
 )
 def test_what_would_be_without_effect_or_fail_later_is_refused_at_once(write, override, says):

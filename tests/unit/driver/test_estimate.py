@@ -134,7 +134,7 @@ def test_samples_beyond_the_memory_limit_are_estimated_on_disk(lines):
 
 
 def test_b08_a_queue_without_bound_is_refused_by_check_unless_it_is_stated(lines):
-    with pytest.raises(ConfigError, match="eat the simulation's memory"):
+    with pytest.raises(ConfigError, match="exhaust the simulation's memory"):
         lines(parameters={"QueueLimit": "0"})
     found = lines(parameters={"QueueLimit": "0", "unbounded": "true"})
     assert found["producer"][1] is None

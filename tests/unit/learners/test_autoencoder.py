@@ -113,7 +113,7 @@ def test_a_deconvolution_makes_the_points_of_a_cube():
 
 
 def test_a_model_without_layers_or_with_a_negative_weight_is_refused():
-    with pytest.raises(ConfigError, match="encoder widths"):
+    with pytest.raises(ConfigError, match="at least one encoder layer"):
         PointCloudVAE(encoder=())
     with pytest.raises(ConfigError, match="kl_weight"):
         PointCloudVAE(kl_weight=-1.0)

@@ -192,5 +192,5 @@ def test_the_gradient_of_sliced_is_that_of_finite_differences():
     [(Chamfer, {"chunk": 0}), (Sliced, {"random": -1}), (Sinkhorn, {"blur": 0.0})],
 )
 def test_a_distance_that_cannot_be_is_refused(factory, fields):
-    with pytest.raises(ConfigError, match="wanted"):
+    with pytest.raises(ConfigError, match=r"must be|requires"):
         factory(**fields)

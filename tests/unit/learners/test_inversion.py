@@ -305,7 +305,7 @@ def test_spectra_are_joined_and_parted_by_name():
 
 
 def test_what_cannot_be_is_refused():
-    with pytest.raises(ConfigError, match="at least 64 numbers"):
+    with pytest.raises(ConfigError, match="at least 64 dimensions"):
         SpectrumInversion(flow=Joint()).build()
     with pytest.raises(ConfigError, match="hints"):
         SpectrumInversion(spectra={"s": 3}, hints={"edge": 2}, flow=Joint()).build()

@@ -151,7 +151,7 @@ def test_a_gradient_of_old_weights_is_the_one_that_was_true_then():
 def test_wrong_pairs_are_read_from_the_rows_of_others():
     read = WrongPairs(array="spectrum").misread({"spectrum": np.arange(3), "x": np.arange(3)})
     assert (read["spectrum"].tolist(), read["x"].tolist()) == ([2, 0, 1], [0, 1, 2])
-    with pytest.raises(ConfigError, match=r"wanted an array of .*'particles'.*got 'labels'"):
+    with pytest.raises(ConfigError, match=r"must be one of .*'particles'.*got 'labels'"):
         learner(attack=WrongPairs(array="labels")).gradient(batch(1))
     lie = learner(attack=WrongPairs(array="particles")).gradient(batch(1))[1]
     assert not np.array_equal(lie.values, learner().gradient(batch(1))[1].values)
@@ -293,7 +293,7 @@ def test_evaluation_with_a_foreign_state_leaves_the_own_weights():
 @pytest.mark.parametrize(
     ("arrays", "message"),
     [
-        ({}, "wanted the array 'particles'"),
+        ({}, "array 'particles' .* is missing"),
         ({"particles": np.zeros((2, 5, 3), np.float32)}, r"float32 \(2, 5, 3\)"),
         ({"particles": np.zeros((2, 6), np.float32)}, r"float32 \(2, 6\)"),
         ({"particles": np.zeros((0, 5, 6), np.float32)}, "one or more rows"),
@@ -344,7 +344,7 @@ def test_parts_of_the_network_have_learning_rates_of_their_own():
     assert np.isclose(moved["weights/on_points.0.bias"], 0.1)
     assert np.isclose(moved["weights/decoder.cloud"], 0.3)
     assert np.isclose(moved["weights/decoder.moves.0.bias"], 0.05)
-    with pytest.raises(ConfigError, match=r"no part 'decode' .* decoder, mean"):
+    with pytest.raises(ConfigError, match=r"no module 'decode' .* decoder, mean"):
         learner(optimizer=SGD(lr=0.1, parts={"decode": 3.0}))
 
 
@@ -367,5 +367,5 @@ def test_the_learning_rate_follows_the_rows_of_a_batch():
     ],
 )
 def test_an_optimizer_that_cannot_work_is_refused(factory, fields):
-    with pytest.raises(ConfigError, match="wanted"):
+    with pytest.raises(ConfigError, match="requires"):
         factory(**fields)

@@ -212,7 +212,7 @@ def test_an_empty_shard_gives_a_batch_without_rows():
 def test_another_shape_is_refused_with_the_name_of_the_box_and_nothing_is_taken():
     made = filled(3)
     before = made.contents()
-    with pytest.raises(DataError, match=r"stream 's', iteration 9, box 5: 'particles': .*\(4, 2\)"):
+    with pytest.raises(DataError, match=r"stream 's', iteration 9, box 5: 'particles' .*\(4, 2\)"):
         made.insert([sample(8), sample(9, box=5, points=4)])
     assert made.contents() == before
 
@@ -220,7 +220,7 @@ def test_another_shape_is_refused_with_the_name_of_the_box_and_nothing_is_taken(
 def test_a_missing_array_is_refused_with_the_name_of_the_box():
     box = Box(index=2, offset=(0,), extent=(1,))
     bare = Sample(stream="s", iteration=1, time_s=0.0, box=box, arrays={"x": np.zeros(1)})
-    with pytest.raises(DataError, match="box 2: wanted the array 'particles'"):
+    with pytest.raises(DataError, match="box 2: array 'particles' is missing"):
         shard().insert([bare])
 
 
@@ -229,13 +229,13 @@ def test_non_finite_and_repeated_samples_are_set_aside_and_the_others_taken():
     receipt = made.insert([sample(2, value=np.nan), sample(1), sample(3)])
     assert receipt["refused"] == [
         (Key("s", 2, 0), "non-finite values in 'particles'"),
-        (Key("s", 1, 0), "is here already"),
+        (Key("s", 1, 0), "already in the replay buffer"),
     ]
     assert receipt["seen"] == 3
 
 
 def test_a_shard_without_room_or_rows_is_refused():
-    with pytest.raises(ConfigError, match="now >= 1"):
+    with pytest.raises(ConfigError, match="recent >= 1"):
         shard(now=0)
 
 
@@ -260,19 +260,19 @@ def test_a_state_that_does_not_fit_is_refused(fault):
         del state["keys"]
     else:
         made = shard(reservoir=3)
-    with pytest.raises(CheckpointError, match="part 0"):
+    with pytest.raises(CheckpointError, match="replay shard 0"):
         made.load_state(state)
     assert not made.ready()
 
 
 def test_a_disk_that_takes_or_gives_no_samples_is_named(tmp_path):
     (tmp_path / "file").write_text("")
-    with pytest.raises(DataError, match=r"replay\.memory_mb: samples cannot lie in .*/file"):
+    with pytest.raises(DataError, match=r"replay\.memory_mb: cannot store samples in .*/file"):
         filled(1, memory_bytes=1, folder=tmp_path / "file")
     made = filled(6, memory_bytes=1, folder=tmp_path / "replay")
     (on_disk,) = (tmp_path / "replay" / "particles" / "c").rglob("0/0/0")
     os.truncate(on_disk, 16 * 6)  # the index of the six
-    with pytest.raises(DataError, match="the file is cut off"):
+    with pytest.raises(DataError, match="the file is truncated"):
         made.batch(0, {})
 
 

@@ -150,4 +150,4 @@ def test_a_mirror_that_cannot_write_is_switched_off_and_says_so(tmp_path, caplog
     for i in range(3):
         mirror.feed(event("a/b", step=i, value=1.0))
     mirror.close()
-    assert caplog.text.count("no longer written") == 1
+    assert caplog.text.count("export is disabled") == 1

@@ -113,9 +113,9 @@ def test_the_view_says_all_that_matters_in_words(tmp_path, how):
     text = shown(view.render()) if how == "terminal" else "\n".join(view.lines())
     for words in (
         "producer lost, iteration 604",
-        "20 produced, 20 seen, 1 set aside (by Subsample 1), 1 lost",
+        "20 produced, 20 seen, 1 dropped (by Subsample 1), 1 lost",
         "3.1 GB offered, 400 MB read, 52 MB kept",
-        "15; in replay 11 reservoir + 4 now",
+        "15; in replay 11 reservoir + 4 recent",
         "7 steps, 1 updates skipped",
         "4.1 -> 2.1",
         "1.25 -> 1.25",
@@ -246,7 +246,7 @@ def test_a_killed_run_is_shown_as_lost(tmp_path):
     console = screen()
     state = watch(tmp_path, follow=True, console=console)
     assert state.state == "lost"
-    assert "is gone and left no summary" in console.file.getvalue()
+    assert "exited without a summary" in console.file.getvalue()
 
 
 @pytest.mark.parametrize("terminal", [True, False])

@@ -183,16 +183,16 @@ def test_what_is_lost_has_its_reason_and_the_ledger_adds_up(tmp_path):
     run.take(event("frame/lost", by="transform-1", why="its process died"))
     news = run.news(0, 1000.0)
     assert news["reasons"] == [
-        ["set aside", "Subsample", "short box", 2],
+        ["dropped", "Subsample", "short box", 2],
         ["lost", "transform-1", "its process died", 1],
     ]
     ledger = news["ledger"]
     assert dict(ledger["parts"]) == {
         "made into samples": 2,
-        "held out for tests": 2,
-        "set aside": 2,
+        "held out for validation": 2,
+        "dropped": 2,
         "lost": 1,
-        "under way": 3,
+        "in flight": 3,
     }
     assert (ledger["made"], ledger["closed"]) == (10, None)
 

@@ -237,7 +237,7 @@ def test_a_frozen_flow_repeats_its_first_output():
     ],
 )
 def test_a_wrong_setting_is_refused_by_name(wrong, name):
-    with pytest.raises(ConfigError, match=rf"{name}.*wanted .*got"):
+    with pytest.raises(ConfigError, match=rf"{name}.* must .*got"):
         small(**wrong)
 
 

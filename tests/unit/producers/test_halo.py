@@ -106,7 +106,7 @@ def test_a_message_that_is_too_long_or_too_short_is_refused(halves):
     for kind in (MessageKind.MOVERS, MessageKind.FIELD):
         payload = bytearray(up.pack(kind))
         for wrong in (payload[:-4], payload + b"four", payload[:4], b""):
-            with pytest.raises(DataError, match=r"wanted .* bytes"):
+            with pytest.raises(DataError, match=r"expected .* bytes"):
                 down.unpack(kind, bytearray(wrong))
 
 
@@ -115,7 +115,9 @@ def test_more_movers_than_there_is_room_for_are_refused(halves, n):
     down, up = edges(halves[1])[0], edges(halves[0])[1]
     payload = bytearray(up.pack(MessageKind.MOVERS))
     payload[:8] = np.int64(n).tobytes()
-    with pytest.raises(DataError, match=f"host 1: wanted at most .* movers, got {n}"):
+    with pytest.raises(
+        DataError, match=f"host 1: expected at most .* migrating particles, got {n}"
+    ):
         down.unpack(MessageKind.MOVERS, payload)
 
 
@@ -123,7 +125,7 @@ def test_more_movers_than_there_is_room_for_are_refused(halves, n):
 def test_a_mover_to_no_cell_of_ours_is_refused(halves, cell):
     down, up = edges(halves[1])[0], edges(halves[0])[1]
     up.own.particles[0].targets[UP, 0] = cell
-    with pytest.raises(DataError, match="host 1: wanted movers to cells 0 to 95"):
+    with pytest.raises(DataError, match="host 1: migrating particles must target cells 0 to 95"):
         down.unpack(MessageKind.MOVERS, bytearray(up.pack(MessageKind.MOVERS)))
 
 

@@ -67,7 +67,7 @@ def copied(producer, seed=1, hosting=Hosting.INLINE):
     ],
 )
 def test_a_wrong_setting_is_refused_by_name(wrong, name):
-    with pytest.raises(ConfigError, match=rf"{name}.*wanted .*got"):
+    with pytest.raises(ConfigError, match=rf"{name}.* must .*, (got|not) "):
         small(**wrong)
 
 
@@ -77,7 +77,7 @@ def test_a_fast_flow_is_warned_of_and_told_why():
     with pytest.warns(UserWarning, match=r"gamma = 1\.5: above 1\.3 with shape tsc") as caught:
         small(gamma=1.5)
     (warning,) = caught
-    for reason in ("numerical Cherenkov radiation", "outrun the slowest light", "Do not trust"):
+    for reason in ("numerical Cherenkov radiation", "outrun the slowest light", "unreliable"):
         assert reason in str(warning.message)
 
 

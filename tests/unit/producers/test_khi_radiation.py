@@ -58,18 +58,21 @@ def amplitudes(iterations):
 @pytest.mark.parametrize(
     ("wrong", "says"),
     [
-        ({"directions": []}, "directions: wanted at least one"),
-        ({"directions": [[1, 0, 0], [0, 0, 0]]}, r"directions\.1: wanted a vector"),
+        ({"directions": []}, "directions must contain at least one"),
+        (
+            {"directions": [[1, 0, 0], [0, 0, 0]]},
+            r"directions\.1 must be a finite, non-zero vector",
+        ),
         ({"directions": [[1, 0]]}, r"directions\.0"),
-        ({"frequencies": 0}, "frequencies: wanted 1 or more, got 0"),
-        ({"lowest": 0}, "lowest, highest: wanted"),
-        ({"lowest": 3, "highest": 2}, "lowest, highest: wanted"),
-        ({"lowest": 3, "highest": 2, "frequencies": 1}, "lowest, highest: wanted"),
-        ({"lowest": 3, "highest": 3}, "lowest, highest: wanted"),
-        ({"nyquist": 0}, "nyquist: wanted"),
-        ({"nyquist": 1.5}, "nyquist: wanted"),
-        ({"oversampling": 1}, "oversampling: wanted 2"),
-        ({"start": 0}, "start: wanted 1"),
+        ({"frequencies": 0}, "frequencies must be at least 1, got 0"),
+        ({"lowest": 0}, "lowest and highest must"),
+        ({"lowest": 3, "highest": 2}, "lowest and highest must"),
+        ({"lowest": 3, "highest": 2, "frequencies": 1}, "lowest and highest must"),
+        ({"lowest": 3, "highest": 3}, "lowest and highest must"),
+        ({"nyquist": 0}, "nyquist must"),
+        ({"nyquist": 1.5}, "nyquist must"),
+        ({"oversampling": 1}, "oversampling must be at least 2"),
+        ({"start": 0}, "start must be at least 1"),
         ({"form_factor": "square"}, "form_factor.*gauss_spherical"),
         ({"frequences": 3}, "no such field.*frequencies"),
     ],
@@ -86,7 +89,7 @@ def test_a_wrong_setting_is_refused_by_name(wrong, says):
 
 
 def test_radiation_that_would_never_start_is_refused():
-    with pytest.raises(ConfigError, match=r"radiation\.start: wanted at most last_step \(6\)"):
+    with pytest.raises(ConfigError, match=r"radiation\.start must be at most last_step \(6\)"):
         small(radiation=Radiation(start=7))
 
 

@@ -46,9 +46,9 @@ def test_a_row_has_energies_and_waves_under_plain_names(whole):
 
 def test_the_energy_drift_names_the_reservoir_that_it_is_relative_to(whole):
     said = dict(whole.findings())["energy drift"]
-    for reservoir in ("of the whole", "of e kinetic", "of i kinetic"):
+    for reservoir in ("of the total", "of e kinetic", "of i kinetic"):
         assert reservoir in said
-    drift = float(said.split(" of the whole")[0])
+    drift = float(said.split(" of the total")[0])
     assert 0 < abs(drift) < 1e-5
 
 
@@ -61,7 +61,7 @@ def test_a_run_without_growth_says_so_and_what_to_do(whole):
 @pytest.mark.parametrize(
     ("gone", "says"),
     [
-        ("B/z", {"growth of B_z": "no B", "field energy": "not all of E and B"}),
+        ("B/z", {"growth of B_z": "no B", "field energy": "lacks components of E or B"}),
         ("e/weighting", {"energy drift": "i kinetic"}),
         ("E/x", {"energy drift": "not available", "field energy": "not available"}),
     ],
@@ -131,5 +131,5 @@ def test_theory_is_told_beside_the_rate():
             }
         )
     said = dict(observer.findings())["growth of B_z"]
-    assert said.startswith("0.3 omega_pe: wave 1 along x")
+    assert said.startswith("0.3 omega_pe: mode 1 along x")
     assert "cold theory: stable" in said  # 16 cells are shorter than any growing wave

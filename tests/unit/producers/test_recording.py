@@ -192,7 +192,9 @@ def test_the_rate_is_an_upper_bound_and_inline_runs_never_wait(recording, monkey
 def test_a_missing_recording_is_a_config_error_that_says_what_to_do(tmp_path):
     producer = Recording(path=str(tmp_path / "nowhere.bp5"))
     for ask in (producer.offers, producer.series, producer.boxes):
-        with pytest.raises(ConfigError, match=r"nowhere\.bp5.*does not exist.*Give its path"):
+        with pytest.raises(
+            ConfigError, match=r"nowhere\.bp5.*does not exist.*Use an absolute path"
+        ):
             ask()
 
 
@@ -219,7 +221,7 @@ def test_a_truncated_recording_is_broken_and_never_an_end(recording, tmp_path):
     (torn / "md.idx").write_bytes(bytes(index))
     (torn / "billow.writer").unlink()  # as of a simulation that is not ours
     got = []
-    with pytest.raises(StreamBroken, match=r"last whole iteration is 696\. Set last_step"):
+    with pytest.raises(StreamBroken, match=r"last complete iteration is 696\. Set last_step"):
         got.extend(
             f[0].iteration for f in Recording(path=str(torn)).iterations(0, hosting=Hosting.INLINE)
         )
@@ -233,7 +235,7 @@ def test_a_recording_that_is_damaged_says_so_at_once(recording, tmp_path):
     shutil.copytree(path, torn)
     data = (torn / "data.0").read_bytes()
     (torn / "data.0").write_bytes(data[: len(data) // 2])
-    with pytest.raises(ConfigError, match="cut off"):
+    with pytest.raises(ConfigError, match="is truncated"):
         Recording(path=str(torn)).offers()
 
 

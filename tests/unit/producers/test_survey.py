@@ -78,7 +78,7 @@ def test_a_stream_without_fields_and_places_says_once_what_cannot_be_shown():
     why = {fields["value"]: fields["why"] for _, fields in told}
     assert len(told) == len(why)
     assert why["energy"] == "the stream has no E and no B"
-    assert why["density"] == "the stream does not say where particles are"
+    assert why["density"] == "the stream has no particle positions"
 
 
 def test_a_density_is_one_on_average_and_high_where_particles_are():

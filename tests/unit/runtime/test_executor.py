@@ -100,7 +100,7 @@ def test_a_failed_call_fails_the_calls_that_use_its_payload(host):
 def test_a_node_taken_down_is_lost_and_another_is_not(host):
     gone, there = start(host), start(host, 5)
     host.kill(gone)
-    with pytest.raises(NodeLost, match="taken down"):
+    with pytest.raises(NodeLost, match="the actor was killed"):
         host.result(host.call(gone, "add", 1))
     assert host.result(host.call(there, "add", 1)) == 6
 

@@ -39,7 +39,10 @@ def test_who_has_ended_before_is_told_and_the_others_are_struck(tmp_path, sleepe
         os.kill(gone.pid, 0)
     planned = [{"at_step": 4, "node": "gone"}, {"at_step": 5, "node": "a"}]
     told = strike(tmp_path, {"gone": gone.pid, "a": sleeper.pid}, *planned)
-    assert told == [("fault/missed", "gone", "it had ended before"), ("fault/inject", "a", None)]
+    assert told == [
+        ("fault/missed", "gone", "the process had already exited"),
+        ("fault/inject", "a", None),
+    ]
     assert sleeper.wait(10) == -9
 
 

@@ -81,7 +81,7 @@ def test_who_goes_back_and_is_killed_does_not_find_what_was_undone(tmp_path):
 
 def test_non_finite_weights_are_refused_and_the_last_good_ones_stay(tmp_path):
     write(tmp_path, 5, keep=1)
-    with pytest.raises(CheckpointError, match="weights 'a' at step 6: wanted finite numbers"):
+    with pytest.raises(CheckpointError, match="weights 'a' at step 6 contains NaN or infinite"):
         write(tmp_path, 6, keep=1, value=np.nan)
     assert names(tmp_path) == ["step-000005"]
 
@@ -98,7 +98,7 @@ def test_a_torn_or_damaged_file_is_named(tmp_path, name, damage):
     else:
         file.write_bytes(data if damage == "flipped" else data[:-3])
     read = read_resume_state if name == "resume.json" else read_checkpoint
-    with pytest.raises(CheckpointError, match=r"wanted a whole checkpoint, got .*Use an older"):
+    with pytest.raises(CheckpointError, match=r"is incomplete or corrupt: .*Use an older"):
         read(path)
 
 

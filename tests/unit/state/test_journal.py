@@ -153,7 +153,7 @@ def test_held_events_are_on_the_file_for_who_asks_for_a_place_and_at_the_end(tmp
     first, last = read_journal(path)
     assert (first["value"], last["value"]) == (0, 1)
     assert first["t"] <= last["t"] <= said  # of when it was said
-    with pytest.raises(ValueError, match="came too late"):
+    with pytest.raises(ValueError, match="the journal is closed"):
         journal.write("a/b")
 
 
@@ -201,7 +201,7 @@ def test_a_broken_line_elsewhere_names_file_and_line(tmp_path, broken):
     file = tmp_path / "x.jsonl"
     file.write_bytes(good + broken + good)
     events = read_journal(file)
-    with pytest.raises(DataError, match=r"x\.jsonl, line 2: wanted a JSON object"):
+    with pytest.raises(DataError, match=r"x\.jsonl, line 2 is not a JSON object"):
         list(events)
 
 
@@ -213,7 +213,7 @@ def test_files_are_merged_by_time(tmp_path):
 
 
 def test_a_folder_without_a_journal_is_a_data_error(tmp_path):
-    with pytest.raises(DataError, match="no journal here"):
+    with pytest.raises(DataError, match="no journal found"):
         read_journal(tmp_path / "nowhere")
     (tmp_path / "journal").mkdir()
     assert list(read_journal(tmp_path)) == []
@@ -275,7 +275,7 @@ def test_writing_to_a_closed_journal_is_an_error(tmp_path):
     journal = journal_in(tmp_path)
     journal.close()
     journal.close()
-    with pytest.raises(ValueError, match="came too late"):
+    with pytest.raises(ValueError, match="the journal is closed"):
         journal.write("a/b")
 
 

@@ -55,7 +55,7 @@ def test_a_received_box_without_an_end_keeps_the_ledger_open():
     ledger = Ledger()
     ledger.received(key(4, 2))
     ledger.settle(default_why="-")
-    assert ledger.balance().open == ("s iteration 4 box 2: has no end",)
+    assert ledger.balance().open == ("s iteration 4 box 2: has no outcome",)
 
 
 @pytest.mark.parametrize("fate", [BoxOutcome.HELD_OUT, BoxOutcome.UNTRAINED])
@@ -65,7 +65,7 @@ def test_two_ends_keep_the_ledger_open(fate):
     ledger.transformed(key(1))
     ledger.trained([key(1)], [])
     ledger.end(key(1), fate)
-    assert "several ends" in ledger.balance().open[0]
+    assert "several outcomes" in ledger.balance().open[0]
 
 
 def test_an_end_that_contradicts_the_way_keeps_the_ledger_open():

@@ -35,7 +35,7 @@ def test_a_run_without_heartbeat_for_long_is_lost_though_its_process_lives(tmp_p
         journal.heartbeat()
     late = run_status(tmp_path, time.time() + 60)
     assert late.state == "lost"
-    assert late.why == f"no heartbeat for 60 s, though process {os.getpid()} lives"
+    assert late.why == f"no heartbeat for 60 s, but process {os.getpid()} is alive"
     assert not late.over, "it may come back"
 
 
@@ -44,7 +44,7 @@ def test_a_killed_run_is_lost_at_once_and_never_running(tmp_path):
         journal.write("run/heartbeat", pid=gone_pid())
     state = run_status(tmp_path, time.time())
     assert state.state == "lost"
-    assert "is gone" in state.why
+    assert "exited without a summary" in state.why
 
 
 def test_a_zombie_is_not_alive(tmp_path):

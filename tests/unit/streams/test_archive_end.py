@@ -33,4 +33,4 @@ def test_an_archive_whose_log_was_cut_off_is_lost_and_not_an_end(archive, caplog
     lines = log.read_bytes().splitlines(keepends=True)
     log.write_bytes(b"".join(lines[:2]) + lines[2][:more])
     assert read(path) == (list(kit.ITERATIONS[:2]), StreamState.PRODUCER_LOST)
-    assert "cut off: 2 of 4 iterations" in caplog.text
+    assert "truncated: 2 of 4 iterations" in caplog.text

@@ -96,14 +96,14 @@ def test_the_disk_is_used_only_while_it_may_be():
 @pytest.mark.parametrize(
     ("wrong", "says"),
     [
-        ({"on_full": "discard"}, "on_full: wanted one of block.*got 'discard'"),
+        ({"on_full": "discard"}, "on_full must be one of block.*got 'discard'"),
         ({"on_no_reader": "panic"}, "on_no_reader.*'panic'"),
-        ({"queue": 0}, "wanted 1 iteration"),
+        ({"queue": 0}, "at least 1 iteration"),
         ({"max_stall_s": 0.0}, "^max_stall_s"),
         ({"max_end_stall_s": 0.0}, "^max_end_stall_s"),
-        ({"on_full": "spill"}, "wanted a folder"),
-        ({"on_no_reader": "spill"}, "wanted a folder"),
-        ({"on_no_reader": "spill", "on_full": "latest"}, "keeps everything"),
+        ({"on_full": "spill"}, "requires a spool folder"),
+        ({"on_no_reader": "spill"}, "requires a spool folder"),
+        ({"on_no_reader": "spill", "on_full": "latest"}, "keeps every iteration"),
     ],
 )
 def test_a_choice_that_cannot_be_kept_is_refused(wrong, says):

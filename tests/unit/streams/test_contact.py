@@ -76,10 +76,10 @@ def test_a_contact_file_replaced_while_it_is_read_is_not_taken_for_the_new_one(p
     ("text", "said"),
     [
         ("", "empty"),
-        ("hello\n", "wanted '#ADIOS2-SST v0'"),
-        ("#ADIOS2-SST v0\n", "not whole"),
-        ("#ADIOS2-SST v0\nhello", "not whole"),
-        ("\xff\x00\n", "wanted '#ADIOS2-SST v0'"),
+        ("hello\n", "must be '#ADIOS2-SST v0'"),
+        ("#ADIOS2-SST v0\n", "incomplete"),
+        ("#ADIOS2-SST v0\nhello", "incomplete"),
+        ("\xff\x00\n", "must be '#ADIOS2-SST v0'"),
     ],
 )
 def test_what_is_no_contact_file_is_refused_with_what_is_wrong(put, text, said):

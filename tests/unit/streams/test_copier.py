@@ -115,11 +115,11 @@ def test_chosen_records_come_with_their_constants_and_boxes_and_nothing_else(kit
 
 def test_records_that_a_stream_does_not_have_are_named(kits, tmp_path, caplog):
     path = kits / "variable_based.bp5"
-    with pytest.raises(ConfigError, match=r"wanted muon/momentum, got a stream of .*e/momentum"):
+    with pytest.raises(ConfigError, match=r"no muon/momentum\. Available records: .*e/momentum"):
         recorded("bp5", path, tmp_path / "a.zarr", records=["muon/momentum"])
     assert not (tmp_path / "a.zarr").exists()
     recorded("bp5", path, tmp_path / "b.zarr", records=["i/momentum", "E"])
-    assert "it has no i/momentum; the others are taken" in caplog.text  # in iteration 20
+    assert "has no i/momentum; copying the other records" in caplog.text  # in iteration 20
 
 
 def test_an_archive_is_a_recording_that_a_run_may_stream_again(kits, tmp_path):

@@ -228,7 +228,7 @@ def test_chunks_that_other_ranks_wrote_than_those_of_the_mesh_are_not_taken_for_
 def test_chunks_of_one_species_that_lie_in_no_patch_are_a_reason_and_not_a_guess():
     arrival = read(without(halved(step_of(), "i"), "i/particlePatches"))
     got = arrival.read(arrival.boxes, ["i/momentum"])
-    assert all(isinstance(d, Dropped) and "whose particles" in d.reason for d in got)
+    assert all(isinstance(d, Dropped) and "cannot assign particles" in d.reason for d in got)
     assert not isinstance(arrival.read(arrival.boxes, ["e/momentum", "E"])[0], Dropped)
 
 
@@ -287,13 +287,13 @@ def test_frames_that_do_not_fit_are_refused_with_what_was_wanted():
     with pytest.raises(DataError, match=r"boxes 0 to 1.*box 2"):
         build_layout(told, [frames[0], frames[2]], "group_based")
     short = {**frames[0].arrays, "e/weighting": np.zeros(1, np.float32)}
-    with pytest.raises(DataError, match=r"e in box 0.*one length"):
+    with pytest.raises(DataError, match=r"e in box 0.*equal length"):
         build_layout(told, [replace(frames[0], arrays=short), *frames[1:]], "group_based")
     flat = {**frames[0].arrays, "E/x": np.zeros((4, 3), np.float32)}
-    with pytest.raises(DataError, match=r"E/x: wanted shape \(3, 4\).*got \(4, 3\)"):
+    with pytest.raises(DataError, match=r"E/x must have shape \(3, 4\).*got \(4, 3\)"):
         build_layout(told, [replace(frames[0], arrays=flat), *frames[1:]], "group_based")
     odd = [replace(f, arrays={**f.arrays, "e/id": f.arrays["e/weighting"]}) for f in frames]
-    with pytest.raises(DataError, match="e/id: wanted its unit"):
+    with pytest.raises(DataError, match="'e/id' has no unit"):
         build_layout(told, odd, "group_based")
     with pytest.raises(ConfigError, match="encoding"):
         check_encoding("fileBased")

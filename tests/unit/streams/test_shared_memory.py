@@ -62,7 +62,7 @@ def test_orders_without_an_object_and_a_sender_that_is_gone(line):
     shared_memory.send_command(line[0], shared_memory.END)
     assert shared_memory.receive(line[1]) == (shared_memory.END, None)
     line[0].close()
-    with pytest.raises(StreamBroken, match="goodbye"):
+    with pytest.raises(StreamBroken, match="without closing the stream"):
         shared_memory.receive(line[1])
 
 

@@ -55,7 +55,7 @@ def test_a_stage_that_lacks_what_it_works_on_is_refused_before_the_start():
     chain.check([spectrum, History(of="spectrum", length=8, steps=3)], None)
     with pytest.raises(ConfigError, match=r"'spectrum' of shape \(9,\), .* make shape \(8,\)"):
         chain.check([spectrum, History(of="spectrum", length=9, steps=3)], None)
-    with pytest.raises(ConfigError, match="the stages before it make nothing"):
+    with pytest.raises(ConfigError, match="the preceding transforms produce nothing"):
         chain.check([History(of="spectrum", length=8, steps=3), spectrum], None)
 
 

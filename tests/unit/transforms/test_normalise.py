@@ -182,13 +182,13 @@ def test_moments_of_a_large_mean_keep_their_digits():
 def test_what_cannot_be_normalised_says_why():
     normaliser = RunningNormaliser(groups={"p": [[0, 5]]})
     moments = normaliser.measure(sample_of(p=np.ones((4, 2))))
-    with pytest.raises(DataError, match="no moments of it"):
+    with pytest.raises(DataError, match="it has no moments"):
         normaliser.normalise("q", np.ones((1, 4, 2)), moments)
-    with pytest.raises(DataError, match="wanted 2 columns"):
+    with pytest.raises(DataError, match="moments have 2 columns"):
         normaliser.normalise("p", np.ones((1, 4, 3)), moments)
     with pytest.raises(DataError, match="column 5"):
         normaliser.normalise("p", np.ones((1, 4, 2)), moments)
     with pytest.raises(DataError, match="at least one column"):
         normaliser.measure(sample_of(p=np.ones((0, 2))))
-    with pytest.raises(DataError, match="wanted 2 columns as before"):
+    with pytest.raises(DataError, match="must have 2 columns as before"):
         normaliser.merge(moments, normaliser.measure(sample_of(p=np.ones((4, 3)))))

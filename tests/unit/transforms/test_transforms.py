@@ -282,7 +282,7 @@ def test_a_place_told_as_a_length_is_no_place_in_a_box():
     """As in WarpX: offsets are zero, and both units are one metre."""
     frame = picongpu_frame()
     arrays = {**frame.arrays, "e/positionOffset/x": np.zeros(768)}
-    with pytest.raises(DataError, match="tells positions as lengths"):
+    with pytest.raises(DataError, match="writes positions as lengths"):
         PhaseSpace(position=("x",)).apply(dataclasses.replace(frame, arrays=arrays), rng())
 
 
@@ -368,8 +368,8 @@ def test_scaling_comes_before_float32_so_that_tiny_intensities_survive():
 @pytest.mark.parametrize(
     ("stage", "wanted"),
     [
-        (LogSpectrum(frequencies=512), "wanted 512 frequencies"),
-        (LogSpectrum(frequencies=64, direction=2), "got 2 directions"),
+        (LogSpectrum(frequencies=512), "must have 512 frequencies"),
+        (LogSpectrum(frequencies=64, direction=2), "out of range for 2 directions"),
         (LogSpectrum(frequencies=64, record="Amplitude"), "missing: Amplitude"),
     ],
 )
@@ -387,7 +387,7 @@ def test_a_box_beyond_the_ranks_is_dropped():
 def test_half_a_pair_is_dropped():
     frame = frame_of({"A/x_Re": np.ones((2, 64, 1))})
     outcome = chains.run([LogSpectrum(frequencies=64, record="A")], frame, seed=1)
-    assert "wanted both A/x_Re and A/x_Im" in outcome.reason
+    assert "needs both A/x_Re and A/x_Im" in outcome.reason
 
 
 # ---------------------------------------------------------------- the chain
@@ -422,16 +422,16 @@ def test_a_chain_whose_samples_have_no_fixed_length_is_refused():
         chains.check([PhaseSpace()], OFFERS)
     with pytest.raises(ConfigError, match="no fixed length"):
         chains.check([Subsample(particles=9, species="i"), PhaseSpace()], [*OFFERS, "i/mass"])
-    with pytest.raises(ConfigError, match="a species of the stream, got 'i'"):
+    with pytest.raises(ConfigError, match="the stream has no species 'i'"):
         chains.check([Subsample(particles=9, species="i"), PhaseSpace()], OFFERS)
     with pytest.raises(ConfigError, match="no fixed length"):
         chains.check([PhaseSpace(), Subsample(particles=9)], None)
 
 
 def test_a_chain_that_makes_nothing_or_the_same_twice_is_refused():
-    with pytest.raises(ConfigError, match="makes no array"):
+    with pytest.raises(ConfigError, match="produces no array"):
         chains.check([Subsample(particles=9)], OFFERS)
-    with pytest.raises(ConfigError, match="'particles' is made twice"):
+    with pytest.raises(ConfigError, match="'particles' is produced twice"):
         chains.check([*CHAIN, PhaseSpace(change="never")], OFFERS)
 
 
@@ -508,7 +508,7 @@ def test_a_value_beyond_float32_is_dropped():
             return dataclasses.replace(frame, arrays={"huge": np.array([1.0, 1e39])})
 
     outcome = chains.run([Huge()], counting_frame(3), seed=0)
-    assert outcome.reason == "beyond float32: 'huge'"
+    assert outcome.reason == "float32 overflow: 'huge'"
 
 
 @dataclasses.dataclass(frozen=True)

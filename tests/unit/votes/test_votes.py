@@ -110,11 +110,11 @@ def test_latin_squares_lose_as_many_parts_as_was_published():
 
 
 def test_placements_and_deals_refuse_what_cannot_be():
-    with pytest.raises(ConfigError, match="l a prime above r; got 12 learners"):
+    with pytest.raises(ConfigError, match=r"l is a prime greater than r \(got 12 learners"):
         deal(12, parts=16, placement=Latin())
-    with pytest.raises(ConfigError, match="wanted 5 x 5 parts, got 3"):
+    with pytest.raises(ConfigError, match=r"needs 5 x 5 micro-batches \(got 3\)"):
         deal(15, parts=3, placement=Latin())
-    with pytest.raises(DataError, match="wanted copies > 0"):
+    with pytest.raises(DataError, match="copies must have a positive count"):
         deal(3, copies=0)
 
 
@@ -340,7 +340,7 @@ def test_settings_that_make_no_sense_are_refused():
         lambda: Adaptive(audits=0),
         lambda: Evidence(liars=0),
     ):
-        with pytest.raises(ConfigError, match="wanted"):
+        with pytest.raises(ConfigError, match="must be"):
             make()
 
 

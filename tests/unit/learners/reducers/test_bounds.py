@@ -132,7 +132,7 @@ def test_a_little_is_as_much_as_passes_for_honest():
     assert largest_z(40, 10) == pytest.approx(0.2533, abs=1e-4)  # 24 of 40: 26 - 10 support it
     assert largest_z(3, 2) == pytest.approx(0.4307, abs=1e-4)
     assert largest_z(4, 1) == 0.0
-    with pytest.raises(DataError, match="wanted fewer liars than honest"):
+    with pytest.raises(DataError, match="Byzantine workers are the majority"):
         largest_z(2, 5)
     good = honest(10, 400)
     lie = ALittleIsEnough(z=1.5).lie(good, liars=2, rule=median)

@@ -75,5 +75,5 @@ def test_with_a_twentieth_of_the_values_learning_goes_on_because_the_rest_comes_
 
 def test_settings_that_make_no_sense_are_refused():
     for fields in ({"density": 0}, {"density": 1.5}, {"refresh": 0}):
-        with pytest.raises(ConfigError, match="wanted 0 < density <= 1"):
+        with pytest.raises(ConfigError, match="requires 0 < density <= 1"):
             HardThreshold(**fields)

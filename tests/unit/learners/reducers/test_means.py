@@ -40,7 +40,7 @@ def test_a_mean_of_negative_zeros_is_zero_whoever_adds_them_up(monkeypatch):
 def test_compiled_loops_read_nothing_but_the_offers():
     """They are told addresses alone: what is not as long as the others is refused before."""
     short, usual = offers(1, 600_000) + offers(1, 1_500_000)
-    with pytest.raises(ValueError, match="of one length"):
+    with pytest.raises(ValueError, match="of equal length"):
         means.mean_with_products([usual, short])
     with pytest.raises(ValueError, match="broadcast"):
         rules.weighted_sum(np.stack([usual, usual]), np.ones(3))

@@ -60,7 +60,7 @@ def test_a_lost_quorum_is_data_not_an_exception(came):
     receipt, update = reduce([n and offer(n) for n in came], quorum=2)
     usable = len([n for n in came if n])
     assert update.values is None
-    assert update.reason == f"quorum: {usable} usable of 2 wanted"
+    assert update.reason == f"quorum: {usable} usable of 2 required"
     assert receipt["used"] == []
     assert receipt["norm"] == 0.0
 
@@ -89,15 +89,15 @@ def test_a_rule_need_not_bear_the_liars_that_are_set_aside(trim, broken):
 def test_offers_set_aside_do_not_count_for_the_quorum():
     _, update = reduce([offer("a"), offer("b", values=np.full(D, np.nan))], quorum=2)
     assert update.values is None
-    assert update.reason == "quorum: 1 usable of 2 wanted"
+    assert update.reason == "quorum: 1 usable of 2 required"
 
 
 @pytest.mark.parametrize(
     ("wrong", "reason"),
     [
-        (offer("c", step=3), "wrong step: wanted 4, got 3"),
-        (offer("c", d=7), r"wrong shape: wanted float32 (51234,), got float32 (7,)"),
-        (offer("d"), "was not dealt a part of this step"),
+        (offer("c", step=3), "wrong step: expected 4, got 3"),
+        (offer("c", d=7), r"wrong shape: expected float32 (51234,), got float32 (7,)"),
+        (offer("d"), "was not assigned a micro-batch in this step"),
     ],
 )
 def test_an_offer_that_does_not_belong_here_is_set_aside(wrong, reason):
@@ -127,7 +127,7 @@ def test_the_same_offer_twice_counts_once_and_two_different_ones_not_at_all():
     assert twice.suspects == {}
     assert np.array_equal(twice.values, mean(np.stack([offer("a").values, offer("b").values])))
     _, torn = reduce([offer("a"), offer("a", values=np.ones(D)), offer("b")])
-    assert torn.suspects == {"a": "made two different offers"}
+    assert torn.suspects == {"a": "sent two different gradients"}
     nothing = offer("a", values=np.full(D, np.nan))
     _, broken = reduce([nothing, nothing, offer("b")])
     assert broken.suspects["a"].startswith("non-finite")
@@ -136,7 +136,7 @@ def test_the_same_offer_twice_counts_once_and_two_different_ones_not_at_all():
 
 def test_a_late_offer_does_not_bar_the_one_that_is_in_time():
     receipt, update = reduce([offer("a", step=3), offer("a"), offer("b")])
-    assert update.suspects == {"a": "wrong step: wanted 4, got 3"}
+    assert update.suspects == {"a": "wrong step: expected 4, got 3"}
     assert receipt["used"] == ["a", "b"]
 
 
@@ -152,7 +152,7 @@ def test_a_receipt_says_what_the_rule_guarantees():
 def test_too_few_offers_for_the_rule_are_a_reason_not_an_exception():
     _, update = reduce([offer("a"), offer("b")], rule=TrimmedMean(trim=1))
     assert update.values is None
-    assert "TrimmedMean(trim=1): wanted more than 2 offers" in update.reason
+    assert "TrimmedMean(trim=1) needs more than 2 gradients" in update.reason
 
 
 def test_a_rule_that_makes_nonsense_makes_no_update():
@@ -239,7 +239,7 @@ def test_the_memory_travels_and_a_step_counts_once():
     other = Reducer(rule=mean, quorum=1, suspicion=Suspicion(steps=3))
     other.load_state(state)
     assert all(np.array_equal(other.state()[n], state[n]) for n in state)
-    with pytest.raises(CheckpointError, match="wanted 'agreement"):
+    with pytest.raises(CheckpointError, match="must be 'agreement"):
         other.load_state({"weights/x": np.zeros(3)})
 
 

@@ -154,22 +154,22 @@ def test_adaptive_clipping_cuts_the_longest_to_the_next():
     ids=repr,
 )
 def test_too_many_liars_for_so_few_offers_are_refused(rule, k, least):
-    with pytest.raises(DataError, match=f"wanted more than {least} offers"):
+    with pytest.raises(DataError, match=f"needs more than {least} gradients"):
         rule(offers(k, d=5))
     assert np.isfinite(rule(offers(k + 1 + isinstance(rule, Bucketing), d=5))).all()
 
 
 def test_what_would_take_for_ever_is_refused():
-    with pytest.raises(DataError, match=r"at most 20,000 sets of 35 offers.*Use MultiKrum"):
+    with pytest.raises(DataError, match=r"at most 20,000 subsets of 35 gradients.*Use MultiKrum"):
         MinimumDiameter(liars=10)(offers(45, d=5))
 
 
 def test_settings_without_sense_are_refused():
     for kind in (Krum, MultiKrum, Bulyan, MinimumDiameter, MeanAroundMedian):
-        with pytest.raises(ConfigError, match="wanted liars of 0 or more, got -1"):
+        with pytest.raises(ConfigError, match="liars must be 0 or more, got -1"):
             kind(liars=-1)
     for make in (lambda: CentredClipping(radius=0), lambda: Bucketing(rule=mean, size=0)):
-        with pytest.raises(ConfigError, match="wanted"):
+        with pytest.raises(ConfigError, match=r"requires radius > 0|size must be"):
             make()
 
 
@@ -197,4 +197,4 @@ def test_weights_follow_from_products_that_were_added_up_piece_by_piece(rule, lo
     products = [n.compare([p[:4], p[4:]])[1] for n, p in zip(nodes, pieces, strict=True)]
     made = [n.weigh([p], products, 0)[1] for n, p in zip(nodes, pieces, strict=True)]
     np.testing.assert_allclose(np.concatenate(made), rule(x), atol=1e-5)
-    assert "wanted more than" in str(Averager(rule=Krum(liars=9)).weigh([x], products, 0)[1])
+    assert "needs more than" in str(Averager(rule=Krum(liars=9)).weigh([x], products, 0)[1])

@@ -68,11 +68,11 @@ def test_robust_rules_stay_among_the_honest_offers(liars):
 
 
 def test_trimming_everything_away_is_refused():
-    with pytest.raises(DataError, match=r"TrimmedMean\(trim=2\): wanted more than 4 offers"):
+    with pytest.raises(DataError, match=r"TrimmedMean\(trim=2\) needs more than 4 gradients"):
         TrimmedMean(trim=2)(offers(4, d=3))
-    with pytest.raises(DataError, match="more than 0 offers"):
+    with pytest.raises(DataError, match="more than 0 gradients"):
         mean(np.empty((0, 3), dtype=np.float32))
-    with pytest.raises(ConfigError, match="trim of 0 or more"):
+    with pytest.raises(ConfigError, match="trim must be 0 or more"):
         TrimmedMean(trim=-1)
 
 
