@@ -21,7 +21,7 @@ from workflow.config.schema import MAX_REDUCERS, PlugIn
 from workflow.driver.source_schema import SourceSchema, infer_source_schema
 from workflow.errors import ConfigError, DataError
 from workflow.ingest import chain as chains
-from workflow.ingest.assignments import Balanced, Broadcast, RoundRobin
+from workflow.ingest.assignments import Balanced, RoundRobin
 from workflow.protocols import (
     Assignment,
     Attack,
@@ -120,8 +120,7 @@ def _plan(config: Config) -> Plan:
     boxes = coming.boxes
     chains.check(chain, coming.offers)
     if boxes is not None:
-        shared = isinstance(assignment, Broadcast)
-        _check_boxes(config, boxes, chain, actors=1 if shared else config.transforms.count)
+        _check_boxes(config, boxes, chain)
     if hasattr(normaliser, "check"):
         normaliser.check(chains.output_shapes(chain))
     _check_training(config, coming)
@@ -373,14 +372,7 @@ def _check_memories(config: Config, assignment: Assignment, chain: tuple[Transfo
         )
 
 
-def _check_boxes(config: Config, boxes: int, chain: tuple[Transform, ...], *, actors: int) -> None:
-    per_actor = config.transforms.boxes_per_actor or 1
-    if actors * per_actor > boxes:
-        raise ConfigError(
-            f"transforms: {actors} actors with at least {per_actor} box(es) each need "
-            f"{actors * per_actor} boxes; an iteration of source '{config.source.name}' has {boxes}"
-            ". Lower transforms.count or boxes_per_actor, or give the producer more ranks."
-        )
+def _check_boxes(config: Config, boxes: int, chain: tuple[Transform, ...]) -> None:
     for stage in chain:
         wanted = getattr(stage, "indices", None)
         if wanted and max(wanted) >= boxes:

@@ -41,8 +41,6 @@ def fails_with(capsys, tmp_path, *arguments):
         ("source.producer.use=nobody.has:This", ["there is no module 'nobody.has'"]),
         ("source.producer.momentum_prev=false", ["e/momentumPrev1", "PhaseSpace", "offers"]),
         ("transforms.chain.1.species=muon", ["the stream has no species", "'muon'", "e, i"]),
-        ("transforms.boxes_per_actor=3", ["2 actors", "need 6 boxes", "has 4"]),
-        ("transforms.count=9", ["need 9 boxes", "has 4"]),
     ],
 )
 def test_bad_input_is_refused_with_exit_code_2(capsys, tmp_path, override, says):

@@ -212,8 +212,6 @@ def test_a_producer_whose_code_fails_is_lost_and_never_an_end(run_small, good):
     ("overrides", "says"),
     [
         (["source.producer.momentum_prev=false"], "needs the record 'e/momentumPrev1'"),
-        (["transforms.count=3"], r"an iteration of source 'khi' has 2"),
-        (["transforms.boxes_per_actor=2"], r"an iteration of source 'khi' has 2"),
         (["source.producer.use=producers.khi:Nothing"], "has no 'Nothing'"),
         (["source.producer.rankz=2"], r"no such field\. Did you mean 'ranks'"),
         (["source.producer.ranks=many"], "source.producer.ranks"),
