@@ -3,6 +3,7 @@
     BillowError
     ├── ConfigError (ValueError)    invalid config or command line; nothing was started
     ├── DataError (ValueError)      missing or malformed data
+    │   └── IterationSkipped        one iteration of a file is unusable; reading can continue
     ├── StreamError
     │   ├── StreamBroken            the peer disappeared without closing the stream
     │   └── StreamTimeout           the peer did not connect or respond in time
@@ -35,6 +36,10 @@ class ConfigError(BillowError, ValueError):
 
 class DataError(BillowError, ValueError):
     """Data is missing or malformed, such as an array with the wrong name or shape."""
+
+
+class IterationSkipped(DataError):
+    """One iteration or file of a recording is unusable. The reader has moved past it."""
 
 
 class StreamError(BillowError):
