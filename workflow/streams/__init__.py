@@ -9,7 +9,7 @@ Engines:
 - `sst`: a live stream between processes.
 - `bp5`: a finished or growing file, or a series of files (`bp4` is read-only).
 - `zarr`: a finished or growing archive (see docs/recording.md).
-- `hdf5`, `json`: finished files, read-only; they require the `hdf5` extra.
+- `hdf5`, `json`: a file or a series of files, read-only; they require the `hdf5` extra.
 
 Within one process, use `MemoryStream`.
 """
@@ -22,9 +22,10 @@ from typing import TYPE_CHECKING
 
 from workflow.errors import ConfigError
 from workflow.streams.backpressure import Backpressure, check_backpressure
-from workflow.streams.contact import Contact
+from workflow.streams.contact import Contact, resolve_stream
 from workflow.streams.memory import MemoryStream
 from workflow.streams.openpmd.schema import check_encoding
+from workflow.streams.series_files import PATTERN, detect_engine, resolve_source
 from workflow.types import Series
 
 if TYPE_CHECKING:
@@ -112,15 +113,17 @@ def open_reader(
     lost_s: float = 300.0,
     follow: bool = True,
     apart: bool = False,
+    idle_s: float | None = None,
 ) -> AdiosReader | ProxyReader | ArchiveReader | ApiReader:
     """Open a stream or recording for reading.
 
-    The hdf5 and json engines read finished files and use only `path`, `name` and `deadline_s`.
+    If an iteration of a recording is unusable, `poll` raises IterationSkipped and can be called
+    again.
 
     Args:
         engine: "sst", "bp5", "bp4", "zarr", "hdf5" or "json".
         path: The stream or recording. BP, HDF5 and JSON also accept a pattern such as
-            "simData_%06T.bp5", or a folder that contains a series.
+            "simData_%06T.bp5", a `.pmd` file, or a folder that contains one series.
         name: Value of `Frame.stream` in the frames that are read.
         contact: SST contact information to use instead of the contact file at `path`.
         parameters: ADIOS2 engine parameters.
@@ -133,14 +136,18 @@ def open_reader(
             PRODUCER_LOST after the last complete step.
         apart: Read sst in a helper process, so that killing the caller cannot crash the writer,
             even while the reader waits to be admitted.
+        idle_s: Wait for further files of a series until it is unchanged for this many seconds,
+            which also replaces `lost_s`. If None, the series ends at its last existing file.
 
     Raises:
-        ConfigError: The engine is unknown, or needs openPMD-api, which is not installed.
+        ConfigError: The source is ambiguous, or the engine is unknown or not installed.
         DataError: The recording is damaged or has another format.
         StreamTimeout: The stream did not appear within `deadline_s`.
         StreamBroken: The writer of `contact` cannot be reached.
     """
     kind = _engine(engine, READERS)
+    if contact is None:
+        path = _resolve(path, engine)
     if kind == "SST" and apart:
         from workflow.streams.proxy_reader import ProxyReader
 
@@ -161,13 +168,15 @@ def open_reader(
             name=name,
             silence_s=silence_s,
             deadline_s=deadline_s,
-            lost_s=lost_s,
+            lost_s=lost_s if idle_s is None else idle_s,
             follow=follow,
         )
     if kind in ("hdf5", "json"):
         from workflow.streams.hdf5_reader import ApiReader
 
-        return ApiReader(kind, path, name=name, deadline_s=deadline_s)
+        return ApiReader(
+            kind, path, name=name, deadline_s=deadline_s, silence_s=silence_s, idle_s=idle_s
+        )
     from workflow.streams.adios.reader import AdiosReader
 
     return AdiosReader(
@@ -180,23 +189,27 @@ def open_reader(
         deadline_s=deadline_s,
         lost_s=lost_s,
         follow=follow,
+        idle_s=idle_s,
     )
 
 
-def describe(path: Path | str, engine: str = "bp5") -> RecordingInfo:
+def describe(path: Path | str, engine: str | None = None) -> RecordingInfo:
     """Scan a recording for its Series, records, boxes and iterations.
 
     BP is scanned in a subprocess, because a damaged file can crash ADIOS2.
 
     Args:
         path: The recording, as in `open_reader`.
-        engine: "bp5", "bp4", "zarr", "hdf5" or "json".
+        engine: "bp5", "bp4", "zarr", "hdf5" or "json". By default it is inferred from the path.
 
     Raises:
-        ConfigError: The engine does not read recordings.
-        DataError: The recording is damaged, empty or not openPMD.
+        ConfigError: The source is ambiguous, or the engine does not read recordings.
+        DataError: The recording has no usable iteration, or crashes ADIOS2.
         StreamTimeout: The recording does not exist.
     """
+    engine = engine or detect_engine(Path(path))
+    if engine.lower() in READERS:
+        path = _resolve(path, engine)
     if engine.lower() in ("zarr", "hdf5", "json"):  # safe in this process
         from workflow.streams.probe import describe as describe_in_process
 
@@ -204,6 +217,14 @@ def describe(path: Path | str, engine: str = "bp5") -> RecordingInfo:
     from workflow.streams.probe_main import describe_in_subprocess
 
     return describe_in_subprocess(path, engine)
+
+
+def _resolve(path: Path | str, engine: str) -> Path:
+    if engine.lower() == "sst":
+        return resolve_stream(path)
+    if engine.lower() == "zarr" and PATTERN.search(Path(path).name):
+        raise ConfigError(f"{path}: an archive holds all iterations. Give its name without %T.")
+    return resolve_source(Path(path), engine.lower())
 
 
 def _engine(engine: str, known: Mapping[str, str]) -> str:

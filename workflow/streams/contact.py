@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import base64
 import binascii
+import glob
 import os
 import re
 import tempfile
@@ -18,11 +19,19 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
+from workflow.errors import ConfigError
 from workflow.streams.presence import WriterState, WriterStatusFile, adios_version
+from workflow.streams.series_files import PATTERN, resolve_source
 
 GRACE_S = 5.0  # extra time after the deadline for a reader that hangs in Open
 MAGIC = "#ADIOS2-SST v"
 TEXT, OPAQUE = 3, 4  # length-prefixed attribute kinds
+ONE_STREAM_PER_ITERATION = (
+    "the simulation opens one SST stream per iteration (file-based encoding), which Billow cannot "
+    "follow. Restart it with a single stream: in WarpX set <diag>.openpmd_encoding = v, in "
+    "PIConGPU --openPMD.infix NULL, and with openPMD-api remove %T from the name. Alternatively, "
+    "write BP or HDF5 files and set source.follow=true"
+)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -47,6 +56,14 @@ def contact_name(path: Path | str) -> str:
     return text
 
 
+def resolve_stream(path: Path | str) -> Path:
+    """Return the SST stream that a path names. Raise ConfigError unless it is a single stream."""
+    found = resolve_source(Path(path), "sst")
+    if PATTERN.search(found.name):
+        raise ConfigError(f"{found}: with %T in its name, {ONE_STREAM_PER_ITERATION}.")
+    return found
+
+
 def writer_note_path(path: Path | str) -> WriterStatusFile:
     """Return the status file that Billow's writer keeps next to its contact file."""
     return WriterStatusFile(file=Path(contact_name(path) + ".writer"))
@@ -60,6 +77,8 @@ def read_contact(path: Path | str) -> tuple[Contact | None, str]:
     except FileNotFoundError:
         if Path(path).is_dir():
             return None, f"{path} is a folder, not an SST contact file; try engine zarr or bp5"
+        if numbered := next(file.parent.glob(f"{glob.escape(file.stem)}_[0-9]*.sst"), None):
+            return None, f"there is only {numbered.name}; it seems that {ONE_STREAM_PER_ITERATION}"
         return None, "there is no contact file: the writer has not started, or writes elsewhere"
     except IsADirectoryError:
         return None, f"{file} is a folder, not an SST contact file; try engine bp5"

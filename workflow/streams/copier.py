@@ -8,7 +8,7 @@ from collections.abc import Collection
 from dataclasses import dataclass
 from typing import Any
 
-from workflow.errors import ConfigError, DataError, StreamBroken
+from workflow.errors import ConfigError, DataError, IterationSkipped, StreamBroken
 from workflow.streams.openpmd.schema import Layout
 from workflow.streams.openpmd.step import StreamWarnings
 from workflow.streams.status import OVER
@@ -83,7 +83,7 @@ class StreamCopier:
 
     def _skip(self, error: DataError) -> None:
         self.unreadable += 1
-        self._skipped += 1
+        self._skipped += not isinstance(error, IterationSkipped)  # a recording always advances
         log.warning("%s: skipping an iteration: %s", self._reader.name, error)
         if self._skipped > UNREADABLE:
             raise error

@@ -1,12 +1,12 @@
-"""Helper process that reads HDF5 and JSON files with openPMD-api.
+"""Helper process that reads files with openPMD-api or, for HDF5, with h5py if it is installed.
 
     python -m workflow.streams.hdf5_main FD
 
-It serves requests from `hdf5_reader.py`. A damaged file can crash openPMD-api; with a separate
+It serves requests from `hdf5_reader.py`. A damaged file can crash the library; with a separate
 process the reader survives and raises DataError.
 
-    ("open", path)               -> ("opened",)
-    ("next",)                    -> ("iteration", ApiContents) or ("end",)
+    ("open", path, options)      -> ("opened",)
+    ("next",)                    -> ("iteration", ApiContents), ("skipped", why) or ("end",)
     ("spans", variable)          -> ("spans", [(start, count), ...])
     ("fetch", [(variable, span), ...]) -> ("arrays", [(shape, dtype), ...]), then the bytes
     ("release",), ("close",)     -> ("done",)
@@ -15,9 +15,17 @@ process the reader survives and raises DataError.
 
 from __future__ import annotations
 
+import json
+import os
+import re
 import sys
-from collections.abc import Callable, Iterator, Sequence
+import tempfile
+from collections import deque
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from importlib.util import find_spec
 from multiprocessing.connection import Connection
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -28,6 +36,7 @@ from workflow.streams.openpmd.step import Span
 from workflow.types import Array
 
 SCALAR = io.Mesh_Record_Component.SCALAR
+SKIP_REPORT = re.compile(r"(?im)^.*skip.*(?:\n(?:Read Error|Object type|Error type|Further).*)*")
 
 
 class ApiServer:
@@ -38,14 +47,53 @@ class ApiServer:
         self._iterations: Iterator[Any] = iter(())
         self._held: Any = None
         self._components: dict[str, Any] = {}
+        self._replies: deque[tuple[Any, ...]] = deque()
+        self._warnings: list[str] = []
 
-    def open(self, path: str) -> tuple[Any, ...]:
+    def open(
+        self, path: str, *, random_access: bool = False, unclosed: bool = False
+    ) -> tuple[Any, ...]:
         self.close()
-        self._series = io.Series(path, io.Access.read_linear, '{"defer_iteration_parsing": true}')
-        self._iterations = iter(self._series.read_iterations())
+        if unclosed:
+            raise ValueError("it is truncated, or its writer did not close it")
+        # Otherwise a species is left out if its constants have shape [1], as FBPIC's do.
+        os.environ["OPENPMD_VERIFY_HOMOGENEOUS_EXTENTS"] = "0"
+        access = io.Access.read_only if random_access else io.Access.read_linear
+        with self._collecting_warnings():
+            self._series = io.Series(path, access, json.dumps({"defer_iteration_parsing": True}))
+            self._iterations = iter(self._series.read_iterations())
         return ("opened",)
 
+    @contextmanager
+    def _collecting_warnings(self) -> Iterator[None]:
+        """Capture standard error, the only place where openPMD-api says what it leaves out."""
+        with tempfile.TemporaryFile() as file:
+            original = os.dup(2)
+            os.dup2(file.fileno(), 2)
+            try:
+                yield
+            finally:
+                os.dup2(original, 2)
+                os.close(original)
+            file.seek(0)
+            text = file.read().decode(errors="replace")
+        for report in SKIP_REPORT.findall(text):
+            words = "openPMD-api: " + " ".join(re.sub(r"'0x\w+'", "", report).split())
+            if "read iteration" in words.lower():
+                self._replies.append(("skipped", words))
+            else:
+                self._warnings.append(words)
+
     def next(self) -> tuple[Any, ...]:
+        if not self._replies:
+            with self._collecting_warnings():
+                reply = self._advance()
+            if reply[0] == "iteration":
+                reply[1].warnings, self._warnings = self._warnings, []
+            self._replies.append(reply)
+        return self._replies.popleft()
+
+    def _advance(self) -> tuple[Any, ...]:
         self.release()
         held = next(self._iterations, None)
         if held is None:
@@ -142,28 +190,37 @@ def _collect_attributes(contents: ApiContents, prefix: str, thing: Any) -> None:
     dtypes = thing.attribute_dtypes
     for name in thing.attributes:
         value = thing.get_attribute(name)
+        if isinstance(value, list) and not value:
+            continue
         texts = isinstance(value, str) or (isinstance(value, list) and isinstance(value[0], str))
         contents.attributes[prefix + name] = value if texts else np.asarray(value, dtypes[name])
 
 
+def _server_for(path: Path) -> Any:
+    if path.is_dir() or path.suffix == ".json" or find_spec("h5py") is None:
+        return ApiServer()
+    from workflow.streams.hdf5_file import Hdf5Server
+
+    return Hdf5Server()
+
+
 def serve(connection: Connection) -> None:
     """Serve requests until the connection closes."""
-    server = ApiServer()
-    calls: dict[str, Callable[..., Any]] = {
-        "open": server.open,
-        "next": server.next,
-        "spans": server.spans,
-        "fetch": server.fetch,
-        "release": server.release,
-        "close": server.close,
-    }
+    server: Any = ApiServer()
     while True:
         try:
             name, *arguments = connection.recv()
         except EOFError:
             return
         try:
-            answer = calls[name](*arguments)
+            if name == "open":
+                with suppress(Exception):  # a damaged file must not cost the next one
+                    server.close()
+                path, *options = arguments
+                server = _server_for(Path(path))
+                answer = server.open(path, **dict(*options))
+            else:
+                answer = getattr(server, name)(*arguments)
         except Exception as e:  # the reader turns any library error into a DataError
             connection.send(("error", f"{type(e).__name__}: {e}"))
             continue

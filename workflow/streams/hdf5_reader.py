@@ -1,8 +1,8 @@
-"""Read HDF5 and JSON recordings through openPMD-api in a helper process.
+"""Read HDF5 and JSON recordings in a helper process; see `hdf5_main`.
 
-The state is normally RUNNING, then ENDED. A truncated or damaged file makes `poll` raise DataError,
-even if it crashes the helper. The next `poll` continues with the next file, and the final state is
-then PRODUCER_LOST. Files added after opening are not read.
+An unusable file or iteration makes `poll` raise IterationSkipped, even if it crashes the helper,
+and the next `poll` continues. The final state is PRODUCER_LOST instead of ENDED if nothing was
+readable, or if an unknown number of iterations is missing.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import logging
 import socket
 import subprocess
 import time
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from importlib.util import find_spec
 from multiprocessing.connection import Connection
@@ -20,17 +20,17 @@ from typing import Any
 
 import numpy as np
 
-from workflow.errors import ConfigError, DataError, StreamError, StreamTimeout
+from workflow.errors import ConfigError, DataError, IterationSkipped, StreamError
+from workflow.streams.file_queue import FileQueue, is_closed, is_locked
 from workflow.streams.openpmd.iteration import Iteration
 from workflow.streams.openpmd.step import Span, StreamWarnings, read_software
-from workflow.streams.series_files import list_series_files
+from workflow.streams.status import OVER
 from workflow.types import Array, StreamState
 from workflow.utils.install import install_command
 from workflow.utils.processes import PYTHON, python_environment
 
 log = logging.getLogger(__name__)
 
-PAUSE_S = 0.02  # polling interval while waiting for a file
 ANSWER_S = 30.0  # request timeout; a damaged file can cause an infinite loop
 DATA_S = 300.0  # timeout for the data of one iteration
 
@@ -45,6 +45,7 @@ class ApiContents:
     itemsizes: dict[str, int] = field(default_factory=dict)  # of the variables
     attributes: dict[str, Any] = field(default_factory=dict)
     hosts: list[str] = field(default_factory=list)
+    warnings: list[str] = field(default_factory=list)  # about what was left out
 
 
 class ApiClient:
@@ -53,7 +54,7 @@ class ApiClient:
     def __init__(self) -> None:
         if find_spec("openpmd_api") is None:
             raise ConfigError(
-                "engines hdf5 and json require the package openpmd-api. Run: "
+                "HDF5, JSON and blosc-compressed BP files require the package openpmd-api. Run: "
                 f"{install_command('hdf5')}"
             )
         self._process: subprocess.Popen[bytes] | None = None
@@ -161,10 +162,24 @@ class ApiReader:
     See `open_reader` for the arguments.
     """
 
-    def __init__(self, engine: str, path: Path | str, *, name: str, deadline_s: float) -> None:
+    def __init__(
+        self,
+        engine: str,
+        path: Path | str,
+        *,
+        name: str,
+        deadline_s: float,
+        silence_s: float = 30.0,
+        idle_s: float | None = None,
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
         self.name = name
         self._room, self._notices = ApiClient(), StreamWarnings(name)
-        self._files = self._wait(engine, Path(path), deadline_s)
+        self._files = FileQueue(Path(path), engine, idle_s=idle_s, clock=clock)
+        self._files.wait_for_first(name, deadline_s)
+        self._silence_s, self._clock, self._news_at = silence_s, clock, clock()
+        self._follows = idle_s is not None
+        self._unclosed = self._file_is_empty = False  # of the last file that was opened
         self._file: Path | None = None
         self._step: ApiStep | None = None
         self._held: Iteration | None = None
@@ -173,36 +188,28 @@ class ApiReader:
         self._stats = dict.fromkeys(("iterations", "bytes_read", "gaps"), 0.0)
         self._stats["last_iteration"] = -1.0
 
-    def _wait(self, engine: str, path: Path, deadline_s: float) -> list[Path]:
-        ends = time.monotonic() + deadline_s
-        while True:
-            try:
-                files = list_series_files(path, engine) or ([path] if path.exists() else [])
-            except DataError:
-                files = []  # none of this pattern yet
-            if files:
-                return files
-            if time.monotonic() > ends:
-                raise StreamTimeout(
-                    f"stream '{self.name}': no file appeared at {path} within {deadline_s} s. "
-                    "Check the path."
-                )
-            time.sleep(PAUSE_S)
-
     def poll(self) -> Iteration | None:
-        """Return the next iteration, or None at the end. Raise DataError on unreadable files."""
+        """Return the next iteration, or None. After a DataError, polling can continue."""
         if self._held is not None:
             raise StreamError(
                 f"{self.name}: iteration {self._held.iteration} is still held; release() it before "
                 "the next poll()."
             )
-        while self._state is StreamState.RUNNING:
+        while self._state not in OVER:
             if self._file is None and not self._next_file():
                 return None
             contents = self._ask("next")
             if contents is None:
-                self._file = None
+                file, self._file = self._file, None
+                if self._file_is_empty and self._files.is_series:
+                    raise IterationSkipped(f"{file} contains no iteration.")
                 continue
+            self._file_is_empty = False
+            self._state, self._news_at = StreamState.RUNNING, self._clock()
+            if isinstance(contents, str):
+                raise IterationSkipped(f"{self._file}: {contents}.")
+            for words in contents.warnings:
+                self._notices.say(words, words, iteration=contents.number)
             try:
                 self._step = ApiStep(self._room, contents)
                 self._held = Iteration(
@@ -215,10 +222,10 @@ class ApiReader:
                     notices=self._notices,
                     fresh=True,
                 )
-            except (ValueError, KeyError, TypeError) as e:
+            except Exception as e:  # includes unforeseen malformed data
                 self._released()
-                raise DataError(
-                    f"{self.name}: iteration {contents.number} is not valid openPMD: {e}"
+                raise IterationSkipped(
+                    f"{self._file}: iteration {contents.number} is not valid openPMD: {e}"
                 ) from e
             self._stats["iterations"] += 1
             self._stats["last_iteration"] = float(contents.number)
@@ -226,21 +233,38 @@ class ApiReader:
         return None
 
     def _next_file(self) -> bool:
-        if not self._files:
-            self._state = StreamState.PRODUCER_LOST if self._damaged else StreamState.ENDED
-            self._room.close()
+        file = self._files.next()
+        if file is None:
+            if self._files.over:
+                self._state = self._final_state()
+                self._room.close()
+            elif self._clock() - self._news_at > self._silence_s:
+                self._state = StreamState.STALLED
             return False
-        self._file = self._files.pop(0)
-        self._ask("open", str(self._file))
+        if is_locked(file):
+            self._unclosed = True
+            raise IterationSkipped(
+                f"{file} is still open for writing. Set source.follow=true to wait for it."
+            )
+        self._file, self._file_is_empty, self._unclosed = file, True, not is_closed(file)
+        self._ask("open", str(file), {"unclosed": self._unclosed})
         return True
+
+    def _final_state(self) -> StreamState:
+        if self._files.is_series:
+            lost = self._follows and self._unclosed
+        else:
+            lost = self._damaged or self._unclosed
+        ended = self._stats["iterations"] and not lost
+        return StreamState.ENDED if ended else StreamState.PRODUCER_LOST
 
     def _ask(self, *request: Any) -> Any:
         try:
             return self._room.ask(*request)
         except DataError as e:
             file, self._file, self._damaged = self._file, None, True
-            raise DataError(
-                f"stream '{self.name}': {file} cannot be read by openPMD-api: {e}. Check that it "
+            raise IterationSkipped(
+                f"stream '{self.name}': {file} cannot be read: {e}. Check that it "
                 "is a complete openPMD file."
             ) from e
 

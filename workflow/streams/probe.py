@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from workflow.errors import ConfigError, DataError
+from workflow.errors import ConfigError, DataError, IterationSkipped
 from workflow.streams.adios.reader import AdiosReader
 from workflow.streams.openpmd.series import read_series
 from workflow.types import Series, StreamState
@@ -15,6 +16,8 @@ from workflow.types import Series, StreamState
 if TYPE_CHECKING:
     from workflow.streams.archive.reader import ArchiveReader
     from workflow.streams.hdf5_reader import ApiReader
+
+log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -27,6 +30,8 @@ class RecordingInfo:
     iterations: tuple[int, ...]
     finished: bool  # False: its writer did not close it
     iteration_bytes: int  # of the largest iteration
+    occasional: tuple[str, ...] = ()  # records that only some iterations have
+    skipped: tuple[str, ...] = ()  # why each unusable iteration or file was left out
 
 
 def describe(
@@ -41,11 +46,25 @@ def describe(
     series: Series | None = None
     offers: set[str] = set()
     varied: set[str] = set()  # components that are not the same constant in every iteration
+    seen: set[str] = set()
+    skipped: list[str] = []
     boxes = most = 0
     iterations: list[int] = []
     try:
-        while (arrival := reader.poll()) is not None:
-            here = read_series(arrival, *reader.software())
+        while True:
+            try:
+                if (arrival := reader.poll()) is None:
+                    break
+            except IterationSkipped as e:
+                skipped.append(str(e))
+                continue
+            try:
+                here = read_series(arrival, *reader.software())
+            except DataError as e:
+                skipped.append(f"{path}, iteration {arrival.iteration}: {e}")
+                arrival.release()
+                continue
+            seen.update(arrival.offers())
             series = here if series is None else _merge_series(series, here, varied)
             offers = set(arrival.offers()) if not iterations else offers & set(arrival.offers())
             boxes = max(boxes, len(arrival.boxes))
@@ -56,7 +75,9 @@ def describe(
     finally:
         reader.close()
     if series is None:
-        raise DataError(f"{path} contains no iterations.")
+        raise DataError(skipped[0] if skipped else f"{path} contains no iterations.")
+    for why in skipped:
+        log.warning("Unusable iteration: %s", why)
     return RecordingInfo(
         series=series,
         offers=tuple(sorted(offers)),
@@ -64,6 +85,8 @@ def describe(
         iterations=tuple(iterations),
         finished=reader.state() is StreamState.ENDED,
         iteration_bytes=most,
+        occasional=tuple(sorted(seen - offers)),
+        skipped=tuple(skipped),
     )
 
 

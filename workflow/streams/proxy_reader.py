@@ -17,6 +17,7 @@ from workflow.ranges import Draw
 from workflow.streams.contact import GRACE_S, Contact, contact_name, explain_hang, writer_note_path
 from workflow.streams.ipc.shared_memory import SharedMemoryChannel
 from workflow.streams.openpmd.schema import Layout
+from workflow.streams.openpmd.step import UNFORWARDED
 from workflow.streams.presence import ReaderStatusFile, adios_version
 from workflow.streams.tuning import reader_environment
 from workflow.types import Box, Dropped, Frame, StreamState
@@ -115,6 +116,7 @@ class ProxyReader:
         if isinstance(reply, StreamState):
             self._state = reply
             return None
+        UNFORWARDED.extend(reply.pop("warnings"))
         self._state, self._held = StreamState.RUNNING, ProxyArrival(self, **reply)
         return self._held
 

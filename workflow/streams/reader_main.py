@@ -23,6 +23,7 @@ from workflow.errors import BillowError
 from workflow.streams.adios.reader import AdiosReader
 from workflow.streams.ipc.shared_memory import SharedMemoryChannel
 from workflow.streams.openpmd.iteration import Iteration
+from workflow.streams.openpmd.step import take_warnings
 
 log = logging.getLogger(__name__)
 
@@ -85,7 +86,7 @@ def _serve(channel: SharedMemoryChannel, reader: AdiosReader) -> None:
             channel.send((reader.stats(), state))
             return
         facts = {name: getattr(arrival, name) for name in ("iteration", "time_s", "dt_s", "boxes")}
-        facts |= {"offers": arrival.offers(), "size": arrival.size()}
+        facts |= {"offers": arrival.offers(), "size": arrival.size(), "warnings": take_warnings()}
         channel.send((reader.stats(), facts))
         _serve_iteration(channel, reader, arrival)
 

@@ -1,68 +1,198 @@
-"""Find the files and engine of a recorded series from file names alone."""
+"""Find the files and the engine of a source without opening it.
+
+A source is a file, a pattern with %T, a `.pmd` file that holds either name, or a folder with
+exactly one series in it.
+"""
 
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable
 from pathlib import Path
 
 from workflow.errors import ConfigError, DataError
 
-ENDINGS = {"bp5": r"\.bp[45]?", "hdf5": r"\.h5", "json": r"\.json"}
+ENDINGS = {
+    "bp5": r"\.bp[45]?",
+    "bp4": r"\.bp[45]?",
+    "hdf5": r"\.(?:h5|hdf5?)",
+    "json": r"\.json",
+    "zarr": r"\.zarr",
+    "sst": r"\.sst",
+}
 PATTERN = re.compile(r"%0?\d*T")
+HDF5_SIGNATURE = b"\x89HDF\r\n\x1a\n"
+SEARCH_DEPTH = 2  # levels of subfolders in which a series is found, as in diags/hdf5
+
+
+def resolve_source(path: Path, engine: str | None = None) -> Path:
+    """Return the file, stream or pattern that a path stands for, or the path if there is none yet.
+
+    Raises:
+        ConfigError: The path matches several series, or is an invalid `.pmd` file.
+    """
+    if path.suffix == ".pmd" and not path.is_dir():
+        path = _read_pmd(path)
+    if engine == "sst" and Path(f"{path}.sst").exists():
+        return path
+    if PATTERN.search(path.name) and _engine_of_name(path) is None:
+        path = path.with_name(path.name.removesuffix(".%E"))
+        files = _candidates(_matches(path, r"\.\w+"), engine)
+        found = sorted({path.with_name(path.name + file.suffix) for file in files})
+    else:
+        found = _series_in(path, engine, SEARCH_DEPTH)
+    if len(found) > 1:
+        names = ", ".join(str(one.relative_to(path.parent)) for one in found[:8])
+        raise ConfigError(
+            f"{path} is ambiguous: it matches {len(found)} series ({names}). Give the path of one."
+        )
+    return found[0] if found else path
 
 
 def list_series_files(path: Path, engine: str = "bp5") -> list[Path] | None:
     """List a file-based series in iteration order; return None for a single file.
 
-    The path is a pattern with %T or %06T, or a folder of such files. In a folder the first number
-    in which names differ is the iteration: e_radAmplitudes_1000_0_0_0.h5.
+    Raises:
+        ConfigError: The source is ambiguous, or its folder does not exist.
+        DataError: No file matches the pattern.
     """
-    ending = ENDINGS[engine]
-    if match := PATTERN.search(path.name):
-        head, tail = path.name[: match.start()], path.name[match.end() :]
-        named = re.compile(re.escape(head) + r"(\d+)" + re.escape(tail) + f"({ending})?")
-        folder = path.parent
-    elif path.is_dir() and not (path / "md.idx").exists():
-        named, folder = re.compile(r"(.*)" + ending), path
-    else:
+    path = resolve_source(path, engine)
+    if not PATTERN.search(path.name):
         return None
-    if not folder.is_dir():
-        raise ConfigError(f"{path}: the folder {folder} does not exist. Check the path.")
-    found = [
-        ([int(number) for number in re.findall(r"\d+", m[1])], file)
-        for file in folder.iterdir()
-        if (m := named.fullmatch(file.name))
-    ]
-    if not found and path.name != folder.name:
-        raise DataError(f"{path}: no files in {folder} match this pattern.")
-    return [file for _, file in sorted(found)] or None
+    if not path.parent.is_dir():
+        raise ConfigError(f"{path}: the folder {path.parent} does not exist. Check the path.")
+    if not (files := numbered_files(path)):
+        raise DataError(f"{path}: no files in {path.parent} match this pattern.")
+    return list(files.values())
+
+
+def numbered_files(pattern: Path) -> dict[int, Path]:
+    """Return a pattern's files by iteration, in order. Raise ConfigError if two share a number."""
+    files: dict[int, Path] = {}
+    for file, number in _matches(pattern).items():
+        if number in files:
+            raise ConfigError(
+                f"{pattern} is ambiguous: {files[number].name} and {file.name} are both iteration "
+                f"{number}. Give the padding, as in %06T, or move one series to another folder."
+            )
+        files[number] = file
+    return dict(sorted(files.items()))
 
 
 def series_exists(path: Path, engine: str = "bp5") -> bool:
     """Return whether the file, or at least one file of the series, exists."""
     if not PATTERN.search(path.name):
         return path.exists()
-    try:
-        return bool(list_series_files(path, engine))
-    except (ConfigError, DataError):
-        return False
+    return bool(_matches(path, f"(?:{ENDINGS[engine]})?"))
 
 
 def detect_contact_engine(contact: str) -> str:
-    """Return the engine of an external stream: sst, unless the path names a recording."""
-    return (
-        "sst" if Path(f"{contact}.sst").exists() else detect_engine(Path(contact), otherwise="sst")
-    )
+    """Return the engine of an external stream: sst, unless the path names a recording.
+
+    Raises:
+        ConfigError: The source is ambiguous, or is an invalid `.pmd` file.
+    """
+    path = Path(contact)
+    if not Path(f"{contact}.sst").exists():
+        return detect_engine(path, otherwise="sst")
+    if engine := _engine_of_content(path):
+        raise ConfigError(
+            f"{contact} is ambiguous: it is a recording, and {path.name}.sst is a live stream. "
+            f"Give {contact}.sst for the stream; for the recording, remove that file or set "
+            f"source.stream.engine to {engine}."
+        )
+    return "sst"
 
 
 def detect_engine(path: Path, otherwise: str = "bp5") -> str:
-    """Infer the engine from a path's name or the folder's contents."""
-    if (path / "zarr.json").is_file() or path.suffix == ".zarr":
-        return "zarr"
-    names = [path.name]
-    if path.is_dir() and not (path / "md.idx").exists():
-        names += sorted(file.name for file in path.iterdir())
-    for engine, ending in ENDINGS.items():
-        if any(re.search(ending + r"$", name) for name in names):
-            return engine
-    return "bp5" if path.is_dir() else otherwise
+    """Infer the engine from a path's contents or name. See `resolve_source` for errors."""
+    path = resolve_source(path)
+    engine = _engine_of_content(path) or _engine_of_name(path)
+    return engine or ("bp5" if path.is_dir() else otherwise)
+
+
+def _engine_of_name(path: Path) -> str | None:
+    return next((e for e, ending in ENDINGS.items() if re.fullmatch(ending, path.suffix)), None)
+
+
+def _engine_of_content(path: Path) -> str | None:
+    try:
+        if path.is_file():
+            with path.open("rb") as file:
+                return "hdf5" if file.read(len(HDF5_SIGNATURE)) == HDF5_SIGNATURE else None
+        if (path / "zarr.json").is_file():
+            return "zarr"
+        return "bp5" if any((path / n).exists() for n in ("md.idx", "md.0", "data.0")) else None
+    except OSError:
+        return None  # the reader reports it
+
+
+def _read_pmd(path: Path) -> Path:
+    advice = "Give the path of the series itself, such as openpmd_%T.bp5."
+    try:
+        names = [line.strip() for line in path.read_text().splitlines() if line.strip()]
+    except (OSError, UnicodeError) as e:
+        raise ConfigError(f"{path} cannot be read: {getattr(e, 'strerror', e)}. {advice}") from e
+    if len(names) != 1 or not names[0].isprintable() or names[0].endswith(".pmd"):
+        raise ConfigError(f"{path} must contain the name of exactly one series. {advice}")
+    return path.parent / names[0]
+
+
+def _entries(folder: Path) -> list[Path]:
+    try:
+        return sorted(folder.iterdir())
+    except (FileNotFoundError, NotADirectoryError, PermissionError):
+        return []
+
+
+def _matches(pattern: Path, ending: str = "") -> dict[Path, int]:
+    """Return the iteration of each matching file, preferring files with the pattern's padding."""
+    name = pattern.name.removesuffix(".%E")
+    match = PATTERN.search(name)
+    assert match is not None
+    head, tail = re.escape(name[: match.start()]), re.escape(name[match.end() :])
+    named, width = re.compile(rf"{head}(\d+){tail}{ending}"), int(match[0][1:-1] or 0)
+    found = {file: m[1] for file in _entries(pattern.parent) if (m := named.fullmatch(file.name))}
+    padded = {file: n for file, n in found.items() if width and n == str(int(n)).zfill(width)}
+    return {file: int(digits) for file, digits in (padded or found).items()}
+
+
+def _candidates(files: Iterable[Path], engine: str | None) -> list[Path]:
+    ending = "|".join(ENDINGS.values()) if engine is None else ENDINGS[engine]
+    return [f for f in files if re.fullmatch(ending, f.suffix) and not f.name.startswith(".")]
+
+
+def _series_in(folder: Path, engine: str | None, depth: int) -> list[Path]:
+    """Return the series in a folder or, if it has none, in its subfolders."""
+    if not folder.is_dir() or folder.suffix == ".zarr" or _engine_of_content(folder):
+        return []
+    entries = _entries(folder)
+    families: dict[tuple[str, ...], list[Path]] = {}
+    for file in _candidates(entries, engine):
+        families.setdefault((*re.split(r"\d+", file.stem), file.suffix), []).append(file)
+    found = [one for files in families.values() for one in _patterns(files)]
+    if depth and all(one.suffix == ".json" for one in found):
+        inner = [entry for entry in entries if not entry.name.startswith(".")]
+        found += [one for entry in inner for one in _series_in(entry, engine, depth - 1)]
+    # JSON next to other output is usually a config or a profile.
+    return [one for one in found if one.suffix != ".json"] or found
+
+
+def _patterns(files: list[Path]) -> list[Path]:
+    """Return the patterns of files whose names differ only in numbers.
+
+    The iteration is the number that varies most, then the longest, then the first:
+    e_radAmplitudes_1000_0_0_0.h5.
+    """
+    names = [re.split(r"(\d+)", file.stem) for file in files]
+    first, suffix = names[0], files[0].suffix
+    places = [
+        i
+        for i in range(1, len(first), 2)
+        if len(files) > 1 or not first[i + 1][:1].isalpha()  # not the 2 of khi2d.bp5
+    ]
+    if not places or suffix in (".zarr", ".sst"):
+        return files
+    at = max(places, key=lambda i: (len({name[i] for name in names}), len(first[i])))
+    patterns = {"".join([*name[:at], "%T", *name[at + 1 :], suffix]) for name in names}
+    return [files[0].with_name(name) for name in sorted(patterns)]

@@ -213,9 +213,9 @@ def test_one_damaged_file_of_a_series_is_an_error_and_the_others_are_read(series
     assert seen == [10, 30, 50]
     assert len(errors) == 1
     assert "simData_000020.h5" in errors[0]
-    assert reader.state() is StreamState.PRODUCER_LOST  # not all of it is there: no plain end
-    with pytest.raises(DataError, match="simData_000020"):
-        streams.describe(tmp_path / "simData_%06T.h5", "hdf5")
+    assert reader.state() is StreamState.ENDED
+    (skipped,) = streams.describe(tmp_path / "simData_%06T.h5", "hdf5").skipped
+    assert "simData_000020" in skipped
 
 
 def test_a_killed_reading_process_is_an_error_that_says_so(series):

@@ -303,11 +303,12 @@ def test_a_truncated_copy_of_a_recording_is_refused(tmp_path):
         streams.open_reader("bp5", path, name="a")
 
 
-def test_a_file_that_is_not_openpmd_is_an_error_that_says_so(tmp_path):
+def test_a_file_with_incomplete_openpmd_metadata_is_an_error_that_says_so(tmp_path):
     import adios2
 
     with adios2.Stream(str(tmp_path / "x.bp"), "w") as other:
         other.begin_step()
+        other.write_attribute("/basePath", "/data/%T/")
         other.write("temperature", np.zeros(3), [3], [0], [3])
         other.end_step()
     reader = streams.open_reader("bp5", tmp_path / "x.bp", name="a")

@@ -28,10 +28,38 @@ from pathlib import Path
 from workflow.errors import DataError
 
 HEADER, ACTIVE = 64, 39  # bytes
+VERSION, ACTIVE_BP4, FLATTENED = 37, 38, 41  # further bytes of the header
 NAME, BLOCK = 12, 24  # bytes in a format name, and in a block before its first number
 HASHED = 1 << 20  # bytes of formats to verify; takes about 0.25 s
 METADATA = ("md.idx", "md.0", "mmd.0")
 WORD = 0xFFFFFFFF  # 32-bit mask
+
+
+def _header(folder: Path) -> bytes:
+    """Return the header of the index, or nothing if it has not been written yet."""
+    try:
+        with (folder / "md.idx").open("rb") as file:
+            header = file.read(HEADER)
+    except OSError:
+        return b""
+    return header if len(header) == HEADER else b""
+
+
+def has_index(folder: Path) -> bool:
+    """Return whether the writer has begun the index, which it does after its first step."""
+    return bool(_header(folder))
+
+
+def is_closed(folder: Path) -> bool:
+    """Return whether the writer has closed a BP4 or BP5 folder."""
+    header = _header(folder)
+    return bool(header) and not header[ACTIVE_BP4 if header[VERSION] == 4 else ACTIVE]
+
+
+def is_flattened(folder: Path) -> bool:
+    """Return whether a folder was written with FlattenSteps, which merges all steps into one."""
+    header = _header(folder)
+    return bool(header) and header[VERSION] == 5 and header[FLATTENED] == 1
 
 
 def checksums(folder: Path) -> dict[str, int]:
@@ -44,12 +72,13 @@ def check_integrity(folder: Path, *, known: Mapping[str, int]) -> None:
     """Raise DataError if a BP5 folder is damaged or truncated.
 
     Args:
-        folder: The folder to check. BP4 is not checked.
+        folder: The folder to check. BP4 is checked only for truncation.
         known: Checksums stored by the writer, by file name; may be empty.
     """
-    if not (folder / "mmd.0").exists():
-        return  # BP4
     try:
+        if not (folder / "mmd.0").exists() and _header(folder)[VERSION : VERSION + 1] != b"\5":
+            _check_bp4(folder)
+            return
         _Folder(folder).check()
         for name, found in checksums(folder).items():
             if known.get(name, found) != found:
@@ -62,6 +91,26 @@ def check_integrity(folder: Path, *, known: Mapping[str, int]) -> None:
         if isinstance(e, DataError):
             raise
         raise _damaged(folder / "md.idx", f"it cannot be parsed ({e})") from e
+
+
+def _check_bp4(folder: Path) -> None:
+    """Check a closed BP4 folder: index records have 64 bytes, and data end with a marker."""
+    if not is_closed(folder):
+        return
+    index = (folder / "md.idx").read_bytes()
+    if len(index) % HEADER:
+        raise _damaged(folder / "md.idx", "it ends within a record")
+    if len(index) == HEADER:
+        return
+    wanted, got = _numbers(index[-HEADER:])[5], (folder / "md.0").stat().st_size
+    if got < wanted:
+        raise _truncated_error(folder / "md.0", wanted=wanted, got=got)
+    for file in {folder / "data.0", *folder.glob("data.[0-9]*")}:
+        with file.open("rb") as data:
+            size = data.seek(0, 2)
+            data.seek(max(0, size - 4))
+            if size != HEADER and data.read() != b"PGI]":
+                raise _damaged(file, "it is truncated within a step")
 
 
 def _damaged(file: Path, why: str) -> DataError:

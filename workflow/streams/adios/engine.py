@@ -19,7 +19,7 @@ from __future__ import annotations
 import re
 import socket
 import sys
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, cast
 
 import numpy as np
@@ -27,7 +27,14 @@ import numpy as np
 from workflow.errors import DataError, StreamBroken
 from workflow.streams.adios.index import CHANGED, INDEX, IndexCache
 from workflow.streams.backpressure import queue_limit
-from workflow.streams.openpmd.step import Span, StreamWarnings, fill_unwritten, is_covered
+from workflow.streams.openpmd.schema import RANK_TABLE
+from workflow.streams.openpmd.step import (
+    Span,
+    StreamWarnings,
+    copy_blocks,
+    fill_unwritten,
+    is_covered,
+)
 from workflow.types import Array
 
 DTYPES = {
@@ -95,10 +102,21 @@ def error_message(error: Exception) -> str:
 class EngineStep:
     """The `StreamStep` of an open ADIOS2 engine.
 
-    `recall` caches metadata from earlier steps; use one per stream.
+    `recall` caches metadata from earlier steps; use one per stream. `decompress` replaces `fetch`
+    for data that this ADIOS2 build cannot decompress.
     """
 
-    def __init__(self, io: Any, engine: Any, notices: StreamWarnings, recall: IndexCache) -> None:
+    def __init__(
+        self,
+        io: Any,
+        engine: Any,
+        notices: StreamWarnings,
+        recall: IndexCache,
+        decompress: Callable[[Sequence[tuple[str, Span]]], list[Array]] | None = None,
+    ) -> None:
+        self._decompress = decompress
+        self._compressor = ""  # that the engine was found to lack
+        self._abandoned: list[Array] = []  # buffers of a failed transfer, which the engine may fill
         self._io, self._engine, self._notices, self._cache = io, engine, notices, recall
         self.bytes_read = 0
         self._small: dict[str, Array] = {}  # variables whose values are known without a transfer
@@ -198,7 +216,8 @@ class EngineStep:
         if is_covered(start, count, self.spans(name)):
             return np.empty(count, DTYPES[kind])
         nothing = fill_unwritten(name, count, np.dtype(DTYPES[kind]))
-        self._notices.say(f"holes {name}", f"{name}: elements never written are read as NaN")
+        record = re.sub(r"/\d+/", "/", name)  # the same in every iteration
+        self._notices.say(f"holes {record}", f"{name}: elements never written are read as NaN")
         return nothing
 
     def _is_fully_written(self, name: str) -> bool:
@@ -213,6 +232,8 @@ class EngineStep:
     def fetch(self, wanted: Sequence[tuple[str, Span]]) -> list[Array]:
         if all(name in self._small for name, _ in wanted):
             return [self._small[name][_slices(span)].copy() for name, span in wanted]
+        if self._compressor:
+            return self._fetch_compressed(wanted)
         arrays = []
         try:
             for name, (start, count) in wanted:
@@ -231,21 +252,55 @@ class EngineStep:
                         self._engine.PerformGets()
             self._engine.PerformGets()
         except DataError:
+            self._abandoned += arrays
             raise
         except Exception as e:
+            self._abandoned += arrays
             if WRITER_GONE in str(e):
                 raise StreamBroken(
                     f"its producer died during a transfer: {error_message(e)}"
                 ) from e
             if packed := re.search(r"didn't compile with (\w+) library", str(e)):
-                raise DataError(
-                    f"{wanted[0][0]}: compressed with {packed[1]}, which this ADIOS2 build cannot "
-                    "decompress. Write it uncompressed, or make an uncompressed copy with "
-                    "openPMD-api's openpmd-pipe"
-                ) from e
+                self._compressor = packed[1]
+                return self._fetch_compressed(wanted)
             raise DataError(error_message(e)) from e
         self.bytes_read += sum(a.nbytes for a in arrays)
         return arrays
+
+    def _fetch_compressed(self, wanted: Sequence[tuple[str, Span]]) -> list[Array]:
+        try:
+            if self._decompress is None:
+                raise DataError("it cannot share a live stream")
+            arrays = self._decompress(wanted)
+        except DataError as e:
+            words = (
+                f"{wanted[0][0]}: compressed with {self._compressor}, which this ADIOS2 build "
+                f"cannot decompress, and openPMD-api cannot read it instead ({e}). Write it "
+                "uncompressed, or install an ADIOS2 build that has this compressor"
+            )
+            if wanted[0][0] != RANK_TABLE:
+                self._notices.say("compressed", words)
+            raise DataError(words) from e
+        for i, (name, (start, count)) in enumerate(wanted):
+            if count and not self._is_fully_written(name):
+                whole = self._allocate(name, start, count, self._io.VariableType(name))
+                copy_blocks(arrays[i], whole, start, self.spans(name))
+                arrays[i] = whole
+        self.bytes_read += sum(a.nbytes for a in arrays)
+        return arrays
+
+
+class FlattenedEngine:
+    """Presents a FlattenSteps file as one step. Reading it in streaming mode crashes ADIOS2."""
+
+    def __init__(self, io: Any, path: str) -> None:
+        self._engine = io.Open(path, bindings.Mode.ReadRandomAccess)
+        statuses = iter([bindings.StepStatus.OK])
+        self.BeginStep = lambda *_: next(statuses, bindings.StepStatus.EndOfStream)
+        self.EndStep = lambda: None
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._engine, name)
 
 
 def _shape(text: str) -> tuple[int, ...]:

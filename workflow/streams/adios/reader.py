@@ -15,17 +15,26 @@ import logging
 import socket
 import time
 from collections.abc import Callable, Mapping
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
-from workflow.errors import ConfigError, DataError, StreamBroken, StreamError, StreamTimeout
-from workflow.streams.adios.bp_files import check_integrity
+from workflow.errors import (
+    ConfigError,
+    DataError,
+    IterationSkipped,
+    StreamBroken,
+    StreamError,
+    StreamTimeout,
+)
+from workflow.streams.adios.bp_files import check_integrity, has_index, is_closed, is_flattened
+from workflow.streams.adios.decompress import Decompressor
 from workflow.streams.adios.engine import (
     EngineStep,
+    FlattenedEngine,
     adios2,
     bindings,
     error_message,
@@ -33,8 +42,10 @@ from workflow.streams.adios.engine import (
 )
 from workflow.streams.adios.identity import ReaderId, unique_reader_id
 from workflow.streams.adios.index import CHANGED, IndexCache
+from workflow.streams.adios.plain import BASE, PlainStep, is_plain
 from workflow.streams.contact import (
     GRACE_S,
+    ONE_STREAM_PER_ITERATION,
     Contact,
     contact_name,
     explain_hang,
@@ -42,13 +53,14 @@ from workflow.streams.contact import (
     read_contact,
     writer_note_path,
 )
+from workflow.streams.file_queue import FileQueue
 from workflow.streams.ipc.watchdog import kill_on_timeout
 from workflow.streams.openpmd.contents import Contents
 from workflow.streams.openpmd.iteration import Iteration
 from workflow.streams.openpmd.schema import GROUPS, RANK_TABLE, parse_rank_table
-from workflow.streams.openpmd.step import StreamWarnings, list_iterations, read_software
+from workflow.streams.openpmd.step import StreamStep, StreamWarnings, list_iterations, read_software
 from workflow.streams.presence import ReaderPhase, ReaderStatusFile, WriterState, WriterStatusFile
-from workflow.streams.series_files import list_series_files
+from workflow.streams.status import OVER
 from workflow.streams.tuning import NoDelaySockets, keep_freed_memory
 from workflow.types import StreamState
 
@@ -84,15 +96,24 @@ class AdiosReader:
         deadline_s: float,
         lost_s: float = 300.0,
         follow: bool = True,
+        idle_s: float | None = None,
         waits: bool = False,
         seat: ReaderStatusFile | None = None,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self.name = name
-        self._parameters, self._deadline_s, self._lost_s = parameters, deadline_s, lost_s
+        self._parameters, self._deadline_s = parameters, deadline_s
         self._silence_s, self._follow, self._clock = silence_s, follow, clock
         self._live = engine == "SST"
-        self._files: list[Path] = []
+        self._idle_s = idle_s
+        self._lost_s = lost_s if idle_s is None else idle_s
+        self._files = FileQueue(Path(path), "bp5", idle_s=idle_s, clock=clock)
+        self._file = Path(path)
+        self._file_is_empty = True
+        self._skipped = self._closed = False
+        self._decompressor = Decompressor()
+        self._view: StreamStep | None = None  # the open step, with openPMD names
+        self._plain_number = -1  # of the last iteration without openPMD metadata
         self._state = StreamState.RUNNING
         self._quiet_since: float | None = None
         self._held: Iteration | None = None
@@ -113,10 +134,10 @@ class AdiosReader:
             keep_freed_memory()
             self._opened: OpenEngine | None = self._join(path, contact)
         else:
-            self._path, series = Path(path), list_series_files(Path(path))
-            self._files = [Path(path)] if series is None else series
-            self._known = {*self._files}
-            self._opened = self._open_file()
+            self._opened = None
+            self._files.wait_for_first(name, deadline_s)
+            if not self._files.is_series:
+                self._open_next_file()
 
     def _join(self, path: Path | str, contact: Contact | None) -> OpenEngine:
         """Open a live stream and announce this reader in its status file."""
@@ -138,24 +159,68 @@ class AdiosReader:
             opened.number.let_go()
         return opened
 
-    def _open_file(self) -> OpenEngine:
-        return open_bp(
-            self._files.pop(0),
-            parameters=self._parameters,
-            name=self.name,
-            deadline_s=self._deadline_s,
-        )
+    def _open_next_file(self) -> bool:
+        """Open the next file and return True, or update the state if there is none."""
+        file = self._files.next()
+        if file is None:
+            if not self._files.over:
+                self._note_quiet()
+            elif self._idle_s is not None and self._file.exists() and not is_closed(self._file):
+                self._mark_lost(f"its writer did not close {self._file.name}")
+            else:
+                self._end()
+            return False
+        self._file, self._file_is_empty, self._cache = file, True, IndexCache()
+        waits = not self._files.is_series and self._idle_s is None
+        try:
+            if not waits and file.is_dir() and not has_index(file):
+                raise DataError(f"{file} is incomplete: its writer has not finished a step.")
+            self._opened = open_bp(
+                file,
+                parameters=self._parameters,
+                name=self.name,
+                deadline_s=self._deadline_s if waits else 0.0,
+            )
+        except (DataError, StreamTimeout, OSError) as e:
+            if waits:
+                raise
+            raise self._skip(str(e)) from e
+        return True
+
+    def _close_file(self) -> None:
+        opened, self._opened = self._opened, None
+        try:
+            if opened is not None:
+                opened.engine.Close()
+        except Exception as e:
+            log.warning("%s: closing failed: %s", self.name, error_message(e))
+
+    def _skip(self, words: str) -> DataError:
+        """Return the error for data that the reader has moved past."""
+        self._skipped, self._file_is_empty = True, False
+        if self._live:
+            return DataError(words)
+        return IterationSkipped(words if self._file.name in words else f"{words} ({self._file})")
+
+    def _end(self) -> None:
+        self._state = StreamState.ENDED
+        if self._skipped and not self._stats["iterations"]:
+            self._state = StreamState.PRODUCER_LOST
+            log.warning("%s: none of its iterations could be read", self.name)
 
     # ------------------------------------------------------------ the next iteration
 
     def poll(self) -> Iteration | None:
-        """Return the next iteration, or None. Raise DataError if a step is not openPMD."""
+        """Return the next iteration, or None. After a DataError, polling can continue."""
         if self._held is not None:
             raise StreamError(
                 f"{self.name}: iteration {self._held.iteration} is still held; release() it before "
                 "the next poll()."
             )
-        while self._opened is not None and self._state is not StreamState.PRODUCER_LOST:
+        while not self._closed and self._state not in OVER:
+            if self._opened is None and not self._open_next_file():
+                return None
+            assert self._opened is not None
             if not self._waiting and not self._begin(self._opened):
                 return None
             if not self._waiting:
@@ -163,10 +228,14 @@ class AdiosReader:
                 self._empty_steps += 1
                 continue
             assert self._step is not None
+            assert self._view is not None
             number, base = self._waiting.pop(0)
+            self._file_is_empty = False
+            if self._view is self._step:
+                self._decompressor.select(self._file, number, base)
             try:
                 self._held = Iteration(
-                    self._step,
+                    self._view,
                     stream=self.name,
                     number=number,
                     base=base,
@@ -182,9 +251,9 @@ class AdiosReader:
                 return None
             except Exception as e:  # includes engine errors and unforeseen malformed data
                 self._released()
-                raise DataError(
+                raise self._skip(
                     f"{self.name}: iteration {number} is not valid openPMD: {error_message(e)}. "
-                    "Skip it, or check that its file is complete."
+                    "Check that its file is complete."
                 ) from e
             self._stats["iterations"] += 1
             self._stats["last_iteration"] = float(number)
@@ -210,7 +279,7 @@ class AdiosReader:
         return last if same and last is not None and last.base == base else None
 
     def _begin(self, opened: OpenEngine) -> bool:
-        """Ask the engine for a step. True if there is one, or the next file was opened."""
+        """Ask the engine for a step. True if there is one, or another file may follow."""
         why = "the connection to its producer broke"
         try:
             status = opened.engine.BeginStep(bindings.StepMode.Read, self._wait_s)
@@ -228,15 +297,25 @@ class AdiosReader:
             except Exception as e:
                 self._waiting.clear()
                 self._end_step()
-                if isinstance(e, DataError):
+                if isinstance(e, ConfigError):
+                    self._state = StreamState.PRODUCER_LOST
                     raise
-                raise DataError(
+                if isinstance(e, DataError):
+                    raise self._skip(str(e)) from e
+                raise self._skip(
                     f"{self.name}: a step cannot be read: {error_message(e)}. Check that its file "
                     "is complete and that all its strings are UTF-8."
                 ) from e
             return True
         if status == Status.EndOfStream:
             return self._at_end(opened)
+        if not self._live and self._files.is_series:
+            if status != Status.NotReady:
+                self._close_file()
+                raise self._skip(f"{self._file} is damaged: {why}.")
+            alive = opened.note.life() is WriterState.ALIVE
+            if self._idle_s is not None or (not alive and self._files.has_more()):
+                return self._leave_file(closed=False)
         if status == Status.NotReady:
             self._handle_idle(opened)
         else:
@@ -247,41 +326,49 @@ class AdiosReader:
         number = opened.engine.CurrentStep()
         self._is_first = number == 0
         self._note_gap(number)
-        self._step = EngineStep(opened.io, opened.engine, self._notices, self._cache)
-        self._waiting = list_iterations(self._step, name=self.name)
-        self._read_hosts()
+        decompress = None if self._live else self._decompressor.fetch
+        step = EngineStep(opened.io, opened.engine, self._notices, self._cache, decompress)
+        self._step = self._view = step
+        if is_plain(step):
+            self._plain_number = max(self._files.number + number, self._plain_number + 1)
+            self._view = PlainStep(step, iteration=self._plain_number, notices=self._notices)
+            self._waiting = [(self._plain_number, BASE)] if step.variables() else []
+            return
+        if self._live and step.attribute("/iterationEncoding") == "fileBased":
+            raise ConfigError(f"{self._file}: {ONE_STREAM_PER_ITERATION}.")
+        self._waiting = list_iterations(step, name=self.name)
+        with suppress(DataError):  # host names only guide the assignment of boxes
+            self._read_hosts()
 
     def _at_end(self, opened: OpenEngine) -> bool:
-        """Handle EndOfStream, trusting the status file first. Return True if a file follows."""
-        if opened.note.life() is WriterState.LOST:
+        """Handle EndOfStream, trusting the status file first. Return True if a file may follow."""
+        lost = opened.note.life() is WriterState.LOST
+        if not self._live and self._files.is_series and (not lost or self._files.has_more()):
+            return self._leave_file(closed=not lost)
+        if lost:
             self._mark_lost("its writer exited without closing it")
-            return False
-        if self._files or self._find_new_files():
-            opened.engine.Close()
-            self._opened, self._cache = self._open_file(), IndexCache()
-            return True
-        self._state = StreamState.ENDED
+        else:
+            self._end()
         return False
 
-    def _find_new_files(self) -> bool:
-        """Queue the files added to the series and return whether there are any."""
-        if self._live:
-            return False
-        try:
-            series = list_series_files(self._path) or []
-        except (ConfigError, DataError):  # the files already read were removed
-            return False
-        self._files = [file for file in series if file not in self._known]
-        self._known.update(self._files)
-        return bool(self._files)
+    def _leave_file(self, *, closed: bool) -> bool:
+        self._close_file()
+        if self._file_is_empty:
+            raise self._skip(f"{self._file} contains no complete iteration.")
+        if not closed:
+            words = f"{self._file} was not closed; only its complete steps were read"
+            self._notices.say(words, words)
+        return True
 
-    def _handle_idle(self, opened: OpenEngine) -> None:
+    def _note_quiet(self) -> None:
         now = self._clock()
         if self._quiet_since is None:
             self._quiet_since = now
-        quiet_s = now - self._quiet_since
-        if quiet_s > self._silence_s:
+        if now - self._quiet_since > self._silence_s:
             self._state = StreamState.STALLED
+
+    def _handle_idle(self, opened: OpenEngine) -> None:
+        self._note_quiet()
         if self._live:
             return  # the engine itself detects a dead SST writer
         life = opened.note.life()
@@ -291,7 +378,7 @@ class AdiosReader:
             self._mark_lost("the file is truncated: its writer did not close it")
         elif (
             life is WriterState.UNKNOWN
-            and self._state is StreamState.STALLED
+            and (self._state is StreamState.STALLED or self._idle_s is not None)
             and (silent_s := opened.note.silent_s()) > self._lost_s
         ):
             self._mark_lost(f"nothing was written to it for {silent_s:.0f} s")
@@ -345,17 +432,18 @@ class AdiosReader:
         if not self._inside or self._opened is None:
             return
         self._stats["bytes_read"] += 0 if self._step is None else self._step.bytes_read
-        self._step, self._inside = None, False
+        self._inside = False
         try:
             self._opened.engine.EndStep()
         except Exception as e:
             self._mark_lost(f"ending a step failed ({error_message(e)})")
+        self._step = self._view = None  # only now: it owns buffers that EndStep may fill
 
     # ------------------------------------------------------------ state and shutdown
 
     def software(self) -> tuple[str, str]:
         """Return the name and version of the software that wrote the held iteration."""
-        return read_software(self._step, self.name)
+        return read_software(self._view, self.name)
 
     def state(self) -> StreamState:
         """Return the state as of the last poll."""
@@ -366,14 +454,11 @@ class AdiosReader:
         if self._held is not None:
             self._held.release()
         self._end_step()
-        opened, self._opened = self._opened, None
-        self._last = -1, None
-        if opened is not None:
+        self._last, self._closed = (-1, None), True
+        self._decompressor.close()
+        if self._opened is not None:
             self._status_file.remove()
-            try:
-                opened.engine.Close()
-            except Exception as e:
-                log.warning("%s: closing failed: %s", self.name, error_message(e))
+        self._close_file()
 
     def stats(self) -> Mapping[str, float]:
         """Return the reader's counters.
@@ -474,14 +559,16 @@ def open_bp(
                 f"stream '{name}': {path} is a file, not a BP5 or BP4 folder. Give the folder "
                 "that contains md.idx, or a pattern matching such folders."
             )
-        if index.exists() and index.stat().st_size:
+        if is_flattened(path) and not is_closed(path):
+            why = "it uses FlattenSteps and its writer has not closed it"
+        elif index.exists() and index.stat().st_size:
             kind = "BP5" if (path / "mmd.0").exists() else "BP4"
             note = WriterStatusFile(file=path / "billow.writer")
             if note.life() is not WriterState.ALIVE:
                 check_integrity(path, known=note.checksums())
             try:
                 return _open(kind, str(path), {**parameters, "OpenTimeoutSecs": "0"}, note)
-            except RuntimeError as e:
+            except (RuntimeError, ValueError) as e:
                 why = error_message(e)
         if time.monotonic() > ends:
             if why:
@@ -505,5 +592,6 @@ def _open(
     io.SetEngine(engine)
     quiet = {} if engine == "SST" else {"Profile": "Off"}  # profiling leaves temporary files
     io.SetParameters({**quiet, **{k: str(v) for k, v in parameters.items()}})
-    opened = io.Open(path, bindings.Mode.Read)
+    flattened = engine == "BP5" and is_flattened(Path(path))
+    opened = FlattenedEngine(io, path) if flattened else io.Open(path, bindings.Mode.Read)
     return OpenEngine(adios=adios, io=io, engine=opened, note=note, sockets=sockets)

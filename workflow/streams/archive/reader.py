@@ -12,7 +12,7 @@ from typing import Any
 
 import numpy as np
 
-from workflow.errors import DataError, StreamError, StreamTimeout
+from workflow.errors import DataError, IterationSkipped, StreamError, StreamTimeout
 from workflow.streams.archive.array import StoredArray
 from workflow.streams.archive.log import LOG, NOTE, LogEntry, LogReader
 from workflow.streams.openpmd.iteration import Iteration
@@ -176,7 +176,7 @@ class ArchiveReader:
             )
         except (ValueError, KeyError, TypeError, IndexError) as e:
             self._step = None
-            raise DataError(
+            raise IterationSkipped(
                 f"{self.name}: iteration {row.iteration} is not valid openPMD: {e!r}"
             ) from e
         self.written_s = row.written_s

@@ -55,6 +55,7 @@ class Contents:
         self._units: dict[str, Unit] = {}
         self._species = {kind: self._variables_of(kind) for kind in self._kinds()}
         self._counts = {kind: self._count(kind) for kind in self._species}
+        self._broadcast_constants()
 
     def again(self, step: StreamStep, *, iteration: int) -> Contents:
         """Return a copy for a later iteration in which only sizes and times changed."""
@@ -67,11 +68,21 @@ class Contents:
             for c in self._shapes
         }
         new._counts = {kind: new._count(kind) for kind in self._species}
+        new._broadcast_constants()
         return new
 
     def _constant_shape(self, step: StreamStep, component: str) -> tuple[int, ...]:
         name = f"{self.full(component)}/shape"
         return tuple(int(n) for n in as_vector(step.attribute(name), name=name))
+
+    def _broadcast_constants(self) -> None:
+        """Infer constants' shapes: openPMD 2.0 may omit them, and FBPIC writes [1]."""
+        for component in self.constants:
+            owner, shape = component.split("/")[0], self._shapes[component]
+            if owner not in self.meshes and shape in ((), (1,)):
+                self._shapes[component] = (self.count(owner),)
+            elif not shape:
+                self._shapes[component] = max(self._shapes[c] for c in self.records[owner])
 
     # ------------------------------------------------------------ records
 
@@ -79,6 +90,9 @@ class Contents:
         for variable in sorted(self.step.variables()):
             found = self.placed(variable)
             if found is None:
+                path = variable.removeprefix(self.base)
+                if path not in (variable, "snapshot", "iteration"):
+                    self.notice(path, f"{path} is not a mesh or a particle record. It is skipped.")
                 continue
             path, mesh = found
             shape = self.step.shape(variable)
@@ -110,7 +124,7 @@ class Contents:
         return (path, False) if depth in (1, 2) or f"/{PATCHES}/" in path else None
 
     def _list_constants(self) -> None:
-        """Find constant components, which have `value` and `shape` attributes but no variable."""
+        """Find constant components, which have a `value` attribute but no variable."""
         species = {r.split("/")[0] for r in self.records if r not in self.meshes} | self.patched
         for name in sorted(self.step.attributes()):
             if not name.endswith("/value"):
@@ -118,9 +132,11 @@ class Contents:
             full = name[: -len("/value")]
             found = self.placed(full)
             shape = self.step.attribute(f"{full}/shape")
-            if found is None or shape is None or f"/{PATCHES}" in found[0]:
+            if found is None or f"/{PATCHES}" in found[0]:
                 continue
             path, mesh = found
+            if shape is None and (path in self.records or self._has_constant_below(full)):
+                continue  # an ordinary attribute of a record with components
             if path in self._shapes or not self._is_current(full, path, mesh, species):
                 continue  # a variable of this step, or a constant of another one
             value = np.asarray(self.step.attribute(name))
@@ -133,6 +149,12 @@ class Contents:
             self.constants[path] = value.reshape(())
             lengths = as_vector(shape, name=f"{full}/shape")
             self._add(path, tuple(int(n) for n in lengths), mesh=mesh)
+
+    def _has_constant_below(self, full: str) -> bool:
+        below = (
+            n.removeprefix(full + "/") for n in self.step.attributes() if n.startswith(full + "/")
+        )
+        return any(name.endswith("/value") for name in below)
 
     def _is_current(self, full: str, path: str, mesh: bool, species: set[str]) -> bool:
         """Return whether a constant belongs to this step; earlier attributes stay visible.
@@ -201,7 +223,7 @@ class Contents:
         lengths = [self.shape(c)[0] for c in variables]
         if not lengths:
             said = [self.shape(c) for c in self.constants if self._is_of(c, species)]
-            lengths = [int(np.prod(shape)) for shape in said]
+            lengths = [int(np.prod(shape)) for shape in said if shape not in ((), (1,))] or [1]
         return max(sorted(set(lengths)), key=lengths.count)
 
     def _is_of(self, component: str, species: str) -> bool:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import logging
 import re
+from collections import deque
 from collections.abc import Collection, Sequence
 from typing import Any, Protocol
 
@@ -20,6 +21,7 @@ from workflow.types import Array
 
 log = logging.getLogger(__name__)
 DOOR = "/door"  # this variable marks an empty step that only admits readers
+UNFORWARDED: deque[str] = deque(maxlen=1000)  # see take_warnings
 
 Span = tuple[tuple[int, ...], tuple[int, ...]]  # start, count
 
@@ -78,7 +80,14 @@ class StreamWarnings:
             return
         self._said.add(about)
         where = "" if iteration is None else f", iteration {iteration}"
-        log.warning("%s%s: %s (reported once)", self._stream, where, words)
+        message = f"{self._stream}{where}: {words} (reported once)"
+        log.warning("%s", message)
+        UNFORWARDED.append(message)
+
+
+def take_warnings() -> list[str]:
+    """Return this process's new stream warnings, to be shown by the process that has the screen."""
+    return [UNFORWARDED.popleft() for _ in range(len(UNFORWARDED))]
 
 
 def list_iterations(step: StreamStep, *, name: str) -> list[tuple[int, str]]:

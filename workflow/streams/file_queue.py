@@ -1,0 +1,204 @@
+"""Hand out the files of a finished or growing series in order.
+
+A series has no end marker, so a followed one ends when nothing has changed for `idle_s`. A BP
+folder is complete once its index says so. A closed HDF5 or JSON file may not be: FBPIC, for
+example, reopens it for each diagnostic. It is therefore held back until the next file appears.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import itertools
+import math
+import time
+from collections import deque
+from collections.abc import Callable
+from pathlib import Path
+
+from workflow.errors import ConfigError, DataError, StreamTimeout
+from workflow.streams.adios import bp_files
+from workflow.streams.openpmd.step import StreamWarnings
+from workflow.streams.series_files import HDF5_SIGNATURE, PATTERN, numbered_files, resolve_source
+
+SCAN_S = 0.1  # minimum interval between scans while waiting, to spare shared file systems
+RECENT_S = 10.0  # a series that changed this recently looks unfinished
+FIRST_FILE_S = 300.0  # the same for a series of one file, whose output interval is unknown
+
+Fingerprint = tuple[tuple[int, int], ...]  # size and modification time of each part of a file
+
+
+class FileQueue:
+    """The unread files of a source. A single file is a series of one.
+
+    Args:
+        path: The source; see `series_files`.
+        engine: "bp5", "hdf5" or "json".
+        idle_s: Follow the series until it is unchanged for this long. None never waits.
+        clock: Returns monotonic time in seconds.
+
+    Attributes:
+        over: No further file will be returned.
+        number: The iteration in the name of the last returned file, or 0.
+    """
+
+    def __init__(
+        self,
+        path: Path,
+        engine: str,
+        *,
+        idle_s: float | None = None,
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
+        self._path, self._engine, self._idle_s, self._clock = path, engine, idle_s, clock
+        self._waiting: deque[tuple[int, Path]] = deque()
+        self._taken: dict[Path, Fingerprint] = {}
+        self._watched: tuple[Path, Fingerprint] | None = None
+        self._changed_at, self._scan_at = clock(), -math.inf
+        self.over, self.number = False, 0
+
+    @property
+    def is_series(self) -> bool:
+        return bool(PATTERN.search(self._path.name))
+
+    def wait_for_first(self, name: str, deadline_s: float) -> None:
+        """Block until a file exists, or raise StreamTimeout."""
+        ends = time.monotonic() + deadline_s
+        while True:
+            self._path = resolve_source(self._path, self._engine)
+            if self.has_more():
+                return
+            if time.monotonic() >= ends:
+                what = "BP folder" if self._engine == "bp5" else "file"
+                raise StreamTimeout(
+                    f"stream '{name}': no {what} appeared at {self._path} within {deadline_s} s. "
+                    "Check the path and that the writer has started."
+                )
+            time.sleep(SCAN_S)
+
+    def has_more(self) -> bool:
+        """Return whether an unread file exists, complete or not."""
+        if len(self._waiting) < 2:
+            files = _files(self._path).items()
+            self._waiting = deque((n, file) for n, file in files if file not in self._taken)
+        return bool(self._waiting)
+
+    def next(self) -> Path | None:
+        """Return the next file, or None if there is none yet or the series is `over`.
+
+        A file that stays incomplete for `idle_s` is returned too, for its reader to report.
+        """
+        now = self._clock()
+        if self.over or now < self._scan_at:
+            return None
+        if self.has_more():
+            number, file = self._waiting[0]
+            fingerprint = _fingerprint(file)
+            if self._watched != (file, fingerprint):
+                self._watched, self._changed_at = (file, fingerprint), now
+            if self._is_idle(now) or self._is_ready(file):
+                self._waiting.popleft()
+                self._taken[file], self.number = _fingerprint(file), number
+                return file
+        elif self._is_idle(now) or not self.is_series:
+            self.over = True
+            self._warn_of_changes()
+        self._scan_at = now + SCAN_S
+        return None
+
+    def _is_idle(self, now: float) -> bool:
+        return self._idle_s is None or now - self._changed_at >= self._idle_s
+
+    def _is_ready(self, file: Path) -> bool:
+        if self._engine != "bp5":
+            return len(self._waiting) > 1 and is_closed(file) and not is_locked(file)
+        if not self.is_series and bp_files.has_index(file) and not bp_files.is_flattened(file):
+            return True  # the engine follows it step by step
+        if not is_closed(file):
+            return False
+        try:
+            bp_files.check_integrity(file, known={})
+        except DataError:
+            return False  # it may be a copy in progress
+        return True
+
+    def _warn_of_changes(self) -> None:
+        if self._idle_s is None or not self.is_series:
+            return
+        if names := [f.name for f, old in self._taken.items() if _fingerprint(f) not in (old, ())]:
+            words = f"changes made after reading were not used: {', '.join(names)}"
+            StreamWarnings(str(self._path)).say("changed", words)
+
+
+def existing_files(path: Path, engine: str) -> list[Path]:
+    """Return the files that a source has now. Raise ConfigError if it is ambiguous."""
+    return list(_files(resolve_source(path, engine)).values())
+
+
+def _files(path: Path) -> dict[int, Path]:
+    if PATTERN.search(path.name):
+        return numbered_files(path)
+    parts = ("md.idx", "md.0", "zarr.json")
+    return {0: path} if path.is_file() or any((path / n).exists() for n in parts) else {}
+
+
+def _fingerprint(file: Path) -> Fingerprint:
+    try:
+        parts = sorted([*file.glob("md.*"), *file.glob("data.*")]) if file.is_dir() else [file]
+        return tuple((facts.st_size, facts.st_mtime_ns) for facts in map(Path.stat, parts))
+    except OSError:
+        return ()
+
+
+def is_closed(file: Path) -> bool:
+    """Return False if a BP, HDF5 or JSON file shows that its writer has not finished."""
+    if file.is_dir():
+        return bp_files.is_closed(file)
+    try:
+        with file.open("rb") as opened:
+            head, size = opened.read(64), opened.seek(0, 2)
+            if file.suffix == ".json":
+                opened.seek(max(0, size - 64))
+                return opened.read().rstrip().endswith(b"}")
+    except OSError:
+        return False
+    if len(head) < 64 or not head.startswith(HDF5_SIGNATURE):
+        return len(head) == 64 and any(head)  # a user block may precede the superblock
+    # Byte offsets, by superblock version, of the address width, the flags and the first address.
+    width_at, flags_at, first = {0: (13, 20, 24), 1: (13, 20, 28)}.get(head[8], (9, 11, 12))
+    width = head[width_at]
+    end = int.from_bytes(head[first + 2 * width : first + 3 * width], "little")
+    return not head[flags_at] & 1 and end <= size
+
+
+def is_locked(file: Path) -> bool:
+    """Return whether a process holds the lock that HDF5 takes for writing."""
+    try:
+        with file.open("rb") as opened:
+            fcntl.flock(opened, fcntl.LOCK_SH | fcntl.LOCK_NB)
+    except OSError as e:  # some file systems have no locks
+        return isinstance(e, BlockingIOError)
+    return False
+
+
+def unfinished_reason(path: Path, engine: str, *, since: float = math.inf) -> str:
+    """Return why more output seems to be coming that a reader would not wait for, or "".
+
+    `since` is the Unix time at which reading began.
+    """
+    try:
+        path = resolve_source(path, engine)
+        files = list(_files(path).values())
+    except ConfigError:
+        return ""  # the reader reports it
+    is_series = bool(PATTERN.search(path.name))
+    if engine in ("sst", "zarr") or not files or (files[0].is_dir() and not is_series):
+        return ""  # these mark their own end
+    if not is_closed(files[-1]):
+        return f"{files[-1].name} is not closed"
+    times = sorted(max((t for _, t in _fingerprint(f)), default=0) / 1e9 for f in files[-4:])
+    usual = FIRST_FILE_S if is_series else 0.0
+    due_s = max((3 * (b - a) for a, b in itertools.pairwise(times)), default=usual)
+    age_s = max(0.0, time.time() - times[-1])
+    if times[-1] > since or age_s < max(due_s, RECENT_S):
+        return f"{files[-1].name} was written {age_s:.0f} s ago"
+    return ""

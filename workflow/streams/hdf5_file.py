@@ -1,0 +1,131 @@
+"""Serve the requests of `hdf5_main` with h5py.
+
+openPMD-api leaves out float16 and big-endian datasets, and any record that lacks an attribute.
+h5py lists the file as it is, so HDF5 and BP are interpreted by the same rules.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+import h5py
+import numpy as np
+
+from workflow.streams.hdf5_reader import ApiContents
+from workflow.streams.openpmd.schema import RANK_TABLE, parse_rank_table
+from workflow.streams.openpmd.step import Span
+from workflow.types import Array
+
+
+class Hdf5Server:
+    """Serves requests for one open HDF5 file."""
+
+    def __init__(self) -> None:
+        self._file: Any = None
+        self._waiting: list[tuple[int, str]] = []  # number and base path
+        self._unclosed = False
+
+    def open(self, path: str, *, unclosed: bool = False) -> tuple[Any, ...]:
+        """Open a file. If its writer left it `unclosed`, the last iteration is skipped."""
+        # A lock would make a simulation fail when it reopens the file.
+        self._file, self._unclosed = h5py.File(path, "r", locking=False), unclosed
+        root = self._file.attrs
+        if "openPMD" not in root:
+            raise ValueError("it has no root attribute openPMD")
+        base = _convert(root.get("basePath", "/data/%T/"))
+        head, numbered, tail = base.partition("%T")
+        group = self._file.get(head)
+        if group is None:
+            self._waiting = []
+        elif numbered and _convert(root.get("iterationEncoding", "")) != "variableBased":
+            self._waiting = sorted((int(n), head + n + tail) for n in group if n.isdecimal())
+        else:
+            self._waiting = [(int(np.ravel(group.attrs.get("snapshot", 0))[0]), head)]
+        return ("opened",)
+
+    def next(self) -> tuple[Any, ...]:
+        if not self._waiting:
+            return ("end",)
+        number, base = self._waiting.pop(0)
+        if self._unclosed and not self._waiting:
+            return ("skipped", f"iteration {number} may be incomplete: the file was not closed")
+        contents = ApiContents(number=number, base=base.rstrip("/") + "/")
+        try:
+            _collect_attributes(contents, "", self._file)
+            _walk(contents, base.rstrip("/"), self._file[base])
+            if RANK_TABLE in self._file:
+                contents.hosts = parse_rank_table(self._file[RANK_TABLE][()])
+        except Exception as e:  # h5py maps damage to many exception types
+            return ("skipped", f"iteration {number} cannot be read: {e}")
+        return ("iteration", contents)
+
+    def spans(self, variable: str) -> tuple[Any, ...]:
+        shape = self._file[variable].shape
+        return ("spans", [((0,) * len(shape), shape)])
+
+    def fetch(self, wanted: Sequence[tuple[str, Span]]) -> list[Array]:
+        datasets = {name: self._file[name] for name in {name for name, _ in wanted}}
+        arrays = []
+        for name, (start, count) in wanted:
+            part = datasets[name][tuple(slice(a, a + n) for a, n in zip(start, count, strict=True))]
+            arrays.append(_native(np.asarray(part)).reshape(count))
+        return arrays
+
+    def release(self) -> tuple[Any, ...]:
+        return ("done",)
+
+    def close(self) -> tuple[Any, ...]:
+        file, self._file = self._file, None
+        if file is not None:
+            file.close()
+        return ("done",)
+
+
+def _walk(contents: ApiContents, path: str, node: Any) -> None:
+    if node is None:
+        contents.warnings.append(
+            f"{path.removeprefix(contents.base)} is a broken link; it is skipped"
+        )
+        return
+    _collect_attributes(contents, path, node)
+    if isinstance(node, h5py.Group):
+        for name in node:
+            _walk(contents, f"{path}/{name}", node.get(name))
+    elif node.dtype.kind in "iufcb" and getattr(node, "shape", None) is not None:
+        contents.variables[path], contents.itemsizes[path] = node.shape, node.dtype.itemsize
+    else:
+        name = path.removeprefix(contents.base)
+        contents.warnings.append(f"{name} is not a numeric array ({node.dtype}); it is skipped")
+
+
+def _collect_attributes(contents: ApiContents, path: str, node: Any) -> None:
+    for name in node.attrs:
+        try:
+            value = _convert(node.attrs[name])
+        except (TypeError, ValueError) as e:
+            where = f"{path}/{name}".removeprefix(contents.base)
+            contents.warnings.append(f"the attribute {where} is skipped: {e}")
+        else:
+            if value is not None:
+                contents.attributes[f"{path}/{name}"] = value
+
+
+def _convert(value: Any) -> Any:
+    """Convert an attribute to a string, a string list or an array; None if it is empty."""
+    if isinstance(value, bytes):
+        return value.partition(b"\0")[0].decode(errors="replace")
+    if isinstance(value, str):
+        return str(value)
+    if isinstance(value, h5py.Empty) or not np.size(value):
+        return None
+    array = np.asarray(value)
+    if array.dtype.kind in "iufcb":
+        return _native(array)
+    if all(isinstance(item, str | bytes) for item in array.flat):
+        return [_convert(item) for item in array.flat]
+    raise TypeError(f"its type {array.dtype} is neither text nor numeric")
+
+
+def _native(array: Array) -> Array:
+    return array.astype(array.dtype.newbyteorder("=").str, copy=False)
