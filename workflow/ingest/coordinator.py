@@ -15,6 +15,8 @@ communicate. They may join, leave or fail while the stream runs:
 
 from __future__ import annotations
 
+import logging
+import os
 import time
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
@@ -23,7 +25,14 @@ from functools import partial
 from typing import Any
 
 from workflow.config.schema import TransformsConfig
-from workflow.errors import BillowError, DataError, NodeLost, StreamBroken, StreamTimeout
+from workflow.errors import (
+    BillowError,
+    DataError,
+    IterationSkipped,
+    NodeLost,
+    StreamBroken,
+    StreamTimeout,
+)
 from workflow.ingest import readers
 from workflow.ingest.in_flight import InFlight, InFlightIteration
 from workflow.ingest.readers import LOOK_S, STUCK_S, ReaderState
@@ -35,6 +44,8 @@ from workflow.streams.contact import Contact, explain_hang
 from workflow.streams.presence import adios_version
 from workflow.streams.status import OVER, StreamStatus
 from workflow.types import StreamState
+
+log = logging.getLogger(__name__)
 
 
 class IngestCoordinator:
@@ -81,6 +92,7 @@ class IngestCoordinator:
         self.refused = ""  # why the last attempt to open the stream failed
         self.hurt = ""  # why the writer may have hung or died before its first iteration
         self._away = False
+        self._warned: set[str] = set()
 
     @property
     def ready(self) -> deque[InFlightIteration]:
@@ -312,14 +324,16 @@ class IngestCoordinator:
                 f"Stream '{self.stream}': {reader.name} tried to connect, but "
                 f"{explain_hang(hung_s, adios_version())} Producer status: {self._sign_of_life()}."
             )
-        if not self.iterations and not isinstance(error, NodeLost):
-            raise error
         if call.method in ("look", "look_and_take") and isinstance(error, DataError):
-            reader.unreadable += 1
+            reader.unreadable += not isinstance(error, IterationSkipped)
             reader.unreadable_total += 1
+            if reader.unreadable_total > self.under_way.order.unreadable_count:
+                log.warning("Skipping an iteration: %s", error)
             self.under_way.order.unreadable(reader.unreadable_total)
             readers.skip_bad_step(reader.name, reader.unreadable, error, self._journal)
             return
+        if not self.iterations and not isinstance(error, NodeLost):
+            raise error
         self.lose(reader, error)
 
     def _refuse(self, reader: ReaderState, error: StreamBroken) -> None:
@@ -338,6 +352,10 @@ class IngestCoordinator:
         reader.call, reader.empty = None, answer is None or "iteration" not in answer
         if answer is None:
             return
+        for words in answer.get("warnings", ()):
+            if words not in self._warned and reader.node.pid != os.getpid():
+                self._warned.add(words)
+                log.warning("%s", words)  # an actor's own log does not reach the screen
         self._ledger.reader_counted(self.stream, answer["boxes_seen"])
         if "iteration" in answer:
             self.standing.news()

@@ -12,6 +12,7 @@ from workflow.errors import DataError, StreamError
 from workflow.protocols import Arrival, StreamReader
 from workflow.ranges import Draw
 from workflow.streams.contact import Contact
+from workflow.streams.openpmd.step import take_warnings
 from workflow.types import Box, Dropped, Frame, StreamState
 
 log = logging.getLogger(__name__)
@@ -62,7 +63,12 @@ class StreamCursor:
         self._said = state
         stats = self.reader.stats()
         if arrival is None:
-            return {"state": state.value, "stats": dict(stats), "boxes_seen": self._boxes}
+            return {
+                "state": state.value,
+                "stats": dict(stats),
+                "boxes_seen": self._boxes,
+                "warnings": take_warnings(),
+            }
         step = int(stats.get("step", -1))
         return {
             "state": StreamState.RUNNING.value,
@@ -75,6 +81,7 @@ class StreamCursor:
             "boxes": arrival.boxes,
             "offers": arrival.offers(),
             "bytes": arrival.size(),
+            "warnings": take_warnings(),
         }
 
     def read(

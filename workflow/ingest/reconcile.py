@@ -38,7 +38,7 @@ class ArrivalOrder:
         self._unassigned: dict[int, list[int]] = {}  # iteration number -> box indices
         self._steps: set[int] = set()  # of a live stream, as its writer counts them
         self._first_step = self._last_step = 0
-        self._boxes = self._unreadable = 0
+        self._boxes = self.unreadable_count = 0
 
     def report(self, answer: Mapping[str, Any]) -> int:
         """Record an iteration that a reader found, and return its position."""
@@ -78,7 +78,7 @@ class ArrivalOrder:
 
     def unreadable(self, total: int) -> None:
         """Note that one reader has failed to read this many iterations so far."""
-        self._unreadable = max(self._unreadable, total)
+        self.unreadable_count = max(self.unreadable_count, total)
         self._count_missed()
 
     def _count_missed(self) -> None:
@@ -87,8 +87,8 @@ class ArrivalOrder:
         gaps = self._last_step - self._first_step + 1 - len(self._steps) if self._steps else 0
         missed = {
             (BoxOutcome.BEFORE_JOIN, ""): self._first_step * self.counts_before_join,
-            (BoxOutcome.LOST, PASSED_OVER): max(0, gaps - self._unreadable),
-            (BoxOutcome.LOST, UNREADABLE): self._unreadable,
+            (BoxOutcome.LOST, PASSED_OVER): max(0, gaps - self.unreadable_count),
+            (BoxOutcome.LOST, UNREADABLE): self.unreadable_count,
         }
         for (fate, why), iterations in missed.items():
             self._ledger.unnumbered[self._stream, fate, why] = iterations * self._boxes

@@ -23,7 +23,7 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any
 
-from workflow.errors import BillowError, DataError, NodeLost, StreamBroken
+from workflow.errors import BillowError, DataError, IterationSkipped, NodeLost, StreamBroken
 from workflow.ingest.in_flight import InFlight, InFlightIteration
 from workflow.ingest.readers import AGAIN_S, LOOK_S, STUCK_S, ReaderState, skip_bad_step
 from workflow.ingest.secondary_actor import following
@@ -345,7 +345,7 @@ class StreamJoin:
         if call.method == "open" and isinstance(error, StreamBroken):
             partner.why_not = str(error)
         elif call.method == "look" and isinstance(error, DataError):
-            partner.unreadable += 1
+            partner.unreadable += not isinstance(error, IterationSkipped)
             skip_bad_step(call.node.name, partner.unreadable, error, self._journal)
         elif isinstance(error, NodeLost):
             self._lose(partner, error)
