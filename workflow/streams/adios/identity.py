@@ -70,15 +70,15 @@ def unique_reader_id(stream: str, writer: str) -> ReaderId:
     return own
 
 
-def id_in_contact(contact: str) -> int | None:
-    """Return the ID in the text of a contact file, or None.
+def id_in_contact(contact: str, attribute: int = NUMBER) -> int | None:
+    """Return the ID, or another integer attribute, in the text of a contact file, or None.
 
     See `contact.contact_problem` for the format. An integer entry is a 4-byte attribute name and a
     4-byte value.
     """
     data = base64.b64decode(contact.rpartition(":")[2])
     for at in range(4, 4 + 8 * data[1], 8) if len(data) > 4 else ():
-        if int.from_bytes(data[at : at + 4], "little") == NUMBER:
+        if int.from_bytes(data[at : at + 4], "little") == attribute:
             return int.from_bytes(data[at + 4 : at + 8], "little")
     return None
 

@@ -19,6 +19,7 @@ from workflow.errors import ConfigError, DataError, StreamError
 from workflow.streams.adios.bp_files import checksums
 from workflow.streams.adios.engine import bindings, error_message, sst_parameters
 from workflow.streams.adios.index import CHANGED, INDEX, build_index, encode_changed, has_holes
+from workflow.streams.adios.ownership import claim_stream
 from workflow.streams.backpressure import NOBODY
 from workflow.streams.contact import contact_name, writer_note_path
 from workflow.streams.openpmd.layout import build_layout, rank_table
@@ -31,6 +32,7 @@ from workflow.streams.openpmd.schema import (
     GlobalArray,
     Layout,
     list_as_json,
+    stored_type,
 )
 from workflow.streams.openpmd.step import DOOR
 from workflow.streams.presence import ReaderRegistry, WriterStatusFile
@@ -85,10 +87,11 @@ class AdiosWriter(WriterContext):
         self._is_file = engine != "SST"
         try:
             Path(name).parent.mkdir(parents=True, exist_ok=True)
-            self._status_file.file.unlink(missing_ok=True)
             self._readers = ReaderRegistry(name)
-            if not self._is_file:
-                self._status_file.write("open")
+            if self._is_file:
+                self._status_file.file.unlink(missing_ok=True)
+            else:
+                claim_stream(Path(path))
         except OSError as e:
             raise StreamError(f"{path}: cannot be opened for writing: {e}") from e
         if not self._is_file:
@@ -105,6 +108,8 @@ class AdiosWriter(WriterContext):
         try:
             self._engine: Any = self._io.Open(name, bindings.Mode.Write)
         except Exception as e:
+            if not self._is_file:
+                self._status_file.write("abandoned")  # frees the name
             raise StreamError(f"{path}: cannot be opened for writing: {error_message(e)}") from e
         if self._is_file:  # the engine makes the folder
             self._status_file.write("open")
@@ -128,7 +133,7 @@ class AdiosWriter(WriterContext):
         """
         if self._engine is None:
             raise StreamError("the stream is closed; put() cannot be called after close().")
-        variables = dict(layout.variables)
+        variables = {n: a.astype(stored_type(a.dtype, n)) for n, a in layout.variables.items()}
         if layout.hosts:
             hosts = [self._host if host is None else host for host in layout.hosts]
             variables[RANK_TABLE] = rank_table(hosts)
@@ -320,4 +325,6 @@ def _content(name: str, value: Any) -> list[tuple[str, Any]]:
         raise ConfigError(
             f"attribute {name} must be a string, a list of strings or numeric, got {value!r}."
         )
-    return [(name, content.astype(np.uint8) if content.dtype.kind == "b" else content)]
+    if content.dtype.char in "gG":  # the bindings cannot read long double attributes in full
+        content = content.astype(complex if content.dtype.kind == "c" else float)
+    return [(name, content.astype(stored_type(content.dtype, name), copy=False))]

@@ -79,7 +79,7 @@ def checked_type(dtype: Any, name: str) -> np.dtype[Any]:
     found: np.dtype[Any] = np.dtype(dtype)
     if found.kind not in KINDS or found.itemsize > 16 or found.char in "gG":
         raise DataError(f"{name} must have a numeric dtype of up to 64 bits, got {found}.")
-    return found.newbyteorder("<")
+    return np.dtype(found.newbyteorder("<").str)  # Zarr does not know aliases such as longlong
 
 
 class GrowingArray:

@@ -7,6 +7,7 @@ import logging
 import math
 import time
 from collections.abc import Collection, Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -102,6 +103,7 @@ class ArchiveWriter(WriterContext):
         if self._log is None:
             raise StreamError("the archive is closed; put() cannot be called after close().")
         began = time.monotonic()
+        layout = replace(layout, variables=_without_bool(layout.variables))
         for name, array in layout.variables.items():
             checked_type(array.dtype, safe_path(name))
         tables = {n: a for n, a in layout.variables.items() if _is_table(n, a)}
@@ -232,7 +234,7 @@ class ArchiveWriter(WriterContext):
 def _compression(parameters: Mapping[str, str]) -> ChunkCompression:
     unknown = set(parameters) - {"compression", "level"}
     name, level = parameters.get("compression", "lz4"), parameters.get("level", "1")
-    if unknown or name not in COMPRESSIONS or level not in "123456789":
+    if unknown or name not in COMPRESSIONS or str(level) not in set("123456789"):
         raise ConfigError(
             f"archive: the valid parameters are compression ({', '.join(COMPRESSIONS)}) and level "
             f"(1 to 9), got {dict(parameters)}."
@@ -243,7 +245,7 @@ def _compression(parameters: Mapping[str, str]) -> ChunkCompression:
 def drop_unsupported(layout: Layout) -> dict[str, str]:
     """Remove the entries that an archive cannot store, and return {name: reason}."""
     reasons = {}
-    for name, array in list(layout.variables.items()):
+    for name, array in _without_bool(layout.variables).items():
         try:
             checked_type(array.dtype, safe_path(name))
         except DataError as e:
@@ -256,6 +258,10 @@ def drop_unsupported(layout: Layout) -> dict[str, str]:
             reasons[name] = str(e)
             del layout.attributes[name]
     return reasons
+
+
+def _without_bool(variables: Mapping[str, GlobalArray]) -> dict[str, GlobalArray]:
+    return {n: a.astype(np.dtype("u1")) if a.dtype.kind == "b" else a for n, a in variables.items()}
 
 
 def _is_table(name: str, array: GlobalArray) -> bool:

@@ -51,6 +51,13 @@ class GlobalArray:
     shape: tuple[int, ...]
     blocks: tuple[tuple[tuple[int, ...], Array], ...]
 
+    def astype(self, dtype: np.dtype[Any]) -> GlobalArray:
+        """Return the variable with another dtype, or itself if it already has that one."""
+        if dtype == self.dtype:
+            return self
+        blocks = tuple((start, block.astype(dtype)) for start, block in self.blocks)
+        return GlobalArray(dtype=dtype, shape=self.shape, blocks=blocks)
+
 
 @dataclass(frozen=True, kw_only=True)
 class Layout:
@@ -69,6 +76,16 @@ class Layout:
         """Add a group and its ancestors."""
         parts = path.strip("/").split("/")
         self.groups.update("/" + "/".join(parts[:i]) for i in range(1, len(parts) + 1))
+
+
+def stored_type(dtype: np.dtype[Any], name: str) -> np.dtype[Any]:
+    """Return the ADIOS2 type that holds a dtype's values exactly, or raise DataError."""
+    if dtype.kind not in "biufc" or dtype.char in "gG":
+        raise DataError(
+            f"{name} has the type {dtype}, which cannot be written. Convert it to bool, or to an "
+            "integer, float or complex type of up to 64 bits per part."
+        )
+    return np.dtype({"?": "u1", "e": "f4"}.get(dtype.char) or f"{dtype.kind}{dtype.itemsize}")
 
 
 def check_encoding(encoding: str) -> Encoding:
