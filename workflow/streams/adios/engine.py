@@ -234,6 +234,8 @@ class EngineStep:
             return [self._small[name][_slices(span)].copy() for name, span in wanted]
         if self._compressor:
             return self._fetch_compressed(wanted)
+        # BP4 retries a failed deferred read in every later call, which would end the stream.
+        mode = bindings.Mode.Sync if self._engine.Type() == "BP4Reader" else bindings.Mode.Deferred
         arrays = []
         try:
             for name, (start, count) in wanted:
@@ -247,7 +249,7 @@ class EngineStep:
                 if array.size:  # the engine rejects empty transfers
                     if count:
                         variable.SetSelection((start, count))
-                    self._engine.Get(variable, array, bindings.Mode.Deferred)
+                    self._engine.Get(variable, array, mode)
                     if len(arrays) % AT_ONCE == 0:
                         self._engine.PerformGets()
             self._engine.PerformGets()

@@ -336,6 +336,13 @@ class AdiosReader:
             return
         if self._live and step.attribute("/iterationEncoding") == "fileBased":
             raise ConfigError(f"{self._file}: {ONE_STREAM_PER_ITERATION}.")
+        bp4 = number == 1 and opened.engine.Type() == "BP4Reader"
+        if bp4 and step.attribute("/iterationEncoding") == "variableBased":
+            self._notices.say(
+                "bp4",
+                "variable-based BP4 shows the last step's attributes in every step, so iteration "
+                "numbers, times and units may be wrong. Write BP5, or one file per iteration",
+            )
         self._waiting = list_iterations(step, name=self.name)
         with suppress(DataError):  # host names only guide the assignment of boxes
             self._read_hosts()
