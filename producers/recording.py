@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from workflow import streams
-from workflow.errors import BillowError, ConfigError, DataError, StreamBroken
+from workflow.errors import BillowError, ConfigError, DataError, IterationSkipped, StreamBroken
 from workflow.plugins import MAX_SIZE, at_most
 from workflow.protocols import Arrival, StreamReader
 from workflow.streams.series_files import detect_engine, series_exists
@@ -190,7 +190,10 @@ def _arrivals(reader: StreamReader, path: str) -> Iterator[Arrival]:
     """Yield every iteration of a series; raise StreamBroken if it is truncated."""
     last: int | None = None
     while True:
-        arrival = reader.poll()
+        try:
+            arrival = reader.poll()
+        except IterationSkipped:
+            continue  # `describe` has named it
         if arrival is not None:
             last = arrival.iteration
             yield arrival

@@ -34,7 +34,8 @@ from workflow.plugins import (
     show,
 )
 from workflow.streams.backpressure import Backpressure, OnFull, OnNoReader, check_backpressure
-from workflow.streams.series_files import detect_contact_engine
+from workflow.streams.file_queue import existing_files
+from workflow.streams.series_files import detect_contact_engine, resolve_source
 
 log = logging.getLogger(__name__)
 
@@ -103,8 +104,7 @@ class StreamConfig(ConfigSection):
     engine: Engine = Field(
         "sst",
         description="Transport or file format; inferred from the path of a `contact`. `zarr` is "
-        "an archive of `billow record`; `hdf5` and `json` are finished files, read by "
-        "openPMD-api.",
+        "an archive of `billow record`; `hdf5` and `json` need the `hdf5` extra.",
     )
     encoding: Literal["variable_based", "group_based"] = Field(
         "variable_based", description="openPMD iteration encoding that the producer writes."
@@ -205,6 +205,18 @@ class SecondaryStreamConfig(ConfigSection):
         return {"anyOf": [{"type": "string"}, handler(schema)]}
 
 
+def _infer_engine(contact: str, follow: Any) -> str:
+    engine, path = detect_contact_engine(contact), Path(contact)
+    if follow is not True or Path(f"{contact}.sst").exists():
+        return engine
+    if not resolve_source(path).suffix and not existing_files(path, engine):
+        raise ValueError(
+            f"follow: '{contact}' has no output yet, so its format is unknown. Give a pattern "
+            "with an extension, such as diags/openpmd_%T.bp5, or set source.stream.engine"
+        )
+    return engine
+
+
 class SourceConfig(ConfigSection):
     """Where frames come from: a producer that the run starts, or an external stream."""
 
@@ -216,8 +228,18 @@ class SourceConfig(ConfigSection):
     )
     contact: Location | None = Field(
         None,
-        description="Path of external data: an SST contact file, an archive, or a BP, HDF5 or "
-        "JSON series.",
+        description="Path of external data: an SST contact file, an archive, a BP, HDF5 or JSON "
+        "series, or a `.pmd` file or folder that stands for one.",
+    )
+    follow: bool = Field(
+        False,
+        description="Wait for files that the simulation has yet to write, instead of stopping at "
+        "the last existing one. Also applies to secondary streams.",
+    )
+    idle_timeout_s: Seconds = Field(
+        300.0,
+        description="With `follow`: seconds without new output after which the series has ended. "
+        "Must exceed the time between two outputs.",
     )
     record: bool = Field(False, description="Also save the stream as an archive in the run folder.")
     partners: dict[Name, SecondaryStreamConfig] = Field(
@@ -252,7 +274,7 @@ class SourceConfig(ConfigSection):
                 "source.stream: ignoring %s, because the writer of a contact controls its queue.",
                 ", ".join(idle),
             )
-        engine = detect_contact_engine(given["contact"])
+        engine = stream.get("engine") or _infer_engine(given["contact"], given.get("follow"))
         left = {key: value for key, value in stream.items() if key not in idle}
         return {**given, "stream": {"engine": engine, "lost_deadline_s": CONTACT_TIMEOUT_S, **left}}
 
@@ -269,6 +291,8 @@ class SourceConfig(ConfigSection):
                 "'on_lost: wait' needs a 'contact' and 'stream.engine: sst'. For a producer, use "
                 "'restart'"
             )
+        if self.follow and self.contact is None:
+            raise ValueError("'follow' needs a 'contact': a producer is always read to its end")
         if self.partners and self.contact is None:
             raise ValueError(
                 "'secondary_streams' need a 'contact': a producer writes all records to one stream"
@@ -281,6 +305,11 @@ class SourceConfig(ConfigSection):
                 "sst or bp5"
             )
         return self
+
+    @property
+    def idle_s(self) -> float | None:
+        """The idle timeout of readers, or None if they do not wait for further files."""
+        return self.idle_timeout_s if self.follow else None
 
 
 class TransformsConfig(ConfigSection):

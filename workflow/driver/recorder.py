@@ -15,6 +15,7 @@ from typing import Any
 from workflow import streams
 from workflow.streams.archive.writer import ArchiveWriter, drop_unsupported
 from workflow.streams.copier import MISSING, POLL_S, StreamCopier
+from workflow.streams.file_queue import unfinished_reason
 from workflow.streams.series_files import detect_engine
 from workflow.types import StreamState
 from workflow.utils.files import check_new_path
@@ -90,7 +91,13 @@ class Recorder:
 
 
 def record(
-    source: Path, out: Path, *, records: Collection[str] | None, wait_s: float, plain: bool
+    source: Path,
+    out: Path,
+    *,
+    records: Collection[str] | None,
+    wait_s: float,
+    plain: bool,
+    idle_s: float | None = None,
 ) -> StreamState | None:
     """Record a stream until it ends, printing progress.
 
@@ -100,6 +107,7 @@ def record(
         records: Records to save, or None for all.
         wait_s: Timeout for opening the stream, in seconds.
         plain: Print progress as plain lines.
+        idle_s: Follow a growing series of files until it is unchanged for this many seconds.
 
     Returns:
         The final state of the stream, or None if the user interrupted the recording.
@@ -111,7 +119,12 @@ def record(
     with stop_requests() as stop:
         with exit_on_signal():
             reader = streams.open_reader(
-                engine, source, name=source.name, deadline_s=wait_s, apart=engine == "sst"
+                engine,
+                source,
+                name=source.name,
+                deadline_s=wait_s,
+                apart=engine == "sst",
+                idle_s=idle_s,
             )
         recorder = Recorder(reader, out, live=engine == "sst", records=records)
         began = time.monotonic()
@@ -127,6 +140,8 @@ def record(
         recorder.close()
     ended = recorder.copies.state if recorder.copies.over else None
     screen.say(f"{ENDINGS[ended]}: {_format_summary(recorder, began)}")
+    if idle_s is None and (why := unfinished_reason(source, engine)):
+        screen.say(f"{source} looks unfinished: {why}. Later output is not in the archive.")
     return ended
 
 

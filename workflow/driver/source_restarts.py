@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import logging
 import time
+from pathlib import Path
 
 from workflow.config.aliases import standard_key
 from workflow.config.loader import Config
@@ -18,6 +19,7 @@ from workflow.ingest import readers
 from workflow.ingest.coordinator import IngestCoordinator
 from workflow.state.journal import Journal
 from workflow.streams.contact import Contact
+from workflow.streams.series_files import resolve_source
 from workflow.training.loop import TrainingLoop
 from workflow.types import StreamState
 
@@ -54,7 +56,8 @@ class SourceSupervisor:
 
     def begin(self) -> None:
         """Start the transform actors, which connect as soon as the stream exists."""
-        self._join(self._config.source.stream.open_deadline_s)
+        source = self._config.source
+        self._join(max(source.stream.open_deadline_s, source.idle_s or 0.0))
 
     # ------------------------------------------------------------ polling
 
@@ -80,7 +83,9 @@ class SourceSupervisor:
             and intake.standing.state is StreamState.PRODUCER_LOST
             and not self._reconnect_error
         ):
-            self._note_loss(self.source.lost() or "its stream broke")
+            external_file = self._config.source.contact is not None and not self.source.live
+            why = "its output is incomplete" if external_file else "its stream broke"
+            self._note_loss(self.source.lost() or why)
             if self.source.may_come_again():
                 self._again()
         self._train_meanwhile()
@@ -157,6 +162,8 @@ class SourceSupervisor:
             event = "stream/no_first_iteration" if first else "stream/no_partner"
             self._journal.write(event, stream=self.source.name, why=why)
             log.warning("stream '%s': %s", self.source.name, why)
+        if self._config.source.follow and not self.source.live and not missing:
+            return  # the readers apply the idle timeout; they see whether a file still grows
         limit = "open_deadline_s" if first and missing else "lost_deadline_s"
         if stalled_s > getattr(stream, limit):
             key = standard_key("source.stream", limit)
@@ -196,6 +203,16 @@ class SourceSupervisor:
     def after_the_end(self) -> str:
         """Describe a producer failure after the stream closed normally, or return ""."""
         self.source.wait_gone(GONE_S)
+        source = self._config.source
+        if source.follow and not self.source.live:
+            path = resolve_source(Path(str(source.contact)), source.stream.engine)
+            if not path.is_dir():  # a BP folder or an archive marks its own end
+                log.warning(
+                    "Stopped following %s after %g s without new output. If the simulation is "
+                    "still running, raise source.idle_timeout_s.",
+                    source.contact,
+                    source.idle_timeout_s,
+                )
         if lost := self.source.lost():
             self._note_loss(lost)
             return f"no data is missing, but the producer failed after closing the stream: {lost}"

@@ -11,6 +11,8 @@ from workflow.config.loader import Config
 from workflow.config.schema import SecondaryStreamConfig
 from workflow.errors import BillowError, ConfigError
 from workflow.protocols import Producer
+from workflow.streams.contact import resolve_stream
+from workflow.streams.file_queue import existing_files
 from workflow.streams.series_files import detect_contact_engine, detect_engine, series_exists
 
 if TYPE_CHECKING:
@@ -42,9 +44,13 @@ def infer_source_schema(config: Config, producer: Producer | None) -> SourceSche
         assert source.contact is not None
         if engine == "sst":
             _refuse_file(source.contact)
+            resolve_stream(source.contact)
             return SourceSchema()
+        if source.follow:
+            existing_files(Path(source.contact), engine)  # refuses an ambiguous source
+            return SourceSchema()  # later files may have other records and boxes
         described = _describe(source.contact, engine, "source.contact")
-        offers = set(described.offers)
+        offers = {*described.offers, *described.occasional}
         known = SourceSchema(
             boxes=described.boxes,
             iterations=len(described.iterations) if described.finished else None,
@@ -53,9 +59,8 @@ def infer_source_schema(config: Config, producer: Producer | None) -> SourceSche
             beside = secondary_engine(engine, partner)
             if beside == "sst":
                 return known
-            offers.update(
-                _describe(partner.contact, beside, f"source.secondary_streams.{name}").offers
-            )
+            other = _describe(partner.contact, beside, f"source.secondary_streams.{name}")
+            offers.update(other.offers, other.occasional)
         return replace(known, offers=tuple(sorted(offers)))
     except ConfigError:
         raise
@@ -87,7 +92,7 @@ def secondary_engine(engine: str, partner: SecondaryStreamConfig) -> str:
 def _describe(contact: str, engine: str, where: str) -> RecordingInfo:
     if not series_exists(Path(contact), engine):
         raise ConfigError(
-            f"{where}: there is no '{contact}'. Give the path of a series, or "
-            "engine: sst to wait for a stream."
+            f"{where}: there is no '{contact}'. Give the path of a series, or set "
+            "source.follow=true to wait for its files, or engine: sst to wait for a stream."
         )
     return streams.describe(Path(contact), engine)

@@ -22,6 +22,7 @@ from workflow.runtime.supervise import ProducerProcess
 from workflow.state.journal import Journal, read_journal
 from workflow.streams.contact import Contact, contact_name, read_contact, writer_note_path
 from workflow.streams.endpoint import StreamEndpoint
+from workflow.streams.file_queue import unfinished_reason
 from workflow.streams.presence import WriterState, WriterStatusFile
 from workflow.types import Frame, Hosting, StreamState
 
@@ -76,6 +77,7 @@ def secondary_reader(source: SourceConfig, name: str) -> tuple[StreamEndpoint, M
         deadline_s=stream.open_deadline_s,
         lost_s=stream.lost_deadline_s,
         foreign=True,
+        idle_s=source.idle_s,
     )
 
 
@@ -160,6 +162,7 @@ class _Named:
             deadline_s=stream.open_deadline_s,
             lost_s=stream.lost_deadline_s,
             foreign=self._source.producer is None,
+            idle_s=self._source.idle_s,
         )
 
 
@@ -173,6 +176,7 @@ def open_stream(
     deadline_s: float,
     lost_s: float,
     foreign: bool,
+    idle_s: float | None = None,
 ) -> StreamReader:
     """Open a stream in the process that will read it.
 
@@ -189,6 +193,7 @@ def open_stream(
         silence_s=silence_s,
         deadline_s=None if contact.late else deadline_s,
         lost_s=lost_s,
+        idle_s=idle_s,
         apart=engine == "sst" and (foreign or contact.late),
     )
 
@@ -208,14 +213,30 @@ class ExternalSource(_Named):
     def __init__(self, plan: Plan, first: int) -> None:
         super().__init__(plan, first)
         assert self._source.contact is not None
-        self._path = self._source.contact
-        self._way = StreamEndpoint(self._path, self._source.stream.engine)
+        self._way = StreamEndpoint(self._source.contact, self._source.stream.engine)
+        self._path = self._way.path
+        self._began = time.time()
         self._end: StreamState | None = None  # of this generation, from the status file
         if self._source.on_lost == "wait":
             self.patience_s = self._source.stream.lost_deadline_s
 
     def start(self) -> None:
         self.epoch = self.first
+        self._warn_if_unfinished()
+
+    def stop(self) -> None:
+        self._warn_if_unfinished()
+
+    def _warn_if_unfinished(self) -> None:
+        if self.live or self._source.follow:
+            return
+        if why := unfinished_reason(Path(self._path), self._way.engine, since=self._began):
+            log.warning(
+                "%s looks unfinished: %s. If the simulation is still running, set "
+                "source.follow=true to wait for the rest of its output.",
+                self._path,
+                why,
+            )
 
     def look(self) -> tuple[Contact | None, str]:
         """Read the contact file in the driver, because actors may not have access to it."""

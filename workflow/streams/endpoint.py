@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from workflow.streams.contact import Contact, read_contact
-from workflow.streams.series_files import series_exists
+from workflow.streams.contact import Contact, read_contact, resolve_stream
+from workflow.streams.file_queue import existing_files
 
 
 class StreamEndpoint:
     """Tracks a stream's contact information across producer restarts."""
 
     def __init__(self, path: str, engine: str) -> None:
-        self.path, self.engine = path, engine
+        self.path, self.engine = str(resolve_stream(path)) if engine == "sst" else path, engine
         self.live = engine == "sst"
         self.found: Contact | None = None  # in the current restart generation
         self._before: Contact | None = None  # of the writer that was lost
@@ -20,7 +20,7 @@ class StreamEndpoint:
     def look(self) -> tuple[Contact | None, str]:
         """Return (contact, "") for a live writer or existing file, otherwise (None, reason)."""
         if not self.live:
-            there = series_exists(Path(self.path), self.engine)
+            there = existing_files(Path(self.path), self.engine)
             return (Contact(path=self.path), "") if there else (None, "there is no such file yet")
         found, why = read_contact(self.path)
         if found is not None and found == self._before:
