@@ -183,7 +183,7 @@ def _number(value: float | None) -> str:
 def _recording_of(config: Config) -> RecordingInfo | None:
     """Describe the source if it is a recording; otherwise return None."""
     source = config.source
-    if source.contact is None or source.stream.engine == "sst":
+    if source.contact is None or source.stream.engine == "sst" or source.follow:
         return None
     return streams.describe(source.contact, source.stream.engine)
 

@@ -9,6 +9,7 @@ by dotted path like a plug-in.
 from __future__ import annotations
 
 import importlib.util
+import logging
 import re
 import time
 from collections.abc import Iterator, Sequence
@@ -18,7 +19,7 @@ from typing import Any
 
 from workflow import plugins, streams
 from workflow.config.loader import Config, read_config
-from workflow.errors import ConfigError, DataError
+from workflow.errors import ConfigError, DataError, IterationSkipped
 from workflow.ingest import chain as chains
 from workflow.ingest.transform_actor import merge_frames
 from workflow.protocols import Transform
@@ -103,9 +104,17 @@ def read_frames(paths: Sequence[Path], chain: Sequence[Transform]) -> Iterator[F
             reader.close()
 
 
+def _poll(reader: Any) -> Any:
+    try:
+        return reader.poll()
+    except IterationSkipped as e:
+        logging.getLogger(__name__).warning("Skipping an iteration: %s", e)
+        return None
+
+
 def _next(reader: Any, chain: Sequence[Transform]) -> tuple[int, list[Frame | Dropped]] | None:
     """Read the records that the chain needs from the next iteration; return None at the end."""
-    while (arrival := reader.poll()) is None:
+    while (arrival := _poll(reader)) is None:
         if reader.state() in OVER:
             return None
         time.sleep(POLL_S)
