@@ -16,7 +16,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from workflow.errors import ConfigError, DataError, StreamTimeout
-from workflow.streams.adios import bp_files
+from workflow.streams import bp_files
 from workflow.streams.openpmd.step import StreamWarnings
 from workflow.streams.series_files import HDF5_SIGNATURE, PATTERN, numbered_files, resolve_source
 

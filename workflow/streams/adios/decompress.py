@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from workflow.errors import ConfigError, DataError
-from workflow.streams.adios.bp_files import is_flattened
+from workflow.streams.bp_files import is_flattened
 from workflow.streams.hdf5_reader import ApiClient, ApiContents
 from workflow.streams.openpmd.step import Span
 from workflow.types import Array

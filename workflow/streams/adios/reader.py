@@ -30,7 +30,6 @@ from workflow.errors import (
     StreamError,
     StreamTimeout,
 )
-from workflow.streams.adios.bp_files import check_integrity, has_index, is_closed, is_flattened
 from workflow.streams.adios.decompress import Decompressor
 from workflow.streams.adios.engine import (
     EngineStep,
@@ -43,6 +42,7 @@ from workflow.streams.adios.engine import (
 from workflow.streams.adios.identity import ReaderId, unique_reader_id
 from workflow.streams.adios.index import CHANGED, IndexCache
 from workflow.streams.adios.plain import BASE, PlainStep, is_plain
+from workflow.streams.bp_files import check_integrity, has_index, is_closed, is_flattened
 from workflow.streams.contact import (
     GRACE_S,
     ONE_STREAM_PER_ITERATION,

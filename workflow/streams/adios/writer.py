@@ -16,11 +16,11 @@ from typing import Any
 import numpy as np
 
 from workflow.errors import ConfigError, DataError, StreamError
-from workflow.streams.adios.bp_files import checksums
 from workflow.streams.adios.engine import bindings, error_message, sst_parameters
 from workflow.streams.adios.index import CHANGED, INDEX, build_index, encode_changed, has_holes
 from workflow.streams.adios.ownership import claim_stream
 from workflow.streams.backpressure import NOBODY
+from workflow.streams.bp_files import checksums
 from workflow.streams.contact import contact_name, writer_note_path
 from workflow.streams.openpmd.layout import build_layout, rank_table
 from workflow.streams.openpmd.schema import (
