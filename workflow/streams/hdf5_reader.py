@@ -243,9 +243,8 @@ class ApiReader:
             return False
         if is_locked(file):
             self._unclosed = True
-            raise IterationSkipped(
-                f"{file} is still open for writing. Set source.follow=true to wait for it."
-            )
+            advice = "Raise source.idle_timeout_s" if self._follows else "Set source.follow=true"
+            raise IterationSkipped(f"{file} is still open for writing. {advice} to wait for it.")
         self._file, self._file_is_empty, self._unclosed = file, True, not is_closed(file)
         self._ask("open", str(file), {"unclosed": self._unclosed})
         return True
