@@ -15,12 +15,14 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import cached_property
 from typing import Literal
 
 import numpy as np
 from numpy.typing import NDArray
 
 from workflow.errors import ConfigError, DataError
+from workflow.streams.openpmd.step import StreamWarnings
 from workflow.types import Array, Sample
 
 Float64 = NDArray[np.float64]
@@ -28,6 +30,7 @@ Moments = Mapping[str, Array]
 
 SAMPLES = "samples"
 AT_ONCE = 2**13  # values normalised per block
+MIN_ROWS = 16  # fewer rows cannot show what is typical
 ROUNDING = 2.0**-22  # a relative spread of this size is rounding of float32, not a signal
 
 
@@ -43,12 +46,16 @@ class RunningNormaliser:
         freeze_after: Number of samples after which the moments stop updating; None for never.
         floor: A std at or below this, or within float32 rounding of the mean, marks a constant
             channel and is replaced by 1, so the channel normalises to zero.
+        outlier: Up to 1% of a sample's rows (at least one) are left out of the moments if they are
+            this many times larger than the rest, and normalised values are clipped at this many
+            std. Both cause a warning. Applies to arrays of at least 16 rows; None disables it.
     """
 
     groups: Mapping[str, Sequence[Sequence[int]]] = field(default_factory=dict)
     mean: Literal["group", "column"] = "group"
     freeze_after: int | None = None
     floor: float = 1e-30
+    outlier: float | None = 1000.0
 
     def __post_init__(self) -> None:
         if self.mean not in ("group", "column"):
@@ -63,6 +70,10 @@ class RunningNormaliser:
         if not 0 < self.floor < np.inf:
             raise ConfigError(
                 f"RunningNormaliser.floor must be a small positive number, got {self.floor}."
+            )
+        if self.outlier is not None and not self.outlier > 1:
+            raise ConfigError(
+                f"RunningNormaliser.outlier must be greater than 1, or null, got {self.outlier}."
             )
         for name, groups in self.groups.items():
             columns = [column for group in groups for column in group]
@@ -91,8 +102,52 @@ class RunningNormaliser:
     def measure(self, sample: Sample) -> dict[str, Array]:
         moments: dict[str, Array] = {SAMPLES: np.asarray(1, dtype=np.int64)}
         for name, array in sample.arrays.items():
-            moments.update(_moments_of(name, array))
+            moments.update(_moments_of(name, self._without_outliers(name, array, sample)))
         return moments
+
+    @cached_property
+    def _warnings(self) -> StreamWarnings:
+        return StreamWarnings("RunningNormaliser")
+
+    def _without_outliers(self, name: str, array: Array, sample: Sample) -> Array:
+        if self.outlier is None or array.ndim != 2 or len(array) < MIN_ROWS or not array.size:
+            return array
+        sizes = np.abs(array)
+        rank = len(array) - 1 - max(1, len(array) // 100)
+        usual = np.partition(sizes, rank, axis=0)[rank].astype(np.float64)  # (columns,)
+        if (sizes <= self.outlier * usual).all():
+            return array
+        for group in self._groups(name, len(usual)):
+            usual[group] = usual[group].max()
+        wild = ((sizes > self.outlier * usual) & (usual > 0)).any(axis=1)
+        if not wild.any() or wild.all():
+            return array
+        self._warnings.say(
+            f"outlier {name}",
+            f"{wild.sum()} outlier row(s) of '{name}' in box {sample.box.index}, with values up to "
+            f"{sizes[wild].max():.3g}, are left out of the normalisation statistics. If they are "
+            "physical, set transforms.normaliser.outlier=null.",
+            iteration=sample.iteration,
+        )
+        kept: Array = array[~wild]
+        return kept
+
+    def _clip(self, name: str, normal: Array) -> Array:
+        """Limit outliers in place, because one huge gradient stalls an adaptive optimizer."""
+        limit = self.outlier
+        if limit is None or normal.ndim != 3 or normal.shape[1] < MIN_ROWS:
+            return normal
+        if max(normal.max(initial=0), -normal.min(initial=0)) > limit:
+            rare = (np.abs(normal) > limit).sum(axis=1, keepdims=True) <= max(
+                1, normal.shape[1] // 100
+            )
+            np.clip(normal, -limit, limit, out=normal, where=rare)
+            self._warnings.say(
+                f"clip {name}",
+                f"'{name}' has values beyond {limit:g} std; isolated outliers are clipped. To "
+                "keep them, set transforms.normaliser.outlier=null.",
+            )
+        return normal
 
     def merge(self, old: Moments, new: Moments) -> dict[str, Array]:
         if not old or not new or self._frozen(old):
@@ -116,7 +171,7 @@ class RunningNormaliser:
             away = part - means[: len(part)]
             away /= stds[: len(part)]
             normal[first : first + len(means)] = away
-        return normal.reshape(stacked.shape)
+        return self._clip(name, normal.reshape(stacked.shape))
 
     def denormalise(self, name: str, stacked: Array, moments: Moments) -> Array:
         mean, std = self.scale(name, stacked, moments)

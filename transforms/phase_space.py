@@ -5,17 +5,27 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Mapping
 from dataclasses import dataclass
+from functools import cached_property
 from typing import Literal
 
 import numpy as np
-from numpy.typing import NDArray
 
+from transforms.records import (
+    Float64,
+    array_of,
+    real_particle_si,
+    unit_of,
+    weighting_of,
+    weighting_power,
+)
 from workflow.errors import ConfigError, DataError
-from workflow.types import Array, Frame, Unit, offsets_are_lengths
+from workflow.streams.openpmd.step import StreamWarnings
+from workflow.types import DIMENSIONLESS, Frame, offsets_are_lengths
 
 SPEED_OF_LIGHT = 299_792_458.0  # [m/s] exact: SI Brochure, 9th edition (2019), section 2.2
-
-Float64 = NDArray[np.float64]
+ELECTRON_MASS = 9.1093837139e-31  # [kg]
+VELOCITY = (1.0, 0.0, -1.0, 0.0, 0.0, 0.0, 0.0)
+MAX_MOMENTUM = 1e-12  # [kg m/s] 2 PeV/c: typical values above this are not SI momenta
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -23,7 +33,8 @@ class PhaseSpace:
     """Build an array with one row of phase-space coordinates per particle.
 
     The first three columns are the dimensionless u = p / (m c) = gamma beta of a physical particle
-    along x, y, z. The columns for `change` and `position` follow.
+    along x, y, z. The columns for `change`, `position` and `weight` follow. Photons and species
+    without a `mass` record use the electron mass.
 
     Units come from the stream: value * unitSI, divided by weighting ** weightingPower where the
     number is for the whole macro-particle (openPMD ED-PIC, macroWeighted).
@@ -33,12 +44,15 @@ class PhaseSpace:
         change: "always" adds u - u_prev over the last simulation step (not divided by dt), computed
             in float64 before normalisation. This requires the momentumPrev1 record.
         position: Axes whose position is added, as a fraction 0..1 of the box.
-        name: Name of the output array, (n, 3 to 9) float32.
+        weight: Add each row's statistical weight, scaled to a mean magnitude of 1. Use it with
+            `Subsample(by="uniform")`; after a draw by weight it is always 1.
+        name: Name of the output array, (n, 3 to 10) float32.
     """
 
     species: str = "e"
     change: Literal["always", "never"] = "always"
     position: tuple[Literal["x", "y", "z"], ...] = ()
+    weight: bool = False
     name: str = "particles"
 
     def __post_init__(self) -> None:
@@ -65,8 +79,12 @@ class PhaseSpace:
             records += ["position", "positionOffset"]
         return tuple(f"{self.species}/{record}" for record in records)
 
+    def optional(self) -> tuple[str, ...]:
+        records = ["weighting", "mass", *(["positionOffset"] if self.position else [])]
+        return tuple(f"{self.species}/{record}" for record in records)
+
     def makes(self) -> Mapping[str, tuple[int, ...]]:
-        columns = 3 + 3 * (self.change == "always") + len(self.position)
+        columns = 3 + 3 * (self.change == "always") + len(self.position) + self.weight
         return {self.name: (-1, columns)}
 
     def units(self) -> Mapping[str, str]:
@@ -74,42 +92,62 @@ class PhaseSpace:
         if self.change == "always":
             columns.append("their change in a step [m c]")
         columns += [f"{axis} [box]" for axis in self.position]
+        if self.weight:
+            columns.append("weight [mean]")
         return {self.name: ", ".join(columns)}
 
+    @cached_property
+    def _warnings(self) -> StreamWarnings:
+        return StreamWarnings(f"PhaseSpace of {self.species}")
+
     def apply(self, frame: Frame, rng: np.random.Generator) -> Frame:
-        u = normalised_momentum(frame, self.species, "momentum")  # (n, 3) [m c]
+        u = normalised_momentum(frame, self.species, "momentum", self._warnings)  # (n, 3) [m c]
         parts = [u]
         if self.change == "always":
             parts.append(u - normalised_momentum(frame, self.species, "momentumPrev1"))
         parts += [position_in_box(frame, self.species, axis)[:, None] for axis in self.position]
-        particles = np.concatenate(parts, axis=1).astype(np.float32)  # (n, 3 to 9)
+        if self.weight:
+            weights = weighting_of(frame, self.species)
+            if weights is None or self.species in frame.resampled or not weights.any():
+                parts.append(np.ones((len(u), 1)))
+            else:
+                parts.append((weights / np.abs(weights).mean())[:, None])
+        particles = np.concatenate(parts, axis=1).astype(np.float32)  # (n, 3 to 10)
         return dataclasses.replace(frame, arrays={**frame.arrays, self.name: particles})
 
 
-def normalised_momentum(frame: Frame, species: str, record: str) -> Float64:
+def normalised_momentum(
+    frame: Frame, species: str, record: str, warnings: StreamWarnings | None = None
+) -> Float64:
     """Return u = p / (m c) = gamma beta of physical particles, (n, 3)."""
-    weighting = _array(frame, f"{species}/weighting").astype(np.float64)
-    mass = real_particle_si(frame, f"{species}/mass", weighting)  # (n,) [kg]
-    p = [  # 3 x (n,) [kg m/s]
-        real_particle_si(frame, f"{species}/{record}/{axis}", weighting) for axis in "xyz"
-    ]
-    return np.stack(p, axis=1) / (mass * SPEED_OF_LIGHT)[:, None]
-
-
-def real_particle_si(frame: Frame, path: str, weighting: Float64) -> Float64:
-    """Return a record component per physical particle in SI units, (n,)."""
-    unit = _unit(frame, path)
-    values = _array(frame, path).astype(np.float64) * unit.si
-    return values / weighting**unit.weighting_power if unit.macro_weighted else values
+    paths, mass_path = [f"{species}/{record}/{axis}" for axis in "xyz"], f"{species}/mass"
+    weighting, mass = weighting_of(frame, species), np.zeros(1)
+    if mass_path in frame.arrays:
+        cancels = weighting_power(frame, mass_path) == weighting_power(frame, paths[0])
+        if weighting is None and cancels and frame.arrays[mass_path].all():
+            weighting = np.ones(1)
+        mass = real_particle_si(frame, mass_path, weighting)  # (n,) [kg]
+    p = np.stack([real_particle_si(frame, path, weighting) for path in paths], axis=1)
+    dimension = unit_of(frame, paths[0]).dimension
+    if dimension == VELOCITY:
+        return p / SPEED_OF_LIGHT
+    # Writers that never set unitDimension also appear dimensionless, so the values decide.
+    if dimension == DIMENSIONLESS and p.any() and np.median(np.abs(p[p != 0])) > MAX_MOMENTUM:
+        if warnings:
+            warnings.say("unit", f"{record} is dimensionless and is taken to be gamma beta.")
+        return p
+    if warnings and mass_path not in frame.arrays:
+        warnings.say("mass", "the species has no mass record, so momenta are in units of m_e c.")
+    return p / (np.where(mass == 0, ELECTRON_MASS, mass) * SPEED_OF_LIGHT)[:, None]
 
 
 def position_in_box(frame: Frame, species: str, axis: str) -> Float64:
     """Return the positions (n,) along an axis as fractions 0..1 of the box's extent."""
     inside, whole = f"{species}/position/{axis}", f"{species}/positionOffset/{axis}"
-    if _unit(frame, inside).si != _unit(frame, whole).si:
+    if unit_of(frame, inside).si != unit_of(frame, whole).si:
         raise DataError(
-            f"{inside} and {whole} must both be in cells, got unitSI {_unit(frame, inside).si:g} "
-            f"and {_unit(frame, whole).si:g}. Leave {axis} out of 'position'."
+            f"{inside} and {whole} must both be in cells, got unitSI {unit_of(frame, inside).si:g} "
+            f"and {unit_of(frame, whole).si:g}. Leave {axis} out of 'position'."
         )
     i = "xyz".index(axis)
     if i >= len(frame.box.offset):
@@ -117,23 +155,11 @@ def position_in_box(frame: Frame, species: str, axis: str) -> Float64:
             f"position {axis}: the box has {len(frame.box.offset)} axes. Leave {axis} out of "
             "'position'."
         )
-    first = _array(frame, whole)
+    first = array_of(frame, whole)
     if offsets_are_lengths(first):
         raise DataError(
             f"{whole} must be in whole cells, but the simulation writes positions as lengths. "
             f"Leave {axis} out of 'position'."
         )
-    cells = _array(frame, inside).astype(np.float64) + first
+    cells = array_of(frame, inside).astype(np.float64) + first
     return (cells - frame.box.offset[i]) / frame.box.extent[i]
-
-
-def _array(frame: Frame, path: str) -> Array:
-    if path not in frame.arrays:
-        raise DataError(f"{path}: not in the frame. Have the simulation write it.")
-    return frame.arrays[path]
-
-
-def _unit(frame: Frame, path: str) -> Unit:
-    if path not in frame.units:
-        raise DataError(f"{path}: the stream gives no unit (unitSI); it cannot be interpreted.")
-    return frame.units[path]

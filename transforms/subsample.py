@@ -12,15 +12,19 @@ from numpy.typing import NDArray
 
 from workflow.errors import ConfigError, DataError
 from workflow.plugins import MAX_PARTICLES, MAX_SIZE, at_most
-from workflow.ranges import RangeSampling
+from workflow.ranges import RangeSampling, all_equal
 from workflow.types import Array, Dropped, Frame
+
+BLOCK = 128  # weights per partial sum
 
 
 @dataclass(frozen=True, kw_only=True)
 class Subsample:
-    """Sample a fixed number of particles of a species, uniformly and without replacement.
+    """Sample a fixed number of particles of a species from its physical distribution.
 
-    All arrays of the species use the same indices.
+    Macro-particles are drawn in proportion to their `weighting`, so one may appear several times.
+    If the weights are equal or absent, the draw is uniform and without replacement. All arrays of
+    the species use the same indices.
 
     With `ranges`, only the sampled particles are transferred, as contiguous ranges at random
     offsets across the box. Every particle remains equally likely, but neighbours in memory are
@@ -28,7 +32,8 @@ class Subsample:
     times as much as with uniform sampling; use 256 ranges for 4096 particles. Each range costs one
     request per record component, so it always saves bytes but saves time only for boxes of a
     million particles or on slow networks (`billow bench ranges`). Such a stage must precede all
-    others that use the species.
+    others that use the species. Drawing by weight also transfers all weights, and reads a box in
+    full if they differ.
 
     Attributes:
         particles: Number of particles to keep.
@@ -36,12 +41,14 @@ class Subsample:
         short: For a box with too few particles, "drop" drops it and "repeat" samples with
             replacement. Empty boxes are always dropped.
         ranges: Number of ranges to read, or None to read the whole species.
+        by: "uniform" ignores the weights. Add them as a column with `PhaseSpace.weight`.
     """
 
     particles: int
     species: str = "e"
     short: Literal["drop", "repeat"] = "drop"
     ranges: int | None = None
+    by: Literal["weight", "uniform"] = "weight"
 
     def __post_init__(self) -> None:
         at_most(self, MAX_PARTICLES, "particles")
@@ -52,10 +59,15 @@ class Subsample:
             raise ConfigError("Subsample.species must be a name such as 'e', got ''.")
         if self.short not in ("drop", "repeat"):
             raise ConfigError(f"Subsample.short must be 'drop' or 'repeat', got {self.short!r}.")
+        if self.by not in ("weight", "uniform"):
+            raise ConfigError(f"Subsample.by must be 'weight' or 'uniform', got {self.by!r}.")
         self.reads()  # validates the number of ranges
 
     def needs(self) -> tuple[str, ...]:
         return ()
+
+    def optional(self) -> tuple[str, ...]:
+        return (f"{self.species}/weighting",) if self.by == "weight" else ()
 
     def makes(self) -> Mapping[str, tuple[int, ...]]:
         return {}
@@ -68,7 +80,11 @@ class Subsample:
         """Return the range sampling for the species, or {} if it is read in full."""
         if self.ranges is None:
             return {}
-        return {self.species: RangeSampling(particles=self.particles, ranges=self.ranges)}
+        return {
+            self.species: RangeSampling(
+                particles=self.particles, ranges=self.ranges, weighted=self.by == "weight"
+            )
+        }
 
     def apply(self, frame: Frame, rng: np.random.Generator) -> Frame | Dropped:
         prefix = self.species + "/"
@@ -81,9 +97,14 @@ class Subsample:
         if count < self.particles and self.short == "drop":
             reason = f"short box: {count} of {self.particles} particles"
             return Dropped(key=frame.key, by="Subsample", reason=reason)
-        chosen = draw(count, self.particles, rng)
+        weights, resampled = frame.arrays.get(prefix + "weighting"), dict(frame.resampled)
+        uniform = self.by == "uniform" or self.species in resampled
+        if uniform or weights is None or all_equal(weights):
+            chosen = draw(count, self.particles, rng)
+        else:
+            chosen, resampled[self.species] = draw_by_weight(weights, self.particles, rng)
         kept = {path: gather(frame.arrays[path], chosen) for path in paths}
-        return dataclasses.replace(frame, arrays={**frame.arrays, **kept})
+        return dataclasses.replace(frame, arrays={**frame.arrays, **kept}, resampled=resampled)
 
 
 def draw(count: int, wanted: int, rng: np.random.Generator) -> NDArray[np.int64]:
@@ -95,6 +116,45 @@ def draw(count: int, wanted: int, rng: np.random.Generator) -> NDArray[np.int64]
     if count < wanted:
         return np.sort(rng.integers(count, size=wanted))
     return np.sort(rng.choice(count, size=wanted, replace=False, shuffle=False))
+
+
+def draw_by_weight(
+    weights: Array, wanted: int, rng: np.random.Generator
+) -> tuple[NDArray[np.int64], float]:
+    """Draw sorted indices by stratified resampling; return them and the total weight.
+
+    Each of `wanted` equal parts of the cumulative weight gets one independent draw, so index i
+    appears wanted * w_i / sum(w) times on average. Cumulative sums are slow, so they are formed
+    over blocks first, and then only within the blocks that were drawn.
+
+    Raises:
+        DataError: A weight is negative or not finite.
+    """
+    whole = len(weights) // BLOCK * BLOCK
+    sums = np.append(
+        weights[:whole].reshape(-1, BLOCK).sum(axis=1, dtype=np.float64),
+        weights[whole:].sum(dtype=np.float64),
+    )
+    ends = np.cumsum(sums)
+    total = float(ends[-1])
+    if not (0 < total < np.inf and weights.min() >= 0):
+        raise DataError(
+            f"weighting must be finite and non-negative, got {weights.min():g} to "
+            f"{weights.max():g}. For signed weights, set Subsample.by to 'uniform' and "
+            "PhaseSpace.weight to true."
+        )
+    targets = (np.arange(wanted) + rng.random(wanted)) * (total / wanted)
+    blocks, which = np.unique(_search(ends, targets), return_inverse=True)
+    candidates = (blocks[:, None] * BLOCK + np.arange(BLOCK)).ravel()
+    candidates = candidates[candidates < len(weights)]
+    targets -= (ends[blocks] - np.cumsum(sums[blocks]))[which]  # the weight of skipped blocks
+    return candidates[_search(np.cumsum(weights[candidates], dtype=np.float64), targets)], total
+
+
+def _search(ends: Array, targets: Array) -> Array:
+    """Find each target in a cumulative sum. Rounding never selects a weight of zero."""
+    inside: Array = np.clip(targets, 0, np.nextafter(ends[-1], 0))
+    return np.searchsorted(ends, inside, side="right")
 
 
 def gather(array: Array, chosen: NDArray[np.int64]) -> Array:

@@ -233,6 +233,7 @@ class Transform(Protocol):
     """One stage of the transform chain. The arrays that the stages produce form the `Sample`.
 
     Optional methods (see `workflow.ingest.chain`):
+        optional(): Records to read if the stream has them, even if `needs` lists them too.
         fixes(): {species: count} for the species whose particle count this stage fixes.
         takes(): {array: shape} for the outputs of earlier stages that this stage uses.
         remembers(): Number of earlier iterations to show this stage again when a run resumes.

@@ -27,10 +27,12 @@ class RangeSampling:
     Attributes:
         particles: Number of particles to read.
         ranges: Number of ranges, from 1 to `particles`.
+        weighted: Use ranges only where all weights are equal, and read other boxes in full.
     """
 
     particles: int
     ranges: int
+    weighted: bool = False
 
     def __post_init__(self) -> None:
         if not 1 <= self.ranges <= self.particles:
@@ -57,6 +59,11 @@ class RangeSampling:
             over = max(start + length - count, 0)  # wrap around to the start
             parts += [(start, length - over), (0, over)]
         return sorted(part for part in parts if part[1])
+
+
+def all_equal(weights: Array) -> bool:
+    """Return whether all weights (n,) are the same, so that uniform draws are unbiased."""
+    return not weights.size or not any(weights.strides) or bool((weights == weights[0]).all())
 
 
 def select_ranges(array: Array, ranges: Ranges | None) -> Array:

@@ -190,7 +190,9 @@ class Frame(_ReadOnlyArrays):
         particles: Total particle count of each species in the box, set by readers. The arrays are
             shorter after a partial read or subsampling, and `weighting` is not rescaled. To
             estimate a sum over the box, multiply the sum over the arrays by the sampling ratio
-            `particles["e"] / len(arrays["e/weighting"])`.
+            `particles["e"] / len(arrays["e/weighting"])`, unless the species is `resampled`.
+        resampled: For each species that was drawn by weight, the sum of its stored `weighting`
+            over the box. Every drawn particle represents an equal share of that sum.
     """
 
     stream: str
@@ -201,6 +203,7 @@ class Frame(_ReadOnlyArrays):
     arrays: Mapping[str, Array]
     units: Mapping[str, Unit] = field(default_factory=dict)
     particles: Mapping[str, int] = field(default_factory=dict)
+    resampled: Mapping[str, float] = field(default_factory=dict)
 
     @property
     def key(self) -> Key:

@@ -118,8 +118,7 @@ def _next(reader: Any, chain: Sequence[Transform]) -> tuple[int, list[Frame | Dr
         if reader.state() in OVER:
             return None
         time.sleep(POLL_S)
-    lacking = chains.missing_records(chain, arrival.offers())
-    records = [record for record in chains.required_records(chain) if record not in lacking]
+    records = chains.offered_records(chain, arrival.offers())
     wanted = [box for box in arrival.boxes if chains.selects_box(chain, box)]
     frames = arrival.read(wanted, records) if records else []
     arrival.release()

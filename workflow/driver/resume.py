@@ -190,6 +190,12 @@ def check_compatible(plan: Plan, saved: LoadedCheckpoint) -> None:
     now = dict(flatten_settings(canonical_specs(json.loads(json.dumps(fixed_settings(plan))))))
     free = {key for key in now if key.startswith("reducer.")} - was.keys()  # may be added
     free |= {"reducer.count"} - now.keys()
+    stages = {f"transforms.chain.{i}": stage for i, stage in enumerate(plan.chain)}
+    others = {"transforms.normaliser": plan.normaliser, "learners.model": plan.model}
+    for where, plugin in (stages | others | {"reducer.compression": plan.compression}).items():
+        for field in _default_fields(plugin, where):
+            if not _keys_under(field, was):  # the field is newer than the checkpoint
+                free |= _keys_under(field, now)
     missing = "<not set>"
     wrong = [
         f"{Spellings().as_typed(key)} is {now.get(key, missing)!r}, but the checkpoint has "
@@ -204,6 +210,23 @@ def check_compatible(plan: Plan, saved: LoadedCheckpoint) -> None:
             "The weights and replay buffers depend on these settings. Restore them, or "
             "start a new run."
         )
+
+
+def _default_fields(plugin: Any, where: str) -> Iterator[str]:
+    """Yield the dotted keys of a plug-in's fields that have their default value."""
+    if not dataclasses.is_dataclass(plugin) or isinstance(plugin, type):
+        return
+    for field in dataclasses.fields(plugin):
+        if field.init:
+            value, factory = getattr(plugin, field.name), field.default_factory
+            default = field.default if factory is dataclasses.MISSING else factory()
+            if repr(value) == repr(default):
+                yield f"{where}.{field.name}"
+            yield from _default_fields(value, f"{where}.{field.name}")
+
+
+def _keys_under(field: str, settings: Mapping[str, Any]) -> set[str]:
+    return {key for key in settings if f"{key}.".startswith(f"{field}.")}
 
 
 def flatten_settings(value: Any, key: str = "") -> Iterator[tuple[str, Any]]:

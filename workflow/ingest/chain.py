@@ -5,6 +5,7 @@ length is the frame's current particle count. Samples are stacked into batches, 
 must fix the count of that species.
 
 Stages may define these optional methods:
+    optional() -> records: Read if the stream has them. They may be absent even if in `needs`.
     fixes() -> {species: count}: The particle counts that the stage fixes.
     takes() -> {array: shape}: The outputs of earlier stages that it consumes.
     remembers() -> int: How many earlier iterations it uses. A resumed run replays them.
@@ -17,7 +18,7 @@ from __future__ import annotations
 
 import logging
 import zlib
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from functools import partial
 
 import numpy as np
@@ -25,7 +26,7 @@ import numpy as np
 from workflow.errors import ConfigError
 from workflow.plugins import suggest_name
 from workflow.protocols import Transform
-from workflow.ranges import Draw, Ranges, RangeSampling
+from workflow.ranges import Draw, Ranges, RangeSampling, all_equal
 from workflow.types import Array, Box, Dropped, Frame, Key, Sample
 
 log = logging.getLogger(__name__)
@@ -34,7 +35,7 @@ MAX_REASON = 300  # characters of an error message that the ledger stores
 
 
 def required_records(chain: Sequence[Transform]) -> tuple[str, ...]:
-    """Return the records that the stream must contain, in order of first use."""
+    """Return the records that the stages list in `needs`, in order of first use."""
     return tuple(dict.fromkeys(record for stage in chain for record in stage.needs()))
 
 
@@ -46,7 +47,29 @@ def partial_reads(chain: Sequence[Transform]) -> dict[str, RangeSampling]:
 def missing_records(chain: Sequence[Transform], offers: Iterable[str]) -> tuple[str, ...]:
     """Return the required records that are not in `offers`. A record covers its components."""
     there = set(offers)
-    return tuple(r for r in required_records(chain) if not {r, r.rpartition("/")[0]} & there)
+    needed = dict.fromkeys(record for stage in chain for record in _mandatory(stage))
+    return tuple(record for record in needed if not _is_offered(record, there))
+
+
+def offered_records(chain: Sequence[Transform], offers: Iterable[str]) -> tuple[str, ...]:
+    """Return the required and optional records that are in `offers`."""
+    there = set(offers)
+    used = [*required_records(chain), *(r for stage in chain for r in _optional(stage))]
+    return tuple(record for record in dict.fromkeys(used) if _is_offered(record, there))
+
+
+def _is_offered(record: str, offers: Collection[str]) -> bool:
+    return record in offers or record.rpartition("/")[0] in offers
+
+
+def _optional(stage: Transform) -> tuple[str, ...]:
+    method = getattr(stage, "optional", None)
+    return tuple(method()) if callable(method) else ()
+
+
+def _mandatory(stage: Transform) -> list[str]:
+    optional = _optional(stage)
+    return [record for record in stage.needs() if record not in optional]
 
 
 def output_shapes(chain: Sequence[Transform]) -> dict[str, tuple[int, ...]]:
@@ -86,8 +109,8 @@ def _check_records(chain: Sequence[Transform], offers: Sequence[str]) -> None:
                 f"transform {_name(stage)}: the stream has no species "
                 f"'{species}'.{suggest_name(species, there)}"
             )
-        for record in stage.needs():
-            if record not in offers:
+        for record in _mandatory(stage):
+            if not _is_offered(record, offers):
                 raise ConfigError(
                     f"transform {_name(stage)} needs the record '{record}'; the stream contains "
                     f"{', '.join(offers) or 'nothing'}. Have the simulation write '{record}', or "
@@ -159,6 +182,27 @@ def draw_ranges(chain: Sequence[Transform], *, seed: int) -> Draw | None:
     return partial(_draw, wanted, seed) if wanted else None
 
 
+def except_unequal(draw: Draw, weights: Sequence[Frame | Dropped]) -> Draw:
+    """Return a draw that reads a species in full in the boxes where its weights differ.
+
+    Ranges could miss the few particles that carry most of the weight.
+    """
+    unequal = {
+        (frame.box.index, path.split("/")[0])
+        for frame in weights
+        if isinstance(frame, Frame)
+        for path, array in frame.arrays.items()
+        if not all_equal(array)
+    }
+    return partial(_draw_except, draw, unequal)
+
+
+def _draw_except(
+    draw: Draw, whole: Collection[tuple[int, str]], key: Key, species: str, count: int
+) -> Ranges | None:
+    return None if (key.box, species) in whole else draw(key, species, count)
+
+
 def _draw(
     wanted: Mapping[str, RangeSampling], seed: int, key: Key, species: str, count: int
 ) -> Ranges | None:
@@ -200,7 +244,7 @@ def run(chain: Sequence[Transform], frame: Frame, *, seed: int) -> Sample | Drop
 
 def _apply(stage: Transform, frame: Frame, rng: np.random.Generator) -> Frame | Dropped:
     by = _name(stage)
-    for record in stage.needs():
+    for record in _mandatory(stage):
         if not _has(frame.arrays, record):
             return Dropped(key=frame.key, by=by, reason=f"missing: {record}")
     try:

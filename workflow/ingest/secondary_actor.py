@@ -99,8 +99,8 @@ class SecondaryStreamActor:
 
     def _wanted(self, here: Sequence[str], offered: Sequence[str]) -> list[str]:
         """Return the required records that are in this stream and not in `offered`."""
-        lacking = chains.missing_records(self._chain, here)
-        return [r for r in chains.missing_records(self._chain, offered) if r not in lacking]
+        in_main = chains.offered_records(self._chain, offered)
+        return [r for r in chains.offered_records(self._chain, here) if r not in in_main]
 
     def _row(
         self,

@@ -16,11 +16,12 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from workflow.errors import BillowError
+from workflow.errors import BillowError, DataError, StreamError
 from workflow.ingest import chain as chains
 from workflow.ingest import partition
 from workflow.ingest.cursor import MakeReader, StreamCursor, transferred_bytes
-from workflow.protocols import Normaliser, Survey, Transform
+from workflow.protocols import Arrival, Normaliser, Survey, Transform
+from workflow.ranges import Draw
 from workflow.streams.contact import Contact
 from workflow.types import Box, Dropped, Frame, Key, Sample
 
@@ -63,7 +64,8 @@ class TransformActor:
         self.name = name
         self._cursor = StreamCursor(name, make_reader)
         self._chain = copy.deepcopy(tuple(chain))  # transforms may be stateful
-        self._records = chains.required_records(self._chain)
+        parts = chains.partial_reads(self._chain)
+        self._weights = [f"{kind}/weighting" for kind, part in parts.items() if part.weighted]
         self._draw = chains.draw_ranges(self._chain, seed=seed)
         self._normaliser = normaliser
         self._seed = seed
@@ -106,7 +108,11 @@ class TransformActor:
             Result metadata, one list of samples per shard, and the list of validation samples.
             The metadata lists the transformed, dropped and lost boxes, with reasons.
         """
-        copied, told = self._copy(iteration, boxes, self._records)
+        assert self._cursor.arrival is not None, "take before look"
+        offers = self._cursor.arrival.offers()
+        lacking = chains.missing_records(self._chain, offers)  # the reader names them as missing
+        records = lacking or chains.offered_records(self._chain, offers)
+        copied, told = self._copy(iteration, boxes, records)
         receipt, *packs = self._make(iteration, copied, shards, held_out, told)
         if on:
             try:
@@ -139,8 +145,7 @@ class TransformActor:
         arrival = self._cursor.arrival
         assert arrival is not None, "copy before look"
         self._copies = {n: copied for n, copied in self._copies.items() if n in waiting}
-        lacking = chains.missing_records(self._chain, arrival.offers())
-        records = [record for record in self._records if record not in lacking]
+        records = chains.offered_records(self._chain, arrival.offers())
         copied, told = self._copy(iteration, boxes, records)
         if boxes:
             self._copies[iteration] = copied
@@ -177,7 +182,8 @@ class TransformActor:
         began = time.monotonic()
         wanted = [box for box in boxes if chains.selects_box(self._chain, box)]
         looked_at = [] if self._survey is None else self._survey.look(arrival)
-        frames, why = self._cursor.read(wanted, records, self._draw)
+        draw, weights = self._checked_draw(arrival, wanted)
+        frames, why = self._cursor.read(wanted, records, draw)
         copied = CopiedBoxes(
             frames,
             dropped=[
@@ -189,11 +195,24 @@ class TransformActor:
         )
         told: dict[str, Any] = {
             "read_s": time.monotonic() - began,
-            "bytes": transferred_bytes([*frames, *looked_at]),
+            "bytes": transferred_bytes([*frames, *looked_at, *weights]),
         }
         if self._survey is not None:
             told["seen"] = self._survey.told()
         return copied, {"iteration": iteration, **told}
+
+    def _checked_draw(
+        self, arrival: Arrival, boxes: Sequence[Box]
+    ) -> tuple[Draw | None, list[Frame | Dropped]]:
+        """Return the ranges that are safe to use, and the weights that were read to decide."""
+        records = [record for record in self._weights if record in arrival.offers()]
+        if self._draw is None or not records or not boxes:
+            return self._draw, []
+        try:
+            weights = arrival.read(boxes, records)
+        except (StreamError, DataError):  # the main read hits the same error and reports it
+            return None, []
+        return chains.except_unequal(self._draw, weights), weights
 
     def _make(
         self,

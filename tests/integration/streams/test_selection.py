@@ -74,7 +74,7 @@ def test_an_actor_has_only_what_it_learns_from_sent(tmp_path, start, received):
         make_reader=lambda name, _: streams.open_reader("sst", tmp_path / "s", name=name),
         chain=[
             Boxes(indices=(0, 1)),
-            Subsample(particles=2000, ranges=16),
+            Subsample(particles=2000, ranges=16, by="uniform"),
             PhaseSpace(change="never"),
         ],
         normaliser=None,

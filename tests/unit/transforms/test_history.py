@@ -53,7 +53,7 @@ def test_boxes_have_histories_of_their_own_and_a_gap_starts_one_anew():
 def test_a_stage_that_lacks_what_it_works_on_is_refused_before_the_start():
     spectrum = LogSpectrum(frequencies=8)
     chain.check([spectrum, History(of="spectrum", length=8, steps=3)], None)
-    with pytest.raises(ConfigError, match=r"'spectrum' of shape \(9,\), .* make shape \(8,\)"):
+    with pytest.raises(ConfigError, match=r"'spectrum' of shape \(9,\), .* produce shape \(8,\)"):
         chain.check([spectrum, History(of="spectrum", length=9, steps=3)], None)
     with pytest.raises(ConfigError, match="the preceding transforms produce nothing"):
         chain.check([History(of="spectrum", length=8, steps=3), spectrum], None)

@@ -122,7 +122,7 @@ def test_a_region_with_other_axes_than_the_box_is_a_data_error():
 
 
 def test_all_records_of_a_species_are_cut_by_the_same_indices_and_others_are_left():
-    out = Subsample(particles=64).apply(counting_frame(1000), rng())
+    out = Subsample(particles=64, by="uniform").apply(counting_frame(1000), rng())
     x, w = out.arrays["e/momentum/x"], out.arrays["e/weighting"]
     assert x.shape == (64,)
     assert len(set(x.tolist())) == 64, "without replacement"
@@ -178,7 +178,7 @@ def test_a_species_that_is_not_in_the_frame_is_dropped_as_missing():
 
 
 def test_an_exact_count_keeps_every_particle():
-    out = Subsample(particles=50).apply(counting_frame(50), rng())
+    out = Subsample(particles=50, by="uniform").apply(counting_frame(50), rng())
     np.testing.assert_array_equal(out.arrays["e/momentum/x"], np.arange(50))
 
 
@@ -478,7 +478,6 @@ def test_another_seed_iteration_stream_or_box_draws_other_particles(change):
     ("path", "value", "reason"),
     [
         ("e/momentum/y", np.nan, "non-finite: 2 of 192 values of 'particles'"),
-        ("e/weighting", 0.0, "non-finite: "),
         ("e/momentum/x", np.inf, "non-finite: 2 of 192 values of 'particles'"),
     ],
 )
