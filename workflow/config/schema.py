@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 import logging
+import math
 import unicodedata
 from pathlib import Path
 from typing import Annotated, Any, ClassVar, Literal
@@ -241,6 +242,11 @@ class SourceConfig(ConfigSection):
         description="With `follow`: seconds without new output after which the series has ended. "
         "Must exceed the time between two outputs.",
     )
+    tiles: dict[Name, Count] = Field(
+        {},
+        description="Number of tiles per position axis: `{x: 2, z: 4}`. Tiles replace the writer's "
+        "boxes, and each yields one sample per iteration.",
+    )
     record: bool = Field(False, description="Also save the stream as an archive in the run folder.")
     partners: dict[Name, SecondaryStreamConfig] = Field(
         {},
@@ -278,8 +284,15 @@ class SourceConfig(ConfigSection):
         left = {key: value for key, value in stream.items() if key not in idle}
         return {**given, "stream": {"engine": engine, "lost_deadline_s": CONTACT_TIMEOUT_S, **left}}
 
+    @property
+    def tile_count(self) -> int:
+        """The number of tiles per iteration, or 0 if the writer's boxes are used."""
+        return math.prod(self.tiles.values()) if self.tiles else 0
+
     @model_validator(mode="after")
     def _one_source(self) -> SourceConfig:
+        if self.tile_count > MAX_TILES:
+            raise ValueError(f"'tiles' must give at most {MAX_TILES} tiles, got {self.tile_count}")
         if (self.producer is None) == (self.contact is None):
             raise ValueError("set exactly one of 'producer' and 'contact'")
         if self.contact is not None and self.on_lost == "restart":

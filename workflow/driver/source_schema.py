@@ -38,7 +38,7 @@ def infer_source_schema(config: Config, producer: Producer | None) -> SourceSche
             outputs = getattr(producer, "outputs", None)
             return SourceSchema(
                 offers=producer.offers(),
-                boxes=producer.boxes(),
+                boxes=source.tile_count or producer.boxes(),
                 iterations=None if outputs is None else len(outputs),
             )
         assert source.contact is not None
@@ -52,7 +52,7 @@ def infer_source_schema(config: Config, producer: Producer | None) -> SourceSche
         described = _describe(source.contact, engine, "source.contact")
         offers = {*described.offers, *described.occasional}
         known = SourceSchema(
-            boxes=described.boxes,
+            boxes=source.tile_count or described.boxes,
             iterations=len(described.iterations) if described.finished else None,
         )
         for name, partner in source.partners.items():

@@ -202,12 +202,13 @@ def rates(
 def producer_stats(run: RunContext) -> dict[str, Any]:
     """Enter the producer's boxes in the ledger; return its timings, memory and queue counters."""
     facts: dict[str, Any] = {"blocked_s": 0.0, "wall_s": 0.0, "peaks": {}, "queue": Counter()}
+    tiles = range(run.plan.config.source.tile_count)  # they replace the boxes that were written
     for file in sorted((run.folder / "journal").glob("producer-*.jsonl")):
         epoch = int(file.stem.removeprefix("producer-"))
         last: Mapping[str, Any] = {}
         try:
             for event in read_journal(file):
-                for box in event["boxes"] if event["event"] in OF_BOXES else ():
+                for box in (tiles or event["boxes"]) if event["event"] in OF_BOXES else ():
                     key = Key(run.source.name_of(epoch), int(event["step"]), int(box))
                     if (fate := OF_BOXES[event["event"]]) is None:
                         run.ledger.published(key)
