@@ -64,6 +64,8 @@ def _check_name(name: str) -> str:
 
 
 PlugIn = dict[str, Any]  # {use: package.module:Name, field: value, ...}
+MAX_TILES = 2**16
+
 Count = Annotated[int, Field(ge=1, le=MAX_COUNT)]
 CountOrZero = Annotated[int, Field(ge=0, le=MAX_COUNT)]
 SmallCount = Annotated[int, Field(ge=1, le=MAX_REPEATS)]
