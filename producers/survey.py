@@ -91,6 +91,8 @@ class PlasmaSurvey:
             self._missing |= dict.fromkeys(("waves", "field", "density"), why)
         if arrival.boxes and not boxes:
             why = "the stream has no grid positions for its boxes"
+            if "r" in arrival.boxes[0].axes:
+                why = "the preview does not support azimuthal modes"
             self._missing |= dict.fromkeys(("energy", "waves", "field", "density"), why)
         self._read_s = time.monotonic() - began
         return self._frames
@@ -247,8 +249,8 @@ def _cells(count: int, axis: str) -> Axis:
 
 
 def _within(arrival: Arrival, cell_bytes: int) -> Sequence[Any]:
-    """Select evenly spaced boxes within LIMIT bytes, or none if a box has no extent."""
-    if not all(box.extent for box in arrival.boxes):
+    """Select evenly spaced boxes within LIMIT bytes, or none without a Cartesian grid."""
+    if not all(box.extent and "r" not in box.axes for box in arrival.boxes):
         return []
     size = cell_bytes * sum(math.prod(box.extent) for box in arrival.boxes)
     return arrival.boxes[:: max(1, math.ceil(size / LIMIT))]

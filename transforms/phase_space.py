@@ -12,15 +12,15 @@ import numpy as np
 
 from transforms.records import (
     Float64,
-    array_of,
     real_particle_si,
     unit_of,
     weighting_of,
     weighting_power,
 )
 from workflow.errors import ConfigError, DataError
+from workflow.streams.openpmd.positions import position_cells, position_m
 from workflow.streams.openpmd.step import StreamWarnings
-from workflow.types import DIMENSIONLESS, Frame, offsets_are_lengths
+from workflow.types import DIMENSIONLESS, Domain, Frame
 
 SPEED_OF_LIGHT = 299_792_458.0  # [m/s] exact: SI Brochure, 9th edition (2019), section 2.2
 ELECTRON_MASS = 9.1093837139e-31  # [kg]
@@ -43,7 +43,8 @@ class PhaseSpace:
         species: Particle species.
         change: "always" adds u - u_prev over the last simulation step (not divided by dt), computed
             in float64 before normalisation. This requires the momentumPrev1 record.
-        position: Axes whose position is added, as a fraction 0..1 of the box.
+        position: Axes whose position is added, as a fraction 0..1 of the box. Along an axis
+            without a grid, the box spans its particles.
         weight: Add each row's statistical weight, scaled to a mean magnitude of 1. Use it with
             `Subsample(by="uniform")`; after a draw by weight it is always 1.
         name: Name of the output array, (n, 3 to 10) float32.
@@ -51,7 +52,7 @@ class PhaseSpace:
 
     species: str = "e"
     change: Literal["always", "never"] = "always"
-    position: tuple[Literal["x", "y", "z"], ...] = ()
+    position: tuple[Literal["x", "y", "z", "r"], ...] = ()
     weight: bool = False
     name: str = "particles"
 
@@ -65,9 +66,9 @@ class PhaseSpace:
             raise ConfigError(
                 f"PhaseSpace requires a species and a name, got {self.species!r}, {self.name!r}."
             )
-        if not set(self.position) <= set("xyz") or len(set(self.position)) < len(self.position):
+        if not set(self.position) <= set("xyzr") or len(set(self.position)) < len(self.position):
             raise ConfigError(
-                "PhaseSpace.position must list distinct axes from x, y, z, got "
+                "PhaseSpace.position must list distinct axes from x, y, z, r, got "
                 f"{list(self.position)}."
             )
 
@@ -143,23 +144,17 @@ def normalised_momentum(
 
 def position_in_box(frame: Frame, species: str, axis: str) -> Float64:
     """Return the positions (n,) along an axis as fractions 0..1 of the box's extent."""
-    inside, whole = f"{species}/position/{axis}", f"{species}/positionOffset/{axis}"
-    if unit_of(frame, inside).si != unit_of(frame, whole).si:
+    box = frame.box
+    domain = box.domain or Domain(axes=box.axes, first=box.offset, shape=box.extent)
+    cells = position_cells(frame.arrays, frame.units, species, axis, domain)
+    if cells is not None:
+        i = box.axes.index(axis)
+        return (cells - box.offset[i]) / box.extent[i]
+    metres = position_m(frame.arrays, frame.units, species, axis)
+    if axis not in box.bounds_m:
         raise DataError(
-            f"{inside} and {whole} must both be in cells, got unitSI {unit_of(frame, inside).si:g} "
-            f"and {unit_of(frame, whole).si:g}. Leave {axis} out of 'position'."
-        )
-    i = "xyz".index(axis)
-    if i >= len(frame.box.offset):
-        raise DataError(
-            f"position {axis}: the box has {len(frame.box.offset)} axes. Leave {axis} out of "
-            "'position'."
-        )
-    first = array_of(frame, whole)
-    if offsets_are_lengths(first):
-        raise DataError(
-            f"{whole} must be in whole cells, but the simulation writes positions as lengths. "
+            f"The simulation writes positions as lengths, but the box has no edges along {axis}. "
             f"Leave {axis} out of 'position'."
         )
-    cells = array_of(frame, inside).astype(np.float64) + first
-    return (cells - frame.box.offset[i]) / frame.box.extent[i]
+    low, high = box.bounds_m[axis]
+    return (metres - low) / (high - low) if high > low else np.full(len(metres), 0.5)

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
+from functools import cached_property
 from typing import Literal
 
 import numpy as np
 
 from workflow.errors import ConfigError, DataError
 from workflow.plugins import MAX_SIZE, at_most
+from workflow.streams.openpmd.step import StreamWarnings
 from workflow.types import Box, Dropped, Frame
 
 
@@ -18,15 +20,16 @@ class Boxes:
     """Keep the boxes that match a region, a list of indices, or both if both are given.
 
     Attributes:
-        region: One half-open (start, stop) per axis x, y(, z). A box matches if its centre is
-            inside, so adjacent regions never share a box.
-        unit: Unit of `region`: "cells", or "fraction" of the grid (requires `grid`).
+        region: One half-open (start, stop) per axis of the grid, in alphabetical order. A box
+            matches if its centre is inside, so adjacent regions never share a box.
+        unit: Unit of `region`: "cells" or "m", both counted from the coordinate origin, or
+            "fraction" of the grid (requires `grid`), counted from its lower corner.
         grid: Size of the whole simulation in cells, x, y(, z).
         indices: Box indices.
     """
 
     region: tuple[tuple[float, float], ...] | None = None
-    unit: Literal["cells", "fraction"] = "cells"
+    unit: Literal["cells", "fraction", "m"] = "cells"
     grid: tuple[int, ...] | None = None
     indices: tuple[int, ...] | None = None
 
@@ -34,8 +37,8 @@ class Boxes:
         at_most(self, MAX_SIZE, "grid")
         if self.region is None and self.indices is None:
             raise ConfigError("Boxes requires 'region' or 'indices'. Set at least one.")
-        if self.unit not in ("cells", "fraction"):
-            raise ConfigError(f"Boxes.unit must be 'cells' or 'fraction', got {self.unit!r}.")
+        if self.unit not in ("cells", "fraction", "m"):
+            raise ConfigError(f"Boxes.unit must be 'cells', 'fraction' or 'm', got {self.unit!r}.")
         for start, stop in self.region or ():
             if not start < stop:
                 raise ConfigError(f"Boxes.region requires start < stop, got ({start}, {stop}).")
@@ -46,7 +49,7 @@ class Boxes:
         self._check_grid()
 
     def _check_grid(self) -> None:
-        if self.region is None or self.unit == "cells":
+        if self.region is None or self.unit != "fraction":
             return
         if self.grid is None or len(self.grid) != len(self.region) or min(self.grid) < 1:
             raise ConfigError(
@@ -66,8 +69,19 @@ class Boxes:
             return False
         return self.region is None or self._holds(self.region, box)
 
+    @cached_property
+    def _warnings(self) -> StreamWarnings:
+        return StreamWarnings("Boxes")
+
     def apply(self, frame: Frame, rng: np.random.Generator) -> Frame | Dropped:
         if self.selects(frame.box):
+            domain = frame.box.domain
+            if self.region and domain and frame.box.extent == domain.shape:
+                self._warnings.say(
+                    "whole",
+                    "the only box covers the whole domain, so 'region' excludes nothing. Set "
+                    "source.tiles to divide it.",
+                )
             return frame
         return Dropped(key=frame.key, by="Boxes", reason="not selected")
 
@@ -78,7 +92,16 @@ class Boxes:
                 "Give one (start, stop) per axis of the simulation."
             )
         cells = self.grid if self.unit == "fraction" and self.grid else (1,) * len(region)
-        centres = (o + e / 2 for o, e in zip(box.offset, box.extent, strict=True))
+        centres = np.add(box.offset, np.divide(box.extent, 2))
+        if self.unit == "m":
+            if box.domain is None or not box.domain.spacing_m:
+                raise DataError("Boxes.unit is 'm', but no mesh gives the cell size. Use 'cells'.")
+            centres = np.array([sum(box.bounds_m[axis]) / 2 for axis in box.axes])
+        elif self.unit == "fraction" and (domain := box.domain) is not None:
+            # Output that covers only a part of `grid` keeps its place in it.
+            ends = np.add(domain.first, domain.shape)
+            if min(domain.first) < 0 or (ends > cells).any():
+                centres, cells = centres - domain.first, domain.shape
         return all(
             start * n <= centre < stop * n
             for (start, stop), n, centre in zip(region, cells, centres, strict=True)

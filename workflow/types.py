@@ -112,15 +112,43 @@ class Unit:
 
 
 @dataclass(frozen=True, kw_only=True)
+class Domain:
+    """The cells that the boxes of an iteration divide. It follows a moving window.
+
+    Attributes:
+        axes: Axis labels in alphabetical order, such as ("x", "z") or ("r", "z").
+        first: Index of the first cell, as in `Box.offset`.
+        shape: Number of cells.
+        origin_m: Lower edge of the first cell [m]; empty if unknown.
+        spacing_m: Cell size [m]; empty if unknown.
+    """
+
+    axes: tuple[str, ...]
+    first: tuple[int, ...]
+    shape: tuple[int, ...]
+    origin_m: tuple[float, ...] = ()
+    spacing_m: tuple[float, ...] = ()
+
+    def edges(self, axis: str, count: int) -> list[int]:
+        """Return the count + 1 cell indices that divide an axis as evenly as possible."""
+        i = self.axes.index(axis)
+        return [self.first[i] + k * self.shape[i] // count for k in range(count + 1)]
+
+
+@dataclass(frozen=True, kw_only=True)
 class Box:
-    """One rank's chunk of one iteration.
+    """One rank's chunk of one iteration, or one tile of `source.tiles`.
 
     Attributes:
         index: Index of the box within the iteration.
         offset: Lower corner in cells, in the order x, y(, z).
         extent: Size in cells, in the order x, y(, z).
         host: The writer's host, if the stream reports it.
-        particles: Particle count over all species, if reported. Ignored in comparisons.
+        particles: Particle count over all species according to the metadata, if any; see
+            `Frame.particles` for the verified count. Ignored in comparisons.
+        domain: The grid that `offset` and `extent` refer to, set by readers if it is known.
+        tile: For a tile, (axis, index, number of tiles) of each tiled axis.
+        ranges_m: Edges [m] by axis, taken from the particles where no grid gives them.
     """
 
     index: int
@@ -128,6 +156,28 @@ class Box:
     extent: tuple[int, ...]
     host: str | None = None
     particles: int | None = field(default=None, compare=False)
+    domain: Domain | None = field(default=None, compare=False, repr=False)
+    tile: tuple[tuple[str, int, int], ...] = field(default=(), compare=False, repr=False)
+    ranges_m: Mapping[str, tuple[float, float]] | None = field(
+        default=None, compare=False, repr=False
+    )
+
+    @property
+    def axes(self) -> tuple[str, ...]:
+        """The axis labels of `offset` and `extent`."""
+        return self.domain.axes if self.domain else tuple("xyz"[: len(self.offset)])
+
+    @property
+    def bounds_m(self) -> dict[str, tuple[float, float]]:
+        """The known edges [m] by axis. In RZ geometry, x and y span the outer diameter."""
+        bounds = {}
+        if (domain := self.domain) is not None:
+            for i, cell in enumerate(domain.spacing_m):
+                low = domain.origin_m[i] + (self.offset[i] - domain.first[i]) * cell
+                bounds[domain.axes[i]] = low, low + self.extent[i] * cell
+        if "r" in bounds:
+            bounds["x"] = bounds["y"] = -bounds["r"][1], bounds["r"][1]
+        return {**bounds, **(self.ranges_m or {})}
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -21,6 +21,7 @@ from workflow import plugins, streams
 from workflow.config.loader import Config, read_config
 from workflow.errors import ConfigError, DataError, IterationSkipped
 from workflow.ingest import chain as chains
+from workflow.ingest.tiles import Tiles, tiled
 from workflow.ingest.transform_actor import merge_frames
 from workflow.protocols import Transform
 from workflow.state.checkpoint import read_checkpoint, read_newest_valid
@@ -82,7 +83,9 @@ def find_recordings(path: Path) -> list[list[Path]]:
     return [[one, *sorted(one.parent.glob(f"{one.stem}-*.zarr"))] for one in kept]
 
 
-def read_frames(paths: Sequence[Path], chain: Sequence[Transform]) -> Iterator[Frame | Dropped]:
+def read_frames(
+    paths: Sequence[Path], chain: Sequence[Transform], tiles: Tiles | None = None
+) -> Iterator[Frame | Dropped]:
     """Yield the frames of the first series, joined by iteration with the other series."""
     readers = [streams.open_reader(detect_engine(p), p, name=p.stem, follow=False) for p in paths]
     try:
@@ -91,9 +94,9 @@ def read_frames(paths: Sequence[Path], chain: Sequence[Transform]) -> Iterator[F
         needed = set(
             streams.describe(paths[0], detect_engine(paths[0])).iterations if unread else ()
         )
-        while (main := _next(readers[0], chain)) is not None:
+        while (main := _next(readers[0], chain, tiles)) is not None:
             for reader, left, kept in zip(readers[1:], unread, ahead, strict=True):
-                while main[0] in left and (more := _next(reader, chain)):
+                while main[0] in left and (more := _next(reader, chain, tiles)):
                     left.discard(more[0])
                     if more[0] in needed:
                         kept[more[0]] = more[1]
@@ -112,12 +115,15 @@ def _poll(reader: Any) -> Any:
         return None
 
 
-def _next(reader: Any, chain: Sequence[Transform]) -> tuple[int, list[Frame | Dropped]] | None:
+def _next(
+    reader: Any, chain: Sequence[Transform], tiles: Tiles | None
+) -> tuple[int, list[Frame | Dropped]] | None:
     """Read the records that the chain needs from the next iteration; return None at the end."""
     while (arrival := _poll(reader)) is None:
         if reader.state() in OVER:
             return None
         time.sleep(POLL_S)
+    arrival = tiled(arrival, tiles)
     records = chains.offered_records(chain, arrival.offers())
     wanted = [box for box in arrival.boxes if chains.selects_box(chain, box)]
     frames = arrival.read(wanted, records) if records else []
@@ -134,7 +140,7 @@ def make_samples(
     each = [trained.chain for _ in seeds]  # transforms may be stateful
     series = find_recordings(paths[0])
     for one in series:
-        for frame in read_frames([*one, *paths[1:]], chain):
+        for frame in read_frames([*one, *paths[1:]], chain, trained.config.source.tiles):
             for into, stages, seed in zip(found, each, seeds, strict=True):
                 made = frame if isinstance(frame, Dropped) else chains.run(stages, frame, seed=seed)
                 into.append(made) if isinstance(made, Sample) else dropped.append(made)

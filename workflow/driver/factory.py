@@ -51,6 +51,7 @@ class ActorFactory:
             "normaliser": self._plan.normaliser,
             "seed": self._config.seed,
             "shards": self._config.parts,
+            "tiles": self._config.source.tiles,
         }
         if self._config.transforms.look_at_plasma and _index(name) == 0:
             species = [
@@ -70,6 +71,7 @@ class ActorFactory:
                 "make_reader": make_reader,
                 "chain": self._plan.chain,
                 "window": wanted.window,
+                "tiles": self._config.source.tiles,
             }
             start = partial(self._host.start, node, "partner", SecondaryStreamActor, arguments)
             found.append(SecondaryStream(name=name, way=way, window=wanted.window, start=start))

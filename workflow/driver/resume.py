@@ -153,6 +153,7 @@ def fixed_settings(plan: Plan) -> dict[str, Any]:
         **(sums if plan.compression is not None else {}),  # reducers hold residuals
         "seed": config.seed,
         "source.name": config.source.name,
+        **({"source.tiles": dict(config.source.tiles)} if config.source.tiles else {}),
         "transforms.chain": [describe_plugin(stage) for stage in plan.chain],
         "transforms.normaliser": describe_plugin(plan.normaliser),
         "replay": {k: v for k, v in replay.items() if k not in FREE} | {"parts": config.parts},

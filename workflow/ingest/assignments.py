@@ -20,8 +20,6 @@ from workflow.types import Box
 
 Deal = dict[str, list[Box]]  # reader -> boxes, in order of their index
 
-AXES = "xyz"
-
 
 @dataclass(frozen=True, kw_only=True)
 class SameHostFirst:
@@ -105,7 +103,7 @@ class Slabs:
         axis: The axis along which the domain is divided.
     """
 
-    axis: Literal["x", "y", "z"]
+    axis: Literal["x", "y", "z", "r"]
 
     def deal(
         self, boxes: Sequence[Box], readers: Mapping[str, str | None], *, iteration: int
@@ -121,14 +119,13 @@ class Slabs:
         return _in_order(dealt)
 
     def _place(self, box: Box) -> int:
-        axis = AXES.index(self.axis)
-        if axis >= len(box.offset):
+        if self.axis not in box.axes:
             raise DataError(
                 f"transforms.assignment: Slabs across {self.axis} need each box's position along "
                 f"{self.axis}; box {box.index} has the offset {box.offset}. Choose another axis "
                 f"or another assignment."
             )
-        return box.offset[axis]
+        return box.offset[box.axes.index(self.axis)]
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -9,6 +9,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from workflow.errors import DataError, StreamError
+from workflow.ingest.tiles import Tiles, tiled
 from workflow.protocols import Arrival, StreamReader
 from workflow.ranges import Draw
 from workflow.streams.contact import Contact
@@ -23,7 +24,8 @@ MakeReader = Callable[[str, Contact], StreamReader]
 class StreamCursor:
     """Opens a stream with `make_reader`, and holds each iteration from `look` until `read`."""
 
-    def __init__(self, name: str, make_reader: MakeReader) -> None:
+    def __init__(self, name: str, make_reader: MakeReader, tiles: Tiles | None = None) -> None:
+        self._tiles = tiles
         self._name, self._make_reader = name, make_reader
         self._reader: StreamReader | None = None
         self.arrival: Arrival | None = None  # the iteration that is held open
@@ -54,6 +56,7 @@ class StreamCursor:
         if self.arrival is None:
             self.arrival = self.reader.poll()
             if self.arrival is not None:
+                self.arrival = tiled(self.arrival, self._tiles)
                 self._occurrences[self.arrival.iteration] += 1
                 self._boxes += len(self.arrival.boxes)
         state = self.reader.state()

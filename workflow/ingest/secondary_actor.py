@@ -14,6 +14,7 @@ from typing import Any
 
 from workflow.ingest import chain as chains
 from workflow.ingest.cursor import MakeReader, StreamCursor, transferred_bytes
+from workflow.ingest.tiles import Tiles
 from workflow.protocols import Transform
 from workflow.streams.contact import Contact
 from workflow.types import Box, Dropped, Frame, Key
@@ -34,9 +35,15 @@ class SecondaryStreamActor:
     """Reads one secondary stream, which `make_reader` opens in the actor's process."""
 
     def __init__(
-        self, *, name: str, make_reader: MakeReader, chain: Sequence[Transform], window: int
+        self,
+        *,
+        name: str,
+        make_reader: MakeReader,
+        chain: Sequence[Transform],
+        window: int,
+        tiles: Tiles | None = None,
     ) -> None:
-        self._cursor = StreamCursor(name, make_reader)
+        self._cursor = StreamCursor(name, make_reader, tiles)
         self._chain, self._window = tuple(chain), window
         self._copies: dict[int, BufferedIteration] = {}
 
@@ -131,6 +138,14 @@ def match_boxes(boxes: Sequence[Box], theirs: Sequence[Box], count: int) -> dict
     are matched by index if both streams have `count` boxes. A single box without particles or
     position is a sum over ranks and matches every box.
     """
+    if theirs and theirs[0].tile:
+        # Tiles of different grids cover different regions.
+        pairs = [(b, theirs[b.index]) for b in boxes]
+        return {
+            b.index: t
+            for b, t in pairs
+            if not t.offset or (b.offset, b.extent) == (t.offset, t.extent)
+        }
     places = {(b.offset, b.extent): b for b in theirs if b.offset}
     if places:
         found = {b.index: places.get((b.offset, b.extent)) for b in boxes}

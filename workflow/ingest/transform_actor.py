@@ -20,6 +20,7 @@ from workflow.errors import BillowError, DataError, StreamError
 from workflow.ingest import chain as chains
 from workflow.ingest import partition
 from workflow.ingest.cursor import MakeReader, StreamCursor, transferred_bytes
+from workflow.ingest.tiles import TiledArrival, Tiles
 from workflow.protocols import Arrival, Normaliser, Survey, Transform
 from workflow.ranges import Draw
 from workflow.streams.contact import Contact
@@ -48,6 +49,7 @@ class TransformActor:
         seed: The seed of the run.
         shards: Number of replay shards.
         survey: Computes the plasma preview, if given.
+        tiles: Number of tiles per axis, to use instead of the writer's boxes.
     """
 
     def __init__(
@@ -60,9 +62,10 @@ class TransformActor:
         seed: int,
         shards: int,
         survey: Survey | None = None,
+        tiles: Tiles | None = None,
     ) -> None:
         self.name = name
-        self._cursor = StreamCursor(name, make_reader)
+        self._cursor = StreamCursor(name, make_reader, tiles)
         self._chain = copy.deepcopy(tuple(chain))  # transforms may be stateful
         parts = chains.partial_reads(self._chain)
         self._weights = [f"{kind}/weighting" for kind, part in parts.items() if part.weighted]
@@ -181,7 +184,8 @@ class TransformActor:
         assert arrival.iteration == iteration, (arrival.iteration, iteration)
         began = time.monotonic()
         wanted = [box for box in boxes if chains.selects_box(self._chain, box)]
-        looked_at = [] if self._survey is None else self._survey.look(arrival)
+        written = arrival.source if isinstance(arrival, TiledArrival) else arrival
+        looked_at = [] if self._survey is None else self._survey.look(written)
         draw, weights = self._checked_draw(arrival, wanted)
         frames, why = self._cursor.read(wanted, records, draw)
         copied = CopiedBoxes(

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal
 
@@ -17,8 +18,32 @@ import numpy as np
 from workflow.errors import DataError, StreamError
 from workflow.ranges import Draw, select_ranges
 from workflow.streams.backpressure import BROKE, NOBODY, Backlog, Backpressure, Destination
-from workflow.streams.openpmd.schema import preserve_scalar_type, record_of
-from workflow.types import Array, Box, Dropped, Frame, Key, Missed, Series, StreamState, Unit
+from workflow.streams.openpmd.boxes import check_disjoint, find_domain
+from workflow.streams.openpmd.iteration import BASE, Iteration
+from workflow.streams.openpmd.layout import LayoutStep, build_layout
+from workflow.streams.openpmd.meshes import Lattice
+from workflow.streams.openpmd.positions import with_ranges
+from workflow.streams.openpmd.schema import (
+    AXES,
+    MESHES,
+    OFF_GRID,
+    grid_spacing,
+    preserve_scalar_type,
+    record_of,
+)
+from workflow.streams.openpmd.step import StreamWarnings
+from workflow.types import (
+    Array,
+    Box,
+    Domain,
+    Dropped,
+    Frame,
+    Key,
+    Missed,
+    Series,
+    StreamState,
+    Unit,
+)
 
 if TYPE_CHECKING:
     from workflow.streams.spool import Spool
@@ -77,7 +102,7 @@ class MemoryStream:
 
         Raises:
             StreamError: The stream is closed or full.
-            DataError: `frames` is empty.
+            DataError: `frames` is empty, or their boxes overlap.
         """
         if self.ending is not None:
             raise StreamError(
@@ -85,6 +110,7 @@ class MemoryStream:
             )
         if not frames:
             raise DataError("an iteration needs at least one frame, got none: put one per box.")
+        check_disjoint([frame.box for frame in frames], frames[0].iteration)
         self._size = sum(a.nbytes for f in frames for a in f.arrays.values())
         if self.full():
             raise StreamError(
@@ -233,8 +259,10 @@ class MemoryArrival:
                 known = self._components.setdefault(record_of(name, meshes), [])
                 if name not in known:
                     known.append(name)
+        spans = [(f.box.offset, f.box.extent) for f in frames]
+        self._domain = find_domain(spans, AXES[: len(first.box.offset)], _grids(series, first))
         self.boxes: tuple[Box, ...] = tuple(
-            replace(f.box, particles=sum(counts.values()) if counts else None)
+            replace(f.box, domain=self._domain, particles=sum(counts.values()) if counts else None)
             for f in frames
             for counts in [_particles(f.arrays, meshes)]
         )
@@ -260,7 +288,26 @@ class MemoryArrival:
                 f"{self._reader.name}: iteration {self.iteration} is released; read before "
                 "release()."
             )
+        if boxes and boxes[0].tile:
+            return self._as_written.read(boxes, records, draw)
         return [self._read(self._frames[box.index], records, draw) for box in boxes]
+
+    @cached_property
+    def _as_written(self) -> Iteration:
+        """The iteration as any other engine would deliver it, so that tiles are identical."""
+        if self._reader.series is None:
+            raise DataError("Tiles need the grid. Pass `series` to the MemoryStream.")
+        layout = build_layout(self._reader.series, list(self._frames.values()), "variable_based")
+        return Iteration(
+            LayoutStep(layout),
+            stream=self._reader.name,
+            number=self.iteration,
+            base=BASE,
+            hosts=(),
+            on_release=lambda: None,
+            notices=self._reader.notices,
+            fresh=True,
+        )
 
     def _read(self, frame: Frame, records: Sequence[str], draw: Draw | None) -> Frame | Dropped:
         key = Key(self._reader.name, self.iteration, frame.box.index)
@@ -280,12 +327,14 @@ class MemoryArrival:
         drawn = {kind: draw(key, kind, n) for kind, n in counts.items()} if draw else {}
         series = self._reader.series
         units: dict[str, Unit] = {**(series.units if series else {}), **frame.units}
+        arrays = {
+            name: select_ranges(a, drawn.get(name.split("/")[0])) for name, a in arrays.items()
+        }
         return replace(
             frame,
             stream=self._reader.name,
-            arrays={
-                name: select_ranges(a, drawn.get(name.split("/")[0])) for name, a in arrays.items()
-            },
+            box=with_ranges(replace(frame.box, domain=self._domain), arrays, units),
+            arrays=arrays,
             particles=counts,
             units={name: units[name] for name in arrays if name in units},
         )
@@ -308,6 +357,27 @@ class MemoryArrival:
             self._reader.held = None
 
 
+def _grids(series: Series | None, frame: Frame) -> list[Domain]:
+    """Return the grids that a reader of the written meshes would find."""
+    if series is None:
+        return []
+    spacing, unit_m = grid_spacing(series)
+    kinds = {name.split("/")[0] for name, a in frame.arrays.items() if a.ndim == len(spacing)}
+    return [
+        Lattice(
+            axes=AXES[: len(spacing)][::-1],
+            shape=tuple(series.grid.shape[::-1]),
+            spacing=tuple(spacing),
+            offset=tuple(
+                0 * spacing + series.attributes.get(f"{MESHES}{kind}/gridGlobalOffset", 0)
+            ),
+            unit_m=unit_m,
+            turn=(),
+        ).domain()
+        for kind in sorted(kinds.intersection(series.meshes) - OFF_GRID.keys())
+    ]
+
+
 def _particles(arrays: Mapping[str, Array], meshes: frozenset[str]) -> dict[str, int]:
     """Return the particle count of each species."""
     lengths = {name.split("/")[0]: len(array) for name, array in arrays.items()}
@@ -325,6 +395,7 @@ class MemoryReader:
         series: Series | None,
     ) -> None:
         self.name, self.series = name, series
+        self.notices = StreamWarnings(name)
         self.held: MemoryArrival | None = None
         self._stream, self._queue = stream, queue
         self._state = StreamState.RUNNING

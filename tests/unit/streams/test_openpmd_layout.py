@@ -226,7 +226,8 @@ def test_chunks_that_other_ranks_wrote_than_those_of_the_mesh_are_not_taken_for_
 
 
 def test_chunks_of_one_species_that_lie_in_no_patch_are_a_reason_and_not_a_guess():
-    arrival = read(without(halved(step_of(), "i"), "i/particlePatches"))
+    step = without(halved(step_of(), "i"), "i/particlePatches")
+    arrival = read(without(step, "i/position"))
     got = arrival.read(arrival.boxes, ["i/momentum"])
     assert all(isinstance(d, Dropped) and "cannot assign particles" in d.reason for d in got)
     assert not isinstance(arrival.read(arrival.boxes, ["e/momentum", "E"])[0], Dropped)

@@ -3,22 +3,23 @@
 Boxes come from valid particle patches, otherwise from the blocks of a mesh, otherwise from the
 blocks of a species (with unknown positions). A species without valid patches is split by its blocks
 if it has one per box. If not, its particles cannot be assigned without reading them, and the whole
-iteration becomes one box.
+iteration becomes one box. This module uses only metadata; `positions` checks it against the data.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from functools import lru_cache
 
 import numpy as np
 
 from workflow.errors import DataError
 from workflow.streams.openpmd.contents import Contents
-from workflow.streams.openpmd.meshes import Lattice, Meshes
+from workflow.streams.openpmd.meshes import Meshes
 from workflow.streams.openpmd.schema import AXES, OFF_GRID, PATCHES, RANK
 from workflow.streams.openpmd.step import Span
-from workflow.types import Box
+from workflow.types import Box, Domain
 
 Part = tuple[int, int]  # first particle, count
 
@@ -31,11 +32,13 @@ class BoxLayout:
         boxes: The boxes in index order.
         axes: Axis names of the box offsets, or None if unknown.
         parts: For each species, the (start, count) of each box's particles.
+        patched: The species whose `parts` come from particle patches.
     """
 
     boxes: tuple[Box, ...]
     axes: tuple[str, ...] | None
     parts: dict[str, list[Part]]
+    patched: frozenset[str] = frozenset()
 
     def particles(self, species: str, component: str) -> list[Part]:
         """Return (start, count) of each box's particles; raise DataError if unknown."""
@@ -60,6 +63,7 @@ def find_boxes(meshes: Meshes, hosts: Sequence[str]) -> BoxLayout:
     """Find an iteration's boxes. `hosts` lists each rank's host and may be empty."""
     contents = meshes.contents
     patches = {k: p for k in sorted(contents.patched) if (p := read_patches(contents, k))}
+    patches = {k: p for k, p in patches.items() if _are_cells(meshes, k, p)}
     first = next(iter(patches.values()), None)
     axes: tuple[str, ...] | None
     if first is not None:
@@ -67,18 +71,21 @@ def find_boxes(meshes: Meshes, hosts: Sequence[str]) -> BoxLayout:
     else:
         spans, axes, writers = _of_meshes(meshes)
         written = [k for k in contents.species() if contents.components_of(k)]
-        if spans and not all(_blocks(contents, k, len(spans), writers) for k in written):
+        why = ""
+        if pair := find_overlap(tuple(spans)):
+            why = f"blocks {pair[0]} and {pair[1]} of the mesh overlap"
+        elif spans and not all(_blocks(contents, k, len(spans), writers) for k in written):
+            why = f"a species has other blocks than the mesh and no valid {PATCHES}"
+        if why:
             contents.notice(
                 "whole",
-                "the blocks of a species differ from those of the mesh and it has no valid "
-                f"{PATCHES}, so the whole iteration is one box. Make the simulation write "
-                "particle patches.",
+                f"{why}, so the whole iteration is one box unless source.tiles divides it.",
             )
             low = np.min([start for start, _ in spans], axis=0)
             high = np.max([np.add(*span) for span in spans], axis=0)
             spans = [(tuple(low.tolist()), tuple((high - low).tolist()))]
         spans = spans or _of_species(contents)
-    parts = {}
+    parts, patched = {}, set()
     for kind in contents.species():
         own = patches.get(kind)
         part = _in_order(own, spans, axes) if own is not None and axes is not None else None
@@ -88,22 +95,80 @@ def find_boxes(meshes: Meshes, hosts: Sequence[str]) -> BoxLayout:
                 f"{PATCHES} of {kind} describe different boxes from those of "
                 f"{next(iter(patches))} and are ignored",
             )
+        if part:
+            patched.add(kind)
         part = part or _blocks(contents, kind, len(spans))
         if part is not None:
             parts[kind] = part
     named = list(hosts) if len(hosts) == len(spans) else [""] * len(spans)
     told = bool(parts) and set(contents.species()) <= parts.keys()
+    domain = find_domain(spans, axes, [lattice.domain() for _, lattice in meshes.on_grid()])
     boxes = tuple(
         Box(
             index=i,
             offset=offset,
             extent=extent,
+            domain=domain,
             host=named[i] or None,
             particles=sum(part[i][1] for part in parts.values()) if told else None,
         )
         for i, (offset, extent) in enumerate(spans)
     )
-    return BoxLayout(boxes=boxes, axes=axes, parts=parts)
+    return BoxLayout(boxes=boxes, axes=axes, parts=parts, patched=frozenset(patched))
+
+
+def find_domain(
+    spans: Sequence[Span], axes: tuple[str, ...] | None, grids: Sequence[Domain]
+) -> Domain | None:
+    """Return the first grid that contains the boxes, or else their bounding box."""
+    if not axes or not spans[0][0]:
+        return None
+    filled = np.array([span for span in spans if all(span[1])] or spans)  # (boxes, 2, axes)
+    low, high = filled[:, 0].min(axis=0), filled.sum(axis=1).max(axis=0)
+    around = Domain(axes=axes, first=tuple(low.tolist()), shape=tuple((high - low).tolist()))
+    grids = [grid for grid in grids if grid.axes == axes]
+    for grid in sorted(grids, key=lambda g: replace(g, origin_m=(), spacing_m=()) != around):
+        if (low >= grid.first).all() and (high <= np.add(grid.first, grid.shape)).all():
+            return grid
+    return around
+
+
+@lru_cache(maxsize=8)  # decompositions rarely change
+def find_overlap(spans: tuple[Span, ...]) -> tuple[int, int] | None:
+    """Return the indices of two boxes that share a cell, or None."""
+    if len(spans) < 2 or not spans[0][0]:
+        return None
+    low, high = np.array(spans).cumsum(axis=1).transpose(1, 0, 2)
+    for i in range(1, len(spans)):
+        shared = (np.maximum(low[:i], low[i]) < np.minimum(high[:i], high[i])).all(axis=1)
+        if shared.any():
+            return int(shared.argmax()), i
+    return None
+
+
+def check_disjoint(boxes: Sequence[Box], iteration: int) -> None:
+    """Raise DataError if two boxes overlap, because one would overwrite the other's cells."""
+    if len({len(corner) for box in boxes for corner in (box.offset, box.extent)}) > 1:
+        raise DataError(f"The boxes of iteration {iteration} must have the same number of axes.")
+    if pair := find_overlap(tuple((tuple(box.offset), tuple(box.extent)) for box in boxes)):
+        a, b = (boxes[i] for i in pair)
+        raise DataError(
+            f"Boxes {a.index} (offset {a.offset}, extent {a.extent}) and {b.index} (offset "
+            f"{b.offset}, extent {b.extent}) of iteration {iteration} overlap. Give each box its "
+            "own cells, without guard cells."
+        )
+
+
+def _are_cells(meshes: Meshes, species: str, patches: Patches) -> bool:
+    """Return False for patches that are whole numbers of a length other than the cell size."""
+    contents = meshes.contents
+    folder = f"{contents.base}{contents.particles_path}{species}/{PATCHES}/"
+    units = [contents.number(f"{folder}offset/{axis}/unitSI", 1.0) for axis in patches.axes]
+    if set(units) == {1.0}:  # PIConGPU's cell indices
+        return True
+    grids = [lattice.domain() for _, lattice in meshes.on_grid()]
+    sizes = [grid.spacing_m for grid in grids if grid.spacing_m and grid.axes == patches.axes]
+    return not sizes or any(np.allclose(units, size, rtol=1e-5, atol=0) for size in sizes)
 
 
 def _in_order(own: Patches, spans: list[Span], axes: tuple[str, ...]) -> list[Part] | None:
@@ -157,6 +222,8 @@ def _valid_patches(contents: Contents, species: str) -> Patches | None:
     if any(n < 0 for extent in extents for n in extent):
         raise DataError("a box has a negative extent")
     spans = [(tuple(o), tuple(e)) for o, e in zip(offsets, extents, strict=True)]
+    if pair := find_overlap(tuple(spans)):
+        raise DataError(f"boxes {pair[0]} and {pair[1]} overlap")
     return Patches(axes=axes, spans=spans, parts=parts)
 
 
@@ -194,23 +261,23 @@ def _blocks(
 def _of_meshes(meshes: Meshes) -> tuple[list[Span], tuple[str, ...] | None, list[int]]:
     """Return the blocks, axes and writer ranks of the largest mesh (see `Lattice.size`)."""
     contents = meshes.contents
-    best: tuple[str, Lattice] | None = None
-    for mesh in sorted(contents.meshes):
-        component, lattice = meshes.first(mesh)
-        if lattice is None or (best is not None and lattice.size <= best[1].size):
-            continue
-        if component not in contents.constants and contents.step.spans(contents.full(component)):
-            best = component, lattice
-    if best is None:
+    stored = (
+        (component, lattice)
+        for component, lattice in meshes.on_grid()
+        if component not in contents.constants and contents.step.spans(contents.full(component))
+    )
+    if (best := next(stored, None)) is None:
         return _rows(contents), None, []
     component, lattice = best
+    lead = len(lattice.modes)
     blocks = contents.step.spans(contents.full(component))
     ranks = contents.step.writers(contents.full(component))
     spans, writers = [], []
     for i, (start, count) in enumerate(blocks):
-        if len(start) == len(count) == len(lattice.turn) and all(count):
-            low = np.array([start[axis] for axis in lattice.turn]) + lattice.corner
-            cells = tuple(count[axis] for axis in lattice.turn)
+        first_mode = not any(start[:lead])
+        if len(start) == len(count) == lead + len(lattice.turn) and all(count) and first_mode:
+            low = np.array([start[lead + axis] for axis in lattice.turn]) + lattice.corner
+            cells = tuple(count[lead + axis] for axis in lattice.turn)
             spans.append((tuple(low[::-1].tolist()), cells[::-1]))
             writers += ranks[i : i + 1]
     return spans, lattice.axes[::-1], writers

@@ -11,17 +11,20 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from functools import cached_property
 
 import numpy as np
 
 from workflow.errors import DataError, StreamError
-from workflow.ranges import Draw, Ranges
+from workflow.ranges import Draw, Ranges, select_ranges
 from workflow.streams.openpmd.boxes import find_boxes
 from workflow.streams.openpmd.contents import Contents
 from workflow.streams.openpmd.meshes import Lattice, Meshes, check_positions
+from workflow.streams.openpmd.positions import ParticleLocator, with_ranges
 from workflow.streams.openpmd.schema import (
     JSON_SUFFIX,
+    OFF_GRID,
     PATCHES,
     RANK_TABLE,
     SNAPSHOT,
@@ -47,6 +50,7 @@ class ComponentSelection:
     spans: Sequence[Span]  # only particles have more than one
     how: Lattice | bool = False
     constant: Array | None = None
+    indices: Array | None = None  # of particles found by position, instead of spans
 
     def hand_on(self, transferred: Iterator[Array]) -> Array:
         """Build the frame's array from the fetched spans, or broadcast the constant."""
@@ -92,6 +96,10 @@ class Iteration:
         self._found = find_boxes(self.meshes, hosts)
         self.boxes = self._found.boxes
 
+    @cached_property
+    def _locator(self) -> ParticleLocator:
+        return ParticleLocator(self.contents, self._found)
+
     def offers(self) -> tuple[str, ...]:
         """Return the names of the records in this iteration."""
         return tuple(sorted(self.contents.records))
@@ -114,7 +122,7 @@ class Iteration:
         """Read records for several boxes in one transfer.
 
         Args:
-            boxes: A subset of `self.boxes`.
+            boxes: A subset of `self.boxes`, or of the tiles of their domain.
             records: Record or component names, e.g. "e/momentum" or "E/x".
             draw: Selects the particle ranges to read; None reads all particles.
 
@@ -138,10 +146,11 @@ class Iteration:
             units = {c: self.contents.unit(c) for c in components}
             plans = [self._plan(components, box, draw) for box in boxes]
             arrays = iter(self._step.fetch(list(self._wanted(plans))))
+            gathered = self._gather(plans)
         except DataError as e:
             return [self._dropped(box, f"unreadable: {e}") for box in boxes]
         return [
-            plan if isinstance(plan, Dropped) else self._frame(box, plan, arrays, units)
+            plan if isinstance(plan, Dropped) else self._frame(box, plan, arrays, gathered, units)
             for box, plan in zip(boxes, plans, strict=True)
         ]
 
@@ -163,6 +172,7 @@ class Iteration:
     ) -> dict[str, ComponentSelection] | Dropped:
         drawn: dict[str, Ranges | None] = {}
         try:
+            self._check_tile(components, box)
             if draw is not None:
                 key = Key(self._stream, self.iteration, box.index)
                 particles = self._particles(components, box)
@@ -171,14 +181,28 @@ class Iteration:
         except DataError as e:
             return self._dropped(box, f"unreadable: {e}")
 
+    def _check_tile(self, components: Sequence[str], box: Box) -> None:
+        if box.tile and not all(box.extent):
+            raise DataError("source.tiles has more tiles than cells along an axis")
+        for axis, _, count in box.tile:
+            for c in components if count > 1 and axis not in box.axes else ():
+                if self.contents.is_mesh(c) and c.split("/")[0] not in OFF_GRID:
+                    raise DataError(
+                        f"source.tiles: {c} has no axis {axis}; the grid has "
+                        f"{', '.join(box.axes) or 'no known axes'}"
+                    )
+
     def _particles(self, components: Iterable[str], box: Box) -> dict[str, int]:
         """Return a box's particle count for each species among the components."""
-        of_species = [c for c in components if not self.contents.is_mesh(c)]
-        return {
-            kind: self._found.particles(kind, c)[box.index][1]
-            for c in of_species
-            for kind in [c.split("/")[0]]
-        }
+        counts = {}
+        for component in components:
+            kind = component.split("/")[0]
+            if kind not in counts and not self.contents.is_mesh(component):
+                if (members := self._locator.members(kind, box)) is not None:
+                    counts[kind] = len(members)
+                else:
+                    counts[kind] = self._found.particles(kind, component)[box.index][1]
+        return counts
 
     def _piece(self, component: str, box: Box, ranges: Ranges | None) -> ComponentSelection:
         """Select a box's spans in the component's global array."""
@@ -195,6 +219,8 @@ class Iteration:
             contents.notice(
                 component, f"the constant {component} has shape {shape}, for {count} particles"
             )
+        if (members := self._locator.members(kind, box)) is not None:
+            return ComponentSelection(spans=[], indices=select_ranges(members, ranges))
         start, n = self._found.particles(kind, component)[box.index]
         parts = [(0, n)] if ranges is None else ranges
         if constant is not None:
@@ -211,21 +237,45 @@ class Iteration:
                     if piece.constant is None:
                         yield from ((self.contents.full(c), span) for span in piece.spans)
 
+    def _gather(
+        self, plans: Sequence[dict[str, ComponentSelection] | Dropped]
+    ) -> dict[str, Iterator[Array]]:
+        """Read particles found by position, once for all boxes. Each iterator is in box order."""
+        wanted: dict[str, list[Array]] = {}
+        for plan in plans:
+            for c, piece in () if isinstance(plan, Dropped) else plan.items():
+                if piece.indices is not None:
+                    wanted.setdefault(c, []).append(piece.indices)
+        gathered: dict[str, Iterator[Array]] = {}
+        for kind in self.contents.species():
+            if components := [c for c in wanted if c.startswith(kind + "/")]:
+                indices = wanted[components[0]]
+                cuts = np.cumsum([len(part) for part in indices])[:-1]
+                got = self._locator.gather(components, np.concatenate(indices))
+                gathered |= {c: iter(np.split(array, cuts)) for c, array in got.items()}
+        return gathered
+
     def _frame(
         self,
         box: Box,
         plan: dict[str, ComponentSelection],
         arrays: Iterator[Array],
+        gathered: dict[str, Iterator[Array]],
         units: dict[str, Unit],
     ) -> Frame:
-        got = {c: piece.hand_on(arrays) for c, piece in plan.items()}
+        got = {
+            c: next(gathered[c]) if c in gathered else piece.hand_on(arrays)
+            for c, piece in plan.items()
+        }
         check_positions(self.meshes, got, units)
+        if box.tile:
+            box = replace(box, ranges_m=self._locator.bounds_m(box))
         return Frame(
             stream=self._stream,
             iteration=self.iteration,
             time_s=self.time_s,
             dt_s=self.dt_s,
-            box=box,
+            box=with_ranges(box, got, units),
             arrays=got,
             units=units,
             particles=self._particles(plan, box),

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 
 import numpy as np
 
 from workflow.errors import DataError
+from workflow.streams.openpmd.boxes import check_disjoint
 from workflow.streams.openpmd.schema import (
     MESHES,
     OFF_GRID,
@@ -25,6 +26,7 @@ from workflow.streams.openpmd.schema import (
     patch_columns,
     static_attributes,
 )
+from workflow.streams.openpmd.step import Span
 from workflow.types import Array, Frame, Series
 
 Blocks = tuple[tuple[tuple[int, ...], Array], ...]
@@ -91,6 +93,7 @@ def _check(frames: Sequence[Frame]) -> Frame:
                 f"got iteration {frame.iteration}, box {frame.box.index}. Put all boxes of one "
                 "iteration together."
             )
+    check_disjoint([frame.box for frame in frames], first.iteration)
     return first
 
 
@@ -219,13 +222,57 @@ def _patches(
         zip(*(f.box.extent for f in frames), strict=True),
     )
     columns = [counts, starts, *(column for pair in zip(*places, strict=True) for column in pair)]
-    table = np.array(columns, np.uint64)
+    table = np.array(columns, np.int64)
+    if table.min() >= 0:  # a domain may begin at a negative cell
+        table = table.astype(np.uint64)
     for name, column in zip(patch_columns(len(frames[0].box.offset)), table, strict=True):
         layout.variables[path + name] = GlobalArray(
             dtype=table.dtype,
             shape=(len(frames),),
             blocks=tuple(((i,), column[i : i + 1]) for i in range(len(frames))),
         )
+
+
+class LayoutStep:
+    """A `StreamStep` that reads from a layout in memory."""
+
+    def __init__(self, layout: Layout) -> None:
+        self._layout = layout
+
+    def variables(self) -> Collection[str]:
+        return self._layout.variables.keys()
+
+    def attributes(self) -> Collection[str]:
+        return self._layout.attributes.keys()
+
+    def attribute(self, name: str) -> Attribute:
+        return self._layout.attributes.get(name)
+
+    def shape(self, variable: str) -> tuple[int, ...]:
+        return self._layout.variables[variable].shape
+
+    def itemsize(self, variable: str) -> int:
+        return self._layout.variables[variable].dtype.itemsize
+
+    def spans(self, variable: str) -> list[Span]:
+        return [(start, block.shape) for start, block in self._layout.variables[variable].blocks]
+
+    def writers(self, variable: str) -> list[int]:
+        return []
+
+    def fetch(self, wanted: Sequence[tuple[str, Span]]) -> list[Array]:
+        return [_select(self._layout.variables[name], *span) for name, span in wanted]
+
+
+def _select(variable: GlobalArray, start: tuple[int, ...], count: tuple[int, ...]) -> Array:
+    found = np.full(count, np.nan if variable.dtype.kind in "fc" else 0, variable.dtype)
+    for begin, block in variable.blocks:
+        low = np.maximum(begin, start)
+        high = np.minimum(np.add(begin, block.shape), np.add(start, count))
+        if (low < high).all():
+            part = block[tuple(map(slice, low - begin, high - begin))]
+            found[tuple(map(slice, low - start, high - start))] = part
+    return found
 
 
 def rank_table(hosts: Sequence[str]) -> GlobalArray:

@@ -12,6 +12,7 @@ the mesh once the window moves.
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
@@ -21,15 +22,16 @@ from workflow.errors import DataError
 from workflow.streams.openpmd.contents import Contents
 from workflow.streams.openpmd.schema import AXES, ID_PROVIDER, OFF_GRID, RANK
 from workflow.streams.openpmd.step import Span, read_attribute
-from workflow.types import Array, Box, Grid, Unit
+from workflow.types import Array, Box, Domain, Grid, Unit
 
+REFINED = re.compile(r"_lvl[1-9]\d*$")  # suffix of the meshes of finer levels
 WRONG_BEFORE = 2  # major IO version of PIConGPU
 SLACK = 1e-3  # cells: single precision rounds a particle at the border into the next cell
 
 
 @dataclass(frozen=True, kw_only=True)
 class Lattice:
-    """The geometry of a Cartesian mesh in frame order (z, y, x); `turn` maps it to storage."""
+    """The geometry of a mesh in frame order, (z, y, x) or (z, r); `turn` maps it to storage."""
 
     axes: tuple[str, ...]
     shape: tuple[int, ...]
@@ -37,6 +39,8 @@ class Lattice:
     offset: tuple[float, ...]  # of the first cell, likewise
     unit_m: float  # [m]
     turn: tuple[int, ...]  # axes of the stored array, in the order z, y, x
+    modes: tuple[int, ...] = ()  # length of the leading axis of a thetaMode mesh
+    measured: bool = True  # False if the spacing is only a placeholder
 
     @property
     def size(self) -> tuple[int, float, int]:
@@ -49,7 +53,7 @@ class Lattice:
         volume = math.prod(
             n * s * self.unit_m for n, s in zip(self.shape, self.spacing, strict=True)
         )
-        return volume if 0 < volume < math.inf else 0.0
+        return volume if self.measured and 0 < volume < math.inf else 0.0
 
     @property
     def corner(self) -> tuple[int, ...]:
@@ -63,6 +67,21 @@ class Lattice:
         spacing = np.array(self.spacing[::-1]) * self.unit_m
         return Grid(shape=self.shape[::-1], spacing_m=tuple(spacing.tolist()))
 
+    def domain(self) -> Domain:
+        """Return the cells of this mesh as a Domain."""
+        known = self.volume and min(self.spacing) > 0 and np.isfinite(self.offset).all()
+        return Domain(
+            axes=self.axes[::-1],
+            first=self.corner[::-1],
+            shape=self.shape[::-1],
+            origin_m=tuple(o * self.unit_m for o in self.offset[::-1]) if known else (),
+            spacing_m=self.grid().spacing_m if known else (),
+        )
+
+    def span(self, start: Sequence[int], count: Sequence[int]) -> Span:
+        """Return the stored selection, with all modes, of cells given in frame order."""
+        return (0,) * len(self.modes) + self.stored(start), self.modes + self.stored(count)
+
     def stored(self, spans: Sequence[int]) -> tuple[int, ...]:
         """Reorder per-axis values from z, y, x to storage order."""
         out = [0] * len(spans)
@@ -71,8 +90,8 @@ class Lattice:
         return tuple(out)
 
     def turned(self, array: Array) -> Array:
-        """Transpose a stored array to z, y, x order."""
-        if self.turn == tuple(range(len(self.turn))):
+        """Transpose a stored array to z, y, x order. Azimuthal modes stay as stored."""
+        if self.modes or self.turn == tuple(range(len(self.turn))):
             return array
         return np.ascontiguousarray(array.transpose(self.turn))
 
@@ -86,7 +105,7 @@ class Meshes:
         self._volume: float | None = None  # volume of the domain that the boxes partition
 
     def lattice(self, component: str) -> Lattice | None:
-        """Return a component's geometry, or None if it is not on a Cartesian grid."""
+        """Return a component's geometry, or None if it is not on a spatial grid."""
         if component not in self._lattices:
             self._lattices[component] = _lattice_of(self.contents, component)
         return self._lattices[component]
@@ -95,6 +114,19 @@ class Meshes:
         """Return a mesh's first component and its geometry."""
         component = self.contents.records[mesh][0]
         return component, self.lattice(component)
+
+    def on_grid(self) -> list[tuple[str, Lattice]]:
+        """Return each spatial mesh's first component and geometry, largest base level first."""
+        found = [self.first(mesh) for mesh in sorted(self.contents.meshes)]
+        return sorted(
+            ((component, lattice) for component, lattice in found if lattice is not None),
+            key=lambda one: (
+                one[1].measured,
+                not REFINED.search(one[0].split("/")[0]),
+                one[1].size,
+            ),
+            reverse=True,
+        )
 
     def is_divided(
         self, lattice: Lattice, boxes: Sequence[Box], axes: tuple[str, ...] | None
@@ -131,10 +163,44 @@ class Meshes:
             start = [b - c for b, c in zip(box.offset[::-1], lattice.corner, strict=True)]
             if min(start) < 0:
                 raise DataError(f"{component} begins at cell {lattice.corner[::-1]}, after the box")
-            return (lattice.stored(start), lattice.stored(box.extent[::-1])), lattice
+            return lattice.span(start, box.extent[::-1]), lattice
+        if lattice is not None and (span := _same_region(lattice, box)) is not None:
+            return span, lattice
         if is_per_box(self.contents, component, boxes):
+            if box.tile:
+                raise DataError(
+                    f"{component} has one row per rank and cannot be tiled. Remove source.tiles."
+                )
             return ((box.index, *(0,) * (len(shape) - 1)), (1, *shape[1:])), True
+        mesh = component.split("/")[0]
+        if (len(boxes) > 1 or box.tile) and mesh not in OFF_GRID:
+            self.contents.notice(
+                f"shared {mesh}",
+                f"every box gets all of {mesh}, as stored, because its axisLabels, gridSpacing and "
+                "gridGlobalOffset do not describe the region that the boxes divide.",
+            )
         return ((0,) * len(shape), shape), False
+
+
+def _same_region(lattice: Lattice, box: Box) -> Span | None:
+    """Return a box's cells of a finer, coarser or staggered mesh that spans the same domain."""
+    own, domain = lattice.domain(), box.domain
+    if domain is None or own.axes != domain.axes or not (own.spacing_m and domain.spacing_m):
+        return None
+    start, count = [], []
+    for i, cells in enumerate(own.shape):
+        ratio = domain.spacing_m[i] / own.spacing_m[i]
+        shift = (domain.origin_m[i] - own.origin_m[i]) / own.spacing_m[i]
+        if max(abs(shift), abs(shift + domain.shape[i] * ratio - cells)) > 1 + SLACK:
+            return None
+        low, outer = box.offset[i] - domain.first[i], {0: 0, domain.shape[i]: cells}
+        first, last = (
+            outer.get(edge, min(max(math.floor(shift + edge * ratio + 0.5 - SLACK), 0), cells))
+            for edge in (low, low + box.extent[i])
+        )
+        start.append(first)
+        count.append(last - first)
+    return lattice.span(start[::-1], count[::-1])
 
 
 def _lattice_of(contents: Contents, component: str) -> Lattice | None:
@@ -143,15 +209,37 @@ def _lattice_of(contents: Contents, component: str) -> Lattice | None:
     shape = contents.shape(component)
     geometry = contents.step.attribute(f"{path}/geometry")
     spacing, offset = (contents.vector(f"{path}/{n}") for n in ("gridSpacing", "gridGlobalOffset"))
-    if mesh in OFF_GRID or geometry not in (None, "", "cartesian") or not shape:
+    if mesh in OFF_GRID or geometry not in (None, "", "cartesian", "thetaMode") or not shape:
         return None
-    if len(spacing) != len(shape):
+    labels = read_attribute(contents.step, f"{path}/axisLabels")
+    labels = labels if isinstance(labels, list) else []
+    modes: tuple[int, ...] = ()
+    if geometry == "thetaMode":
+        if len(shape) != 3 or sorted(labels[-2:]) != ["r", "z"]:
+            return None
+        modes, shape = shape[:1], shape[1:]
+        labels, spacing, offset = labels[-2:], spacing[-2:], offset[-2:]
+    if len(spacing) != len(shape) and (len(spacing) > 1 or len(labels) != len(shape)):
         return None
-    if len(offset) != len(shape):
-        offset = np.zeros(len(shape))
-    names = _labels(contents, path, len(shape))
+    names = labels if modes else _labels(contents, path, len(shape))
     if names is None:
         return None
+    measured = len(spacing) == len(shape) or spacing.tolist() not in ([], [1.0])
+    if len(spacing) != len(shape):  # openPMD-api's default is [1] for any number of axes
+        contents.notice(
+            "gridSpacing",
+            f"{path}/gridSpacing should have {len(shape)} values, got {spacing.tolist()}; "
+            + ("using it for every axis." if measured else "the cell size is unknown."),
+        )
+        spacing = np.full(len(shape), spacing[0] if measured else 1.0)
+    if len(offset) != len(shape):
+        offset = np.full(len(shape), offset[0] if len(offset) == 1 else 0.0)
+    unit_m, units = (
+        contents.number(f"{path}/gridUnitSI", 1.0),
+        contents.vector(f"{path}/gridUnitSI"),
+    )
+    if len(units) == len(shape) and unit_m:  # openPMD 2.0 has one unit per axis
+        spacing, offset = spacing * (units / unit_m), offset * (units / unit_m)
     if contents.step.attribute(f"{path}/dataOrder") == "F":
         names, spacing, offset = names[::-1], spacing[::-1], offset[::-1]
     turn = tuple(sorted(range(len(names)), key=lambda i: names[i], reverse=True))
@@ -160,8 +248,10 @@ def _lattice_of(contents: Contents, component: str) -> Lattice | None:
         shape=tuple(shape[i] for i in turn),
         spacing=tuple(float(spacing[i]) for i in turn),
         offset=tuple(float(offset[i]) for i in turn),
-        unit_m=contents.number(f"{path}/gridUnitSI", 1.0),
+        unit_m=unit_m,
         turn=turn,
+        modes=modes,
+        measured=measured,
     )
 
 
@@ -270,7 +360,9 @@ def _range(array: Array, unit: Unit) -> tuple[float, float]:
 def _edges(meshes: Meshes, axis: str) -> tuple[float, float, float] | None:
     """Return the largest mesh's start, end and cell size along an axis, in metres."""
     found = [meshes.first(mesh)[1] for mesh in sorted(meshes.contents.meshes)]
-    on_grid = [lattice for lattice in found if lattice is not None and axis in lattice.axes]
+    on_grid = [
+        lattice for lattice in found if lattice and lattice.measured and axis in lattice.axes
+    ]
     if not on_grid:
         return None
     best = max(on_grid, key=lambda lattice: lattice.size)
