@@ -149,7 +149,7 @@ def position_in_box(frame: Frame, species: str, axis: str) -> Float64:
     cells = position_cells(frame.arrays, frame.units, species, axis, domain)
     if cells is not None:
         i = box.axes.index(axis)
-        return (cells - box.offset[i]) / box.extent[i]
+        return np.asarray((cells - box.offset[i]) / box.extent[i])
     metres = position_m(frame.arrays, frame.units, species, axis)
     if axis not in box.bounds_m:
         raise DataError(

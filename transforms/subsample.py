@@ -15,7 +15,7 @@ from workflow.plugins import MAX_PARTICLES, MAX_SIZE, at_most
 from workflow.ranges import RangeSampling, all_equal
 from workflow.types import Array, Dropped, Frame
 
-BLOCK = 128  # weights per partial sum
+BLOCK = 32  # weights per partial sum
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -132,7 +132,9 @@ def draw_by_weight(
     """
     whole = len(weights) // BLOCK * BLOCK
     sums = np.append(
-        weights[:whole].reshape(-1, BLOCK).sum(axis=1, dtype=np.float64),
+        np.einsum(
+            "ij->i", weights[:whole].reshape(-1, BLOCK), dtype=np.float64, casting="same_kind"
+        ),
         weights[whole:].sum(dtype=np.float64),
     )
     ends = np.cumsum(sums)

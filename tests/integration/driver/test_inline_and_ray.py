@@ -69,6 +69,7 @@ def test_a_run_on_ray_over_sst_closes_its_ledger_and_learns(run_small):
     finished = run_small(
         "source.producer.last_step=120",
         "transforms.chain.0.ranges=8",
+        "transforms.chain.0.by=uniform",  # drawing by weight also reads all weights
         "transforms.look_at_plasma=false",
         inline=False,
     )

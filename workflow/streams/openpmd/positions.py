@@ -205,7 +205,8 @@ class ParticleLocator:
             distance = _distance(cells, box.offset, box.extent)
             owner[stray[distance < nearest]] = box.index
             nearest = np.minimum(nearest, distance)
-        return np.maximum(owner, 0)
+        owner[owner < 0] = 0  # the position is not finite
+        return owner
 
     def _cells(
         self, species: str, domain: Domain, parts: list[tuple[int, int]] | None = None
