@@ -10,6 +10,7 @@ from __future__ import annotations
 import json
 from collections import deque
 from collections.abc import Mapping, Sequence
+from itertools import groupby
 from pathlib import Path
 from typing import Any
 
@@ -116,7 +117,7 @@ class Shard:
         return bool(self._now)
 
     def insert(self, samples: Sequence[Sample]) -> Mapping[str, Any]:
-        """Insert samples in order.
+        """Insert iterations in the given order, and the samples of each by box index.
 
         Returns:
             The buffer occupancies (`now`, `reservoir`), the total ever inserted (`seen`), the keys
@@ -134,7 +135,9 @@ class Shard:
             self._store = self._room(shapes)
         unseen: list[Key] = []
         refused: list[tuple[Key, str]] = []
-        for sample in samples:
+        # Samples arrive grouped by transform actor, whose number must not affect the result.
+        iterations = groupby(samples, key=lambda s: (s.stream, s.iteration))
+        for sample in [s for _, some in iterations for s in sorted(some, key=lambda s: s.key)]:
             if reason := self._refusal(sample):
                 refused.append((sample.key, reason))
                 continue
