@@ -305,7 +305,7 @@ class ReplayShard(Protocol):
     """Serves one micro-batch per training step from recent samples and a reservoir."""
 
     def insert(self, samples: Sequence[Sample]) -> Mapping[str, Any]:
-        """Insert samples in the given order.
+        """Insert iterations in the given order, and the samples of each by box index.
 
         Returns:
             The counters `now`, `reservoir` and `seen`; `evicted_unseen`, the keys of samples

@@ -2,11 +2,11 @@
 
 
 def test_the_ledger_closes_and_the_actor_count_does_not_matter(run_light):
-    one, two = (
-        run_light("source.tiles={x: 3}", f"transforms.count={count}", inline=True).summary
-        for count in (1, 2)
+    one, three = (
+        run_light("source.tiles={x: 3, y: 2}", f"transforms.count={count}", inline=True).summary
+        for count in (1, 3)
     )
     assert one["ledger_closed"]
-    assert two["ledger_closed"]
-    assert one["samples"] == two["samples"] > 0
-    assert one["loss_last"] == two["loss_last"]
+    assert three["ledger_closed"]
+    assert one["samples"] == three["samples"] > 0
+    assert one["weights_digest"] == three["weights_digest"]

@@ -286,7 +286,10 @@ class ParticleLocator:
                 for kind in self._contents.species()
                 if position_paths(self._there, kind, axis)
             ]
-            self._ranges[axis] = finite_range(np.ravel(ends))
+            low, high = finite_range(np.ravel(ends))
+            if not low < high:
+                raise DataError(f"source.tiles: the particles have no extent along {axis}")
+            self._ranges[axis] = low, high
         return self._ranges[axis]
 
 
