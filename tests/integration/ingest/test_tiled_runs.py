@@ -1,9 +1,9 @@
 """Whole runs in which tiles replace the producer's boxes."""
 
 
-def test_the_ledger_closes_and_the_actor_count_does_not_matter(run_light):
+def test_the_ledger_closes_and_the_actor_count_does_not_matter(reference_run):
     one, three = (
-        run_light("source.tiles={x: 3, y: 2}", f"transforms.count={count}", inline=True).summary
+        reference_run("source.tiles={x: 3, y: 2}", f"transforms.count={count}", light=True).summary
         for count in (1, 3)
     )
     assert one["ledger_closed"]
