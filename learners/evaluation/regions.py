@@ -37,8 +37,9 @@ def regions(samples: Sequence[Sample], cloud: str) -> dict[Key, str]:
 
 
 def _middle(sample: Sample) -> float:
-    """Return the y coordinate of the box centre, in cells."""
-    return sample.box.offset[1] + 0.5 * sample.box.extent[1]
+    """Return the box centre along the second axis in cells, or 0 if there is no such axis."""
+    box = sample.box
+    return box.offset[1] + 0.5 * box.extent[1] if len(box.offset) > 1 else 0.0
 
 
 def _names(flow: Mapping[float, float], rms: float) -> dict[float, str]:

@@ -26,6 +26,7 @@ from workflow.config import template
 from workflow.config.examples import example_names, example_text
 from workflow.config.loader import Config, read_config
 from workflow.errors import BillowError, CheckpointError, ConfigError, DataError, sanitise_text
+from workflow.streams.openpmd.step import RepeatedWarnings
 from workflow.types import StreamState
 from workflow.utils.install import version
 from workflow.utils.signals import handling
@@ -103,6 +104,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     """Run the command in `argv` (default: `sys.argv[1:]`) and return its exit code."""
     options = _parse(argv)
     lines = logging.StreamHandler()
+    lines.addFilter(RepeatedWarnings())
     lines.setFormatter(SanitisingFormatter("%(levelname)s %(name)s: %(message)s"))
     logging.basicConfig(
         level=logging.INFO if options.verbose else logging.WARNING, handlers=[lines]
@@ -219,6 +221,12 @@ def _parser() -> argparse.ArgumentParser:
         metavar="S",
         help="seconds to wait for the stream (default: 60)",
     )
+    record.add_argument(
+        "--follow",
+        type=float,
+        metavar="S",
+        help="follow a growing series until it is idle for S seconds",
+    )
     replay = add("replay", _replay, "stream a recording", REPLAY_EXAMPLES)
     replay.add_argument("source", type=Path, metavar="RECORDING", help="an archive or a series")
     replay.add_argument("--stream", type=Path, required=True, help="path of the contact file")
@@ -262,7 +270,23 @@ def _parser() -> argparse.ArgumentParser:
     watch.add_options(add("watch", watch.run, watch.WHAT, watch.EXAMPLES))
     add("doctor", lambda _: doctor.report(), "check that this machine can run Billow", "")
     init = add("init", _init, "print a commented config", "example: billow init > my.yaml")
-    init.add_argument("--example", metavar="NAME", help=f"one of {', '.join(example_names())}")
+    origin = init.add_mutually_exclusive_group()
+    origin.add_argument(
+        "--from",
+        dest="source",
+        type=Path,
+        metavar="SOURCE",
+        help="write a config for this simulation output",
+    )
+    origin.add_argument("--example", metavar="NAME", help=f"one of {', '.join(example_names())}")
+    init.add_argument("--species", metavar="NAME", help="with --from (default: the most numerous)")
+    listing = add(
+        "inspect",
+        _inspect,
+        "list the contents of simulation output",
+        "example: billow inspect diags/openpmd_%T.bp5",
+    )
+    listing.add_argument("source", type=Path, metavar="SOURCE", help="a file, pattern or folder")
     add("schema", _schema, "print the JSON schema of the config, for editors", "")
     bench = add(
         "bench",
@@ -350,6 +374,7 @@ def _record(options: argparse.Namespace) -> int:
         options.out,
         records=options.records,
         wait_s=options.wait,
+        idle_s=options.follow,
         plain=options.plain,
     )
     return END_OF_STREAM[ended]
@@ -409,7 +434,25 @@ def _check(options: argparse.Namespace) -> int:
 
 
 def _init(options: argparse.Namespace) -> int:
-    print(example_text(options.example) if options.example else template.TEMPLATE, end="")
+    if options.source is not None:
+        from workflow.driver.inventory import take_inventory
+        from workflow.driver.suggest import suggest_config
+
+        text = suggest_config(take_inventory(options.source), options.species)
+    elif options.species:
+        raise ConfigError("--species needs --from SOURCE.")
+    else:
+        text = example_text(options.example) if options.example else template.TEMPLATE
+    print(text, end="")
+    return DONE
+
+
+def _inspect(options: argparse.Namespace) -> int:
+    from workflow.cli.inventory import inventory_lines
+    from workflow.driver.inventory import take_inventory
+
+    for line in inventory_lines(take_inventory(options.source)):
+        print(sanitise_text(line))
     return DONE
 
 

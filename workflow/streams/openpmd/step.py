@@ -20,6 +20,7 @@ from workflow.streams.openpmd.schema import GROUPS, JSON_SUFFIX
 from workflow.types import Array
 
 log = logging.getLogger(__name__)
+ONCE = " (reported once)"
 DOOR = "/door"  # this variable marks an empty step that only admits readers
 UNFORWARDED: deque[str] = deque(maxlen=1000)  # see take_warnings
 
@@ -67,6 +68,22 @@ class StreamStep(Protocol):
         ...
 
 
+class RepeatedWarnings(logging.Filter):
+    """Hide a stream warning that another reader of the same data has already given."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._shown: set[str] = set()
+
+    def filter(self, record: logging.LogRecord) -> bool:
+        text = record.getMessage().partition(": ")[2]  # without the reader's name for the stream
+        if text in self._shown:
+            return False
+        if text.endswith(ONCE):
+            self._shown.add(text)
+        return True
+
+
 class StreamWarnings:
     """Logs each warning about a stream only once."""
 
@@ -80,7 +97,7 @@ class StreamWarnings:
             return
         self._said.add(about)
         where = "" if iteration is None else f", iteration {iteration}"
-        message = f"{self._stream}{where}: {words} (reported once)"
+        message = f"{self._stream}{where}: {words}{ONCE}"
         log.warning("%s", message)
         UNFORWARDED.append(message)
 

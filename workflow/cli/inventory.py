@@ -1,0 +1,55 @@
+"""The output of `billow inspect`."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+
+from workflow.driver.inventory import Inventory
+from workflow.types import Unit
+
+BASE_UNITS = ("m", "kg", "s", "A", "K", "mol", "cd")
+
+
+def inventory_lines(source: Inventory) -> Iterator[str]:
+    """Describe a source's code, iterations, boxes, species, meshes and units."""
+    recording = source.recording
+    code = f"{recording.series.software} {recording.series.software_version}".strip()
+    unfinished = "" if recording.finished else "; unfinished"
+    yield f"source      {source.path} ({source.engine})"
+    yield f"code        {code or 'unknown'}"
+    yield f"iterations  {len(recording.iterations)} ({_span(recording.iterations)}){unfinished}"
+    yield f"time        {_span(source.times_s, '.4g')} s"
+    yield f"boxes       {_span(source.boxes)} per iteration"
+    for why in source.unreadable:
+        yield f"unreadable  {why}"
+    for name, species in source.species.items():
+        yield f"species {name}: {_span(species.counts, ',')} particles"
+        yield from _records(species.units)
+    for name, mesh in source.meshes.items():
+        axes = f"axes {', '.join(mesh.axes)}" if mesh.axes else ""
+        facts = [" x ".join(map(str, mesh.shape)) or "scalar", mesh.geometry, axes]
+        yield f"mesh {name}: {'; '.join(filter(None, facts))}"
+        yield from _records(mesh.units)
+
+
+def _span(values: Sequence[float], form: str = "") -> str:
+    return " to ".join(format(value, form) for value in sorted({min(values), max(values)}))
+
+
+def _records(units: Mapping[str, Unit]) -> Iterator[str]:
+    """Yield a line per record, or several if its components have different units."""
+    groups: dict[tuple[str, str], list[str]] = defaultdict(list)
+    for path, unit in sorted(units.items()):
+        record, _, component = path.partition("/")
+        groups[record, _unit(unit)].append(component)
+    for (record, text), components in groups.items():
+        label = f"{record}/{','.join(components)}".rstrip("/")
+        yield f"  {label:24}  {text}"
+
+
+def _unit(unit: Unit) -> str:
+    powers = zip(BASE_UNITS, unit.dimension, strict=False)
+    words = [name if power == 1 else f"{name}^{power:g}" for name, power in powers if power]
+    factor = [f"{unit.si:.6g}"] if unit.si != 1 or not words else []
+    return " ".join(factor + words) + (" per macro-particle" if unit.macro_weighted else "")
