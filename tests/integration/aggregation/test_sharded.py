@@ -108,7 +108,10 @@ def test_in_a_run_a_killed_one_is_replaced(run_small, reference_run):
     [
         (["reducer.rule=bulyan", "learners.count=7"], "each of the 4 reducers sees only a shard"),
         (["reducer.rule=median", "reducer.averaging=Ring"], "partial sums, but Median"),
-        (["reducer.averaging={use: 'workflow.averaging:Mesh', rows: 1, columns: 3}"], "at most 1"),
+        (
+            ["reducer.averaging={use: 'workflow.averaging:Mesh', rows: 1, columns: 3}"],
+            "outside the 1 x 3 mesh",
+        ),
         (["reducer.averaging=Rings"], "Did you mean 'Ring'"),
     ],
 )

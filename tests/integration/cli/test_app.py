@@ -39,7 +39,7 @@ def fails_with(capsys, tmp_path, *arguments):
         ("learners.count=two", ["learners.count", "valid integer", "'two'"]),
         ("source.producer.use=producers.khi:Kelvin", ["has no 'Kelvin'", "KelvinHelmholtz"]),
         ("source.producer.use=nobody.has:This", ["there is no module 'nobody.has'"]),
-        ("source.producer.momentum_prev=false", ["e/momentumPrev1", "PhaseSpace", "offers"]),
+        ("source.producer.momentum_prev=false", ["e/momentumPrev1", "PhaseSpace", "contains"]),
         ("transforms.chain.1.species=muon", ["the stream has no species", "'muon'", "e, i"]),
     ],
 )
@@ -59,7 +59,7 @@ def test_a_missing_recording_is_named(capsys, tmp_path):
     assert "nothing/here.bp5" in message
 
 
-def test_a_file_that_is_not_openpmd_is_named(capsys, tmp_path):
+def test_the_variables_of_a_plain_adios2_file_are_named(capsys, tmp_path):
     plain = tmp_path / "plain.bp5"
     script = (
         "import sys; sys.modules['torch'] = None\n"  # adios2 would import it, which takes seconds
@@ -69,7 +69,7 @@ def test_a_file_that_is_not_openpmd_is_named(capsys, tmp_path):
     )
     subprocess.run([sys.executable, "-c", script, str(plain)], check=True)
     message = fails_with(capsys, tmp_path, RECORDING, f"source.producer.path={plain}")
-    assert "openPMD" in message
+    assert "needs the record 'e_all/momentum'; the stream contains x" in message
     assert plain.name in message
 
 

@@ -159,7 +159,7 @@ def test_a_rule_that_makes_nonsense_makes_no_update():
     for rule in (lambda x: x[0] * np.nan, lambda x: x[0][:5]):
         _, update = reduce([offer("a")], rule=rule)
         assert update.values is None
-        assert "made" in update.reason
+        assert "returned" in update.reason
 
 
 def test_norms_and_cosines_by_hand():
