@@ -24,6 +24,7 @@ from workflow.digests import digest_of
 
 Array = NDArray[Any]
 
+EMPTY_SPECIES = "empty species"  # starts the drop reason of a box in vacuum, which is no fault
 DIMENSIONLESS = (0.0,) * 7
 LENGTH = (1.0, 0.0, 0.0, 0.0, 0.0, 0.0, 0.0)
 MOMENTUM = (1.0, 1.0, -1.0, 0.0, 0.0, 0.0, 0.0)

@@ -81,6 +81,12 @@ def test_the_run_resumes(stored):
     assert_complete(billow.resume(stored / "run", "limits.max_steps=1000", inline=True))
 
 
+@pytest.mark.parametrize("stored", [RELEASE / "stored.tar.xz"], indirect=True, ids=["3158c13"])
+def test_the_run_resumes_with_its_former_sampling(stored):
+    former = ("transforms.chain.0.by=uniform", "transforms.normaliser.outlier=null")
+    assert_complete(billow.resume(stored / "run", "limits.max_steps=1000", *former, inline=True))
+
+
 def test_the_archive_trains_the_same_model(stored):
     overrides = (
         "source.producer=null",

@@ -44,6 +44,8 @@ FREE = (  # keys of `replay` that may change
 )  # fmt: skip
 FORGOTTEN = "arrived after the last checkpoint of the interrupted run"
 WENT_BY = "sent while no run was reading the stream"
+# Field values that select the behaviour of checkpoints written before the field existed.
+FORMER = (("by", "uniform"), ("outlier", None))
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -197,6 +199,7 @@ def check_compatible(plan: Plan, saved: LoadedCheckpoint) -> None:
         for field in _default_fields(plugin, where):
             if not _keys_under(field, was):  # the field is newer than the checkpoint
                 free |= _keys_under(field, now)
+    free |= {key for key in now.keys() - was.keys() if (key.rpartition(".")[2], now[key]) in FORMER}
     missing = "<not set>"
     wrong = [
         f"{Spellings().as_typed(key)} is {now.get(key, missing)!r}, but the checkpoint has "

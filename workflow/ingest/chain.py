@@ -23,7 +23,7 @@ from functools import partial
 
 import numpy as np
 
-from workflow.errors import ConfigError
+from workflow.errors import ConfigError, DataError
 from workflow.plugins import suggest_name
 from workflow.protocols import Transform
 from workflow.ranges import Draw, Ranges, RangeSampling, all_equal
@@ -170,7 +170,10 @@ def history_length(chain: Sequence[Transform]) -> int:
 
 def selects_box(chain: Sequence[Transform], box: Box) -> bool:
     """Return whether the chain needs a box. Called before its data is read."""
-    return all(stage.selects(box) for stage in chain if hasattr(stage, "selects"))
+    try:
+        return all(stage.selects(box) for stage in chain if hasattr(stage, "selects"))
+    except DataError:
+        return True  # applying the stage then drops the box with this reason
 
 
 def draw_ranges(chain: Sequence[Transform], *, seed: int) -> Draw | None:

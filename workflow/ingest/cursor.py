@@ -13,7 +13,7 @@ from workflow.ingest.tiles import Tiles, tiled
 from workflow.protocols import Arrival, StreamReader
 from workflow.ranges import Draw
 from workflow.streams.contact import Contact
-from workflow.streams.openpmd.step import take_warnings
+from workflow.streams.openpmd.step import StreamWarnings, take_warnings
 from workflow.types import Box, Dropped, Frame, StreamState
 
 log = logging.getLogger(__name__)
@@ -32,6 +32,8 @@ class StreamCursor:
         self._said: StreamState | None = None
         self._occurrences: Counter[int] = Counter()  # by iteration number
         self._boxes = 0  # seen since the stream was opened: the ledger is reconciled with it
+        self._has_grid: set[bool] = set()  # over the tiled iterations so far
+        self._warnings = StreamWarnings("source.tiles")
 
     @property
     def reader(self) -> StreamReader:
@@ -57,6 +59,7 @@ class StreamCursor:
             self.arrival = self.reader.poll()
             if self.arrival is not None:
                 self.arrival = tiled(self.arrival, self._tiles)
+                self._check_tiles(self.arrival)
                 self._occurrences[self.arrival.iteration] += 1
                 self._boxes += len(self.arrival.boxes)
         state = self.reader.state()
@@ -86,6 +89,15 @@ class StreamCursor:
             "bytes": arrival.size(),
             "warnings": take_warnings(),
         }
+
+    def _check_tiles(self, arrival: Arrival) -> None:
+        self._has_grid.update(box.domain is not None for box in arrival.boxes[:1] if box.tile)
+        if len(self._has_grid) > 1:
+            self._warnings.say(
+                "mixed",
+                "only some iterations have a mesh. In the others, tiles divide the range of the "
+                "particles and cover different regions. Write a mesh with every particle output.",
+            )
 
     def read(
         self, boxes: Sequence[Box], records: Sequence[str], draw: Draw | None = None

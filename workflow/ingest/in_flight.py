@@ -25,7 +25,7 @@ from workflow.ingest.transform_actor import BY_CHOICE
 from workflow.protocols import Assignment
 from workflow.state.journal import Journal
 from workflow.state.ledger import BoxOutcome, ByteCounts, Ledger
-from workflow.types import Array, Box, Dropped, Key
+from workflow.types import EMPTY_SPECIES, Array, Box, Dropped, Key
 
 log = logging.getLogger(__name__)
 
@@ -243,7 +243,7 @@ class InFlight:
         self.iterations += 1
         self.begun, self.offers = True, answer["offers"]
         self.newest, self._highest = number, max(self._highest, number)
-        if not self.partnered:
+        if not self.partnered and answer.get("usable", True):
             self.count(iteration)
         self._assign_boxes(iteration, boxes, readers)
         self._journal.write(
@@ -430,7 +430,8 @@ class InFlight:
         by_reason: dict[tuple[str, str], list[Dropped]] = {}
         for item in dropped:
             self._ledger.end(item.key, BoxOutcome.DROPPED, by=item.by, why=item.reason)
-            self.spoilt += item.by not in (BY_CHOICE, NO_PARTNER)
+            vacuum = item.reason.startswith(EMPTY_SPECIES)
+            self.spoilt += not vacuum and item.by not in (BY_CHOICE, NO_PARTNER)
             by_reason.setdefault((item.by, item.reason), []).append(item)
         for (by, why), items in by_reason.items():
             news = (by, why) not in self._warned and len(self._warned) < MAX_WARNINGS

@@ -38,6 +38,7 @@ class ArrivalOrder:
         self._unassigned: dict[int, list[int]] = {}  # iteration number -> box indices
         self._steps: set[int] = set()  # of a live stream, as its writer counts them
         self._first_step = self._last_step = 0
+        self._leading = 0  # unreadable steps before the first readable one
         self._boxes = self.unreadable_count = 0
 
     def report(self, answer: Mapping[str, Any]) -> int:
@@ -56,6 +57,8 @@ class ArrivalOrder:
             self._repeats.add(position)
             self._ledger.unnumbered[self._stream, BoxOutcome.DROPPED, REPEATED] += len(boxes)
         self._boxes = max(self._boxes, len(boxes))
+        if not self._steps:
+            self._leading = self.unreadable_count
         for step in answer.get("steps", ()) if self._foreign else ():
             self._first_step = min(self._first_step, step) if self._steps else step
             self._last_step = max(self._last_step, step)
@@ -85,9 +88,10 @@ class ArrivalOrder:
         if not self._foreign:
             return
         gaps = self._last_step - self._first_step + 1 - len(self._steps) if self._steps else 0
+        before = max(0, self._first_step - self._leading)
         missed = {
-            (BoxOutcome.BEFORE_JOIN, ""): self._first_step * self.counts_before_join,
-            (BoxOutcome.LOST, PASSED_OVER): max(0, gaps - self.unreadable_count),
+            (BoxOutcome.BEFORE_JOIN, ""): before * self.counts_before_join,
+            (BoxOutcome.LOST, PASSED_OVER): max(0, gaps - (self.unreadable_count - self._leading)),
             (BoxOutcome.LOST, UNREADABLE): self.unreadable_count,
         }
         for (fate, why), iterations in missed.items():

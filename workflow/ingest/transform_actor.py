@@ -88,7 +88,10 @@ class TransformActor:
         if self._late is not None:
             late, self._late = self._late, None
             raise late
-        return self._cursor.look()
+        answer = self._cursor.look()
+        if answer is not None and "offers" in answer:
+            answer["usable"] = not chains.missing_records(self._chain, answer["offers"])
+        return answer
 
     def take(
         self,
@@ -119,7 +122,7 @@ class TransformActor:
         receipt, *packs = self._make(iteration, copied, shards, held_out, told)
         if on:
             try:
-                receipt["next"] = self._cursor.look()
+                receipt["next"] = self.look()
             except BillowError as e:
                 self._late = e  # the samples are still valid
         return (receipt, *packs)
@@ -183,10 +186,14 @@ class TransformActor:
         assert arrival is not None, "take before look"
         assert arrival.iteration == iteration, (arrival.iteration, iteration)
         began = time.monotonic()
+        before = self._cursor.reader.stats().get("bytes_read", 0)
         wanted = [box for box in boxes if chains.selects_box(self._chain, box)]
         written = arrival.source if isinstance(arrival, TiledArrival) else arrival
         looked_at = [] if self._survey is None else self._survey.look(written)
         draw, weights = self._checked_draw(arrival, wanted)
+        unbounded = any(not box.axes or "r" in box.axes for box in wanted)
+        if unbounded and any("/position" in record for record in records):
+            draw = None  # such a box spans its particles, so all of them are needed
         frames, why = self._cursor.read(wanted, records, draw)
         copied = CopiedBoxes(
             frames,
@@ -197,9 +204,11 @@ class TransformActor:
             ],
             lost=[(Key(stream, iteration, box.index), why) for box in wanted] if why else [],
         )
+        # The reader also counts the positions that it scanned to assign particles to boxes.
+        moved = int(self._cursor.reader.stats().get("bytes_read", 0) - before)
         told: dict[str, Any] = {
             "read_s": time.monotonic() - began,
-            "bytes": transferred_bytes([*frames, *looked_at, *weights]),
+            "bytes": max(moved, transferred_bytes([*frames, *looked_at, *weights])),
         }
         if self._survey is not None:
             told["seen"] = self._survey.told()

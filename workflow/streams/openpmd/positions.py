@@ -200,7 +200,10 @@ class ParticleLocator:
         stray = np.flatnonzero(owner < 0)
         if not len(stray):
             return None
-        cells, nearest = np.floor(cells[:, stray]) + 0.5, np.full(len(stray), np.inf)
+        cells = np.floor(cells[:, stray]) + 0.5
+        owner[stray] = _containing_box(cells, boxes)
+        left = owner[stray] < 0
+        stray, cells, nearest = stray[left], cells[:, left], np.full(left.sum(), np.inf)
         for box in boxes:
             distance = _distance(cells, box.offset, box.extent)
             owner[stray[distance < nearest]] = box.index
@@ -291,6 +294,17 @@ class ParticleLocator:
                 raise DataError(f"source.tiles: the particles have no extent along {axis}")
             self._ranges[axis] = low, high
         return self._ranges[axis]
+
+
+def _containing_box(cells: Array, boxes: Sequence[Box]) -> Array:
+    """Return the index of the box that contains each point (axes, n), or -1."""
+    corners = np.array([(box.offset, np.add(box.offset, box.extent)) for box in boxes])
+    edges = [np.unique(corners[..., axis]) for axis in range(len(cells))]
+    table = np.full([len(along) + 1 for along in edges], -1)
+    for box, ends in zip(boxes, corners, strict=True):
+        spans = (np.searchsorted(along, ends[:, axis]) + 1 for axis, along in enumerate(edges))
+        table[tuple(slice(*span) for span in spans)] = box.index
+    return np.asarray(table[tuple(map(np.searchsorted, edges, cells))])
 
 
 def _distance(cells: Array, offset: Sequence[int], extent: Sequence[int]) -> Array:
