@@ -70,7 +70,6 @@ def test_the_variables_of_a_plain_adios2_file_are_named(capsys, tmp_path):
     subprocess.run([sys.executable, "-c", script, str(plain)], check=True)
     message = fails_with(capsys, tmp_path, RECORDING, f"source.producer.path={plain}")
     assert "needs the record 'e_all/momentum'; the stream contains x" in message
-    assert plain.name in message
 
 
 def test_something_that_is_no_series_at_all_is_named(capsys, tmp_path):

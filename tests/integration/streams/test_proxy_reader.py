@@ -5,6 +5,7 @@ import signal
 import subprocess
 import sys
 import time
+from contextlib import suppress
 
 import pytest
 
@@ -26,7 +27,10 @@ streams.open_reader("sst", sys.argv[1], name="late", apart=True)
 
 def seats(path):
     """How many notes there are of readers at the door, and of those inside."""
-    notes = [file.read_text() for file in (path.parent / f"{path.name}.readers").iterdir()]
+    notes = []
+    for file in (path.parent / f"{path.name}.readers").glob("*[0-9]"):  # not the temporary ones
+        with suppress(FileNotFoundError):  # its reader has just left
+            notes.append(file.read_text())
     return [sum(f'"{seat}"' in note for note in notes) for seat in ("coming", "inside")]
 
 
