@@ -140,7 +140,7 @@ class ReplicatedAggregator(Aggregator):
             self._leave_out(other, poll.offered.step)
         if decides:
             poll.conclude(receipt, self._liars)
-        elif not poll.chosen and len(poll.words) == len(self.nodes):
+        elif not poll.chosen and all(node.name in poll.words for node in self.nodes):
             raise poll.stuck()
 
     def _leave_out(self, node: ActorHandle, step: int) -> None:

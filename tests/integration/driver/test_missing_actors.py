@@ -92,7 +92,9 @@ def test_the_last_checkpoint_is_written_though_a_shard_died_unnoticed(run_light)
 
     def strike(run):
         over = run.training.steps >= 10 and run.training.between_steps()
-        if over and not struck and not run.inbox.waits_for(run.feed.shards):
+        if over and not struck:
+            while run.inbox.waits_for(run.feed.shards):  # this is the loop's last turn
+                run.inbox.turn(0.1)
             struck.append(os.kill(run.feed.shards[0].pid, signal.SIGKILL))
 
     run = run_light("limits.max_steps=10", inline=False, on_turn=strike)

@@ -207,7 +207,7 @@ def test_when_nobody_joins_the_command_is_in_the_error(port, monkeypatch):
         join_s=0.2,
         listen=f"127.0.0.1:{port}",
     )
-    command = rf"run `billow join 127\.0\.0\.1:{port} --token \w+`"
+    command = rf"Run `billow join 127\.0\.0\.1:{port} --token \w+`"
     with pytest.raises(
         StreamTimeout, match=rf"KelvinHelmholtz: timed out .* 1 of 2 hosts.*{command}"
     ):
