@@ -1,0 +1,1 @@
+"""Training steps that learners run among themselves, and the transports that connect them."""

@@ -1,0 +1,77 @@
+"""The interface for exchanging tensors between the learners of a group.
+
+A transport serves one group. After any failure it is closed, which also unblocks the peers, and the
+driver forms a new group. Only raw values travel: both sides know all sizes in advance.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from workflow.averaging.schemes import GroupSpec
+from workflow.errors import BillowError
+
+Messages = Mapping[int, Sequence[Tensor]]  # contiguous 1-D tensors by peer rank; may be empty
+
+
+class ExchangeFailed(BillowError):
+    """A peer disconnected or sent unusable values."""
+
+
+class ExchangeTimeout(ExchangeFailed):
+    """A peer did not respond in time."""
+
+
+class Transport(ABC):
+    """One learner's connections to the rest of its group. Construction starts listening.
+
+    Attributes:
+        endpoint: Plain values that tell peers how to connect.
+        device: Where the tensors of a message must be.
+        overlaps: Whether transfers proceed in the background after `start`.
+        sent_bytes: Payload sent so far.
+        timeout_s: How long to wait for peers. May be changed between exchanges.
+    """
+
+    endpoint: Any = None
+    device = torch.device("cpu")
+    overlaps = True
+
+    def __init__(self, group: GroupSpec) -> None:
+        self.group, self.timeout_s, self.sent_bytes = group, group.timeout_s, 0
+
+    @abstractmethod
+    def connect(self, endpoints: Sequence[Any]) -> None:
+        """Connect to the peers, given all endpoints by rank. Raises ExchangeFailed."""
+
+    @abstractmethod
+    def start(self, send: Messages, receive: Messages) -> Callable[[], Messages]:
+        """Start an exchange. All members start and finish their exchanges in the same order.
+
+        Args:
+            send: Tensors to send. They must stay unchanged until the next exchange has finished.
+            receive: Buffers of the types and sizes that the peers send.
+
+        Returns:
+            A function that waits for the exchange and returns the received tensors, or raises
+            ExchangeFailed. They are the given buffers, or read-only views that are valid until the
+            next exchange starts.
+        """
+
+    @abstractmethod
+    def close(self) -> None:
+        """Disconnect without blocking. Pending exchanges of the peers fail."""
+
+    def allocate(self, size: int) -> Tensor:
+        """Return a float32 buffer (size,) that is efficient to send from."""
+        pinned = self.device.type == "cpu" and torch.cuda.is_initialized()  # type: ignore[no-untyped-call]
+        return torch.empty(size, dtype=torch.float32, device=self.device, pin_memory=pinned)
+
+    def events(self) -> list[tuple[str, dict[str, Any]]]:
+        """Return the journal events since the last call, as (name, fields)."""
+        return []
