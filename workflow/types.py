@@ -224,6 +224,21 @@ class Series:
 
 
 @dataclass(frozen=True, kw_only=True)
+class Member:
+    """The simulation of an ensemble that a frame comes from.
+
+    Attributes:
+        index: Position of the member in the design.
+        step: Position of the frame in the member's own output: 0, 1, 2, ...
+        held_out: Whether the member is used only for validation.
+    """
+
+    index: int
+    step: int
+    held_out: bool = False
+
+
+@dataclass(frozen=True, kw_only=True)
 class Frame(_ReadOnlyArrays):
     """The data of one box of one iteration of one stream.
 
@@ -244,6 +259,9 @@ class Frame(_ReadOnlyArrays):
             `particles["e"] / len(arrays["e/weighting"])`, unless the species is `resampled`.
         resampled: For each species that was drawn by weight, the sum of its stored `weighting`
             over the box. Every drawn particle represents an equal share of that sum.
+        member: The ensemble member, if any. `iteration` then counts the outputs of all members,
+            and `time_s` is the member's own time.
+        parameters: The simulation's scalar parameters by name.
     """
 
     stream: str
@@ -255,6 +273,8 @@ class Frame(_ReadOnlyArrays):
     units: Mapping[str, Unit] = field(default_factory=dict)
     particles: Mapping[str, int] = field(default_factory=dict)
     resampled: Mapping[str, float] = field(default_factory=dict)
+    member: Member | None = None
+    parameters: Mapping[str, float] = field(default_factory=dict)
 
     @property
     def key(self) -> Key:
