@@ -107,7 +107,7 @@ def _ours(folder: Path, rng: random.Random, how: str) -> Outcome:
     made.go()
     hand.join()
     wrong = made.unbalanced()
-    said_goodbye = _has_said_goodbye(made, blow)
+    said_goodbye = _has_said_goodbye(made)
     lost = how in ("stop", "file") and not said_goodbye
     wrong += _judged(made, "failed" if lost else "ended", "producer_lost" if lost else "ended")
     states = [event["value"] for event in made.of("stream/state")]
@@ -121,7 +121,7 @@ def _ours(folder: Path, rng: random.Random, how: str) -> Outcome:
     return Outcome(f"{'frozen' if how == 'freeze' else 'killed'} {blow}", wrong, facts=facts)
 
 
-def _has_said_goodbye(made: Trial, blow: Blow) -> bool:
+def _has_said_goodbye(made: Trial) -> bool:
     """Its note says so; or it was killed in its goodbye, readers had heard it and miss nothing."""
     file = WriterStatusFile(file=made.folder / "stream" / "epoch-1.bp5" / "billow.writer")
     if WriterState.CLOSED in (
@@ -129,11 +129,7 @@ def _has_said_goodbye(made: Trial, blow: Blow) -> bool:
         file.life(),
     ):
         return True
-    return (
-        blow.after == LAST
-        and _is_whole(made)
-        and "after closing the stream" in made.summary["reason"]
-    )
+    return _is_whole(made) and "after closing the stream" in made.summary["reason"]
 
 
 def _is_whole(made: Trial) -> bool:
@@ -179,7 +175,7 @@ def _elsewhere(folder: Path, rng: random.Random) -> Outcome:
     wrong = made.unbalanced() + _judged(made, "ended", "ended")
     picked_up = [event["age_s"] for event in made.of("stream/reach")[1:]]
     came = len(writers) - 1
-    if len(picked_up) != came and not (blow.after == LAST and _is_whole(made)):
+    if len(picked_up) != came and not _is_whole(made):
         wrong.append(f"{came} producers returned, {len(picked_up)} were reconnected")
     lost = [event["why"] for event in made.of("transform/lost")]
     wrong += [f"a transform actor was lost: {why}" for why in lost if "hung in" not in why]

@@ -70,11 +70,13 @@ class Blow:
     def is_due(self, run: Run) -> bool:
         """Whether the first victim is where it is to be struck."""
         reader = run.intake.readers.get(self.victims[0])
-        if reader is None or reader.node.pid is None or reader.call is None:
+        if reader is None or reader.node.pid is None:
             return False
+        if reader.seen >= LAST - 3:  # the call may never be pending at the end of a turn
+            return True
         if self.method != "open" and reader.seen < self.iteration:
             return False
-        return reader.call.method == self.method or reader.seen >= LAST - 3
+        return reader.call is not None and reader.call.method == self.method
 
     def strike(self, run: Run) -> None:
         for name in self.victims:
@@ -95,7 +97,9 @@ def trial(folder: Path, rng: random.Random, how: str) -> Outcome:
         if not after.begun and blow.is_due(run):
             after.begin()
 
-    run = Trial(folder, [], on_turn, CONFIG)
+    # Only a freeze needs the short timeout, which a healthy actor can miss on a loaded machine.
+    timeout = [f"transforms.silent_s={LIMIT_S}"] if how == "freeze" else []
+    run = Trial(folder, timeout, on_turn, CONFIG)
     run.go()
     after.over()
     handed = sum(e["value"] for e in run.of("stream/redeal"))

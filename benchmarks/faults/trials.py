@@ -29,7 +29,7 @@ from workflow.state.journal import read_journal
 
 READERS = 3
 LAST = 39  # iterations 0 to this of a trial's stream
-SILENCE_S = 2.0  # an actor silent for so long is replaced, a stream without news is stalled
+SILENCE_S = 2.0  # a stream without news for so long is stalled
 CONFIG = f"""
 name: trial
 seed: 1
@@ -39,7 +39,7 @@ source:
   stream: {{silence_s: {SILENCE_S}, lost_deadline_s: 30, open_deadline_s: 90}}
 transforms:
   count: {READERS}
-  silent_s: {2 * SILENCE_S}
+  silent_s: 30
   chain:
     - {{use: "transforms.subsample:Subsample", species: e, particles: 64}}
     - {{use: "transforms.phase_space:PhaseSpace", species: e, change: never}}

@@ -181,7 +181,8 @@ def billow(
         describe_run(folder, built, inline=False, command=sys.argv)
         summary = Run(built, folder, inline=False).go()
         came = [(e["seen"], e["t"]) for e in read_journal(folder) if e["event"] == "replay/fill"]
-    if summary["status"] != "ended" or not came or came[-1][0] != steps * boxes:
+    # The run itself counts as failed, because it takes no training step.
+    if summary["stream_state"] != "ended" or not came or came[-1][0] != steps * boxes:
         raise RuntimeError(f"{came[-1:]} of {steps} iterations arrived: {summary['reason']}")
     begun = next(entry for entry in came if entry[0] >= steps * boxes // 4)
     return boxes * (came[-1][1] - begun[1]) / (came[-1][0] - begun[0])

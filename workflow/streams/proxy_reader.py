@@ -9,6 +9,7 @@ import socket
 import subprocess
 import time
 from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -18,7 +19,7 @@ from workflow.streams.contact import GRACE_S, Contact, contact_name, explain_han
 from workflow.streams.ipc.shared_memory import SharedMemoryChannel
 from workflow.streams.openpmd.schema import Layout
 from workflow.streams.openpmd.step import UNFORWARDED
-from workflow.streams.presence import ReaderStatusFile, adios_version
+from workflow.streams.presence import ReaderStatusFile, WriterState, adios_version
 from workflow.streams.tuning import reader_environment
 from workflow.types import Box, Dropped, Frame, StreamState
 from workflow.utils.processes import PYTHON, python_environment
@@ -55,6 +56,7 @@ class ProxyReader:
         self.name = name
         self._silence_s = silence_s
         self._state = StreamState.RUNNING
+        self._broken = ""  # why no more data can be read, once the producer has died
         self._held: ProxyArrival | None = None
         self._stats: Mapping[str, float] = {}
         self._status_file = ReaderStatusFile.of(contact_name(path), name)
@@ -66,7 +68,8 @@ class ProxyReader:
             self.close()
             words = explain_hang(timeout_s or 0.0, adios_version())
             raise StreamTimeout(f"stream '{name}' ({path}): {words}")
-        self._is_writer_gone = writer_note_path(path).watch()
+        self._writer = writer_note_path(path)
+        self._is_writer_gone = self._writer.watch()
         self.receiver_pid: int = self.hear()
         self._news_at = time.monotonic()
 
@@ -74,30 +77,46 @@ class ProxyReader:
         """Return the reader process's next message, re-raising any error that it reports.
 
         Raises:
-            StreamBroken: The engine hangs on data from a writer that died while closing.
-            NodeLost: The reader process has exited.
+            StreamBroken: The writer died, and the engine reported that, hung or crashed.
+            NodeLost: The reader process has exited for another reason.
         """
         gone_at = math.inf
         while not select.select([self._channel], [], [], LOOK_S)[0]:
             gone_at = min(gone_at, time.monotonic()) if self._is_writer_gone() else math.inf
             if time.monotonic() - gone_at > HUNG_S:
-                self._state = StreamState.PRODUCER_LOST
-                self.close()
-                raise StreamBroken("its producer died during a transfer, while closing the stream")
+                raise self._break_off(
+                    "its producer died during a transfer, while closing the stream"
+                )
         try:
             self._stats, reply = self._channel.receive()
         except EOFError:
-            raise NodeLost(f"{self.name}: the stream's reader process has exited") from None
+            raise self._exit_error() from None
+        if isinstance(reply, StreamBroken):
+            raise self._break_off(str(reply))
         if isinstance(reply, BillowError):
             raise reply
         return reply
 
     def say(self, *order: Any) -> None:
-        """Send a command to the reader process."""
+        """Send a command to the reader process. Raises the same errors as `hear`."""
+        if self._broken:
+            raise StreamBroken(self._broken)
         try:
             self._channel.send(order)
         except OSError:
-            raise NodeLost(f"{self.name}: the stream's reader process has exited") from None
+            raise self._exit_error() from None
+
+    def _break_off(self, why: str) -> StreamBroken:
+        """Leave a stream whose producer died. Every later read fails with the same error."""
+        self._broken, self._state = why, StreamState.PRODUCER_LOST
+        self.close()
+        return StreamBroken(why)
+
+    def _exit_error(self) -> BillowError:
+        """Return the error for a reader process that has exited."""
+        if self._is_writer_gone() and self._writer.life() is not WriterState.CLOSED:
+            return self._break_off("its producer died, and the reader process exited")
+        return NodeLost(f"{self.name}: the stream's reader process has exited")
 
     def poll(self) -> ProxyArrival | None:
         """Return the next iteration, or None. Raise DataError if a step is not openPMD."""
@@ -112,7 +131,10 @@ class ProxyReader:
             if time.monotonic() - self._news_at > self._silence_s:
                 self._state = StreamState.STALLED
             return None
-        reply = self.hear()
+        try:
+            reply = self.hear()
+        except StreamBroken:
+            return None  # `state` reports it
         if isinstance(reply, StreamState):
             self._state = reply
             return None
@@ -124,7 +146,8 @@ class ProxyReader:
         """Release the held iteration in the reader process."""
         self._held, self._news_at = None, time.monotonic()
         if self._owner_pipe >= 0:
-            self.say("release")
+            with suppress(StreamBroken):  # the data that were read are still valid
+                self.say("release")
 
     def state(self) -> StreamState:
         return self._state

@@ -13,7 +13,8 @@ from tests.integration.streams import test_sst
 from tests.integration.streams.test_sst import ROOT, arrival_of
 from tests.support import stream_kit as kit
 from workflow import streams
-from workflow.errors import NodeLost, StreamTimeout
+from workflow.errors import NodeLost, StreamBroken, StreamTimeout
+from workflow.streams import proxy_reader
 from workflow.streams.contact import read_contact
 from workflow.types import StreamState
 
@@ -111,4 +112,30 @@ def test_a_killed_writer_is_lost_and_not_an_end_to_a_receiver_too(tmp_path, star
     kit.wait_for(lambda: reader.poll() is None and reader.state() is not StreamState.RUNNING, "end")
     assert reader.state() is StreamState.PRODUCER_LOST
     assert reader.stats()["last_iteration"] == 0
+    reader.close()
+
+
+@pytest.mark.parametrize(
+    ("fault", "reads"),
+    [(signal.SIGSTOP, 3), (signal.SIGCONT, 3), (signal.SIGKILL, 3), (signal.SIGKILL, 0)],
+    ids=["engine hangs", "engine reports it", "engine crashes", "engine crashes before release"],
+)
+def test_every_read_after_the_writer_died_reports_a_lost_producer(
+    tmp_path, start, monkeypatch, fault, reads
+):
+    """An actor reads an iteration up to three times: preview, weights and training records."""
+    monkeypatch.setattr(proxy_reader, "HUNG_S", 0.3)
+    writer = start("endless", "sst", tmp_path / "s")
+    reader = streams.open_reader("sst", tmp_path / "s", name="a", apart=True)
+    writer.next()
+    arrival = arrival_of(reader)
+    os.kill(reader.receiver_pid, signal.SIGSTOP)
+    writer.kill()
+    writer.process.wait()
+    os.kill(reader.receiver_pid, fault)
+    for _ in range(reads):
+        with pytest.raises(StreamBroken, match="its producer died"):
+            arrival.read(arrival.boxes, arrival.offers())
+    arrival.release()
+    kit.wait_for(lambda: not reader.poll() and reader.state() is StreamState.PRODUCER_LOST, "loss")
     reader.close()
