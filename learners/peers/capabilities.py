@@ -40,3 +40,12 @@ def interface_address(name: str) -> str:
             f"IPv4 address. It has {', '.join(sorted(known))}."
         )
     return known[name]
+
+
+def interfaces_with(addresses: Sequence[str]) -> list[str]:
+    """Return the names of the network interfaces that have any of the addresses."""
+    return [
+        name
+        for name, entries in psutil.net_if_addrs().items()
+        if any(entry.address in addresses for entry in entries)
+    ]

@@ -2,120 +2,189 @@
 
 The process group is private, so it can be rebuilt after a failure and does not interfere with a
 model's own use of torch.distributed.
+
+Neither back end reliably notices a dead peer: Gloo, for one, keeps waiting for a transfer that was
+under way. Their blocking calls therefore run in a thread, and the caller stops waiting when the
+rendezvous reports that a member has left. An abandoned thread ends at the timeout.
 """
 
 from __future__ import annotations
 
-import socket
+import os
+import threading
 import time
+from abc import abstractmethod
+from collections import deque
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from datetime import timedelta
+from functools import partial
+from queue import Empty, SimpleQueue
 from typing import Any
 
 import torch
 import torch.distributed
 
+from learners.peers.capabilities import interfaces_with
+from learners.peers.rendezvous import Rendezvous
 from learners.peers.transport import ExchangeFailed, ExchangeTimeout, Messages, Transport
 from workflow.averaging.schemes import GroupSpec
 
 dist: Any = torch.distributed  # its back ends have incomplete type stubs
 
+DATA, UNUSED = 0, 1  # message tags
+GRACE_S = 5.0  # added to the back end's timeout, so that ours expires first
+POLL_S = 1e-4
 
-class GlooTransport(Transport):
-    """Point-to-point transfers over TCP. Rank 0 hosts the rendezvous store."""
+
+class ProcessGroupTransport(Transport):
+    """Point-to-point transfers in a process group."""
 
     def __init__(self, group: GroupSpec) -> None:
         super().__init__(group)
-        self._store: Any = None
         self._backend: Any = None
-        self._pending: list[list[Any]] = []
-        if group.rank == 0:
-            # Without a socket of ours, the store would listen on all interfaces.
-            address = group.addresses[0]
-            family = socket.AF_INET6 if ":" in address else socket.AF_INET
-            listener = socket.create_server((address, 0), family=family)
-            self.endpoint = listener.getsockname()[:2]
-            self._store = dist.TCPStore(
-                *self.endpoint,
-                is_master=True,
-                wait_for_workers=False,
-                timeout=self._timeout(),
-                master_listen_fd=listener.detach(),
-            )
+        self._pending: deque[list[Any]] = deque()  # the transfers of each unfinished exchange
+        self._calls: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
+        self._errors: SimpleQueue[str | None] = SimpleQueue()  # None for a successful call
+        self._store = Rendezvous(group, partial(self._errors.put, "a peer disconnected"))
+        self.endpoint = self._store.endpoint
+        threading.Thread(target=self._serve, name="billow-transfers", daemon=True).start()
+
+    @abstractmethod
+    def _open(self) -> None:
+        """Create the back end."""
+
+    @abstractmethod
+    def _finish(self, transfer: Any) -> None:
+        """Wait for a transfer."""
+
+    @abstractmethod
+    def _abort(self, backend: Any) -> None:
+        """Stop all transfers."""
 
     def connect(self, endpoints: Sequence[Any]) -> None:
-        try:
-            if self._store is None:
-                self._store = dist.TCPStore(*endpoints[0], timeout=self._timeout())
-            self._backend = self._open(dist.PrefixStore(self.group.secret.hex(), self._store))
-        except RuntimeError as e:
-            raise ExchangeFailed(f"cannot connect to the other learners: {e}") from None
-
-    def _open(self, store: Any) -> Any:
-        options = dist.ProcessGroupGloo._Options()
-        options._devices = [dist.ProcessGroupGloo.create_device(hostname=self.group.addresses[0])]
-        options._timeout, options._threads = self._timeout(), 1
-        return dist.ProcessGroupGloo(store, self.group.rank, self.group.size, options)
-
-    def _timeout(self) -> timedelta:
-        return timedelta(seconds=self.timeout_s)
+        self._call(partial(self._store.connect, endpoints))
+        self._call(self._open)
 
     def start(self, send: Messages, receive: Messages) -> Callable[[], Messages]:
+        self._store.raise_if_ended()
         self.sent_bytes += sum(t.nbytes for tensors in send.values() for t in tensors)
+        self._pending.append([])
         try:
-            self._pending.append(transfers := self._post(send, receive))
+            self._post(send, receive)
         except RuntimeError as e:
             raise ExchangeFailed(f"a peer disconnected: {e}") from None
 
         def wait() -> Messages:
-            began = time.monotonic()
-            try:
-                while transfers:
-                    transfers.pop(0).wait(self._timeout())
-            except RuntimeError as e:
-                if time.monotonic() - began >= self.timeout_s:
-                    raise ExchangeTimeout(f"no response for {self.timeout_s:g} s") from None
-                raise ExchangeFailed(f"a peer disconnected: {e}") from None
-            self._pending.remove(transfers)
+            self._call(self._finish_oldest)
             return receive
 
         return wait
 
-    def _post(self, send: Messages, receive: Messages) -> list[Any]:
-        return [
-            getattr(self._backend, operation)([tensor], peer, 0)
-            for operation, messages in (("recv", receive), ("send", send))
-            for peer, tensors in messages.items()
-            for tensor in tensors
-            if tensor.numel()
-        ]
+    def _post(self, send: Messages, receive: Messages) -> None:
+        for operation, messages in (("recv", receive), ("send", send)):
+            for peer, tensors in messages.items():
+                for tensor in filter(torch.numel, tensors):
+                    transfer = getattr(self._backend, operation)([tensor], peer, DATA)
+                    self._pending[-1].append(transfer)
+
+    def _finish_oldest(self) -> None:
+        for transfer in self._pending[0]:
+            self._finish(transfer)
+        self._pending.popleft()
+
+    def _timeout(self) -> timedelta:
+        return timedelta(seconds=self.timeout_s + GRACE_S)
+
+    def _call(self, function: Callable[[], None]) -> None:
+        """Run a function in the thread, until it returns, a member leaves or time runs out."""
+        self._store.raise_if_ended()
+        self._calls.put(function)
+        try:
+            error = self._errors.get(timeout=self.timeout_s)
+        except Empty:
+            raise ExchangeTimeout(f"no response for {self.timeout_s:g} s") from None
+        if error is not None:
+            raise ExchangeFailed(error)
+
+    def _serve(self) -> None:
+        for function in iter(self._calls.get, None):
+            try:
+                function()
+                self._errors.put(None)
+            except Exception as e:  # only the text: a traceback would keep the back end alive
+                self._errors.put(f"cannot reach the other learners: {e}")
+        self._release()  # _open may have finished after close
+
+    def _release(self) -> None:
+        backend, self._backend = self._backend, None
+        if backend is not None:
+            self._abort(backend)
+        self._pending.clear()
 
     def close(self) -> None:
-        if self._backend is not None:
-            self._backend.abort()
-        for transfers in self._pending:  # they would keep the connections open
-            transfers.clear()
-        self._backend = self._store = None
+        self._store.close()
+        self._release()
+        self._calls.put(None)
 
 
-class NcclTransport(GlooTransport):
+class GlooTransport(ProcessGroupTransport):
+    """Transfers over TCP."""
+
+    def _open(self) -> None:
+        group, options = self.group, dist.ProcessGroupGloo._Options()
+        options._devices = [dist.ProcessGroupGloo.create_device(hostname=group.addresses[0])]
+        options._timeout, options._threads = self._timeout(), 1
+        self._backend = dist.ProcessGroupGloo(self._store, group.rank, group.size, options)
+
+    def _finish(self, transfer: Any) -> None:
+        transfer.wait(self._timeout())
+
+    def _abort(self, backend: Any) -> None:
+        # Gloo's abort() does nothing, but a timeout on any open connection closes all of them.
+        for peer in set(range(self.group.size)) - {self.group.rank}:
+            with suppress(RuntimeError):
+                backend.recv([torch.empty(1)], peer, UNUSED).wait(timedelta(milliseconds=1))
+
+
+class NcclTransport(ProcessGroupTransport):
     """Transfers between GPUs, without a copy to host memory."""
 
     def __init__(self, group: GroupSpec) -> None:
-        super().__init__(group)
         self.device = torch.device("cuda", torch.cuda.current_device())
+        # Otherwise PyTorch starts a watchdog, which ends this process when a peer fails.
+        os.environ["TORCH_NCCL_BLOCKING_WAIT"] = "1"
+        if names := interfaces_with(group.addresses):
+            os.environ.setdefault("NCCL_SOCKET_IFNAME", "=" + ",".join(names))
+        super().__init__(group)
 
-    def _open(self, store: Any) -> Any:
-        options = dist.ProcessGroupNCCL.Options()
+    def _open(self) -> None:
+        torch.cuda.set_device(self.device)  # of this thread
+        group, options = self.group, dist.ProcessGroupNCCL.Options()
         options._timeout = self._timeout()
-        backend = dist.ProcessGroupNCCL(store, self.group.rank, self.group.size, options)
+        options.config.blocking = 0  # so that another thread can abort the communicator
+        self._backend = dist.ProcessGroupNCCL(self._store, group.rank, group.size, options)
         # Batched transfers need a communicator, which all ranks must create together.
-        backend.allreduce([torch.zeros(1, device=self.device)]).wait(self._timeout())
-        return backend
+        self._finish(self._backend.allreduce([torch.zeros(1, device=self.device)]))
 
-    def _post(self, send: Messages, receive: Messages) -> list[Any]:
-        if not any(t.numel() for side in (send, receive) for ts in side.values() for t in ts):
-            return []
-        self._backend._start_coalescing()  # separate transfers in both directions would deadlock
-        super()._post(send, receive)
-        return [self._backend._end_coalescing()]
+    def _post(self, send: Messages, receive: Messages) -> None:
+        if any(t.numel() for side in (send, receive) for ts in side.values() for t in ts):
+            stream = torch.cuda.current_stream(self.device)
+            self._call(partial(self._post_batch, send, receive, stream))  # may wait to connect
+
+    def _post_batch(self, send: Messages, receive: Messages, stream: torch.cuda.Stream) -> None:
+        with torch.cuda.stream(stream):
+            self._backend._start_coalescing()  # separate transfers both ways would deadlock
+            super()._post(send, receive)
+            self._pending[-1] = [self._backend._end_coalescing()]
+
+    def _finish(self, transfer: Any) -> None:
+        # The timeout of wait() would count from the start of the transfer.
+        while not transfer.is_completed():
+            self._store.raise_if_ended()
+            time.sleep(POLL_S)
+        transfer.wait()  # raises if it failed
+
+    def _abort(self, backend: Any) -> None:
+        with suppress(RuntimeError):
+            backend.abort()

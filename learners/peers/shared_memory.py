@@ -9,6 +9,7 @@ from __future__ import annotations
 import hmac
 import mmap
 import os
+import select
 import socket
 import struct
 import warnings
@@ -23,7 +24,10 @@ from learners.peers.transport import ExchangeFailed, ExchangeTimeout, Messages, 
 from workflow.averaging.schemes import GroupSpec
 
 RANK = struct.Struct("I")
+SLICE = struct.Struct("QQ")  # first value, count
+CREDENTIALS = struct.Struct("iII")  # process, user, group
 ALIGN = 16  # values per cache line
+PADDING = 2**16  # values reserved for alignment
 
 
 class SharedMemoryTransport(Transport):
@@ -38,14 +42,17 @@ class SharedMemoryTransport(Transport):
     def __init__(self, group: GroupSpec, capacity: int) -> None:
         super().__init__(group)
         self._file = os.memfd_create("billow-gradients")
-        os.ftruncate(self._file, 4 * capacity)  # pages are allocated on first use
+        os.ftruncate(self._file, 4 * (capacity + PADDING))  # pages are allocated on first use
         self._own = torch.frombuffer(mmap.mmap(self._file, 0), dtype=torch.float32)
         self._allocated = 0
-        self._sockets: dict[int, socket.socket] = {}
+        # Everyone dials everyone, which also reveals a peer that dies before it connects.
+        self._outgoing: dict[int, socket.socket] = {}
+        self._incoming: dict[int, socket.socket] = {}
+        self._poll = select.poll()
         self._mapped: dict[int, Tensor] = {}
         self._listener = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         self._listener.bind("")  # an unused abstract address
-        self._listener.listen(group.size)
+        self._listener.listen(socket.SOMAXCONN)
         self.endpoint = self._listener.getsockname()
 
     def allocate(self, size: int) -> Tensor:
@@ -55,51 +62,71 @@ class SharedMemoryTransport(Transport):
 
     def connect(self, endpoints: Sequence[Any]) -> None:
         group = self.group
-        with self._errors():
-            for peer in range(group.rank):
-                link = self._sockets[peer] = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        with self._errors(), self._listener, open(f"/proc/self/fd/{self._file}", "rb") as read_only:
+            for peer in sorted(set(range(group.size)) - {group.rank}):
+                link = self._outgoing[peer] = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
                 link.settimeout(self.timeout_s)
                 link.connect(endpoints[peer])
+                if not _same_user(link):  # someone else has taken the address of a dead peer
+                    raise ExchangeFailed("a peer disconnected")
                 link.send(RANK.pack(group.rank) + group.secret)
-            self._listener.settimeout(self.timeout_s)
-            while len(self._sockets) < group.size - 1:
+                socket.send_fds(link, [b"m"], [read_only.fileno()])
+                self._poll.register(link, select.POLLHUP)
+            while len(self._incoming) < group.size - 1:
                 self._accept()
-            self._listener.close()
-            with open(f"/proc/self/fd/{self._file}", "rb") as read_only:
-                for link in self._sockets.values():
-                    socket.send_fds(link, [b"m"], [read_only.fileno()])
-            for peer, link in self._sockets.items():
-                self._mapped[peer] = _map(link)
 
     def _accept(self) -> None:
-        with self._listener.accept()[0] as link:
-            link.settimeout(self.timeout_s)
-            hello = link.recv(RANK.size + len(self.group.secret))
+        with self._readable(self._listener).accept()[0] as link:
+            if not _same_user(link):
+                return
+            hello = self._readable(link).recv(RANK.size + len(self.group.secret))
             if hmac.compare_digest(hello[RANK.size :], self.group.secret):
-                self._sockets[RANK.unpack_from(hello)[0]] = link.dup()
+                (peer,) = RANK.unpack_from(hello)
+                self._mapped[peer] = _map(self._readable(link))
+                self._incoming[peer] = link.dup()
+
+    def _readable(self, link: socket.socket) -> socket.socket:
+        """Return a socket once it can be read, or fail as soon as any peer disconnects."""
+        self._poll.register(link, select.POLLIN)
+        ready = dict(self._poll.poll(1000 * self.timeout_s))
+        self._poll.unregister(link)
+        if link.fileno() not in ready:
+            raise ExchangeFailed("a peer disconnected") if ready else TimeoutError()
+        return link
 
     def start(self, send: Messages, receive: Messages) -> Callable[[], Messages]:
         with self._errors():
-            for peer, link in self._sockets.items():
+            for peer, link in self._outgoing.items():
                 tensors = send.get(peer, ())
-                offsets = [t.storage_offset() for t in tensors]
-                link.send(struct.pack(f"=x{len(offsets)}Q", *offsets))
+                link.send(b"".join([b"s", *map(self._slice, tensors)]))
                 self.sent_bytes += sum(t.nbytes for t in tensors)
-        return lambda: {peer: self._views(peer, receive.get(peer, ())) for peer in self._sockets}
+
+        def wait() -> Messages:
+            with self._errors():
+                return {peer: self._views(peer, receive.get(peer, ())) for peer in self._outgoing}
+
+        return wait
+
+    def _slice(self, tensor: Tensor) -> bytes:
+        if not (count := tensor.numel()):
+            return SLICE.pack(0, 0)
+        first = (tensor.data_ptr() - self._own.data_ptr()) // 4
+        if not 0 <= first < self._allocated or tensor.dtype != torch.float32:
+            raise ValueError("Shared memory can send only float32 buffers from allocate().")
+        return SLICE.pack(first, count)
 
     def _views(self, peer: int, like: Sequence[Tensor]) -> list[Tensor]:
-        link, length = self._sockets[peer], 1 + 8 * len(like)
-        if link.gettimeout() != self.timeout_s:
-            link.settimeout(self.timeout_s)
-        with self._errors():
-            message = link.recv(length + 1)
-        if len(message) != length:
+        length = 1 + SLICE.size * len(like)
+        message = self._file >= 0 and self._readable(self._incoming[peer]).recv(length + 1)
+        if not message:
             raise ExchangeFailed("a peer disconnected")
+        if len(message) != length:
+            raise ExchangeFailed("a peer sent an unexpected number of tensors")
         memory, views = self._mapped[peer], []
-        for first, tensor in zip(struct.unpack(f"=x{len(like)}Q", message), like, strict=True):
-            if first + tensor.numel() > memory.numel():
-                raise ExchangeFailed("a peer sent an invalid offset")
-            views.append(memory[first : first + tensor.numel()])
+        for (first, count), tensor in zip(SLICE.iter_unpack(message[1:]), like, strict=True):
+            if count != tensor.numel() or first + count > memory.numel():
+                raise ExchangeFailed("a peer sent a tensor of an unexpected size")
+            views.append(memory[first : first + count])
         return views
 
     @contextmanager
@@ -112,11 +139,16 @@ class SharedMemoryTransport(Transport):
             raise ExchangeFailed(f"a peer disconnected: {e}") from None
 
     def close(self) -> None:
-        for link in (self._listener, *self._sockets.values()):
+        for link in (self._listener, *self._incoming.values(), *self._outgoing.values()):
             link.close()
         if self._file >= 0:
             os.close(self._file)
         self._file, self._mapped = -1, {}
+
+
+def _same_user(link: socket.socket) -> bool:
+    credentials = link.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, CREDENTIALS.size)
+    return bool(CREDENTIALS.unpack(credentials)[1] == os.geteuid())
 
 
 def _map(link: socket.socket) -> Tensor:
