@@ -25,6 +25,7 @@ from workflow.driver.plan import Plan
 from workflow.driver.source_restarts import SourceSupervisor
 from workflow.errors import BillowError, DataError
 from workflow.ingest.coordinator import IngestCoordinator
+from workflow.monitor.memory import MemorySampler
 from workflow.runtime.dispatcher import Dispatcher, DriverContext, RestartBudget
 from workflow.runtime.executor import ActorHandle, Executor, InlineExecutor, gather_results
 from workflow.runtime.faults import FaultInjector
@@ -91,6 +92,9 @@ class Run:
         self.restarts = RestartBudget(limit=self.config.learners.max_restarts)
         self._faults = FaultInjector(self.config.faults, self.journal, self._pid)
         self.keeper: Checkpointer | None = None
+        self._memory = MemorySampler(
+            self.journal, lambda: {h.pid: h.kind for h in self._local_actors() if h.pid}
+        )
 
     # ------------------------------------------------------------ life cycle
 
@@ -105,12 +109,7 @@ class Run:
         self.journal.write(
             "run/start", **process_identity(), name=self.config.name, inline=self.inline
         )
-        self.source = sources.make_source(
-            self.plan,
-            self.folder,
-            inline=self.inline,
-            first=resume.first_generation(self.plan, self._saved, self.journal.path),
-        )
+        self.source = self._make_source()
         self.recorders = recording.make_recorders(
             self.plan, self.folder, self.journal, inline=self.inline
         )
@@ -124,11 +123,7 @@ class Run:
             host = self._make_host()
             self._stop.waiting = False
             self._build(host)
-            self._loop()
-            if self.team.initial_state is None and self.stop_asked:
-                raise StopWaiting  # the learners may never get their resources
-            self._drain_calls()
-            self._measure()
+            self._train()
             if self.status == "ended":
                 self.reason = self.epochs.after_the_end()
         except StopWaiting:
@@ -185,6 +180,14 @@ class Run:
 
     # ------------------------------------------------------------ building
 
+    def _make_source(self) -> sources.Source:
+        return sources.make_source(
+            self.plan,
+            self.folder,
+            inline=self.inline,
+            first=resume.first_generation(self.plan, self._saved, self.journal.path),
+        )
+
     def _make_host(self) -> Executor:
         if self.inline:
             return InlineExecutor()
@@ -214,6 +217,11 @@ class Run:
             prepare=config.replay.prepare,
             lag=plan.lag,
         )
+        self._build_training(driver, nodes)
+        self._build_ingest(driver, nodes)
+
+    def _build_training(self, driver: DriverContext, nodes: ActorFactory) -> None:
+        config, plan = self.config, self.plan
         self.team = LearnerGroup(
             driver,
             start=nodes.learner,
@@ -234,6 +242,9 @@ class Run:
             past=self._past,
             voting=self._voting(driver, reducers) if config.reducer.votes else None,
         )
+
+    def _build_ingest(self, driver: DriverContext, nodes: ActorFactory) -> None:
+        config, plan = self.config, self.plan
         transforms = config.transforms
         if self.inline and self.source.live and self.plan.producer is None:
             # A writer admits a second reader at its next step, which waits for the first reader.
@@ -256,10 +267,6 @@ class Run:
             self.source, self.intake, self.training, config, self.journal
         )
         self.epochs.begin()
-        if self._saved is not None:
-            resume.restore(self, self._saved)
-            self._faults.resume(self.training.steps)
-        self.keeper = Checkpointer(self)
 
     def _voting(
         self, driver: DriverContext, reducers: Aggregator
@@ -281,6 +288,17 @@ class Run:
 
     # ------------------------------------------------------------ the loop
 
+    def _train(self) -> None:
+        if self._saved is not None:
+            resume.restore(self, self._saved)
+            self._faults.resume(self.training.steps)
+        self.keeper = Checkpointer(self)
+        self._loop()
+        if self.team.initial_state is None and self.stop_asked:
+            raise StopWaiting  # the learners may never get their resources
+        self._drain_calls()
+        self._measure()
+
     def _loop(self) -> None:
         assert self.keeper is not None
         self._heartbeat.by_itself = False
@@ -301,9 +319,16 @@ class Run:
 
     def _supervise(self) -> None:
         """Do the periodic work: timeouts, recorders, fault injection and validation."""
-        self.intake.watch()
         self.team.watch()
         self.training.watch()
+        self._supervise_source()
+        self._faults.turn(self.training.steps)
+        self.exam.watch(self.host, self.team, self.training.steps, self.feed.moments)
+        self._heartbeat.turn()
+        self._on_turn()
+
+    def _supervise_source(self) -> None:
+        self.intake.watch()
         self.epochs.watch()
         begun = self.intake.under_way.begun
         ways = {"": self.intake.contact} | self.intake.matching.contacts()
@@ -314,19 +339,20 @@ class Run:
             self._saved = None  # free its copy of the replay buffers
         self._watch_drops()
         self.exam.windows.collect(self.host, self.feed.held_out)
-        self._faults.turn(self.training.steps)
-        self.exam.watch(self.host, self.team, self.training.steps, self.feed.moments)
-        self._heartbeat.turn()
-        self._on_turn()
+        self._memory.turn()
 
     def _finished(self) -> bool:
         """Return whether the run is over, and set its status and reason."""
-        limit = self.config.limits.max_steps
         if self.stop_asked:
             self.status, self.reason = "stopped", f"by {self.stop_asked}"
             return self.training.between_steps()
         if not self.team.prepared():
             return False  # the learners do not hold the trained weights yet
+        return self._exhausted()
+
+    def _exhausted(self) -> bool:
+        """Return whether the step limit or the end of the data is reached, and set the status."""
+        limit = self.config.limits.max_steps
         if limit is not None and self.training.steps >= limit:
             self.status, self.reason = "stopped", f"limits.max_steps: {limit} reached"
             return True
@@ -363,12 +389,17 @@ class Run:
             return self.source.pid(name)
         if name == "recorder":
             return self.recorders[""].pid if self.recorders else None
-        handles = [m.node for m in self.team.members.values()]
+        return next((h.pid for h in self._local_actors() if h.name == name), None)
+
+    def _local_actors(self) -> list[ActorHandle]:
+        handles = [*self._training_actors(), *self.feed.shards]
         handles += [r.node for r in self.intake.readers.values()]
         handles += [p.node for p in self.intake.matching.partners if p.node is not None]
-        handles += [*self.feed.shards, *self.training.reducers.nodes]
         here = socket.gethostname()  # a remote pid would name an unrelated local process
-        return next((h.pid for h in handles if h.name == name and h.host == here), None)
+        return [h for h in handles if h.host == here]
+
+    def _training_actors(self) -> list[ActorHandle]:
+        return [*(m.node for m in self.team.members.values()), *self.training.reducers.nodes]
 
     # ------------------------------------------------------------ measuring
 
