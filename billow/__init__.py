@@ -41,6 +41,7 @@ if TYPE_CHECKING:
         Rule,
         Transform,
     )
+    from workflow.streams.array_writer import Writer
     from workflow.types import (
         Batch,
         Box,
@@ -50,6 +51,7 @@ if TYPE_CHECKING:
         Grid,
         Hosting,
         Key,
+        Member,
         Sample,
         Series,
         Unit,
@@ -62,6 +64,8 @@ _EXPORTS = {
     "Config": "workflow.config.loader:Config",
     "load_config": "workflow.config.loader:load_config",
     "load_run": "workflow.monitor.run_data:load_run",
+    "Writer": "workflow.streams.array_writer:Writer",
+    "Member": "workflow.types:Member",
     "Batch": "workflow.types:Batch",
     "Box": "workflow.types:Box",
     "Dropped": "workflow.types:Dropped",
@@ -114,6 +118,7 @@ __all__ = [
     "Grid",
     "Hosting",
     "Key",
+    "Member",
     "Model",
     "Normaliser",
     "Optimizer",
@@ -130,6 +135,7 @@ __all__ = [
     "Transform",
     "Unit",
     "Update",
+    "Writer",
     "load_config",
     "load_model",
     "load_run",

@@ -231,11 +231,13 @@ class Member:
         index: Position of the member in the design.
         step: Position of the frame in the member's own output: 0, 1, 2, ...
         held_out: Whether the member is used only for validation.
+        running: Indices of the started members that may still send frames, if known.
     """
 
     index: int
     step: int
     held_out: bool = False
+    running: tuple[int, ...] | None = None
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -324,6 +326,7 @@ class Sample(_ReadOnlyArrays):
         box: The frame's box.
         arrays: Float32 arrays, such as "particles" (n, 6) and "spectrum" (512,). They are not
             normalised until a batch is drawn.
+        member: The frame's ensemble member, if any.
     """
 
     stream: str
@@ -331,6 +334,7 @@ class Sample(_ReadOnlyArrays):
     time_s: float
     box: Box
     arrays: Mapping[str, Array]
+    member: Member | None = None
 
     @property
     def key(self) -> Key:

@@ -20,6 +20,7 @@ from workflow.ranges import Draw, select_ranges
 from workflow.streams.backpressure import BROKE, NOBODY, Backlog, Backpressure, Destination
 from workflow.streams.openpmd.boxes import check_disjoint, find_domain
 from workflow.streams.openpmd.iteration import BASE, Iteration
+from workflow.streams.openpmd.labels import check_same_label
 from workflow.streams.openpmd.layout import LayoutStep, build_layout
 from workflow.streams.openpmd.meshes import Lattice
 from workflow.streams.openpmd.positions import with_ranges
@@ -110,6 +111,7 @@ class MemoryStream:
             )
         if not frames:
             raise DataError("an iteration needs at least one frame, got none: put one per box.")
+        check_same_label(frames)
         check_disjoint([frame.box for frame in frames], frames[0].iteration)
         self._size = sum(a.nbytes for f in frames for a in f.arrays.values())
         if self.full():
@@ -242,6 +244,7 @@ class MemoryArrival:
         self._open = True
         first = frames[0]
         self.iteration, self.time_s, self.dt_s = first.iteration, first.time_s, first.dt_s
+        self.member = first.member
         series = reader.series
         meshes = series.meshes if series else frozenset()
         meshes |= {n for f in frames for n in f.arrays if n.count("/") == 0}

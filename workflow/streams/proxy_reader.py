@@ -21,7 +21,7 @@ from workflow.streams.openpmd.schema import Layout
 from workflow.streams.openpmd.step import UNFORWARDED
 from workflow.streams.presence import ReaderStatusFile, WriterState, adios_version
 from workflow.streams.tuning import reader_environment
-from workflow.types import Box, Dropped, Frame, StreamState
+from workflow.types import Box, Dropped, Frame, Member, StreamState
 from workflow.utils.processes import PYTHON, python_environment
 
 # Fork to detach the helper, so that it survives when its owner's children are killed.
@@ -178,7 +178,9 @@ class ProxyArrival:
         boxes: tuple[Box, ...],
         offers: tuple[str, ...],
         size: int,
+        member: Member | None = None,
     ) -> None:
+        self.member = member
         self.iteration, self.time_s, self.dt_s, self.boxes = iteration, time_s, dt_s, boxes
         self._offers, self._size = offers, size
         self._reader: ProxyReader | None = reader

@@ -87,7 +87,7 @@ def _serve(channel: SharedMemoryChannel, reader: AdiosReader) -> None:
             return
         facts = {name: getattr(arrival, name) for name in ("iteration", "time_s", "dt_s", "boxes")}
         facts |= {"offers": arrival.offers(), "size": arrival.size(), "warnings": take_warnings()}
-        channel.send((reader.stats(), facts))
+        channel.send((reader.stats(), facts | {"member": arrival.member}))
         _serve_iteration(channel, reader, arrival)
 
 

@@ -15,13 +15,14 @@ from typing import Any
 
 import numpy as np
 
+from workflow.streams.openpmd.labels import LABEL
 from workflow.streams.openpmd.schema import GROUPS, PATCHES, RANK_TABLE, GlobalArray
 from workflow.types import Array
 
 CHANGED = "__billow_changed"  # names of the attributes that changed since the previous step
 INDEX = "__billow_index"  # step, hash of names, count of small values; all shapes; small values
 HEAD = 3
-PASSING = {"time", "dt", "iteration", "snapshot", "shape"}  # expected to change in every step
+PASSING = {"time", "dt", "iteration", "snapshot", "shape", LABEL}  # may change in every step
 MOST = 10_000  # maximum number of small values in an index
 
 

@@ -155,7 +155,8 @@ def check_disjoint(boxes: Sequence[Box], iteration: int) -> None:
         raise DataError(
             f"Boxes {a.index} (offset {a.offset}, extent {a.extent}) and {b.index} (offset "
             f"{b.offset}, extent {b.extent}) of iteration {iteration} overlap. Give each box its "
-            "own cells, without guard cells."
+            "own cells, without guard cells. For several simulations on one grid, use "
+            "source.ensemble."
         )
 
 

@@ -20,6 +20,7 @@ from workflow.errors import DataError, StreamError
 from workflow.ranges import Draw, Ranges, select_ranges
 from workflow.streams.openpmd.boxes import find_boxes
 from workflow.streams.openpmd.contents import Contents
+from workflow.streams.openpmd.labels import LABEL, decode_label
 from workflow.streams.openpmd.meshes import Lattice, Meshes, check_positions
 from workflow.streams.openpmd.positions import ParticleLocator, with_ranges
 from workflow.streams.openpmd.schema import (
@@ -93,6 +94,7 @@ class Iteration:
         unit_s = self.contents.number(base + "timeUnitSI", 1.0)
         self.time_s = self.contents.number(base + "time", float(number)) * unit_s
         self.dt_s = self.contents.number(base + "dt", 1.0) * unit_s
+        self.member, self.parameters = decode_label(step.attribute(base + LABEL))
         self._found = find_boxes(self.meshes, hosts)
         self.boxes = self._found.boxes
 
@@ -279,6 +281,8 @@ class Iteration:
             arrays=got,
             units=units,
             particles=self._particles(plan, box),
+            member=self.member,
+            parameters=self.parameters,
         )
 
     def _dropped(self, box: Box, reason: str) -> Dropped:

@@ -9,6 +9,7 @@ import numpy as np
 
 from workflow.errors import DataError
 from workflow.streams.openpmd.boxes import check_disjoint
+from workflow.streams.openpmd.labels import LABEL, check_same_label, encode_label
 from workflow.streams.openpmd.schema import (
     MESHES,
     OFF_GRID,
@@ -69,6 +70,9 @@ def build_layout(
         said=said,
         passing=_times(base, first, series, encoding),
     )
+    # A stream keeps an attribute until it is overwritten.
+    if first.member or first.parameters or (last is not None and base + LABEL in last.passing):
+        layout.passing[base + LABEL] = encode_label(first.member, first.parameters)
     species: dict[str, list[str]] = {}
     for name in form.components:
         kind = name.split("/")[0]
@@ -93,6 +97,7 @@ def _check(frames: Sequence[Frame]) -> Frame:
                 f"got iteration {frame.iteration}, box {frame.box.index}. Put all boxes of one "
                 "iteration together."
             )
+    check_same_label(frames)
     check_disjoint([frame.box for frame in frames], first.iteration)
     return first
 

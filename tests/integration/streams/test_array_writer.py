@@ -1,0 +1,117 @@
+"""`billow.Writer`, read back by Billow and by openPMD-api."""
+
+import subprocess
+import sys
+
+import numpy as np
+import pytest
+
+import billow
+from workflow import streams
+from workflow.streams.openpmd.units import as_unit
+from workflow.types import ELECTRIC_FIELD, MAGNETIC_FIELD, MOMENTUM, StreamState
+from workflow.utils.processes import python_environment
+
+
+def read(path):
+    reader = streams.open_reader(path.suffix[1:], path, name="test")
+    frames = []
+    while reader.state() in (StreamState.RUNNING, StreamState.STALLED):
+        if (arrival := reader.poll()) is not None:
+            frames += arrival.read(arrival.boxes, arrival.offers())
+            arrival.release()
+    reader.close()
+    return frames, reader.state()
+
+
+@pytest.mark.parametrize("shape", [(1,), (5,), (4, 6), (3, 4, 5)])
+def test_reused_and_strided_arrays_keep_their_values(tmp_path, shape):
+    start = np.random.default_rng(0).random(shape)
+    u = np.array(start, order="F")
+    with billow.Writer(tmp_path / "a.bp5") as writer:
+        for step in range(3):
+            writer.write(step, {"u": u, "v": (u[::-1], -u), "w": np.stack([u, -u]).astype(">f8")})
+            u *= 2
+    frames, state = read(tmp_path / "a.bp5")
+    assert (len(frames), state) == (3, StreamState.ENDED)
+    for step, frame in enumerate(frames):
+        u = start * 2**step
+        expected = {"u": u, "v/x": u[::-1], "v/y": -u, "w/x": u, "w/y": -u}
+        np.testing.assert_equal(dict(frame.arrays), expected)
+
+
+def test_metadata_and_particles(tmp_path, caplog):
+    path, x = tmp_path / "a.bp5", np.random.default_rng(0).random((7, 2))
+    units = {"E": "V/m", "e/momentum": 2.0}
+    electrons = {"e": {"position": x, "momentum": -x, "mass": 3.0}}
+    with billow.Writer(path, spacing=(0.5, 2), origin=(-1, 0), dt=0.1, units=units) as writer:
+        fields = {"E": np.ones((2, 4, 6))}
+        writer.write(0, fields, time=7.0, particles=electrons, parameters={"a": np.float32(2)})
+        writer.write(5, particles=electrons)
+    (first, second), _ = read(path)
+    assert not caplog.records
+    assert (first.time_s, second.time_s) == (7.0, 0.5)
+    assert (first.parameters, second.parameters) == ({"a": 2.0}, {})
+    assert first.box.bounds_m == {"x": (0, 12), "y": (-1, 1)}
+    assert first.units["E/y"].dimension == ELECTRIC_FIELD
+    assert as_unit("T").dimension == MAGNETIC_FIELD
+    assert first.units["e/momentum/x"] == billow.Unit(si=2, dimension=MOMENTUM, weighting_power=1)
+    for frame in (first, second):
+        np.testing.assert_equal(frame.arrays["e/position/y"], x[:, 1])
+        assert frame.arrays["e/mass"].tolist() == [3.0] * 7
+    check = f"""
+import openpmd_api as io
+series = io.Series({str(path)!r}, io.Access.read_linear)
+for it in series.read_iterations():
+    assert it.meshes["E"].grid_spacing == [0.5, 2] and it.meshes["E"].axis_labels == ["y", "x"]
+    y = it.particles["e"]["position"]["y"].load_chunk()
+    series.flush()
+    break
+assert y.tolist() == {x[:, 1].tolist()}
+"""
+    subprocess.run([sys.executable, "-c", check], check=True)
+
+
+@pytest.mark.parametrize(
+    ("step", "fields", "message"),
+    [
+        (0, {"u": np.ones(4)}, "must increase"),
+        (0.5, {"u": np.ones(4)}, "must be an integer"),
+        (1, np.ones(4), "must be a dict"),
+        (1, {}, "neither fields nor particles"),
+        (1, {"u": 1.0}, "as parameters"),
+        (1, {"u": np.ones(4), "v": np.ones(5)}, "share one"),
+        (1, {"u": np.ones(4), "v": np.ones((4, 4))}, "share one"),
+        (1, {"u": np.ones(4, int)}, "must not change"),
+        (1, {"u": ["a"]}, "cannot be written"),
+    ],
+)
+def test_a_refused_step_leaves_the_file_usable(tmp_path, step, fields, message):
+    with billow.Writer(tmp_path / "a.bp5") as writer:
+        writer.write(0, {"u": np.ones(4)})
+        with pytest.raises(billow.DataError, match=message):
+            writer.write(step, fields)
+        writer.write(1, {"u": np.ones(4)})
+    assert [frame.iteration for frame in read(tmp_path / "a.bp5")[0]] == [0, 1]
+
+
+@pytest.mark.parametrize(("name", "fails"), [("a.sst", False), ("a.sst", True), ("a.bp5", True)])
+def test_all_steps_arrive_and_an_exception_is_no_normal_end(tmp_path, name, fails):
+    script = f"""
+import sys, billow, numpy as np
+u = np.zeros((600, 600))
+with billow.Writer({name!r}) as writer:
+    for step in range(6):
+        writer.write(step, {{"u": u}})
+        u += 1
+    assert not {fails}
+assert not {{"torch", "ray"}} & set(sys.modules)
+"""
+    command = [sys.executable, "-c", script]
+    with subprocess.Popen(command, cwd=tmp_path, env=python_environment()) as process:
+        if name == "a.bp5":
+            process.wait()
+        frames, state = read(tmp_path / name)
+    assert process.returncode == fails
+    assert [frame.arrays["u"].mean() for frame in frames] == list(range(6))
+    assert state is (StreamState.PRODUCER_LOST if fails else StreamState.ENDED)

@@ -1,0 +1,57 @@
+"""Store a frame's ensemble member and parameters as one JSON attribute of its iteration."""
+
+from __future__ import annotations
+
+import json
+import math
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import numpy as np
+
+from workflow.errors import DataError
+from workflow.types import Frame, Member
+
+LABEL = "billowLabel"
+
+
+def check_parameters(parameters: Mapping[str, Any]) -> dict[str, float]:
+    """Return the parameters as floats, or raise DataError if one is not a finite number."""
+    for name, value in parameters.items():
+        number = np.asarray(value)
+        if number.ndim or number.dtype.kind not in "biuf" or not math.isfinite(number):
+            raise DataError(f"Parameter '{name}' must be a finite number, got {value!r}.")
+    return {str(name): float(value) for name, value in parameters.items()}
+
+
+def check_same_label(frames: Sequence[Frame]) -> None:
+    """Raise DataError if the boxes of an iteration come from different simulations."""
+    first = frames[0]
+    if any((f.member, f.parameters) != (first.member, first.parameters) for f in frames[1:]):
+        raise DataError(
+            f"The boxes of iteration {first.iteration} have different members or parameters. Use "
+            "source.ensemble to run several simulations."
+        )
+
+
+def encode_label(member: Member | None, parameters: Mapping[str, float]) -> str:
+    """Return the value of the attribute."""
+    fields = member and [int(member.index), int(member.step), bool(member.held_out), member.running]
+    return json.dumps({"member": fields, "parameters": check_parameters(parameters)})
+
+
+def decode_label(text: Any) -> tuple[Member | None, dict[str, float]]:
+    """Return the member and parameters in an attribute, which is None if absent."""
+    if text is None:
+        return None, {}
+    try:
+        label, member = json.loads(text), None
+        if label["member"] is not None:
+            index, step, held_out, running = label["member"]
+            running = None if running is None else tuple(map(int, running))
+            member = Member(
+                index=int(index), step=int(step), held_out=bool(held_out), running=running
+            )
+        return member, check_parameters(label["parameters"])
+    except (TypeError, ValueError, KeyError, AttributeError) as e:
+        raise DataError(f"The attribute {LABEL} is malformed: {e!r}.") from e
