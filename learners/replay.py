@@ -286,6 +286,13 @@ class Shard:
         }
         return manifest, batch
 
+    def batches(
+        self, first: int, moments: Mapping[str, Array], told: Sequence[Sequence[Told]]
+    ) -> tuple[Any, ...]:
+        """Call `batch` for one step per entry of `told`; return (manifests, *batches)."""
+        drawn = [self.batch(step, moments, losses) for step, losses in enumerate(told, first)]
+        return [manifest for manifest, _ in drawn], *(batch for _, batch in drawn)
+
     def _rows_of(self, rng: np.random.Generator) -> tuple[Array, int]:
         """Return a batch's slots and the number of leading ones from the recent buffer."""
         now = np.array(self._now, dtype=np.intp)

@@ -1,4 +1,4 @@
-"""Sparsification with error feedback, to reduce traffic between reducers.
+"""Sparsification with error feedback, to reduce the traffic of an all-reduce.
 
 Only the largest values are sent. The rest are added to the next step's values, so they are delayed
 but not lost (Gupta et al. 2021, "DCT", arXiv 2010.08899).
@@ -7,12 +7,15 @@ but not lost (Gupta et al. 2021, "DCT", arXiv 2010.08899).
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from typing import Any
 
 import numpy as np
 
+from learners.reducers.reducer import Reducer, all_finite, label_by_sender
 from workflow.errors import ConfigError
-from workflow.types import Array
+from workflow.protocols import Compression, Rule
+from workflow.types import Array, Gradient, Update
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -49,6 +52,50 @@ class HardThreshold:
         left = values.copy()
         left[places] = 0
         return places, {"left": left, "threshold": np.asarray(threshold)}
+
+
+def sparsify(
+    compression: Compression, values: Array, memory: Mapping[str, Array], *, step: int
+) -> tuple[Array, float, Mapping[str, Array]]:
+    """Compress a gradient (d,) plus its residual; return it, its density and the new state."""
+    total = (values + memory.get("left", 0)).astype(np.float32, copy=False)
+    places, memory = compression.compress(total, memory, step=step)
+    kept = np.zeros_like(total)
+    kept[places] = total[places]
+    return kept, len(places) / len(total), memory
+
+
+class CompressingReducer:
+    """A `Reducer` that first compresses each gradient, as a learner does before sending it."""
+
+    def __init__(self, *, rule: Rule, quorum: int, compression: Compression) -> None:
+        self._reducer, self._compression = Reducer(rule=rule, quorum=quorum), compression
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._reducer, name)
+
+    def reduce(
+        self,
+        step: int,
+        offers: Sequence[Gradient],
+        expected: Sequence[str],
+        by: Sequence[str],
+        *,
+        memory: dict[str, Any],
+    ) -> tuple[Mapping[str, Any], Update]:
+        """Aggregate, and update each micro-batch's state in `memory` unless the step is skipped."""
+        sent, density, after = label_by_sender(offers, by), dict[str, float](), dict[str, Any]()
+        for i, offer in enumerate(sent):
+            if all_finite(offer.values):
+                key = f"compression/{offer.part}"
+                values, density[offer.learner], after[key] = sparsify(
+                    self._compression, offer.values, memory.get(key, {}), step=step
+                )
+                sent[i] = replace(offer, values=values)
+        receipt, update = self._reducer.reduce(step, sent, expected)
+        if update.values is not None:
+            memory.update(after)
+        return {**receipt, "density": density}, update
 
 
 @dataclass(frozen=True, kw_only=True)

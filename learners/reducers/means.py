@@ -6,23 +6,45 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from learners.reducers.angles import gram_matrix, symmetrise
+from learners.reducers.angles import FEW, cosines, gram_matrix, symmetrise
+from learners.reducers.mixing import euclidean_norm
 from learners.reducers.rules import MANY, mean_of_rows, row_addresses
 from workflow.types import Array
 
+WORK = 2**24  # multiplications up to which all pairwise products are exact
 
-def mean_with_products(offers: Sequence[Array]) -> tuple[Array, Array]:
+
+def mean_with_products(offers: Sequence[Array], out: Array | None = None) -> tuple[Array, Array]:
     """Return the mean (d,) and the Gram matrix (k + 1, k + 1) of the gradients and the mean.
 
-    Gradients are summed in order in float64, as in `mean_of_rows`.
+    Gradients are summed in order in float64, as in `mean_of_rows`, into `out` if given. To keep the
+    cost linear in k, the angles between more than 8 large gradients are estimated from a subset of
+    their values. Norms and angles to the mean are always exact.
     """
-    size = len(offers[0])
-    if len(offers) * size < MANY:
-        update = mean_of_rows(offers)
-        return update, gram_matrix([*offers, update])
+    k, size = len(offers), len(offers[0])
+    update = np.empty(size, np.float32) if out is None else out
+    exact = k <= FEW or k * k * size <= WORK
+    if k * size < MANY:
+        update[:] = mean_of_rows(offers)
+        return update, gram_matrix([*offers, update]) if exact else _estimate(offers, update)
     from learners.reducers import kernels  # numba
 
     offers = [np.ascontiguousarray(offer, np.float32) for offer in offers]
-    update, half = np.empty(size, np.float32), np.zeros((len(offers) + 1, len(offers) + 1))
-    kernels.put_mean_with_products(row_addresses([*offers, update]), update, half)
+    addresses, half = row_addresses([*offers, update]), np.zeros((k + 1, k + 1))
+    if not exact:
+        kernels.put_sum(addresses[:-1], np.ones(k), k, update)
+        return update, _estimate(offers, update)
+    kernels.put_mean_with_products(addresses, update, half)
     return update, symmetrise(half, [*offers, update])
+
+
+def _estimate(offers: Sequence[Array], update: Array) -> Array:
+    rows = [*offers, update]
+    stride = 2 * len(offers) + 1  # odd, so that it does not follow a column of a weight matrix
+    norms = np.array([euclidean_norm(row) for row in rows])
+    with np.errstate(over="ignore", invalid="ignore"):
+        gram = cosines(gram_matrix([row[::stride] for row in rows])) * np.outer(norms, norms)
+        to_mean = np.array([row @ update for row in rows])
+    gram[-1] = gram[:, -1] = np.where(np.isfinite(to_mean), to_mean, gram[-1])
+    np.fill_diagonal(gram, norms**2)
+    return np.asarray(gram)

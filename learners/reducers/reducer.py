@@ -119,6 +119,12 @@ class Reducer:
         }
         return receipt, update
 
+    def observe(self, step: int, names: Sequence[str], gram: Array) -> dict[str, Any]:
+        """Return the `suspects` and `gradient_stats` of a step that was aggregated elsewhere."""
+        measured = gradient_stats(names, gram, self._rule, made=True)
+        self._remember(step, measured["agreement"])
+        return {"suspects": {k: v for k, v in self.opponents().items() if k in names}, **measured}
+
     def _update(self, rule: Rule, offers: list[Array]) -> tuple[Array | None, Array, str]:
         """Return (update or None, Gram matrix of the gradients and any update, reason)."""
         if len(offers) < self._quorum:

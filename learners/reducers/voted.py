@@ -55,6 +55,10 @@ class VotedReducer:
         receipt, update = self._reducer.reduce(step, parts, sorted(voted), rule=rule)
         return {**receipt, "forged": [], "unverified": sorted(unverified)}, update
 
+    def observe(self, step: int, names: Sequence[str], gram: Array) -> dict[str, Any]:
+        """Like `Reducer.observe`, for a step whose votes were unanimous."""
+        return {**self._reducer.observe(step, names, gram), "forged": [], "unverified": []}
+
     def distances(self, offers: Sequence[Gradient]) -> Array:
         """See `distances`."""
         return distances(offers)

@@ -171,9 +171,8 @@ def test_a_killed_shard_or_reducer_is_replaced_and_the_run_goes_on(
     assert summary["status"] == "ended", finished.explain()
     assert summary["restarts"] == 1
     assert summary["weights_agree"]
-    if node == "reducer":  # a lost shard loses its samples, which changes the batches
-        clean = reference_run(*WORKLOAD, light=True)
-        assert summary["weights_digest"] == clean.summary["weights_digest"], moment
+    clean = reference_run(*WORKLOAD, light=True)
+    assert summary["weights_digest"] == clean.summary["weights_digest"], moment
 
 
 @pytest.mark.serial  # the replacement has to start within the same short timeout
@@ -195,9 +194,8 @@ def test_a_frozen_shard_or_reducer_is_taken_down_and_replaced(
     assert summary["weights_agree"]
     (lost,) = finished.events("shard/lost") + finished.events("reducer/lost")
     assert "no response" in lost["why"]
-    if node == "reducer":  # a lost shard loses its samples, which changes the batches
-        clean = reference_run(*WORKLOAD, light=True)
-        assert summary["weights_digest"] == clean.summary["weights_digest"], moment
+    clean = reference_run(*WORKLOAD, light=True)
+    assert summary["weights_digest"] == clean.summary["weights_digest"], moment
 
 
 def test_a_frozen_learner_misses_a_deadline_and_is_replaced(run_light, reference_run, moment):

@@ -97,6 +97,7 @@ class ShardedAggregator(Aggregator):
         self._links: LinkCosts | None = None  # None until all reducers have started
         self._size: int | None = None  # elements per update
         self._there: set[int] = set()
+        self._plan: tuple[object, AllReducePlan] | None = None  # and what it was made for
         self._attempt: AggregationAttempt | None = None
         self._waiting: StepGradients | None = None  # queued until a reducer is ready
         self._took_s: deque[float] = deque(maxlen=REMEMBERED)
@@ -190,7 +191,10 @@ class ShardedAggregator(Aggregator):
             return
         size = size or self._size
         how, links = self._averaging if self._sums else Direct(), self._links or LinkCosts()
-        plan = how.plan(sorted(self._there), size=FLOAT64 * (size or 0), links=links)
+        inputs = sorted(self._there), size, links
+        if self._plan is None or self._plan[0] != inputs:
+            self._plan = inputs, how.plan(inputs[0], size=FLOAT64 * (size or 0), links=links)
+        plan = self._plan[1]
         attempt = self._attempt = AggregationAttempt(offered=offered, plan=plan, size=size)
         names = sorted(offered.expected)
         for share in range(min(len(self.nodes), len(names))):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from functools import lru_cache
 from typing import Protocol, runtime_checkable
 
 from workflow.averaging.grid import grid
@@ -20,7 +21,7 @@ class Averaging(Protocol):
         """Return the plan for one all-reduce.
 
         Args:
-            members: Indices of the available reducers.
+            members: Indices of the available learners or reducers.
             size: Size of one vector in bytes; 0 if not yet known.
             links: The network's cost model.
         """
@@ -65,7 +66,7 @@ class Grid:
 class Mesh:
     """All-reduce for 2-D mesh networks. Uses only neighbour links and avoids dead cells.
 
-    Reducers are placed row by row; `plan` raises ConfigError if they do not fit.
+    Members are placed row by row; `plan` raises ConfigError if they do not fit.
 
     Attributes:
         rows: Number of rows; at least 1.
@@ -94,7 +95,23 @@ class Cheapest:
     """Chooses the direct, ring or grid plan estimated to be fastest on the measured links."""
 
     def plan(self, members: Sequence[int], *, size: int, links: LinkCosts) -> AllReducePlan:
-        return min(candidates(members, links), key=lambda plan: estimate_seconds(plan, size, links))
+        costs = links.latency_s, links.bytes_per_s, links.switch, frozenset(links.slower.items())
+        return _cheapest(tuple(members), size, *costs)
+
+
+@lru_cache(maxsize=8)
+def _cheapest(
+    members: tuple[int, ...],
+    size: int,
+    latency_s: float,
+    bytes_per_s: float,
+    switch: bool,
+    slower: frozenset[tuple[tuple[int, int], float]],
+) -> AllReducePlan:
+    links = LinkCosts(
+        latency_s=latency_s, bytes_per_s=bytes_per_s, switch=switch, slower=dict(slower)
+    )
+    return min(candidates(members, links), key=lambda plan: estimate_seconds(plan, size, links))
 
 
 def candidates(members: Sequence[int], links: LinkCosts) -> Iterator[AllReducePlan]:
@@ -110,6 +127,8 @@ def candidates(members: Sequence[int], links: LinkCosts) -> Iterator[AllReducePl
 def greedy_ring_order(members: Sequence[int], links: LinkCosts) -> list[int]:
     """Order members by always following the fastest link, from the best starting member."""
     order = sorted(members)
+    if not links.slower:
+        return order
     rounds = [_from(start, order, links) for start in order]
     return min(rounds, key=lambda way: (max(_costs(way, links)), sum(_costs(way, links)), way))
 

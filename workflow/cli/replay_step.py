@@ -43,29 +43,31 @@ def run(options: argparse.Namespace) -> int:
     """Return 0 if the weights and assignments match the journal, otherwise 3."""
     folder, step = options.folder.resolve(), options.step
     past = read_step_log(folder)
-    if step not in past.digests:
-        last = max(past.digests, default=None)
-        known = "none" if last is None else f"{min(past.digests)} to {last}"
+    last = max(past.digests, default=None)
+    if last is None or step > last or step not in past.updates:
+        known = "none" if last is None else f"{min(past.updates, default=last)} to {last}"
         raise ConfigError(f"Step {step} is not in the journal of {folder} (logged steps: {known}).")
     config = read_config(folder / "config.yaml")
     saved = None if config.learners.attacks else checkpoint_before(folder, step)  # stateful attacks
-    again = replay(folder, step, past, saved)
+    until = min(s for s in past.digests if s >= step)  # a block's digest covers all its steps
+    again = replay(folder, until, past, saved)
     first = 0 if saved is None else saved.facts["step"]
-    steps = range(first, step + 1)
-    wrong = next((s for s in steps if again.digests.get(s) != past.digests.get(s)), None)
+    steps = range(first, until + 1)
+    logged = [s for s in steps if s in past.digests]
+    wrong = next((s for s in logged if again.digests.get(s) != past.digests[s]), None)
     placement = plan(config).placement
     for deal in [past.deals[s] for s in steps if s in past.deals]:
         drawn = Redrawn() if deal["placement"] == str(Redrawn()) else placement
         if not audit(deal, seed=config.seed, placement=drawn):
             print(f"step {deal['step']}: the micro-batch assignment does not match the seed")
             return OTHER
-    print(f"steps {first} to {step}, from {'the beginning' if saved is None else saved.path.name}")
+    print(f"steps {first} to {until}, from {'the beginning' if saved is None else saved.path.name}")
     print(f"weights after step {step}: {again.digests.get(step, 'none')}")
     if wrong is None:
         print("the weights match the journal")
         return SAME
     print(
-        f"the journal has {past.digests[step]}; the first step that differs is {wrong}. Possible "
+        f"the journal has {past.digests[until]}; the first step that differs is {wrong}. Possible "
         "causes: a different machine, version or thread count, or frames lost in the original run."
     )
     return OTHER

@@ -521,6 +521,11 @@ class ClusterConfig(ConfigSection):
     object_store_mb: Annotated[int, Field(ge=80, le=MAX_COUNT)] = Field(
         512, description="Size in MiB of Ray's object store, if the run starts Ray."
     )
+    interfaces: list[str] = Field(
+        [],
+        description="Network interfaces for gradients between hosts: `[ib0, ib1]`. Traffic is "
+        "spread over them and survives the loss of one. By default, the one that Ray uses.",
+    )
     cpus: dict[Kind, Devices] = Field(
         {},
         description="CPUs reserved per actor, by kind: `transform`, `partner`, `shard`, `learner` "
@@ -579,7 +584,9 @@ class ReducerConfig(ConfigSection):
         "half.",
     )
     count: Annotated[int, Field(ge=1, le=MAX_REDUCERS)] = Field(
-        1, description="Number of reducers that share the aggregation."
+        1,
+        description="Number of reducer actors that share the aggregation. With 1, the learners "
+        "aggregate among themselves where possible.",
     )
     copies: Annotated[int, Field(ge=1, le=MAX_REDUCERS)] = Field(
         1,
@@ -587,21 +594,23 @@ class ReducerConfig(ConfigSection):
         "bitwise majority is used, so 3 tolerates one Byzantine group.",
     )
     attacks: dict[int, PlugIn] = Field(
-        {}, description="With replicas: Attack plug-ins by reducer index, for experiments."
+        {},
+        description="Attack plug-ins that corrupt aggregation results, for experiments: by learner "
+        "index or, with replicas, by reducer index.",
     )
     sends: Literal["update", "weights"] = Field(
         "update",
-        description="What learners receive. With `weights`, each reducer runs the optimizer on "
-        "its shard.",
+        description="What learners receive. With `weights`, each learner or reducer runs the "
+        "optimizer on one shard.",
     )
     averaging: str | PlugIn = Field(
         "Cheapest",
-        description="All-reduce schedule of several reducers: `Cheapest`, `Direct`, `Ring`, "
+        description="All-reduce schedule of the mean: `Cheapest`, `Direct`, `Ring`, "
         "`Grid`, or a plug-in such as `{use: workflow.averaging:Mesh, rows: 2, "
         "columns: 4}`.",
     )
     compression: PlugIn | None = Field(
-        None, description="Compression plug-in for the traffic between reducers."
+        None, description="Compression plug-in for the traffic of the all-reduce."
     )
     rule: str | PlugIn = Field(
         "mean",
@@ -628,10 +637,6 @@ class ReducerConfig(ConfigSection):
     def _checked(self) -> ReducerConfig:
         if self.copies % 2 == 0:
             raise ValueError(f"replicas must be an odd number (got {self.copies})")
-        if self.count == 1 and self.averaging != "Cheapest":
-            raise ValueError(
-                "averaging has no effect with one reducer. Remove it, or set count to 2 or more"
-            )
         against = {
             "tolerance": self.tolerance is not None,
             "sends": self.sends == "weights",
@@ -642,8 +647,8 @@ class ReducerConfig(ConfigSection):
                 f"replicas cannot be combined with '{key}', because their updates are compared "
                 "bit for bit. Remove one of the two"
             )
-        there = self.copies * self.count if self.copies > 1 else 0
-        if wrong := [i for i in self.attacks if not 0 <= i < there]:
+        there = self.copies * self.count
+        if self.copies > 1 and (wrong := [i for i in self.attacks if not 0 <= i < there]):
             raise ValueError(
                 f"attacks names reducer {wrong[0]}, but there are {there} replicated reducers "
                 "(replicas x count)"

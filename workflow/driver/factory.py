@@ -13,6 +13,7 @@ from typing import Any
 
 from workflow import plugins
 from workflow.aggregation.base import Aggregator, SingleAggregator
+from workflow.aggregation.local import LocalAggregator
 from workflow.aggregation.replicated import ReplicaGroupAggregator, ReplicatedAggregator
 from workflow.aggregation.sharded import ShardedAggregator
 from workflow.driver.plan import Plan
@@ -24,12 +25,14 @@ from workflow.ingest.stream_join import SecondaryStream
 from workflow.ingest.transform_actor import TransformActor
 from workflow.protocols import Weighing
 from workflow.runtime.dispatcher import DriverContext
-from workflow.runtime.executor import ActorFuture, ActorHandle, Executor
+from workflow.runtime.executor import ActorFuture, ActorHandle, Executor, InlineExecutor
 from workflow.training.learner_group import LearnerGroup
 from workflow.training.sharded_optimizer import ShardedOptimizer
 
 SURVEY = "producers.survey:PlasmaSurvey"  # loaded by name, like a plug-in
 CHECKED = "learners.reducers.replica:ReplicaReducer"
+COMPRESSING = "learners.reducers.compression:CompressingReducer"
+PEER = "learners.peers.learner:PeerLearner"
 STEPPING = "learners.reducers.optimizer_shard:OptimizerShardReducer"
 
 
@@ -42,6 +45,7 @@ class ActorFactory:
         self._host, self._plan, self._config = host, plan, plan.config
         self._make_reader = make_reader
         self._folder = folder  # the run folder
+        self.peers = plan.on_learners and not isinstance(host, InlineExecutor)
 
     def transform(self, name: str) -> tuple[ActorHandle, ActorFuture]:
         arguments = {
@@ -107,9 +111,36 @@ class ActorFactory:
             "attack": self._plan.attacks.get(_index(name)),
             "threads": self._config.learners.threads,
         }
-        return self._host.start(name, "learner", self._plan.learner, arguments)
+        if not self.peers:
+            return self._host.start(name, "learner", self._plan.learner, arguments)
+        arguments |= {
+            "rule": self._plan.rule,
+            "gradients": self._config.offers,
+            "voting": self._config.reducer.votes,
+            "compression": self._plan.compression,
+            "shard_attack": self._plan.reducer_attacks.get(_index(name)),
+        }
+        return self._host.start(name, "learner", plugins.load(PEER, "learners.use"), arguments)
+
+    def aggregator(self, driver: DriverContext, team: LearnerGroup) -> Aggregator:
+        """Build the run's aggregator, and start its reducers if it has any."""
+        config, compressed = self._config, self._plan.compression is not None
+        if not (self.peers or (self._plan.on_learners and compressed)):
+            return make_aggregator(self._plan, driver, self.reducer, team)
+        kind, arguments = self._stepping_reducer("reducer")
+        return LocalAggregator(
+            driver,
+            kind(**arguments),
+            residuals=config.parts if compressed else 0,
+            shards=config.learners.count if config.reducer.sends == "weights" else 0,
+            learner_state=team.state,
+        )
 
     def reducer(self, name: str) -> tuple[ActorHandle, ActorFuture]:
+        return self._host.start(name, "reducer", *self._stepping_reducer(name))
+
+    def _stepping_reducer(self, name: str) -> tuple[Callable[..., Any], dict[str, Any]]:
+        """Like `_reducer`, with the sharded optimizer if it is configured."""
         kind, arguments = self._reducer(name)
         if self._config.reducer.sends == "weights":
             arguments |= {
@@ -118,7 +149,7 @@ class ActorFactory:
                 "threads": self._config.learners.threads,
             }
             kind = plugins.load(STEPPING, "reducer.sends")
-        return self._host.start(name, "reducer", kind, arguments)
+        return kind, arguments
 
     def _reducer(self, name: str) -> tuple[Callable[..., Any], dict[str, Any]]:
         """Return a reducer's class and constructor arguments."""
@@ -127,6 +158,9 @@ class ActorFactory:
         if wanted.count > 1:
             sums = getattr(plan.rule, "of_sums", False)
             arguments = {"rule": None if sums else plan.rule, "compression": plan.compression}
+        elif plan.compression is not None:
+            arguments["compression"] = plan.compression
+            return plugins.load(COMPRESSING, "reducer.compression"), arguments
         if wanted.copies > 1:
             attack = plan.reducer_attacks.get(_index(name))
             arguments |= {"use": plan.reducer, "attack": attack}

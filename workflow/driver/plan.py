@@ -19,6 +19,7 @@ from workflow.averaging.plans import LinkCosts
 from workflow.config.loader import Config
 from workflow.config.schema import MAX_REDUCERS, PlugIn
 from workflow.driver.source_schema import SourceSchema, infer_source_schema
+from workflow.driver.topology import check_topology, why_reducer_actors
 from workflow.errors import ConfigError, DataError
 from workflow.ingest import chain as chains
 from workflow.ingest.assignments import Balanced, RoundRobin
@@ -89,6 +90,11 @@ class Plan:
         return next((offers for offers in wanted if _accepts_count(self.rule, offers)), most)
 
     @property
+    def on_learners(self) -> bool:
+        """Whether the learners aggregate their gradients themselves when they run on Ray."""
+        return not why_reducer_actors(self.config, self.rule, self.learner)
+
+    @property
     def stand_in(self) -> bool:
         """Whether a learner may recompute another's micro-batch. Robust rules forbid this."""
         takes = inspect.signature(getattr(self.learner, "gradient", len)).parameters
@@ -132,12 +138,14 @@ def _plan(config: Config) -> Plan:
         learner.check(model, optimizer)
     rule = _rule(config.reducer.rule)
     _check_rule(rule, config.offers)
+    averaging = _averaging(config, rule)
+    check_topology(config, rule, learner, averaging)
     return Plan(
         config=config,
         producer=producer,
         chain=chain,
         assignment=assignment,
-        averaging=_averaging(config, rule),
+        averaging=averaging,
         redundancy=(redundancy := _redundancy(config)),
         placement=_placement(config, redundancy),
         compression=_compression(config, rule),
@@ -210,7 +218,7 @@ def _averaging(config: Config, rule: Rule) -> Averaging:
             "reducers sees only a shard. Use one reducer, or a coordinate-wise or distance-based "
             "rule such as median or krum."
         )
-    if not (asked.count == 1 or _works_on_sums(rule) or isinstance(averaging, Cheapest | Direct)):
+    if not (_works_on_sums(rule) or isinstance(averaging, Cheapest | Direct)):
         raise ConfigError(
             f"{where}: {averaging} exchanges partial sums, but {rule} needs the individual "
             "gradients. Remove the key, or use the rule mean."
@@ -225,20 +233,21 @@ def _averaging(config: Config, rule: Rule) -> Averaging:
         raise ConfigError(f"{where}: dimensions must be at most {MAX_GRID_DIMENSIONS}.")
     if isinstance(averaging, Mesh) and averaging.rows * averaging.columns > MAX_REDUCERS:
         raise ConfigError(f"{where}: rows x columns must be at most {MAX_REDUCERS}.")
-    averaging.plan(range(asked.count), size=1, links=LinkCosts())
+    if not isinstance(averaging, Cheapest | Direct):
+        members = asked.count if asked.count > 1 else config.learners.count
+        averaging.plan(range(members), size=1, links=LinkCosts())
     return averaging
 
 
 def _compression(config: Config, rule: Rule) -> Compression | None:
-    """Build the compression, which requires several reducers that exchange sums."""
+    """Build the compression, which requires the mean."""
     compression: Compression | None = _optional(
         config.reducer.compression, Compression, "reducer.compression"
     )
-    if compression is not None and (config.reducer.count == 1 or not _works_on_sums(rule)):
+    if compression is not None and not _works_on_sums(rule):
         raise ConfigError(
-            "reducer.compression requires several reducers and the rule mean, because other "
-            f"rules treat omitted values as zeros. This config has {config.reducer.count} "
-            f"reducer(s) and the rule {rule}."
+            "reducer.compression requires the rule mean, because other rules treat omitted values "
+            f"as zeros. This config has the rule {rule}."
         )
     return compression
 

@@ -23,12 +23,13 @@ from workflow.config.aliases import Spellings
 from workflow.driver.context import RunContext
 from workflow.driver.folder import make_run_folder
 from workflow.driver.plan import Plan
-from workflow.errors import ConfigError
+from workflow.errors import CheckpointError, ConfigError
 from workflow.ingest import chain as chains
 from workflow.state.checkpoint import (
     FOLDER,
     ResumeState,
     decode_json,
+    list_checkpoints,
     read_checkpoint,
     read_newest_valid,
     read_resume_state,
@@ -349,6 +350,16 @@ def count_gap(run: RunContext) -> None:
 def stream_position(key: Key) -> tuple[int, int]:
     """Return the (restart generation, iteration) of a box."""
     return stream_generation(key.stream), key.iteration
+
+
+def newest_replay_state(folder: Path, part: int) -> dict[str, Array]:
+    """Return a replay shard's state in a run's newest readable checkpoint, or {} if none."""
+    for path in list_checkpoints(folder):
+        try:
+            return arrays_with_prefix(read(path), f"replay/{part}")
+        except CheckpointError:
+            continue
+    return {}
 
 
 def arrays_with_prefix(saved: LoadedCheckpoint, name: str) -> dict[str, Array]:

@@ -14,13 +14,14 @@ import socket
 import time
 from collections.abc import Callable
 from contextlib import nullcontext
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 from workflow.aggregation.base import Aggregator
 from workflow.driver import recording, resume, sources, summary
 from workflow.driver.checkpointer import Checkpointer
-from workflow.driver.factory import ActorFactory, make_aggregator
+from workflow.driver.factory import ActorFactory
 from workflow.driver.plan import Plan
 from workflow.driver.source_restarts import SourceSupervisor
 from workflow.errors import BillowError, DataError
@@ -37,6 +38,7 @@ from workflow.training.batch_scheduler import BatchScheduler
 from workflow.training.learner_group import LearnerGroup
 from workflow.training.loop import TrainingLoop
 from workflow.training.pacing import make_pacing
+from workflow.training.peer_loop import PeerTrainingLoop
 from workflow.training.validation import Validator
 from workflow.training.voting import VoteCoordinator
 from workflow.types import StreamState
@@ -216,6 +218,9 @@ class Run:
             start=nodes.shard,
             prepare=config.replay.prepare,
             lag=plan.lag,
+            bulk=nodes.peers and hasattr(plan.shard, "batches"),
+            capacity=0 if self.inline else config.replay.now + config.replay.reservoir,
+            checkpointed=partial(resume.newest_replay_state, self.folder),
         )
         self._build_training(driver, nodes)
         self._build_ingest(driver, nodes)
@@ -229,8 +234,13 @@ class Run:
             silent_s=config.learners.silent_s,
             compare_weights=not config.reducer.votes,
         )
-        reducers = make_aggregator(plan, driver, nodes.reducer, self.team)
-        self.training = TrainingLoop(
+        reducers = nodes.aggregator(driver, self.team)
+        loop: Callable[..., TrainingLoop] = TrainingLoop
+        if nodes.peers:
+            loop = partial(
+                PeerTrainingLoop, config=config, rule=plan.rule, averaging=plan.averaging
+            )
+        self.training = loop(
             driver,
             feed=self.feed,
             team=self.team,
@@ -240,6 +250,7 @@ class Run:
             max_skipped=config.reducer.max_skipped,
             stand_in=plan.stand_in,
             past=self._past,
+            rotate=bool(plan.attacks) or not plan.stand_in,
             voting=self._voting(driver, reducers) if config.reducer.votes else None,
         )
 
@@ -323,7 +334,8 @@ class Run:
         self.training.watch()
         self._supervise_source()
         self._faults.turn(self.training.steps)
-        self.exam.watch(self.host, self.team, self.training.steps, self.feed.moments)
+        if self.training.settled():
+            self.exam.watch(self.host, self.team, self.training.steps, self.feed.moments)
         self._heartbeat.turn()
         self._on_turn()
 

@@ -82,7 +82,7 @@ class _Actor:
         self._late: Exception | None = None  # deferred to the next `gather`
 
     def about(self) -> dict[str, Any]:
-        return process_info()
+        return process_info() | {"address": ray.util.get_node_ip_address()}  # type: ignore[no-untyped-call]
 
     def invoke(self, order: tuple[Any, ...], *payloads: Any) -> Any:
         """Execute `order`: (method, wait_s, spans, flat arguments, positions of `payloads`)."""

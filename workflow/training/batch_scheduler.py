@@ -1,7 +1,8 @@
 """Schedule sample insertions and batch draws on the replay shards.
 
 Their order follows from the counts in `workflow.training.pacing`, so with a fixed replay ratio it
-is independent of timing. Batches are drawn up to `replay.prefetch` steps ahead of the learners.
+is independent of timing. Batches are drawn `replay.prefetch` steps ahead of the learners, or
+further if they train in blocks.
 """
 
 from __future__ import annotations
@@ -10,15 +11,17 @@ from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import islice, takewhile
 from typing import Any
 
-from workflow.errors import BillowError, PayloadLost
+from workflow.errors import BillowError
 from workflow.ingest.in_flight import InFlightIteration
 from workflow.protocols import Normaliser
-from workflow.runtime.dispatcher import DriverContext, on_actor_lost
+from workflow.runtime.dispatcher import DriverContext
 from workflow.runtime.executor import ActorFuture, ActorHandle, ConcatRefs, object_exists
 from workflow.state.ledger import BoxOutcome
 from workflow.training.pacing import Pacing
+from workflow.training.replay_shards import ShardCall, ShardSupervisor
 from workflow.types import Array, Batch, Key
 
 
@@ -32,7 +35,11 @@ class PreparedStep:
 
 
 class BatchScheduler:
-    """Drives the replay shards."""
+    """Drives the replay shards.
+
+    For `capacity` and `checkpointed`, which receives a shard's index, see `ShardSupervisor`. With
+    `bulk`, consecutive batches are drawn in one call of the shards' method `batches`.
+    """
 
     def __init__(
         self,
@@ -43,35 +50,68 @@ class BatchScheduler:
         start: Callable[[str], tuple[ActorHandle, ActorFuture]],
         prepare: int,
         lag: int = 0,
+        bulk: bool = False,
+        capacity: int = 0,
+        checkpointed: Callable[[int], Mapping[str, Array]] = lambda part: {},
     ) -> None:
-        self._host, self._inbox = driver.host, driver.inbox
+        self._host = driver.host
         self._ledger, self._journal = driver.ledger, driver.journal
-        self._restarts, self._patience_s = driver.restarts, driver.patience_s
         self.pacing, self._normaliser = pacing, normaliser
-        self._start, self._prepare, self._lag = start, prepare, lag
+        self._bulk, self._prepare, self._lag = bulk, prepare, lag
         self.losses: dict[int, dict[int, list[tuple[Any, float]]]] = {}  # by step and micro-batch
         self.moments: Mapping[str, Array] = {}
         self.held_out: list[list[Any]] = []  # per iteration, references to lists of samples
         self._prepared: deque[PreparedStep] = deque()
         self._batches_made = self._batches_before = 0  # in total; at the last insertion
-        self.shards = [self._spawn(part) for part in range(pacing.parts)]
+        self._horizon = 0  # steps before this one may be drawn beyond `prepare`
+        self.step_bytes = 0  # size of a step's micro-batches
+        self._shards = [
+            ShardSupervisor(
+                driver,
+                partial(start, f"shard-{part}"),
+                capacity=capacity,
+                checkpointed=partial(checkpointed, part),
+            )
+            for part in range(pacing.parts)
+        ]
+
+    @property
+    def shards(self) -> list[ActorHandle]:
+        """The actors of the replay shards, by index."""
+        return [shard.node for shard in self._shards]
 
     def turn(self, ready: deque[InFlightIteration]) -> None:
         """Insert iterations and draw batches until nothing is due or the queue is full."""
-        while len(self._prepared) < self._prepare:
-            if self.pacing.owed > self._batches_made or (not ready and self.pacing.go_on()):
-                self._prepare_step(self._batches_made)
+        due: list[PreparedStep] = []
+        while len(self._prepared) < self._prepare or self._batches_made < self._horizon:
+            if self.pacing.owed > self._batches_made or (not ready and self._optional_step()):
+                due.append(PreparedStep(step=self._batches_made))
+                self._prepared.append(due[-1])
                 self._batches_made += 1
             elif ready:
+                self._draw(due)
+                due = []
                 self._insert(ready)
             else:
-                return
+                break
+        self._draw(due)
+
+    def _optional_step(self) -> bool:
+        """Grant an extra step only into a short queue, since a new sample has to wait for it."""
+        return len(self._prepared) < 4 * self._prepare and self.pacing.go_on()
+
+    def look_ahead(self, finished: int, horizon: int) -> None:
+        """Allow drawing for the steps before `horizon`, given the number of finished steps."""
+        self._horizon = min(horizon, finished + self._lag) if self._lag else horizon
+
+    def peek(self, count: int) -> list[PreparedStep]:
+        """Return up to `count` of the next steps, as far as their micro-batches are ready."""
+        parts = self.pacing.parts
+        return [*takewhile(lambda p: len(p.manifests) == parts, islice(self._prepared, count))]
 
     def take(self) -> PreparedStep | None:
         """Pop the next step if all its micro-batches are ready."""
-        if self._prepared and len(self._prepared[0].manifests) == self.pacing.parts:
-            return self._prepared.popleft()
-        return None
+        return self._prepared.popleft() if self.peek(1) else None
 
     def tell(self, step: int, part: int, rows: Sequence[Key], loss: float) -> None:
         """Record a loss, to be passed to loss-prioritised shards `lag` steps later."""
@@ -83,13 +123,8 @@ class BatchScheduler:
         return not self._prepared
 
     def lose(self, part: int, node: ActorHandle, error: BillowError) -> None:
-        """Replace a failed shard with an empty one. Its samples are lost."""
-        if self.shards[part] is not node:
-            return
-        self._host.kill(node)
-        self._journal.write("shard/lost", node=node.name, why=str(error))
-        self._restarts.note(node.name, str(error))
-        self.shards[part] = self._spawn(part)
+        """Replace a failed shard."""
+        self._shards[part].lose(node, error)
 
     # ------------------------------------------------------------ checkpoints
 
@@ -121,78 +156,63 @@ class BatchScheduler:
                     prepared.batches[int(part)] = self._host.keep(batch)
             self._prepared.append(prepared)
         for part, held in enumerate(shards):
-            shard = self.shards[part]
-            call = self._host.call(shard, "load_state", self._host.keep(held))
-            self._inbox.expect(call, lambda _: None, on_actor_lost(partial(self.lose, part, shard)))
+            self._shards[part].load_state(held)
 
     # ------------------------------------------------------------ internals
 
-    def _spawn(self, part: int) -> ActorHandle:
-        node, call = self._start(f"shard-{part}")
-        lose = partial(self.lose, part, node)
-        self._inbox.expect(call, partial(self._started, node), on_actor_lost(lose))
-        return node
+    def _draw(self, due: Sequence[PreparedStep]) -> None:
+        for steps in [due] if self._bulk and due else [[one] for one in due]:
+            losses = [self.losses.pop(one.step - self._lag, {}) for one in steps]
+            for part, shard in enumerate(self._shards):
+                told = [some.get(part, ()) for some in losses]
+                more = [told] if self._bulk else filter(None, told)
+                shard.call(
+                    ShardCall(
+                        method="batches" if self._bulk else "batch",
+                        arguments=[steps[0].step, self.moments, *more],
+                        payloads=len(steps),
+                        take=partial(self._drawn, steps, part),
+                    )
+                )
 
-    def _started(self, node: ActorHandle, about: Mapping[str, Any]) -> None:
-        node.pid, node.host = about["pid"], about["host"]
-        self._journal.write("shard/join", node=node.name, pid=node.pid, host=node.host)
-
-    def _prepare_step(self, step: int) -> None:
-        prepared = PreparedStep(step=step)
-        self._prepared.append(prepared)
-        losses = self.losses.pop(step - self._lag, {})
-        for part, shard in enumerate(self.shards):
-            told = [losses[part]] if part in losses else []
-            call = self._host.call(shard, "batch", step, self.moments, *told, payloads=1)
-            self._inbox.expect(
-                call,
-                partial(self._made, prepared, part, call),
-                partial(self._not_made, prepared, part, shard),
-                within_s=self._patience_s,
-            )
-
-    def _made(
-        self, prepared: PreparedStep, part: int, call: ActorFuture, manifest: Mapping[str, Any]
+    def _drawn(
+        self, steps: Sequence[PreparedStep], part: int, result: Any, batches: Sequence[Any]
     ) -> None:
-        prepared.manifests[part] = manifest
-        if manifest["rows"]:
-            prepared.batches[part] = call.payloads[0]
-
-    def _not_made(
-        self, prepared: PreparedStep, part: int, node: ActorHandle, error: BillowError
-    ) -> None:
-        prepared.manifests[part] = {"rows": ()}
-        self.lose(part, node, error)
+        manifests = result if self._bulk else [result]
+        for prepared, manifest, batch in zip(steps, manifests, batches, strict=True):
+            prepared.manifests[part] = manifest
+            if manifest["rows"]:
+                prepared.batches[part] = batch
+                self.step_bytes = manifest.get("bytes", 0) * self.pacing.parts
 
     def _insert(self, ready: deque[InFlightIteration]) -> None:
         """Insert iterations, oldest first, until a batch is due. Uses one call per shard."""
         packs: list[tuple[Any, ...]] = []
+        before = [*self.pacing.per_shard]
         while ready and self.pacing.owed <= self._batches_made:
             iteration = ready.popleft()
             self._note_pace(iteration, waiting=len(ready))
             self._enter(iteration)
             packs += [] if iteration.held_out else iteration.packs
-        for part, shard in enumerate(self.shards if packs else ()):
-            self._give(part, shard, [pack[part] for pack in packs])
+        for part, count in enumerate(self.pacing.per_shard if packs else ()):
+            self._give(part, [pack[part] for pack in packs], count - before[part])
 
-    def _give(self, part: int, shard: ActorHandle, samples: Sequence[Any]) -> None:
-        self._inbox.expect(
-            self._host.call(shard, "insert", ConcatRefs(samples)),
-            partial(self._inserted, part),
-            partial(self._not_inserted, part, shard, samples),
-            within_s=self._patience_s,
+    def _give(self, part: int, packs: Sequence[Any], count: int) -> None:
+        self._shards[part].call(
+            ShardCall(
+                method="insert",
+                arguments=[ConcatRefs(packs)],
+                samples=count,
+                take=lambda receipt, _: self._inserted(part, receipt),
+                lost=partial(self._not_inserted, part, packs),
+            )
         )
 
-    def _not_inserted(
-        self, part: int, shard: ActorHandle, samples: Sequence[Any], error: BillowError
-    ) -> None:
-        """Replace the shard if it died; if samples were lost instead, insert the rest."""
-        if not isinstance(error, PayloadLost):
-            self.lose(part, shard, error)
-            return
-        self._journal.write("sample/lost", node=shard.name, why=str(error))
-        if left := [payload for payload in samples if object_exists(self._host, payload)]:
-            self._give(part, shard, left)
+    def _not_inserted(self, part: int, packs: Sequence[Any], error: BillowError) -> None:
+        """Insert the rest after some samples were lost."""
+        self._journal.write("sample/lost", node=f"shard-{part}", why=str(error))
+        if left := [payload for payload in packs if object_exists(self._host, payload)]:
+            self._give(part, left, 0)
 
     def _note_pace(self, iteration: InFlightIteration, *, waiting: int) -> None:
         """Journal the schedule if the replay ratio is adaptive and so depends on timing."""

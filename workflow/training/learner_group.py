@@ -10,7 +10,7 @@ from __future__ import annotations
 import logging
 import time
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -24,12 +24,18 @@ from workflow.runtime.executor import ActorFuture, ActorHandle
 log = logging.getLogger(__name__)
 
 
+def learner_index(name: str) -> int:
+    """Return the number in a name such as "learner-2"."""
+    return int(name.rpartition("-")[2])
+
+
 @dataclass
 class LearnerMember:
     """The driver's record of one learner."""
 
     name: str
     node: ActorHandle
+    address: str = "127.0.0.1"  # of its node
     starting: bool = True
     active: bool = False  # updates are sent to it
     # Set after a timeout or while it loads a state. It gets no work until this call returns.
@@ -63,6 +69,7 @@ class LearnerGroup:
         self._said: dict[str, tuple[int, str]] = {}
         self._closing = self._asked = False  # _asked: the initial state was requested
         self.steps = 0  # applied so far
+        self._held: list[LearnerMember] | None = None  # replacements that wait for `release`
         for name in names:
             self._spawn(name)
 
@@ -131,6 +138,26 @@ class LearnerGroup:
         sent.in_sync = set(self.in_step())
         for member in self.able():
             self._send(member, sent)
+
+    def hold(self) -> None:
+        """Keep replacements from copying weights that may yet be rolled back."""
+        self._held = self._held or []
+
+    def release(self) -> None:
+        """Let the replacements join that have started since `hold`."""
+        held, self._held = self._held or [], None
+        for member in held:
+            if self.members.get(member.name) is member:
+                self._heal(member)
+
+    def advance(
+        self, steps: int, names: Sequence[str], digest: str, shards: WeightShards | None
+    ) -> None:
+        """Record that the named learners took steps by themselves and reached equal weights."""
+        self.steps, self._newest = self.steps + steps, shards
+        for name in names:
+            self._said[name] = self.steps, digest
+            self._journal.write("weights/digest", step=self.steps - 1, learner=name, value=digest)
 
     def _send(self, member: LearnerMember, sent: UpdateBroadcast) -> None:
         call = self._host.call(member.node, *sent.order())
@@ -272,10 +299,13 @@ class LearnerGroup:
     def _started(self, member: LearnerMember, about: Mapping[str, Any]) -> None:
         member.starting = False
         member.node.pid, member.node.host = about["pid"], about["host"]
+        member.address = about.get("address", member.address)
         if self.initial_state is None:
             self._join(member, "")
-            return
-        self._heal(member)
+        elif self._held is not None:
+            self._held.append(member)
+        else:
+            self._heal(member)
 
     def _heal(self, member: LearnerMember) -> None:
         """Copy a peer's state to a learner; retry with another if the majority disagrees."""
@@ -365,6 +395,8 @@ class LearnerGroup:
         self._journal.write(
             "weights/digest", step=receipt["step"], learner=member.name, value=receipt["digest"]
         )
+        if not sent.applied and receipt.get("lr") is not None:
+            self._journal.write("learner/lr", step=receipt["step"], value=receipt["lr"])
         sent.applied = True
         if sent.step:
             self._said[member.name] = sent.step, receipt["digest"]

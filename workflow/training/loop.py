@@ -1,4 +1,4 @@
-"""The training loop: one update per step, from the gradients of a quorum of learners.
+"""Training steps that the driver coordinates one at a time. See also `peer_loop`.
 
     BatchScheduler -> micro-batches -> LearnerGroup -> gradients -> Aggregator -> update
 
@@ -23,7 +23,7 @@ from workflow.runtime.dispatcher import DriverContext
 from workflow.runtime.executor import ActorFuture
 from workflow.state.step_log import StepLog
 from workflow.training.batch_scheduler import BatchScheduler, PreparedStep
-from workflow.training.learner_group import LearnerGroup
+from workflow.training.learner_group import LearnerGroup, learner_index
 from workflow.training.voting import VoteCoordinator, VoteResult
 from workflow.types import Key
 
@@ -66,6 +66,7 @@ class TrainingLoop:
         stand_in: bool,
         past: StepLog | None = None,
         voting: Callable[[dict[str, str]], VoteCoordinator] | None = None,
+        rotate: bool = True,
     ) -> None:
         self._inbox = driver.inbox
         self._ledger, self._journal = driver.ledger, driver.journal
@@ -74,6 +75,7 @@ class TrainingLoop:
         self._quorum, self._deadline_s = quorum, deadline_s
         self._max_skipped, self._past = max_skipped, past
         self._stand_in = stand_in  # whether learners recompute each other's micro-batches
+        self._rotate = rotate  # otherwise each learner stays with the replay shard on its node
         self.steps = 0  # taken
         self.skipped = 0
         self.suspects: dict[str, str] = {}
@@ -90,6 +92,10 @@ class TrainingLoop:
     def between_steps(self) -> bool:
         """Return whether no training step is in progress."""
         return self._current is None
+
+    def settled(self) -> bool:
+        """Return whether a call to a learner would now see the weights after `steps` steps."""
+        return True
 
     def idle(self) -> bool:
         """Return whether no step is in progress or prefetched."""
@@ -186,6 +192,8 @@ class TrainingLoop:
         if self._past is not None:
             return self._past.dealt(step)
         names = sorted(self.team.members) if self._stand_in else self.team.in_step()
+        if not self._rotate and len(names) == self.feed.pacing.parts:
+            return {name: i for i, name in enumerate(sorted(names, key=learner_index))}
         return partition.assign_micro_batches(step, names, self.feed.pacing.parts)
 
     def _go_on(self, step: TrainingStep) -> None:
@@ -289,7 +297,10 @@ class TrainingLoop:
         if self._voting and step.digests and not self._voting.accepts(receipt):
             return
         self.team.apply(update)
-        receipt = {**receipt, "suspects": self._makers(step, receipt)}
+        self._record(step, {**receipt, "suspects": self._makers(step, receipt)})
+
+    def _record(self, step: TrainingStep, receipt: Mapping[str, Any]) -> None:
+        """Enter a finished step in the journal and the ledger."""
         self.suspects |= receipt["suspects"]
         self._journal.write("reduce/update", **receipt)
         if receipt["reason"]:

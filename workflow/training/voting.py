@@ -26,7 +26,7 @@ from workflow.training.learner_group import LearnerGroup
 from workflow.types import Array
 from workflow.votes.ballots import Ballot, BallotFault
 from workflow.votes.evidence import Evidence
-from workflow.votes.manifest import MicroBatchSpec, assign_step, step_key
+from workflow.votes.manifest import Manifest, MicroBatchSpec, assign_step, step_key
 from workflow.votes.placements import Placement, Redrawn
 from workflow.votes.poll import PollStatus, majority
 from workflow.votes.redundancy import Redundancy
@@ -276,20 +276,47 @@ class VoteCoordinator:
                 f"{vote.prepared.step} (digests: {told}). Resume from the newest checkpoint."
             )
 
+    def assign_ahead(self, prepared: PreparedStep, weights: str) -> Mapping[str, Any] | None:
+        """Draw the groups of a step in a block that starts from the given weights.
+
+        Returns:
+            The fields of its `vote/deal` event, or None if a unanimous vote would not settle the
+            step: a group is incomplete, or a learner on probation has to be checked.
+        """
+        if not prepared.batches or self.evidence.probation(prepared.step):
+            return None
+        manifest, deal = self._assign(prepared, sorted(prepared.batches), weights, "", self._used())
+        return {**deal, "unlike": []} if manifest.copies == (*map(len, manifest.groups),) else None
+
     def _deal(self, vote: StepVote, weights: str) -> None:
-        step, used, parts = vote.prepared.step, self._used(), vote.parts
-        there = self._team.in_step()
+        used = self._used()
         environment, alike = majority_environment(vote, used, least=self._redundancy.least())
         free = [name for name in alike if not self._busy[name]]
-        key = step_key(self._seed, step, weights)
         among = free if len(free) >= self._redundancy.least() else alike
+        manifest, deal = self._assign(vote.prepared, vote.parts, weights, environment, among)
+        self._journal.write("vote/deal", **deal, unlike=sorted(set(used) - set(alike)))
+        vote.round = VotingRound(manifest, alike, liars=self.evidence.left())
+        vote.since = time.monotonic()
+        self._go_on(vote)
+
+    def _assign(
+        self,
+        prepared: PreparedStep,
+        parts: Sequence[int],
+        weights: str,
+        environment: str,
+        among: Sequence[str],
+    ) -> tuple[Manifest, dict[str, Any]]:
+        """Return a step's manifest, and the journal fields from which it can be audited."""
+        step, there = prepared.step, self._team.in_step()
+        key = step_key(self._seed, step, weights)
         deal = partial(
             assign_step,
             step,
             seed=self._seed,
             weights=weights,
             environment=environment,
-            parts=[micro_batch_spec(vote.prepared.manifests[part]) for part in parts],
+            parts=[micro_batch_spec(prepared.manifests[part]) for part in parts],
             copies=self._redundancy.copies(len(parts), self.evidence, step=step, key=key),
             learners=among,
             probation=[
@@ -301,23 +328,18 @@ class VoteCoordinator:
             manifest = deal(placement=placement)
         except ConfigError:  # Latin squares do not fit while a learner is missing
             manifest = deal(placement=(placement := Redrawn()))
-        self._journal.write(
-            "vote/deal",
-            step=step,
-            weights=weights,
-            key=key,
-            parts=parts,
-            copies=manifest.copies,
-            groups=manifest.groups,
-            shadows=dict(manifest.shadows),
-            manifest=manifest.digest,
-            among=among,
-            placement=str(placement),
-            unlike=sorted(set(used) - set(alike)),
-        )
-        vote.round = VotingRound(manifest, alike, liars=self.evidence.left())
-        vote.since = time.monotonic()
-        self._go_on(vote)
+        return manifest, {
+            "step": step,
+            "weights": weights,
+            "key": key,
+            "parts": parts,
+            "copies": manifest.copies,
+            "groups": manifest.groups,
+            "shadows": dict(manifest.shadows),
+            "manifest": manifest.digest,
+            "among": among,
+            "placement": str(placement),
+        }
 
     def _refuse_unlike(self, vote: StepVote) -> None:
         """Raise QuorumError if all learners have replied and too few share an environment."""

@@ -25,6 +25,8 @@ def test_inline_and_ray_end_with_the_same_weights(run_small):
     assert inline.summary["status"] == "ended", inline.explain()
     assert on_ray.summary["status"] == "ended", on_ray.explain()
     assert inline.summary["training_steps"] > 40
+    in_blocks = sum(e["value"] for e in on_ray.events("reduce/block"))
+    assert in_blocks == on_ray.summary["training_steps"]
     assert sorted(trained_rows(inline)) == sorted(trained_rows(on_ray))
     assert inline.summary["weights_digest"] == on_ray.summary["weights_digest"]
     one, other = weights(inline), weights(on_ray)
@@ -84,7 +86,7 @@ def test_a_run_on_ray_over_sst_closes_its_ledger_and_learns(run_small):
     assert summary["weights_agree"]
     assert summary["learners_alive"] == 2
     assert summary["loss_last"] < 0.8 * summary["loss_first"]
-    assert {"driver", "learner", "transform", "shard", "reducer", "producer", "rank"} == set(
+    assert {"driver", "learner", "transform", "shard", "producer", "rank"} == set(
         summary["peak_memory_bytes"]
     )
     for name in ("config.yaml", "manifest.json", "summary.json", "journal", "checkpoints"):

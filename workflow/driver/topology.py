@@ -1,0 +1,58 @@
+"""Decide whether the learners aggregate their gradients themselves or send them to reducers."""
+
+from __future__ import annotations
+
+from workflow.averaging import Averaging, Cheapest, Direct
+from workflow.config.loader import Config
+from workflow.errors import ConfigError
+from workflow.protocols import Rule
+
+STANDARD_LEARNER = "learners.learner:TorchLearner"
+
+
+def why_reducer_actors(config: Config, rule: Rule, learner: object) -> str:
+    """Return the setting that needs reducer actors, or "" if the learners can aggregate."""
+    asked = config.reducer
+    path = f"{learner.__module__}:{getattr(learner, '__name__', '')}"
+    trusted = getattr(rule, "of_sums", False) and not asked.votes
+    settings = {
+        "reducer.count": asked.count > 1,
+        "reducer.replicas": asked.copies > 1,
+        "reducer.use": asked.use is not None,
+        "reducer.tolerance": asked.tolerance is not None,
+        "a plug-in as reducer.redundancy": not isinstance(asked.redundancy, int),
+        "reducer.sends with a robust rule or voting": asked.sends == "weights" and not trusted,
+        "learners.use": path != STANDARD_LEARNER,
+        "a fault that targets the reducer": any(f.node == "reducer" for f in config.faults),
+    }
+    return next((setting for setting, given in settings.items() if given), "")
+
+
+def check_topology(config: Config, rule: Rule, learner: object, averaging: Averaging) -> None:
+    """Raise ConfigError if an option would have no effect, or could not be verified."""
+    asked, actors = config.reducer, why_reducer_actors(config, rule, learner)
+    if asked.attacks and asked.copies == 1:
+        if actors:
+            raise ConfigError(f"reducer.attacks needs reducer.replicas when used with {actors}.")
+        if asked.compression is not None or not isinstance(averaging, Cheapest | Direct):
+            raise ConfigError("reducer.attacks needs the direct all-reduce, without compression.")
+        if not all(0 <= i < config.learners.count for i in asked.attacks):
+            raise ConfigError(
+                f"reducer.attacks names {sorted(asked.attacks)}, but the learners that aggregate "
+                f"are numbered 0 to {config.learners.count - 1}."
+            )
+    options = {
+        "reducer.averaging": not isinstance(averaging, Cheapest | Direct),
+        "reducer.compression": asked.compression is not None,
+    }
+    for key in (key for key, given in options.items() if given and asked.count == 1):
+        if actors:
+            raise ConfigError(
+                f"{key} has no effect: because of {actors}, all gradients go to one reducer. "
+                "Remove one of the two, or set reducer.count to 2 or more."
+            )
+        if asked.votes:
+            raise ConfigError(
+                f"{key} cannot be combined with voting on the learners, because partial sums "
+                "cannot be verified. Set reducer.count to 2 or more to use trusted reducers."
+            )

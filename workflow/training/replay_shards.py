@@ -1,0 +1,142 @@
+"""Keep a replay shard running, and give a replacement the contents of the one that died.
+
+A shard is deterministic, so a snapshot and the calls made since then reproduce it exactly. Both are
+object references, which outlive the actor but not its machine.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+from workflow.errors import BillowError, NodeLost, PayloadLost
+from workflow.runtime.dispatcher import DriverContext, on_actor_lost
+from workflow.runtime.executor import ActorFuture, ActorHandle
+from workflow.types import Array
+
+MAX_LOG = 500  # calls between two snapshots
+
+
+@dataclass(eq=False, kw_only=True)
+class ShardCall:
+    """A call that can be repeated. Its handlers run at most once."""
+
+    method: str
+    arguments: Sequence[Any]
+    take: Callable[[Any, Sequence[Any]], None] | None  # receives the result and its payloads
+    payloads: int = 0
+    samples: int = 0  # that it inserts
+    lost: Callable[[BillowError], None] | None = None  # called if an argument is gone
+    snapshot: Any = None  # reference to the shard's state just before this call
+
+
+class ShardSupervisor:
+    """Makes the calls to one replay shard.
+
+    Args:
+        driver: The run's shared services.
+        start: Starts the actor.
+        capacity: Samples between two snapshots. With 0, a replacement starts empty.
+        checkpointed: Returns the shard's state in the newest checkpoint, or an empty mapping.
+    """
+
+    def __init__(
+        self,
+        driver: DriverContext,
+        start: Callable[[], tuple[ActorHandle, ActorFuture]],
+        *,
+        capacity: int,
+        checkpointed: Callable[[], Mapping[str, Array]],
+    ) -> None:
+        self._driver, self._start = driver, start
+        self._capacity, self._checkpointed = capacity, checkpointed
+        self._snapshot: Any = None
+        self._log: list[ShardCall] = []
+        self._samples = self._calls = 0  # since the last snapshot was requested
+        self._generation = 0  # results from earlier generations are ignored
+        self.node = self._spawn()
+
+    def call(self, call: ShardCall) -> None:
+        """Make a call, and repeat it on any replacement."""
+        if self._capacity and (self._samples >= self._capacity or self._calls >= MAX_LOG):
+            call.snapshot = self._driver.host.call(self.node, "state").receipt
+            self._samples = self._calls = 0
+        self._samples += call.samples
+        self._calls += 1
+        self._log.append(call)
+        self._send(call)
+
+    def load_state(self, state: Mapping[str, Array]) -> None:
+        """Load a checkpoint's state, and then repeat the calls since the last snapshot."""
+        self._snapshot = self._driver.host.keep(state)
+        self._restore()
+        if not self._capacity:
+            self._snapshot = None
+
+    def lose(self, node: ActorHandle, error: BillowError) -> None:
+        """Replace the actor, unless that has happened already."""
+        if node is not self.node:
+            return
+        self._driver.host.kill(node)
+        self._driver.journal.write("shard/lost", node=node.name, why=str(error))
+        self._driver.restarts.note(node.name, str(error))
+        self.node = self._spawn()
+        self._restore()
+
+    def _spawn(self) -> ActorHandle:
+        node, call = self._start()
+
+        def started(about: Mapping[str, Any]) -> None:
+            node.pid, node.host = about["pid"], about["host"]
+            self._driver.journal.write("shard/join", node=node.name, pid=node.pid, host=node.host)
+
+        self._driver.inbox.expect(call, started, on_actor_lost(partial(self.lose, node)))
+        return node
+
+    def _restore(self) -> None:
+        self._generation += 1
+        if self._snapshot is not None:
+            self._send(
+                ShardCall(
+                    method="load_state", arguments=[self._snapshot], take=None, lost=self._fall_back
+                )
+            )
+        for call in self._log:
+            call.snapshot = None
+            self._send(call)
+
+    def _fall_back(self, error: BillowError) -> None:
+        """Use the newest checkpoint instead of a snapshot that was lost with its machine."""
+        self._driver.journal.write("sample/lost", node=self.node.name, why=str(error))
+        self._snapshot = None
+        if state := self._checkpointed():
+            self.load_state(state)
+
+    def _send(self, call: ShardCall) -> None:
+        host = self._driver.host
+        future = host.call(self.node, call.method, *call.arguments, payloads=call.payloads)
+        answered = partial(self._answered, self._generation, call, future)
+        self._driver.inbox.expect(future, answered, answered, within_s=self._driver.patience_s)
+
+    def _answered(self, generation: int, call: ShardCall, future: ActorFuture, result: Any) -> None:
+        if generation != self._generation:
+            return
+        gone = isinstance(result, PayloadLost)
+        if isinstance(result, NodeLost) and not gone:
+            self.lose(future.node, result)
+            return
+        if call in self._log and (gone or not self._capacity):
+            self._log.remove(call)
+        if gone and call.lost is not None:
+            call.lost(result)
+            return
+        if isinstance(result, BillowError):
+            raise result
+        if call.snapshot is not None and call in self._log:  # calls run in order: it is complete
+            self._snapshot, call.snapshot = call.snapshot, None
+            del self._log[: self._log.index(call)]
+        take, call.take = call.take, None
+        if take is not None:
+            take(result, future.payloads)
