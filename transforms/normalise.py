@@ -83,7 +83,7 @@ class RunningNormaliser:
                     f"column indices >= 0, got {[list(g) for g in groups]}."
                 )
 
-    def check(self, makes: Mapping[str, tuple[int, ...]]) -> None:
+    def check(self, makes: Mapping[str, tuple[int | None, ...] | None]) -> None:
         """Raise ConfigError if `groups` names an array or column that samples do not have."""
         for name, groups in self.groups.items():
             if name not in makes:
@@ -92,8 +92,9 @@ class RunningNormaliser:
                     f"({', '.join(makes)}), got '{name}'."
                 )
             last = max((column for group in groups for column in group), default=0)
-            columns = makes[name][-1] if makes[name] else 1
-            if last >= columns:
+            shape = makes[name]
+            columns = None if shape is None else shape[-1] if shape else 1
+            if columns is not None and last >= columns:
                 raise ConfigError(
                     f"RunningNormaliser.groups['{name}'] must use columns 0 to {columns - 1}, got "
                     f"{last}."

@@ -2,7 +2,7 @@
 
 A chain is a sequence of `Transform` stages in config order. A stage declares an axis as -1 if its
 length is the frame's current particle count. Samples are stacked into batches, so an earlier stage
-must fix the count of that species.
+must fix the count of that species. None, for an axis or a whole shape, leaves it to the data.
 
 Stages may define these optional methods:
     optional() -> records: Read if the stream has them. They may be absent even if in `needs`.
@@ -12,6 +12,11 @@ Stages may define these optional methods:
     selects(box) -> bool: Whether a box is needed, decided before any data is transferred.
     reads() -> {species: RangeSampling}: The subset of particles to read (`workflow.ranges`).
         Such a stage must precede all others that use the species.
+    check_place(chain): Raise ConfigError if the stage is misplaced.
+    defaults(chain) -> {"section.key": value}: Defaults for config keys that the user left out.
+
+One stage may have the attribute `windows`, a `TimeWindows`. A run applies the stages before it in
+the transform actors (`prepare`), and the rest in stream order (`finish`; see `ordered`).
 """
 
 from __future__ import annotations
@@ -19,6 +24,7 @@ from __future__ import annotations
 import logging
 import zlib
 from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 
 import numpy as np
@@ -28,15 +34,24 @@ from workflow.plugins import suggest_name
 from workflow.protocols import Transform
 from workflow.ranges import Draw, Ranges, RangeSampling, all_equal
 from workflow.types import Array, Box, Dropped, Frame, Key, Sample
+from workflow.windows import TimeWindows
 
 log = logging.getLogger(__name__)
 
 MAX_REASON = 300  # characters of an error message that the ledger stores
 
+Shape = tuple[int | None, ...] | None
+
 
 def required_records(chain: Sequence[Transform]) -> tuple[str, ...]:
     """Return the records that the stages list in `needs`, in order of first use."""
-    return tuple(dict.fromkeys(record for stage in chain for record in stage.needs()))
+    needed = (r for i, s in enumerate(chain) for r in _from_stream(s.needs(), chain[:i]))
+    return tuple(dict.fromkeys(needed))
+
+
+def _from_stream(records: Iterable[str], earlier: Sequence[Transform]) -> list[str]:
+    """Return the records that are not outputs of earlier stages."""
+    return [r for r in records if not any(r in stage.makes() for stage in earlier)]
 
 
 def partial_reads(chain: Sequence[Transform]) -> dict[str, RangeSampling]:
@@ -47,7 +62,9 @@ def partial_reads(chain: Sequence[Transform]) -> dict[str, RangeSampling]:
 def missing_records(chain: Sequence[Transform], offers: Iterable[str]) -> tuple[str, ...]:
     """Return the required records that are not in `offers`. A record covers its components."""
     there = set(offers)
-    needed = dict.fromkeys(record for stage in chain for record in _mandatory(stage))
+    needed = dict.fromkeys(
+        r for i, s in enumerate(chain) for r in _from_stream(_mandatory(s), chain[:i])
+    )
     return tuple(record for record in needed if not _is_offered(record, there))
 
 
@@ -72,15 +89,15 @@ def _mandatory(stage: Transform) -> list[str]:
     return [record for record in stage.needs() if record not in optional]
 
 
-def output_shapes(chain: Sequence[Transform]) -> dict[str, tuple[int, ...]]:
+def output_shapes(chain: Sequence[Transform]) -> dict[str, Shape]:
     """Return the shape of each array of a sample, with -1 where no stage fixes the length."""
     counts: dict[str, int] = {}
-    made: dict[str, tuple[int, ...]] = {}
+    made: dict[str, Shape] = {}
     for stage in chain:
         counts.update(getattr(stage, "fixes", dict)())
         length = counts.get(getattr(stage, "species", ""), -1)
         for name, shape in stage.makes().items():
-            made[name] = tuple(length if axis == -1 else axis for axis in shape)
+            made[name] = shape and tuple(length if axis == -1 else axis for axis in shape)
     return made
 
 
@@ -98,18 +115,21 @@ def check(chain: Sequence[Transform], offers: Iterable[str] | None) -> None:
         _check_records(chain, sorted(offers))
     _check_reads(chain)
     _check_arrays(chain)
+    for stage in chain:
+        if callable(check_place := getattr(stage, "check_place", None)):
+            check_place(chain)
 
 
 def _check_records(chain: Sequence[Transform], offers: Sequence[str]) -> None:
     there = sorted({record.partition("/")[0] for record in offers if "/" in record})
-    for stage in chain:
+    for i, stage in enumerate(chain):
         species = getattr(stage, "species", None)
         if there and isinstance(species, str) and species not in there:
             raise ConfigError(
                 f"transform {_name(stage)}: the stream has no species "
                 f"'{species}'.{suggest_name(species, there)}"
             )
-        for record in _mandatory(stage):
+        for record in _from_stream(_mandatory(stage), chain[:i]):
             if not _is_offered(record, offers):
                 raise ConfigError(
                     f"transform {_name(stage)} needs the record '{record}'; the stream contains "
@@ -142,7 +162,7 @@ def _check_arrays(chain: Sequence[Transform]) -> None:
             "that produces one, such as transforms.phase_space:PhaseSpace."
         )
     for name, shape in made.items():
-        if -1 in shape:
+        if shape and -1 in shape:
             raise ConfigError(
                 f"'{name}' has no fixed length (shape {shape}), so samples cannot be stacked. Put "
                 "a transforms.subsample:Subsample of the same species before the transform that "
@@ -154,7 +174,7 @@ def _check_taken(chain: Sequence[Transform]) -> None:
     for i, stage in enumerate(chain):
         made = output_shapes(chain[:i])
         for name, shape in getattr(stage, "takes", dict)().items():
-            if name not in made or not _matches(made[name], shape):
+            if name not in made or not shapes_match(made[name], shape):
                 got = f"shape {made[name]}" if name in made else f"{', '.join(made) or 'nothing'}"
                 raise ConfigError(
                     f"transform {_name(stage)} needs '{name}' of shape {shape}, but the preceding "
@@ -235,14 +255,55 @@ def run(chain: Sequence[Transform], frame: Frame, *, seed: int) -> Sample | Drop
         end the run, so a ValueError (including DataError) or ArithmeticError in a stage drops the
         frame. ConfigError and all other exceptions propagate.
     """
-    done, rng = frame, frame_rng(seed, frame.key)
-    with np.errstate(all="ignore"):  # non-finite outputs are detected and dropped below
-        for stage in chain:
-            outcome = _apply(stage, done, rng)
-            if isinstance(outcome, Dropped):
-                return outcome
-            done = outcome
+    prepared = prepare(chain, frame, seed=seed)
+    return finish(chain, prepared, seed=seed) if isinstance(prepared, Frame) else prepared
+
+
+def time_windows(chain: Sequence[Transform]) -> TimeWindows | None:
+    """Return the time windows of a chain, if it has any."""
+    found = (getattr(stage, "windows", None) for stage in chain)
+    return next((windows for windows in found if isinstance(windows, TimeWindows)), None)
+
+
+def _first_ordered(chain: Sequence[Transform]) -> int:
+    return next((i for i, stage in enumerate(chain) if time_windows([stage])), len(chain))
+
+
+@np.errstate(all="ignore")  # non-finite outputs are detected and dropped
+def prepare(chain: Sequence[Transform], frame: Frame, *, seed: int) -> Sample | Frame | Dropped:
+    """Apply the stages before a time window, and return a frame for `finish`.
+
+    A chain without a time window is applied in full and gives a sample.
+    """
+    first = _first_ordered(chain)
+    done = _apply_all(chain[:first], frame, frame_rng(seed, frame.key))
+    if isinstance(done, Dropped):
+        return done
+    if first == len(chain):
         return _sample(chain, frame, done)
+    used = set(output_shapes(chain))
+    used.update(r for stage in chain[first:] for r in (*stage.needs(), *_optional(stage)))
+    arrays = {path: np.array(a) for path, a in done.arrays.items() if _is_offered(path, used)}
+    return replace(done, arrays=arrays, member=frame.member)
+
+
+@np.errstate(all="ignore")
+def finish(chain: Sequence[Transform], frame: Frame, *, seed: int) -> Sample | Dropped:
+    """Apply the time window and the stages after it. Frames must come in stream order."""
+    rng = frame_rng(seed, frame.key, before="time window")
+    done = _apply_all(chain[_first_ordered(chain) :], frame, rng)
+    return done if isinstance(done, Dropped) else _sample(chain, frame, done)
+
+
+def _apply_all(
+    stages: Sequence[Transform], frame: Frame, rng: np.random.Generator
+) -> Frame | Dropped:
+    for stage in stages:
+        outcome = _apply(stage, frame, rng)
+        if isinstance(outcome, Dropped):
+            return outcome
+        frame = outcome
+    return frame
 
 
 def _apply(stage: Transform, frame: Frame, rng: np.random.Generator) -> Frame | Dropped:
@@ -269,7 +330,7 @@ def _checked(stage: Transform, frame: Frame) -> Frame | Dropped:
         array = frame.arrays.get(name)
         if array is None:
             return Dropped(key=frame.key, by=_name(stage), reason=f"did not produce '{name}'")
-        if not _matches(array.shape, shape):
+        if not shapes_match(array.shape, shape):
             reason = f"'{name}': expected shape {shape}, got {array.shape}"
             return Dropped(key=frame.key, by=_name(stage), reason=reason)
         bad = array.size - int(np.count_nonzero(np.isfinite(array)))
@@ -284,7 +345,7 @@ def _sample(chain: Sequence[Transform], frame: Frame, done: Frame) -> Sample | D
     arrays: dict[str, Array] = {}
     for name, shape in output_shapes(chain).items():
         arrays[name] = np.array(done.arrays[name], dtype=np.float32)
-        if not _matches(arrays[name].shape, shape):
+        if not shapes_match(arrays[name].shape, shape):
             reason = f"'{name}': expected shape {shape}, got {arrays[name].shape}"
             return Dropped(key=frame.key, by="chain", reason=reason)
         if not np.isfinite(arrays[name]).all():
@@ -314,8 +375,12 @@ def _has(arrays: Mapping[str, Array], record: str) -> bool:
     return record in arrays or any(path.startswith(record + "/") for path in arrays)
 
 
-def _matches(got: tuple[int, ...], wanted: tuple[int, ...]) -> bool:
-    return len(got) == len(wanted) and all(w in (-1, g) for g, w in zip(got, wanted, strict=True))
+def shapes_match(got: Shape, wanted: Shape) -> bool:
+    """Return whether two shapes can be equal, as far as they are known."""
+    if got is None or wanted is None:
+        return True
+    axes = zip(got, wanted, strict=True)
+    return len(got) == len(wanted) and all(g is None or w in (None, -1, g) for g, w in axes)
 
 
 def _reads(stage: Transform) -> Mapping[str, RangeSampling]:

@@ -20,12 +20,14 @@ from typing import Any
 
 from workflow.config.schema import TransformsConfig
 from workflow.ingest import assignments, partition
+from workflow.ingest.ordered import OrderedStages
 from workflow.ingest.reconcile import ArrivalOrder
 from workflow.ingest.transform_actor import BY_CHOICE
 from workflow.protocols import Assignment
 from workflow.state.journal import Journal
 from workflow.state.ledger import BoxOutcome, ByteCounts, Ledger
 from workflow.types import EMPTY_SPECIES, Array, Box, Dropped, Key
+from workflow.windows import NO_WINDOW, TimeWindows
 
 log = logging.getLogger(__name__)
 
@@ -61,6 +63,7 @@ class InFlightIteration:
     alone: bool = False  # missing from a secondary stream, so it yields no samples
     position: int = 0  # in the stream
     highest_before: int = -1  # highest iteration number that preceded it
+    windows_before: TimeWindows | None = None  # what a run that rereads it must start from
 
     def to_come(self) -> bool:
         """Return whether a reader has yet to read or copy its boxes."""
@@ -83,7 +86,7 @@ class InFlightIteration:
         mine = self.waiting.pop(reader, [])
         self.copied.discard(reader)
         others = {box.index for boxes in self.waiting.values() for box in boxes}
-        return [box for box in mine if box.index not in self.ended | others]
+        return [box for box in mine if box.index not in self.ended and box.index not in others]
 
 
 class InFlight:
@@ -104,6 +107,7 @@ class InFlight:
         self._assignment, self._per_actor = assignment, transforms.boxes_per_actor
         self._ahead = transforms.ahead
         self.shards, self._held_out = shards, partition.HeldOutSelector(held_out_every)
+        self.ordered: OrderedStages | None = None  # set if the chain has a time window
         self.partnered = False  # whether boxes need records from secondary streams
         self.stream = ""
         self.begun = False  # whether any iteration of the stream was assigned
@@ -152,7 +156,15 @@ class InFlight:
             for box in own
         )
         unassigned = (key for key in self.order.unassigned() if self.is_new(key.iteration))
-        return [*waiting, *unassigned]
+        prepared = (key for it in self.pending() if self.ordered for key in it.made)
+        return [*waiting, *unassigned, *prepared]
+
+    def windows_state(self) -> dict[str, Array]:
+        """Return the state of the time windows at `position`."""
+        if self.ordered is None:
+            return {}
+        before = self.ready[0].windows_before if self.ready else None
+        return (before or self.ordered.windows).state()
 
     def position(self) -> dict[str, Any]:
         """Return the stream position that replay has reached. A resume rereads what follows."""
@@ -354,8 +366,10 @@ class InFlight:
         made = [key for key in receipt["made"] if key.box not in iteration.ended]
         whole = len(made) == len(receipt["made"])  # else a sample would be in replay twice
         for key in made if whole else ():
-            self._mark_received(iteration, key)
-            self._ledger.transformed(key)
+            iteration.ended.add(key.box)
+            if self.ordered is None:
+                self._mark_received(iteration, key)
+                self._ledger.transformed(key)
         if made and whole:
             iteration.made += made
             iteration.moments |= receipt["moments"]
@@ -399,11 +413,31 @@ class InFlight:
         for iteration in self.pending():
             if iteration.waiting:
                 return
+            if self.ordered is not None:
+                self._apply_ordered(self.ordered, iteration)
             del self._pending[iteration.number]
             self._recent.append(iteration.number)
             self.count_bytes(iteration.bytes, iteration.number, self.stream)
             if not iteration.alone:
                 self.ready.append(iteration)
+
+    def _apply_ordered(self, stages: OrderedStages, iteration: InFlightIteration) -> None:
+        """Replace the prepared frames of an iteration with samples."""
+        began = time.monotonic()
+        iteration.windows_before = stages.windows.snapshot()
+        result = stages.apply(iteration.packs, iteration.shards, held_out=bool(iteration.held_out))
+        arrived = [*result.made, *(item.key for item in result.dropped)]
+        for key in arrived:
+            self._mark_received(iteration, key)
+        for key in result.made:
+            self._ledger.transformed(key)
+        self._dropped(result.dropped)
+        for key in sorted(set(iteration.made).difference(arrived)):
+            self._lose_key(key, "run", "its frame was lost with the host that read it")
+        iteration.made, iteration.moments = result.made, result.moments
+        iteration.packs = [result.packs] if result.made else []
+        iteration.bytes += ByteCounts(kept=result.kept_bytes)
+        self.compute_s += time.monotonic() - began
 
     # ------------------------------------------------------------ ledger and journal
 
@@ -417,25 +451,27 @@ class InFlight:
 
     def _lose(self, iteration: InFlightIteration, boxes: Iterable[Box], by: str, why: str) -> None:
         for box in boxes:
-            key = self._key(iteration, box)
             iteration.ended.add(box.index)
-            self._ledger.produced(key)  # its iteration was seen, so the box existed
-            self._ledger.end(key, BoxOutcome.LOST, by=by, why=why)
-            self._journal.write(
-                "frame/lost", step=key.iteration, box=key.box, stream=key.stream, by=by, why=why
-            )
+            self._lose_key(self._key(iteration, box), by, why)
+
+    def _lose_key(self, key: Key, by: str, why: str) -> None:
+        self._ledger.produced(key)  # its iteration was seen, so the box existed
+        self._ledger.end(key, BoxOutcome.LOST, by=by, why=why)
+        self._journal.write(
+            "frame/lost", step=key.iteration, box=key.box, stream=key.stream, by=by, why=why
+        )
 
     def _dropped(self, dropped: Sequence[Dropped]) -> None:
         """Enter dropped boxes into the ledger; the journal gets one line per reason."""
         by_reason: dict[tuple[str, str], list[Dropped]] = {}
         for item in dropped:
             self._ledger.end(item.key, BoxOutcome.DROPPED, by=item.by, why=item.reason)
-            vacuum = item.reason.startswith(EMPTY_SPECIES)
-            self.spoilt += not vacuum and item.by not in (BY_CHOICE, NO_PARTNER)
+            expected = item.reason.startswith((EMPTY_SPECIES, NO_WINDOW))
+            self.spoilt += not expected and item.by not in (BY_CHOICE, NO_PARTNER)
             by_reason.setdefault((item.by, item.reason), []).append(item)
         for (by, why), items in by_reason.items():
             news = (by, why) not in self._warned and len(self._warned) < MAX_WARNINGS
-            if news and by not in (BY_CHOICE, NO_PARTNER):
+            if news and by not in (BY_CHOICE, NO_PARTNER) and not why.startswith(NO_WINDOW):
                 self._warned.add((by, why))
                 log.warning("%s dropped boxes of iteration %d: %s", by, items[0].key.iteration, why)
             self._journal.write(

@@ -188,6 +188,7 @@ class TransformActor:
         began = time.monotonic()
         before = self._cursor.reader.stats().get("bytes_read", 0)
         wanted = [box for box in boxes if chains.selects_box(self._chain, box)]
+        selected = {box.index for box in wanted}
         written = arrival.source if isinstance(arrival, TiledArrival) else arrival
         looked_at = [] if self._survey is None else self._survey.look(written)
         draw, weights = self._checked_draw(arrival, wanted)
@@ -200,7 +201,7 @@ class TransformActor:
             dropped=[
                 Dropped(key=Key(stream, iteration, box.index), by=BY_CHOICE, reason="not selected")
                 for box in boxes
-                if box not in wanted
+                if box.index not in selected
             ],
             lost=[(Key(stream, iteration, box.index), why) for box in wanted] if why else [],
         )
@@ -244,18 +245,21 @@ class TransformActor:
             "lost": copied.lost,
             "moments": {},
         }
-        packs: list[list[Sample]] = [[] for _ in range(self._shards + 1)]
+        packs: list[list[Sample | Frame]] = [[] for _ in range(self._shards + 1)]
         kept = 0
         for frame in copied.frames:
             made = (
                 frame
                 if isinstance(frame, Dropped)
-                else chains.run(self._chain, frame, seed=self._seed)
+                else chains.prepare(self._chain, frame, seed=self._seed)
             )
             if isinstance(made, Dropped):
                 receipt["dropped"].append(made)
                 continue
             receipt["made"].append(made.key)
+            if isinstance(made, Frame):  # the driver completes it; see `ordered`
+                packs[-1].append(made)
+                continue
             kept += sum(a.nbytes for a in made.arrays.values())
             if self._normaliser is not None and not held_out:
                 receipt["moments"][made.key] = self._normaliser.measure(made)
