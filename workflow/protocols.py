@@ -246,11 +246,11 @@ class Transform(Protocol):
         """Return the stream records required, such as "e/momentum"; omit earlier outputs."""
         ...
 
-    def makes(self) -> Mapping[str, tuple[int, ...]]:
+    def makes(self) -> Mapping[str, tuple[int | None, ...] | None]:
         """Return the shapes of the arrays that this stage adds to the sample, by name.
 
         An axis of -1 stands for the particle count of the stage's `species`, which an earlier stage
-        must fix.
+        must fix. None, for an axis or a whole shape, leaves it to the data.
         """
         ...
 

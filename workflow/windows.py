@@ -136,8 +136,8 @@ class TimeWindows:
     def _locate(self, frame: Frame) -> tuple[tuple[int, int], Instant, Instant | None]:
         """Return a frame's track, its position there and the expected interval."""
         if (member := frame.member) is not None:
-            if (running := getattr(member, "running", None)) is not None:
-                alive = {member.index, *running}
+            if member.running is not None:
+                alive = {member.index, *member.running}
                 self._tracks = {key: t for key, t in self._tracks.items() if key[0] in alive}
             return (member.index, frame.box.index), Instant(member.step, 0.0), Instant(1, 0.0)
         if frame.stream != self._stream:  # a restarted simulation need not continue the old one

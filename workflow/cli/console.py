@@ -206,7 +206,8 @@ def print_estimate(config: Config, plan: Plan) -> None:
         + (f"{plan.boxes} boxes per iteration" if plan.boxes is not None else "boxes not known yet")
         + (f", records {', '.join(plan.offers)}" if plan.offers else ""),
         *([_describe_recording(recorded)] if recorded else []),
-        "samples: " + ", ".join(f"{name} {shape}" for name, shape in shapes.items()),
+        "samples: "
+        + ", ".join(f"{name} {'(any shape)' if s is None else s}" for name, s in shapes.items()),
         f"{config.learners.count} learners, quorum {config.reducer.wanted(config.learners.count)}",
         "memory, excluding process overhead, for iterations of "
         + ("unknown size:" if size is None else f"{size / MIB:.2f} MiB:"),

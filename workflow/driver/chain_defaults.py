@@ -16,14 +16,17 @@ def with_chain_defaults(config: Config, chain: Sequence[Transform]) -> Config:
     Raises:
         ConfigError: Every time window would contain a validation frame.
     """
+    by_member = getattr(config.source, "ensemble", None) is not None  # no frames are held out
     for stage in chain:
         for key, value in stage.defaults(chain).items() if hasattr(stage, "defaults") else ():
             name, field = key.split(".")
+            if name == "held_out" and by_member:
+                continue
             section = getattr(config, name)
             if field not in section.model_fields_set or getattr(section, field) == {}:
                 section = section.model_copy(update={field: value})
                 config = config.model_copy(update={name: section})
-    windows, every = chains.time_windows(chain), config.held_out.every
+    windows, every = None if by_member else chains.time_windows(chain), config.held_out.every
     if windows and len({i * windows.stride % every for i in range(windows.length)}) == every:
         raise ConfigError(
             f"validation.every is {every}, so each time window of {windows.length} frames would "

@@ -45,6 +45,7 @@ class RunSnapshot:
     ledger: Mapping[str, Array]
     held_out: Mapping[str, Array]
     plain: Mapping[str, Any]
+    windows: Mapping[str, Array] = field(default_factory=dict)
     wait_s: float = 0.0  # how long training paused
     source: str = ""  # the learner that supplies the weights
     digest: str = ""  # of the majority's weights; "" if no learner reported one
@@ -135,6 +136,7 @@ class Checkpointer:
             moments=run.feed.moments,
             ledger=self._ledger.of(run.ledger),
             held_out=run.exam.state(),
+            windows=run.intake.under_way.windows_state(),
             plain={
                 "training": run.training.state(),
                 "feed": run.feed.state(),
@@ -228,6 +230,7 @@ class Checkpointer:
                 for name, batch in snapshot.batches.items()
             },
             "held_out": snapshot.held_out,
+            "windows": snapshot.windows,
             "ledger": snapshot.ledger,
         }
         arrays = {f"{part}/{name}": a for part, held in parts.items() for name, a in held.items()}

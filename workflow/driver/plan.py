@@ -18,6 +18,7 @@ from workflow.averaging import Averaging, Cheapest, Direct, Grid, Mesh
 from workflow.averaging.plans import LinkCosts
 from workflow.config.loader import Config
 from workflow.config.schema import MAX_REDUCERS, PlugIn
+from workflow.driver.chain_defaults import with_chain_defaults
 from workflow.driver.source_schema import SourceSchema, infer_source_schema
 from workflow.driver.topology import check_topology, why_reducer_actors
 from workflow.errors import ConfigError, DataError
@@ -117,6 +118,7 @@ def _plan(config: Config) -> Plan:
         producer = plugins.build(source.producer, "source.producer")
         plugins.check_protocol(producer, Producer, "source.producer")
     chain = _chain(config)
+    config = with_chain_defaults(config, chain)
     assignment = _named(
         config.transforms.assignment, ASSIGNMENTS, Assignment, "transforms.assignment"
     )
@@ -406,10 +408,7 @@ def _check_arrays(model: Any, chain: tuple[Transform, ...]) -> None:
                 f"the transforms produce {plugins.show(sorted(made))}. Add a transform that "
                 "produces it."
             )
-        fits = len(shape) == len(made[name]) and all(
-            want is None or want == got for want, got in zip(shape, made[name], strict=True)
-        )
-        if not fits:
+        if not chains.shapes_match(made[name], shape):
             raise ConfigError(
                 f"learners.model: {type(model).__name__} needs '{name}' of shape {shape}, but the "
                 f"transforms produce {made[name]} (None means any length)."

@@ -288,6 +288,8 @@ def restore(run: RunContext, saved: LoadedCheckpoint) -> None:
     run.training.reducers.load_state(partial(arrays_with_prefix, saved))
     run.team.go_on(run.training.steps, run.host.keep(saved.state))
     run.intake.under_way.go_on(position, remembers=chains.history_length(run.plan.chain))
+    if (ordered := run.intake.under_way.ordered) is not None:
+        ordered.windows.load_state(arrays_with_prefix(saved, "windows"))
     run.began -= plain["wall_s"]
     run.restarts.earlier = plain["restarts"]
 

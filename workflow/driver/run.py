@@ -26,6 +26,7 @@ from workflow.driver.plan import Plan
 from workflow.driver.source_restarts import SourceSupervisor
 from workflow.errors import BillowError, DataError
 from workflow.ingest.coordinator import IngestCoordinator
+from workflow.ingest.ordered import ordered_stages
 from workflow.monitor.memory import MemorySampler
 from workflow.runtime.dispatcher import Dispatcher, DriverContext, RestartBudget
 from workflow.runtime.executor import ActorHandle, Executor, InlineExecutor, gather_results
@@ -273,6 +274,9 @@ class Run:
             sign_of_life=self.source.sign_of_life,
             partners=nodes.partners(),
             foreign=plan.producer is None,
+        )
+        self.intake.under_way.ordered = ordered_stages(
+            self.host, plan.chain, plan.normaliser, seed=config.seed, shards=config.parts
         )
         self.epochs = SourceSupervisor(
             self.source, self.intake, self.training, config, self.journal

@@ -356,6 +356,7 @@ def _sample(chain: Sequence[Transform], frame: Frame, done: Frame) -> Sample | D
         time_s=frame.time_s,
         box=frame.box,
         arrays=arrays,
+        member=frame.member,
     )
 
 

@@ -84,6 +84,7 @@ class StreamCursor:
             "steps": range(max(0, step - int(stats.get("empty_steps", 0))), step + 1),
             "iteration": arrival.iteration,
             "time_s": arrival.time_s,
+            "member": getattr(arrival, "member", None),
             "boxes": arrival.boxes,
             "offers": arrival.offers(),
             "bytes": arrival.size(),

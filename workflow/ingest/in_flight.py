@@ -26,7 +26,7 @@ from workflow.ingest.transform_actor import BY_CHOICE
 from workflow.protocols import Assignment
 from workflow.state.journal import Journal
 from workflow.state.ledger import BoxOutcome, ByteCounts, Ledger
-from workflow.types import EMPTY_SPECIES, Array, Box, Dropped, Key
+from workflow.types import EMPTY_SPECIES, Array, Box, Dropped, Key, Member
 from workflow.windows import NO_WINDOW, TimeWindows
 
 log = logging.getLogger(__name__)
@@ -63,6 +63,7 @@ class InFlightIteration:
     alone: bool = False  # missing from a secondary stream, so it yields no samples
     position: int = 0  # in the stream
     highest_before: int = -1  # highest iteration number that preceded it
+    member: Member | None = None
     windows_before: TimeWindows | None = None  # what a run that rereads it must start from
 
     def to_come(self) -> bool:
@@ -177,7 +178,9 @@ class InFlight:
             "ahead": again,
             "recent": [number for number in self._recent if number not in again],
             "iterations": self.earlier + self.iterations - len(ahead),
-            "held_out": self._held_out.state(ahead=sum(it.held_out is not None for it in ahead)),
+            "held_out": self._held_out.state(
+                ahead=sum(it.held_out is not None and not it.member for it in ahead)
+            ),
             "bytes_ahead": vars(sum((it.bytes for it in self.ready), ByteCounts())),
             "read_s": self.read_s,
             "compute_s": self.compute_s,
@@ -249,6 +252,7 @@ class InFlight:
             bytes=ByteCounts(offered=answer["bytes"]),
             position=self.order.report(answer),
             highest_before=self._highest,
+            member=answer.get("member"),
         )
         self.order.assigned(number)
         self._taken.add(number)
@@ -272,7 +276,8 @@ class InFlight:
 
     def count(self, iteration: InFlightIteration) -> None:
         """Count an iteration that will yield samples, and decide if it is for validation."""
-        iteration.held_out = self._held_out.choose(iteration.number)
+        member = iteration.member
+        iteration.held_out = member.held_out if member else self._held_out.choose(iteration.number)
 
     def set_aside(self, iteration: InFlightIteration, why: str) -> None:
         """Drop the remaining boxes of an iteration that a secondary stream lacks."""
@@ -335,7 +340,8 @@ class InFlight:
         number = answer["iteration"]
         if iteration := self._pending.get(number):
             return iteration.waiting.get(reader, []), iteration.shards, iteration.held_out
-        if number not in self._recalled or self.partnered:  # else replay it for stateful stages
+        recalled = number in self._recalled or (self._recalled and answer.get("member"))
+        if not recalled or self.partnered:  # else replay it for stateful stages
             return [], {}, False
         dealt = self._assignment.deal(answer["boxes"], readers, iteration=number)
         return dealt.get(reader, ())[: self._per_actor], {}, True

@@ -42,6 +42,7 @@ class TiledArrival:
     def __init__(self, source: Arrival, tiles: Tiles) -> None:
         self.source = source
         self.iteration, self.time_s, self.dt_s = source.iteration, source.time_s, source.dt_s
+        self.member = getattr(source, "member", None)
         self.boxes = make_tiles(source.boxes[0].domain, tiles)
 
     def offers(self) -> tuple[str, ...]:
