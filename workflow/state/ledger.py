@@ -14,22 +14,25 @@ The ledger also counts boxes produced, received and transformed, batch rows draw
 the reservoir, and bytes published, read and kept. It does not balance if a box has no outcome or
 several, or if a reader counted boxes that were never entered.
 
-`LedgerTable` and `restore_ledger` convert it to and from arrays for checkpoints. Only changed
-entries are re-encoded: a long run has millions of boxes, but only hundreds change per checkpoint.
+Only recently used entries are objects. The others are compressed but keep their outcomes, so a
+contradiction is detected however late it comes. `LedgerTable` and `restore_ledger` convert the
+ledger to and from arrays for checkpoints.
 """
 
 from __future__ import annotations
 
 import enum
-from collections import Counter
-from collections.abc import Callable, Iterable, Mapping
+from collections import Counter, OrderedDict
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
+from functools import cache
 from typing import Any
 
 import numpy as np
 
 from workflow.errors import CheckpointError
 from workflow.state.checkpoint import decode_json, encode_json
+from workflow.state.packed_map import PackedMap, stored_rows
 from workflow.types import Array, Key
 
 # Checkpoints store this text as a key of `Ledger.unnumbered`, so it must not change.
@@ -37,6 +40,8 @@ PASSED_OVER = "its queue dropped it, or no reader was there"
 
 COLUMNS = 7  # stream, iteration, box, flags, drawn, replayed, ends
 PRODUCED, RECEIVED, TRANSFORMED = 1, 2, 4  # flags
+FLAG_VALUES = 8  # a packed entry is flags + FLAG_VALUES * the number of its outcomes
+RECENT = 8192  # entries kept as objects; the oldest eighth is packed when there are more
 
 
 class BoxOutcome(enum.Enum):
@@ -49,16 +54,107 @@ class BoxOutcome(enum.Enum):
     UNTRAINED = "untrained"
 
 
+Outcome = tuple[BoxOutcome, str, str]  # (fate, by whom, why)
+WAS_TRAINED = (BoxOutcome.TRAINED, "", "")
+
+
 @dataclass
 class LedgerEntry:
-    """The history of one box."""
+    """The history of one box. Packing it moves `drawn` and `replayed` to the ledger's totals."""
 
     produced: bool = False  # reported by the producer, or implied by receiving it
     received: bool = False
     transformed: bool = False
     drawn: int = 0
     replayed: int = 0
-    fates: list[tuple[BoxOutcome, str, str]] = field(default_factory=list)  # (fate, by whom, why)
+    fates: list[Outcome] = field(default_factory=list)
+
+
+def _unpack(flags: int, fates: Iterable[Outcome], drawn: int = 0, replayed: int = 0) -> LedgerEntry:
+    stages = bool(flags & PRODUCED), bool(flags & RECEIVED), bool(flags & TRANSFORMED)
+    return LedgerEntry(*stages, drawn, replayed, [*fates])
+
+
+class LedgerEntries(Mapping[Key, LedgerEntry]):
+    """All entries of a ledger. Lookups may return copies; use `edit` to change an entry."""
+
+    def __init__(self) -> None:
+        self.recent: OrderedDict[Key, LedgerEntry] = OrderedDict()  # least recently used first
+        self.changed: set[Key] = set()  # recent entries, since the last checkpoint
+        self.packed = PackedMap()  # a recent entry supersedes its row here
+        self.drawn = self.replayed = 0  # totals of the entries that were packed
+        self.streams: dict[str, int] = {}
+        self.ends: list[tuple[Outcome, ...]] = []  # the distinct values of `fates`
+        self._end_numbers: dict[tuple[Outcome, ...], int] = {}
+        self._loaded: dict[Key, int] = {}  # packed values of recent entries
+        self._count = 0
+
+    def __len__(self) -> int:
+        return self._count
+
+    def __iter__(self) -> Iterator[Key]:
+        return (key for key, _ in self.scan())
+
+    def __getitem__(self, key: Key) -> LedgerEntry:
+        if key in self.recent:
+            return self.recent[key]
+        if (value := self._packed_value(key)) is None:
+            raise KeyError(key)
+        return self._from_value(value)
+
+    def scan(self) -> Iterator[tuple[Key, LedgerEntry]]:
+        """Yield the same pairs as `items`, but faster. Do not edit entries meanwhile."""
+        names, shared = [*self.streams], cache(self._from_value)
+        for stream, iteration, box, value in self.packed.rows():
+            if (key := Key(names[stream], iteration, box)) not in self.recent:
+                yield key, shared(value)
+        yield from self.recent.items()
+
+    def edit(self, key: Key) -> LedgerEntry:
+        """Return a box's entry, creating it if needed. It can be changed until the next call."""
+        key = key if type(key) is Key else Key(*key)
+        self.changed.add(key)
+        if (entry := self.recent.get(key)) is not None:
+            self.recent.move_to_end(key)
+            return entry
+        if len(self.recent) >= RECENT:
+            self._pack_oldest()
+        if (value := self._packed_value(key)) is None:
+            entry = LedgerEntry()
+            self._count += 1
+        else:
+            entry, self._loaded[key] = self._from_value(value), value
+        self.recent[key] = entry
+        return entry
+
+    def row(self, key: Key, entry: LedgerEntry) -> tuple[int, ...]:
+        """Encode an entry as COLUMNS integers, adding its text to `streams` and `ends`."""
+        flags = (
+            PRODUCED * entry.produced + RECEIVED * entry.received + TRANSFORMED * entry.transformed
+        )
+        stream = self.streams.setdefault(key.stream, len(self.streams))
+        end = self._end_numbers.setdefault(tuple(entry.fates), len(self.ends))
+        if end == len(self.ends):
+            self.ends.append(tuple(entry.fates))
+        return stream, key.iteration, key.box, flags, entry.drawn, entry.replayed, end
+
+    def _packed_value(self, key: Key) -> int | None:
+        return self.packed.get((self.streams.get(key[0], -1), key[1], key[2]))
+
+    def _from_value(self, value: int) -> LedgerEntry:
+        return _unpack(value % FLAG_VALUES, self.ends[value // FLAG_VALUES])
+
+    def _pack_oldest(self) -> None:
+        values = {}
+        for _ in range(RECENT // 8):
+            key, entry = self.recent.popitem(last=False)
+            self.changed.discard(key)
+            stream, iteration, box, flags, drawn, replayed, end = self.row(key, entry)
+            self.drawn += drawn
+            self.replayed += replayed
+            if (value := flags + FLAG_VALUES * end) != self._loaded.pop(key, None):
+                values[stream, iteration, box] = value
+        self.packed.update(values)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -128,7 +224,7 @@ class Ledger:
     """Tracks every box. The driver updates it from the actors' result metadata."""
 
     def __init__(self) -> None:
-        self.entries: dict[Key, LedgerEntry] = {}
+        self.entries = LedgerEntries()
         self.bytes = ByteCounts()  # of the iterations passed on to training
         # Boxes whose iteration number is unknown or repeated, by (stream, fate, why).
         self.unnumbered: Counter[tuple[str, BoxOutcome, str]] = Counter()
@@ -136,27 +232,19 @@ class Ledger:
         self._mismatches: list[str] = []
         self._published: dict[str, dict[int, int]] = {}  # stream -> iteration -> position
         self._told: dict[Key, tuple[BoxOutcome, str]] = {}
-        self._changed: set[Key] = set()  # since the last checkpoint
 
     def take_changed(self) -> set[Key]:
-        """Return and reset the set of boxes changed since the last call."""
-        changed, self._changed = self._changed, set()
+        """Return and reset the set of recent boxes changed since the last call."""
+        changed, self.entries.changed = self.entries.changed, set()
         return changed
 
     def enter(self, key: Key, entry: LedgerEntry) -> None:
         """Restore a box's entry from a checkpoint."""
-        self._changed.add(key)
-        self.entries[key] = entry
-
-    def _entry(self, key: Key) -> LedgerEntry:
-        key = Key(*key)
-        self._changed.add(key)
-        if key not in self.entries:
-            self.entries[key] = LedgerEntry()
-        return self.entries[key]
+        self.entries.edit(key)
+        self.entries.recent[key] = entry
 
     def produced(self, key: Key) -> None:
-        self._entry(key).produced = True
+        self.entries.edit(key).produced = True
 
     def published(self, key: Key) -> None:
         """Enter a box from its producer's journal. Call this in the order of the stream."""
@@ -189,35 +277,35 @@ class Ledger:
 
     def received(self, key: Key) -> None:
         """Record that a transform actor read a box, which implies that it was produced."""
-        entry = self._entry(key)
+        entry = self.entries.edit(key)
         entry.produced = entry.received = True
 
     def transformed(self, key: Key) -> None:
-        self._entry(key).transformed = True
+        self.entries.edit(key).transformed = True
 
     def end(self, key: Key, fate: BoxOutcome, *, by: str = "", why: str = "") -> None:
         """Record a box's outcome. Give `by` and `why` for LOST, DROPPED and UNTRAINED."""
-        self._entry(key).fates.append((fate, by, why))
+        self.entries.edit(key).fates.append((fate, by, why))
 
     def trained(self, now: Iterable[Key], replayed: Iterable[Key]) -> None:
         """Record the recent and replayed rows that contributed to an applied update."""
         for keys, again in ((now, 0), (replayed, 1)):
             for key in keys:
-                entry = self._entry(key)
-                if not entry.drawn:
-                    entry.fates.append((BoxOutcome.TRAINED, "", ""))
+                entry = self.entries.edit(key)
+                if not entry.drawn and WAS_TRAINED not in entry.fates:
+                    entry.fates.append(WAS_TRAINED)
                 entry.drawn += 1
                 entry.replayed += again
 
     def untrained(self, keys: Iterable[Key], *, by: str, why: str) -> None:
         """Mark discarded samples as untrained, unless they already have an outcome."""
         for key in keys:
-            if not self._entry(key).fates:
+            if not self.entries.edit(key).fates:
                 self.end(key, BoxOutcome.UNTRAINED, by=by, why=why)
 
     def without_end(self) -> list[Key]:
         """Return the boxes that have no outcome yet."""
-        return [key for key, entry in self.entries.items() if not entry.fates]
+        return [key for key, entry in self.entries.scan() if not entry.fates]
 
     def settle(
         self,
@@ -238,7 +326,7 @@ class Ledger:
         """
         first: dict[str, int] = {}
         last: dict[str, int] = {}
-        for key, entry in self.entries.items():
+        for key, entry in self.entries.scan():
             if entry.received:
                 place = self._place(key)
                 first[key.stream] = min(first.get(key.stream, place), place)
@@ -280,20 +368,24 @@ class Ledger:
             fates[fate.value] += boxes
             if why and boxes:
                 reasons[f"{fate.value}: stream: {why}"] += boxes
-        for key, entry in self.entries.items():
+        produced, received, transformed = self.unnumbered.total(), 0, 0
+        for key, entry in self.entries.scan():
+            produced += entry.produced
+            received += entry.received
+            transformed += entry.transformed
             for fate, by, why in entry.fates:
                 fates[fate.value] += 1
                 if by or why:
                     reasons[f"{fate.value}: {by}: {why}"] += 1
             if problem := _problem(entry):
                 wrong.append(f"{key.stream} iteration {key.iteration} box {key.box}: {problem}")
-        entries = self.entries.values()
+        recent = self.entries.recent.values()
         return Balance(
-            produced=sum(e.produced for e in entries) + self.unnumbered.total(),
-            received=sum(e.received for e in entries),
-            transformed=sum(e.transformed for e in entries),
-            drawn=sum(e.drawn for e in entries),
-            replayed=sum(e.replayed for e in entries),
+            produced=produced,
+            received=received,
+            transformed=transformed,
+            drawn=self.entries.drawn + sum(e.drawn for e in recent),
+            replayed=self.entries.replayed + sum(e.replayed for e in recent),
             fates=dict(fates),
             reasons=dict(reasons),
             open=tuple(wrong),
@@ -318,37 +410,33 @@ def _problem(entry: LedgerEntry) -> str:
 
 
 class LedgerTable:
-    """Encodes a ledger as one row of integers per box, with lookup tables for text."""
+    """Encodes a ledger for checkpoints. Packed entries are stored as they are."""
 
     def __init__(self) -> None:
-        self._places: dict[Key, int] = {}
-        self._rows: Array = np.zeros((1024, COLUMNS), dtype=np.int64)
-        self._streams: dict[str, int] = {}
-        self._ends: dict[tuple[tuple[str, str, str], ...], int] = {}  # distinct outcomes -> index
+        self._rows: dict[Key, tuple[int, ...]] = {}  # of the previous call
 
     def of(self, ledger: Ledger) -> dict[str, Array]:
-        """Return the arrays "boxes" (n, 7), "streams", "ends" (JSON bytes) and "bytes" (3,)."""
-        for key in sorted(ledger.take_changed()):
-            place = self._places.setdefault(key, len(self._places))
-            if place == len(self._rows):
-                self._rows = np.concatenate([self._rows, np.zeros_like(self._rows)])
-            self._rows[place] = self._row(key, ledger.entries[key])
-        sizes = vars(ledger.bytes)
-        return {
-            "boxes": self._rows[: len(self._places)].copy(),
-            "streams": encode_json([*self._streams]),
-            "ends": encode_json([*self._ends]),
-            "bytes": np.array([*sizes.values()], dtype=np.int64),
-        }
+        """Return the ledger as arrays.
 
-    def _row(self, key: Key, entry: LedgerEntry) -> tuple[int, ...]:
-        ends = tuple((fate.value, by, why) for fate, by, why in entry.fates)
-        flags = (
-            PRODUCED * entry.produced + RECEIVED * entry.received + TRANSFORMED * entry.transformed
-        )
-        stream = self._streams.setdefault(key.stream, len(self._streams))
-        end = self._ends.setdefault(ends, len(self._ends))
-        return stream, key.iteration, key.box, flags, entry.drawn, entry.replayed, end
+        "boxes" (n, 7) holds the recent entries, and "pages", "page_bytes" and "draws" (2,) the
+        packed ones. "streams" and "ends" are JSON lookup tables, and "bytes" has shape (3,).
+        """
+        entries = ledger.entries
+        for key in ledger.take_changed():
+            self._rows.pop(key, None)
+        self._rows = {
+            key: self._rows.get(key) or entries.row(key, entry)
+            for key, entry in entries.recent.items()
+        }
+        ends = [[(fate.value, by, why) for fate, by, why in end] for end in entries.ends]
+        return {
+            "boxes": np.array([*self._rows.values()], np.int64).reshape(-1, COLUMNS),
+            **entries.packed.state(),
+            "draws": np.array([entries.drawn, entries.replayed], np.int64),
+            "streams": encode_json([*entries.streams]),
+            "ends": encode_json(ends),
+            "bytes": np.array([*vars(ledger.bytes).values()], np.int64),
+        }
 
 
 def restore_ledger(
@@ -358,22 +446,19 @@ def restore_ledger(
     try:
         streams, ends = decode_json(state["streams"]), decode_json(state["ends"])
         fates = [[(BoxOutcome(fate), by, why) for fate, by, why in end] for end in ends]
+        if "draws" in state:  # since checkpoint format 3
+            ledger.entries.drawn, ledger.entries.replayed = state["draws"].tolist()
+            for stream, iteration, box, value in stored_rows(state):
+                if until(key := Key(streams[stream], iteration, box)):
+                    ledger.enter(key, _unpack(value % FLAG_VALUES, fates[value // FLAG_VALUES]))
         for stream, iteration, box, flags, drawn, replayed, end in state["boxes"].tolist():
-            entry = LedgerEntry(
-                produced=bool(flags & PRODUCED),
-                received=bool(flags & RECEIVED),
-                transformed=bool(flags & TRANSFORMED),
-                drawn=drawn,
-                replayed=replayed,
-                fates=[*fates[end]],
-            )
             if until(key := Key(streams[stream], iteration, box)):
-                ledger.enter(key, entry)
+                ledger.enter(key, _unpack(flags, fates[end], drawn, replayed))
         ledger.bytes = ByteCounts(
             **dict(zip(vars(ByteCounts()), state["bytes"].tolist(), strict=True))
         )
     except (KeyError, ValueError, IndexError) as e:
         raise CheckpointError(
-            "Cannot restore the ledger: 'boxes', 'streams', 'ends' or 'bytes' is missing or "
+            "Cannot restore the ledger: one of its arrays is missing or "
             f"invalid (found {sorted(state)}; {e!r}). Use a checkpoint from this Billow version."
         ) from e

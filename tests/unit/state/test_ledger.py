@@ -1,8 +1,14 @@
 """What became of every box; the sums close, or say why not."""
 
-import pytest
+import random
+from dataclasses import replace
+from pathlib import Path
 
-from workflow.state.ledger import BoxOutcome, Ledger
+import pytest
+from safetensors.numpy import load_file
+
+from workflow.errors import CheckpointError
+from workflow.state.ledger import BoxOutcome, Ledger, LedgerTable, restore_ledger
 from workflow.types import Key
 
 
@@ -109,3 +115,70 @@ def test_a_gap_in_the_stream_and_what_came_after_the_last_reader_are_told_apart(
     reasons = ledger.balance().reasons
     assert reasons["lost: stream: its queue dropped it, or no reader was there"] == 2
     assert reasons["lost: stream: the producer died"] == 1
+
+
+def restored(state, until=lambda key: True):
+    ledger = Ledger()
+    restore_ledger(ledger, state, until=until)
+    return ledger
+
+
+def after_random_events(seed, *, resumes):
+    rng, ledger, table = random.Random(seed), Ledger(), LedgerTable()
+    for turn in range(3000):
+        box = key(rng.randrange(40) ** 9, rng.randrange(8), rng.choice("abc"))
+        match rng.randrange(5):
+            case 0:
+                ledger.trained([box], [box] * rng.randrange(3))
+            case 1:
+                ledger.untrained([box], by="shard", why="evicted")
+            case 2:
+                ledger.end(box, rng.choice([BoxOutcome.LOST, BoxOutcome.HELD_OUT]))
+            case _:
+                rng.choice([ledger.produced, ledger.received, ledger.transformed])(box)
+        if resumes and turn % 10 == 0:
+            state = table.of(ledger)
+            if turn % 700 == 0:
+                ledger, table = restored(state), LedgerTable()
+    ledger.settle(default_why="-")
+    balance = ledger.balance()
+    fates = {box: entry.fates for box, entry in ledger.entries.items()}
+    return replace(balance, open=sorted(balance.open)), fates, len(ledger.entries)
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_packing_and_resuming_change_no_outcome_total_or_discrepancy(seed, monkeypatch):
+    expected = after_random_events(seed, resumes=False)
+    monkeypatch.setattr("workflow.state.ledger.RECENT", 64)
+    monkeypatch.setattr("workflow.state.packed_map.PAGE_ROWS", 16)
+    assert after_random_events(seed, resumes=True) == expected
+
+
+def long_ledger(count, boxes):
+    ledger = Ledger()
+    for i in range(count):
+        box = key(50 * (i // boxes), i % boxes)
+        ledger.received(box)
+        ledger.transformed(box)
+        ledger.trained([box], [box])
+    return ledger
+
+
+@pytest.mark.parametrize("boxes", [1, 10_000])
+def test_an_old_entry_takes_less_than_half_a_byte_of_a_checkpoint(boxes):
+    states = (LedgerTable().of(long_ledger(count, boxes)) for count in (10_240, 30_720))
+    short, long = (sum(array.nbytes for array in state.values()) for state in states)
+    assert long - short < 0.5 * 20_480
+
+
+def test_a_stored_ledger_of_format_3_opens_and_still_detects_a_second_outcome():
+    state = load_file(Path(__file__).parents[2] / "released/ledger-format-3/ledger.safetensors")
+    ledger = restored(state)
+    assert ledger.balance() == long_ledger(3000, 4).balance()
+    ledger.end(key(50, 3), BoxOutcome.HELD_OUT)
+    assert ledger.balance().open == (
+        "s iteration 50 box 3: has several outcomes: trained, held_out",
+    )
+    assert len(restored(state, lambda box: box.iteration != 50).entries) == 2996
+    with pytest.raises(CheckpointError, match="Cannot restore the ledger"):
+        restored({**state, "pages": state["pages"][:-9]})

@@ -1,0 +1,97 @@
+"""A compressed, sorted map from three integers to one, which holds the ledger's older entries.
+
+Rows are kept in sorted pages. A page stores the differences between consecutive keys, which repeat
+in a simulation's output and so compress to almost nothing. A lookup decompresses one page.
+"""
+
+from __future__ import annotations
+
+import zlib
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterator, Mapping
+from functools import lru_cache
+from itertools import groupby
+
+import numpy as np
+
+from workflow.types import Array
+
+PAGE_ROWS = 1024
+Index = tuple[int, int, int]
+
+
+class PackedMap:
+    """Maps (stream, iteration, box) numbers to integers. Rows can be added in any order."""
+
+    def __init__(self) -> None:
+        self._pages: list[bytes] = []
+        self._firsts: list[Index] = []  # the smallest key of each page
+        self._lasts: dict[int, Index] = {}  # the largest key of each stream
+
+    def get(self, key: Index) -> int | None:
+        """Return the value of a key, or None."""
+        if key > self._lasts.get(key[0], ()):
+            return None
+        columns = _decode(self._pages[self._page_of(key)])
+        low, high = 0, columns.shape[1]
+        for axis, number in enumerate(key):
+            column = columns[axis].data
+            low = bisect_left(column, number, low, high)
+            high = bisect_right(column, number, low, high)
+        return int(columns[3, low]) if low < high else None
+
+    def update(self, values: Mapping[Index, int]) -> None:
+        """Add or replace rows, rewriting each affected page once."""
+        groups = [(page, [*keys]) for page, keys in groupby(sorted(values), self._page_of)]
+        for page, keys in reversed(groups):  # splitting a page renumbers the later ones
+            for key in keys:
+                self._lasts[key[0]] = max(self._lasts.get(key[0], key), key)
+            columns = np.array([(*key, values[key]) for key in keys], np.int64).T
+            if self._pages:
+                columns = np.concatenate([columns, _decode(self._pages[page])], axis=1)
+                columns = columns[:, np.lexsort(columns[2::-1])]  # stable, so new rows come first
+                columns = columns[:, np.append(True, np.diff(columns[:3]).any(axis=0))]
+            parts = np.array_split(columns, max(1, columns.shape[1] // PAGE_ROWS), axis=1)
+            self._pages[page : page + 1] = map(_encode, parts)
+            self._firsts[page : page + 1] = [tuple(part[:3, 0].tolist()) for part in parts]
+
+    def rows(self) -> Iterator[list[int]]:
+        """Yield [stream, iteration, box, value] in ascending order."""
+        for page in self._pages:
+            yield from _decode(page).T.tolist()
+
+    def state(self) -> dict[str, Array]:
+        """Return the concatenated "pages" and their sizes, "page_bytes"."""
+        return {
+            "pages": np.frombuffer(b"".join(self._pages), np.uint8),
+            "page_bytes": np.fromiter(map(len, self._pages), np.int64),
+        }
+
+    def _page_of(self, key: Index) -> int:
+        return max(0, bisect_right(self._firsts, key) - 1)
+
+
+def stored_rows(state: Mapping[str, Array]) -> Iterator[list[int]]:
+    """Yield the rows of a `PackedMap.state`. Raise ValueError if it is damaged."""
+    *pages, rest = np.split(state["pages"], np.cumsum(state["page_bytes"]))
+    if len(rest):
+        raise ValueError(f"{len(rest)} bytes belong to no page")
+    try:
+        for page in pages:
+            yield from _decode(page.tobytes()).T.tolist()
+    except zlib.error as e:
+        raise ValueError(str(e)) from e
+
+
+def _encode(columns: Array) -> bytes:
+    stored = columns.astype("<i8", order="C")
+    stored[:3, 1:] = np.diff(columns[:3])
+    return zlib.compress(stored.tobytes())
+
+
+@lru_cache(maxsize=4)
+def _decode(page: bytes) -> Array:
+    """Return a page's columns, (4, rows). Callers share the array and must not modify it."""
+    columns = np.frombuffer(zlib.decompress(page), "<i8").reshape(4, -1).astype(np.int64)
+    columns[:3] = columns[:3].cumsum(axis=1)
+    return columns
