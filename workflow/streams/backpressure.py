@@ -45,7 +45,7 @@ class Backpressure:
             fills. "drop" publishes anyway, as ADIOS2 does, and counts the iterations as lost.
             "spill" is like "wait", but overflows to disk.
         spill_bytes: Maximum bytes queued on disk, excluding drained data awaiting deletion.
-        spool: Folder for spilled iterations; required for spill. Its contents are deleted.
+        spool: Folder for spilled iterations; required for spill. Other files in it are kept.
 
     Raises:
         ConfigError: A value is out of range, or the policies conflict.

@@ -7,8 +7,10 @@ An archive cannot be trimmed, and creating one costs more than appending. Each t
 from __future__ import annotations
 
 import shutil
+import tempfile
 import threading
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 
 from workflow.errors import DataError, StreamError
@@ -22,16 +24,17 @@ PARAMETERS = {"compression": "none"}  # it is read once, and soon
 
 
 class Spool:
-    """A thread-safe, lossless FIFO queue of iterations. Replaces the contents of `folder`."""
+    """A thread-safe, lossless FIFO queue of iterations, in a new subfolder of `folder`."""
 
     def __init__(self, folder: Path, series: Series) -> None:
-        self._folder, self._series = folder, series
+        self._series = series
         self._put = self._taken = 0  # iterations
         self._lock = threading.Lock()  # one thread at a time opens, writes or reads
         self._writer: ArchiveWriter | None = None
         self._reader: StreamReader | None = None
-        shutil.rmtree(folder, ignore_errors=True)  # left over from an earlier process
-        folder.mkdir(parents=True)
+        self._made_parent = not folder.exists()
+        folder.mkdir(parents=True, exist_ok=True)
+        self._folder = Path(tempfile.mkdtemp(prefix="spool-", dir=folder))
 
     def put(self, frames: Sequence[Frame]) -> Path:
         """Append one iteration and return the path of its archive."""
@@ -83,6 +86,9 @@ class Spool:
             if self._reader is not None:
                 self._reader.close()
             shutil.rmtree(self._folder, ignore_errors=True)
+            if self._made_parent:
+                with suppress(OSError):  # something else was put there
+                    self._folder.parent.rmdir()
 
     def _archive(self, iteration: int) -> Path:
         return self._folder / f"{iteration // IN_AN_ARCHIVE:06d}"

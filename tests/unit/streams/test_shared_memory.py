@@ -79,8 +79,16 @@ def test_what_waits_on_disk_comes_back_bit_equal_and_in_order_and_leaves_nothing
                 kit.assert_equal_frames(frame, wanted, kit.series())
                 assert frame.box == wanted.box
             taken += 1
-        on_disk = len(list(folder.iterdir()))
+        on_disk = len(list(folder.glob("*/*")))
         assert on_disk == -(-put // IN_AN_ARCHIVE) - taken // IN_AN_ARCHIVE
     assert put == taken
     spool.close()
     assert not folder.exists()
+
+
+def test_a_spool_keeps_the_other_files_in_its_folder(tmp_path):
+    (tmp_path / "000000").write_text("results")
+    spool = Spool(tmp_path, kit.series())
+    spool.put(kit.frames(0))
+    spool.close()
+    assert [file.read_text() for file in tmp_path.iterdir()] == ["results"]
