@@ -188,10 +188,12 @@ class Grid:
     Attributes:
         shape: Number of cells along x, y(, z).
         spacing_m: Cell size [m] along x, y(, z).
+        axes: Axis names in alphabetical order if they are not x, y(, z), such as ("x", "z").
     """
 
     shape: tuple[int, ...]
     spacing_m: tuple[float, ...]
+    axes: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -252,7 +252,8 @@ class MemoryArrival:
             meshes |= {n.split("/")[0] for f in frames for n, a in f.arrays.items() if a.ndim > 1}
         self._meshes = meshes
         self._components: dict[str, list[str]] = {}
-        for name in dict.fromkeys(n for f in frames for n in f.arrays):
+        self._dtypes = {n: a.dtype for f in frames for n, a in f.arrays.items()}
+        for name in self._dtypes:
             self._components.setdefault(record_of(name, meshes), []).append(name)
         self._constants = {}
         for name, value in (series.constants if series else {}).items():
@@ -263,7 +264,8 @@ class MemoryArrival:
                 if name not in known:
                     known.append(name)
         spans = [(f.box.offset, f.box.extent) for f in frames]
-        self._domain = find_domain(spans, AXES[: len(first.box.offset)], _grids(series, first))
+        axes = (series.grid.axes if series else ()) or AXES
+        self._domain = find_domain(spans, axes[: len(first.box.offset)], _grids(series, first))
         self.boxes: tuple[Box, ...] = tuple(
             replace(f.box, domain=self._domain, particles=sum(counts.values()) if counts else None)
             for f in frames
@@ -350,8 +352,7 @@ class MemoryArrival:
         count = lengths[0] if lengths else 0
         if name in self._constants:
             return np.broadcast_to(self._constants[name], (count,))
-        other = next(f.arrays[name] for f in self._frames.values() if name in f.arrays)
-        return np.zeros(count, other.dtype)  # this box has none of the species
+        return np.zeros(count, self._dtypes[name])  # this box has none of the species
 
     def release(self) -> None:
         """Release the iteration. Idempotent."""
@@ -368,7 +369,7 @@ def _grids(series: Series | None, frame: Frame) -> list[Domain]:
     kinds = {name.split("/")[0] for name, a in frame.arrays.items() if a.ndim == len(spacing)}
     return [
         Lattice(
-            axes=AXES[: len(spacing)][::-1],
+            axes=(series.grid.axes or AXES)[: len(spacing)][::-1],
             shape=tuple(series.grid.shape[::-1]),
             spacing=tuple(spacing),
             offset=tuple(

@@ -116,6 +116,7 @@ class EngineStep:
     ) -> None:
         self._decompress = decompress
         self._compressor = ""  # that the engine was found to lack
+        self._broken = ""  # why the engine must not be asked for data again
         self._abandoned: list[Array] = []  # buffers of a failed transfer, which the engine may fill
         self._io, self._engine, self._notices, self._cache = io, engine, notices, recall
         self.bytes_read = 0
@@ -232,6 +233,8 @@ class EngineStep:
     def fetch(self, wanted: Sequence[tuple[str, Span]]) -> list[Array]:
         if all(name in self._small for name, _ in wanted):
             return [self._small[name][_slices(span)].copy() for name, span in wanted]
+        if self._broken:
+            raise StreamBroken(self._broken)
         if self._compressor:
             return self._fetch_compressed(wanted)
         # BP4 retries a failed deferred read in every later call, which would end the stream.
@@ -259,9 +262,8 @@ class EngineStep:
         except Exception as e:
             self._abandoned += arrays
             if WRITER_GONE in str(e):
-                raise StreamBroken(
-                    f"its producer died during a transfer: {error_message(e)}"
-                ) from e
+                self._broken = f"its producer died during a transfer: {error_message(e)}"
+                raise StreamBroken(self._broken) from e
             if packed := re.search(r"didn't compile with (\w+) library", str(e)):
                 self._compressor = packed[1]
                 return self._fetch_compressed(wanted)

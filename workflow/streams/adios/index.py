@@ -23,7 +23,7 @@ CHANGED = "__billow_changed"  # names of the attributes that changed since the p
 INDEX = "__billow_index"  # step, hash of names, count of small values; all shapes; small values
 HEAD = 3
 PASSING = {"time", "dt", "iteration", "snapshot", "shape", LABEL}  # may change in every step
-MOST = 10_000  # maximum number of small values in an index
+MOST = 2_000_000  # maximum number of small values in an index
 
 
 Shape = tuple[int, ...]
@@ -73,6 +73,7 @@ class IndexCache:
         self.names: set[str] = set()  # all attribute names, filled on first use
         self._types: dict[str, np.dtype[Any]] = {}  # of the variables, by sorted name
         self._axes: dict[str, int] = {}
+        self._small: dict[str, np.dtype[Any]] = {}
         self.mark = -1  # hash of the variable names
         self._groups: list[str] = []  # groups in the previous step
         self.alike = False  # attributes match the previous step's, except for sizes and times
@@ -99,6 +100,7 @@ class IndexCache:
         """Store the dtypes and dimensions reported by the engine."""
         self._types = {name: types[name] for name in sorted(types)}
         self._axes = {name: len(shapes[name]) for name in self._types}
+        self._small = {name: dtype for name, dtype in self._types.items() if is_small(name, dtype)}
         self.mark = hash_names(self._types)
 
     def itemsize(self, variable: str) -> int:
@@ -114,9 +116,8 @@ class IndexCache:
             shapes[name] = tuple(numbers[at : at + axes])
             at += axes
         small = {}
-        for name, dtype in self._types.items() if numbers[2] else ():
-            if is_small(name, dtype):
-                size = math.prod(shapes[name])
-                small[name] = index[at : at + size].astype(dtype).reshape(shapes[name])
-                at += size
+        for name, dtype in self._small.items() if numbers[2] else ():
+            size = math.prod(shapes[name])
+            small[name] = index[at : at + size].astype(dtype).reshape(shapes[name])
+            at += size
         return shapes, small

@@ -102,7 +102,8 @@ def find_boxes(meshes: Meshes, hosts: Sequence[str]) -> BoxLayout:
             parts[kind] = part
     named = list(hosts) if len(hosts) == len(spans) else [""] * len(spans)
     told = bool(parts) and set(contents.species()) <= parts.keys()
-    domain = find_domain(spans, axes, [lattice.domain() for _, lattice in meshes.on_grid()])
+    grids = tuple(lattice.domain() for _, lattice in meshes.on_grid())
+    domain = _cached_domain(tuple(spans), axes, grids)
     boxes = tuple(
         Box(
             index=i,
@@ -133,16 +134,26 @@ def find_domain(
     return around
 
 
+_cached_domain = lru_cache(maxsize=2)(find_domain)
+
+
 @lru_cache(maxsize=8)  # decompositions rarely change
 def find_overlap(spans: tuple[Span, ...]) -> tuple[int, int] | None:
     """Return the indices of two boxes that share a cell, or None."""
     if len(spans) < 2 or not spans[0][0]:
         return None
     low, high = np.array(spans).cumsum(axis=1).transpose(1, 0, 2)
-    for i in range(1, len(spans)):
-        shared = (np.maximum(low[:i], low[i]) < np.minimum(high[:i], high[i])).all(axis=1)
+    # Sweep along the axis on which the fewest boxes begin inside the extent of another.
+    orders = np.argsort(low.T, kind="stable")
+    sweeps = [(o, np.searchsorted(low[o, axis], high[o, axis])) for axis, o in enumerate(orders)]
+    order, ends = min(sweeps, key=lambda sweep: int(sweep[1].sum()))
+    low, high = low[order], high[order]
+    for i, end in enumerate(ends.tolist()):
+        near = slice(i + 1, end)
+        shared = (np.maximum(low[near], low[i]) < np.minimum(high[near], high[i])).all(axis=1)
         if shared.any():
-            return int(shared.argmax()), i
+            a, b = int(order[i]), int(order[near][shared.argmax()])
+            return min(a, b), max(a, b)
     return None
 
 
@@ -174,8 +185,10 @@ def _are_cells(meshes: Meshes, species: str, patches: Patches) -> bool:
 
 def _in_order(own: Patches, spans: list[Span], axes: tuple[str, ...]) -> list[Part] | None:
     """Return the particle ranges in box order, or None if the patches describe other boxes."""
+    if own.axes == axes and own.spans == spans:
+        return own.parts
     if own.axes != axes or sorted(own.spans) != sorted(spans) or len(set(spans)) != len(spans):
-        return own.parts if own.axes == axes and own.spans == spans else None
+        return None
     place = {span: i for i, span in enumerate(own.spans)}
     return [own.parts[place[span]] for span in spans]
 
@@ -200,7 +213,7 @@ def _valid_patches(contents: Contents, species: str) -> Patches | None:
         raise DataError("they have no offset/x")
     names = [folder + n for n in ("numParticles", "numParticlesOffset")]
     names += [f"{folder}{n}/{a}" for n in ("offset", "extent") for a in axes]
-    columns = [np.atleast_1d(column) for column in contents.whole(names)]
+    columns = [column if column.ndim else column[None] for column in contents.whole(names)]
     for name, column in zip(names, columns, strict=True):
         whole = column.dtype.kind in "iu"
         if not whole and (column.dtype.kind != "f" or not np.array_equal(np.rint(column), column)):
@@ -209,20 +222,19 @@ def _valid_patches(contents: Contents, species: str) -> Patches | None:
             raise DataError(
                 f"columns must be 1-D and of equal length, got {[c.shape for c in columns]}"
             )
-    sizes, starts, *places = (column.astype(np.int64) for column in columns)
+    sizes, starts, *places = (column.astype(np.int64).tolist() for column in columns)
     total = contents.count(species)
-    if int(sizes.sum()) != total:
-        raise DataError(f"they sum to {sizes.sum()} particles of {total}")
-    parts = [(int(s), int(n)) for s, n in zip(starts, sizes, strict=True)]
+    if sum(sizes) != total:
+        raise DataError(f"they sum to {sum(sizes)} particles of {total}")
+    parts = list(zip(starts, sizes, strict=True))
     if not _covers(parts, total):
         raise DataError(f"they overlap or leave gaps: (start, count) {parts[:4]} of {total}")
     if not parts:
         return None
-    offsets = np.array(places[: len(axes)], np.int64).reshape(len(axes), -1).T.tolist()
-    extents = np.array(places[len(axes) :], np.int64).reshape(len(axes), -1).T.tolist()
-    if any(n < 0 for extent in extents for n in extent):
+    offsets, extents = places[: len(axes)], places[len(axes) :]
+    if min(map(min, extents)) < 0:
         raise DataError("a box has a negative extent")
-    spans = [(tuple(o), tuple(e)) for o, e in zip(offsets, extents, strict=True)]
+    spans = list(zip(zip(*offsets, strict=True), zip(*extents, strict=True), strict=True))
     if pair := find_overlap(tuple(spans)):
         raise DataError(f"boxes {pair[0]} and {pair[1]} overlap")
     return Patches(axes=axes, spans=spans, parts=parts)

@@ -52,6 +52,7 @@ class Contents:
         self._list_variables()
         self._list_constants()
         self._leave_out_namesakes()
+        self._paths: dict[str, str] = {}
         self._units: dict[str, Unit] = {}
         self._species = {kind: self._variables_of(kind) for kind in self._kinds()}
         self._counts = {kind: self._count(kind) for kind in self._species}
@@ -236,7 +237,9 @@ class Contents:
 
     def full(self, component: str) -> str:
         """Return the full path of a component."""
-        return self.base + self._root(component) + component
+        if component not in self._paths:
+            self._paths[component] = self.base + self._root(component) + component
+        return self._paths[component]
 
     def _root(self, component: str) -> str:
         return self.meshes_path if self.is_mesh(component) else self.particles_path

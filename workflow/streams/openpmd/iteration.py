@@ -21,6 +21,7 @@ from workflow.ranges import Draw, Ranges, select_ranges
 from workflow.streams.openpmd.boxes import find_boxes
 from workflow.streams.openpmd.contents import Contents
 from workflow.streams.openpmd.labels import LABEL, decode_label
+from workflow.streams.openpmd.merged_reads import GROUP, fetch_merged
 from workflow.streams.openpmd.meshes import Lattice, Meshes, check_positions
 from workflow.streams.openpmd.positions import ParticleLocator, with_ranges
 from workflow.streams.openpmd.schema import (
@@ -147,7 +148,9 @@ class Iteration:
         try:
             units = {c: self.contents.unit(c) for c in components}
             plans = [self._plan(components, box, draw) for box in boxes]
-            arrays = iter(self._step.fetch(list(self._wanted(plans))))
+            wanted = list(self._wanted(plans))
+            many = len(boxes) >= GROUP
+            arrays = iter(fetch_merged(self._step, wanted) if many else self._step.fetch(wanted))
             gathered = self._gather(plans)
         except DataError as e:
             return [self._dropped(box, f"unreadable: {e}") for box in boxes]
@@ -217,7 +220,7 @@ class Iteration:
         shape, count = contents.shape(component), contents.count(kind)
         if constant is None and shape != (count,):
             raise DataError(f"{component} has {shape[0]} values, for {count} particles of {kind}")
-        if constant is not None and int(np.prod(shape)) != count:
+        if constant is not None and math.prod(shape) != count:
             contents.notice(
                 component, f"the constant {component} has shape {shape}, for {count} particles"
             )

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection, Sequence
+from itertools import accumulate
+from operator import add, lt, sub
 
 import numpy as np
 
@@ -186,8 +188,7 @@ def _species(
     frames: Sequence[Frame],
 ) -> None:
     counts = [_count(kind, names, frame) for frame in frames]
-    starts = [sum(counts[:i]) for i in range(len(counts))]
-    total = sum(counts)
+    *starts, total = accumulate(counts, initial=0)
     for name in names:
         if name in series.constants:
             continue  # written as a constant
@@ -204,7 +205,7 @@ def _species(
     for name in series.constants:
         if name.split("/")[0] == kind:
             layout.passing[f"{root}{name}/shape"] = np.array([total], np.uint64)
-    _patches(layout, f"{root}{kind}/{PATCHES}/", counts, starts, frames)
+    _patches(layout, f"{root}{kind}/{PATCHES}/", counts, starts, frames, series.grid.axes)
 
 
 def _count(kind: str, names: Sequence[str], frame: Frame) -> int:
@@ -219,7 +220,12 @@ def _count(kind: str, names: Sequence[str], frame: Frame) -> int:
 
 
 def _patches(
-    layout: Layout, path: str, counts: Sequence[int], starts: Sequence[int], frames: Sequence[Frame]
+    layout: Layout,
+    path: str,
+    counts: Sequence[int],
+    starts: Sequence[int],
+    frames: Sequence[Frame],
+    axes: Sequence[str],
 ) -> None:
     """Add one patch per box: particle count and start, and box offset and extent in cells."""
     places = (
@@ -230,7 +236,7 @@ def _patches(
     table = np.array(columns, np.int64)
     if table.min() >= 0:  # a domain may begin at a negative cell
         table = table.astype(np.uint64)
-    for name, column in zip(patch_columns(len(frames[0].box.offset)), table, strict=True):
+    for name, column in zip(patch_columns(len(frames[0].box.offset), axes), table, strict=True):
         layout.variables[path + name] = GlobalArray(
             dtype=table.dtype,
             shape=(len(frames),),
@@ -272,11 +278,11 @@ class LayoutStep:
 def _select(variable: GlobalArray, start: tuple[int, ...], count: tuple[int, ...]) -> Array:
     found = np.full(count, np.nan if variable.dtype.kind in "fc" else 0, variable.dtype)
     for begin, block in variable.blocks:
-        low = np.maximum(begin, start)
-        high = np.minimum(np.add(begin, block.shape), np.add(start, count))
-        if (low < high).all():
-            part = block[tuple(map(slice, low - begin, high - begin))]
-            found[tuple(map(slice, low - start, high - start))] = part
+        low = tuple(map(max, begin, start))
+        high = tuple(map(min, map(add, begin, block.shape), map(add, start, count)))
+        if all(map(lt, low, high)):
+            part = block[tuple(map(slice, map(sub, low, begin), map(sub, high, begin)))]
+            found[tuple(map(slice, map(sub, low, start), map(sub, high, start)))] = part
     return found
 
 

@@ -15,6 +15,7 @@ import math
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from functools import cached_property
 
 import numpy as np
 
@@ -42,7 +43,7 @@ class Lattice:
     modes: tuple[int, ...] = ()  # length of the leading axis of a thetaMode mesh
     measured: bool = True  # False if the spacing is only a placeholder
 
-    @property
+    @cached_property
     def size(self) -> tuple[int, float, int]:
         """Sort key (dimensions, volume, cells). The largest mesh is the simulation grid."""
         return len(self.shape), float(f"{self.volume:.3g}"), math.prod(self.shape)
@@ -55,7 +56,7 @@ class Lattice:
         )
         return volume if self.measured and 0 < volume < math.inf else 0.0
 
-    @property
+    @cached_property
     def corner(self) -> tuple[int, ...]:
         """First cell in the full grid; nonzero for a subrange or a shifted origin."""
         if not all(0 < s < np.inf for s in self.spacing) or not np.isfinite(self.offset).all():
@@ -102,6 +103,7 @@ class Meshes:
     def __init__(self, contents: Contents) -> None:
         self.contents = contents
         self._lattices: dict[str, Lattice | None] = {}
+        self._sharing: dict[str, tuple[bool, bool]] = {}  # `is_divided` and `is_per_box`
         self._volume: float | None = None  # volume of the domain that the boxes partition
 
     def lattice(self, component: str) -> Lattice | None:
@@ -148,7 +150,7 @@ class Meshes:
     def part(
         self, component: str, box: Box, boxes: Sequence[Box], axes: tuple[str, ...] | None
     ) -> tuple[Span, Lattice | bool]:
-        """Select the region of a mesh component to read for a box.
+        """Select the region of a mesh component to read for one of the iteration's `boxes`.
 
         Returns:
             The span and its conversion: the Lattice for a partitioned mesh, True for one row of a
@@ -159,14 +161,19 @@ class Meshes:
         """
         shape = self.contents.shape(component)
         lattice = self.lattice(component)
-        if lattice is not None and self.is_divided(lattice, boxes, axes):
+        if component not in self._sharing:  # both tests look at every box
+            divided = lattice is not None and self.is_divided(lattice, boxes, axes)
+            per_box = not divided and is_per_box(self.contents, component, boxes)
+            self._sharing[component] = divided, per_box
+        divided, per_box = self._sharing[component]
+        if lattice is not None and divided:
             start = [b - c for b, c in zip(box.offset[::-1], lattice.corner, strict=True)]
             if min(start) < 0:
                 raise DataError(f"{component} begins at cell {lattice.corner[::-1]}, after the box")
             return lattice.span(start, box.extent[::-1]), lattice
         if lattice is not None and (span := _same_region(lattice, box)) is not None:
             return span, lattice
-        if is_per_box(self.contents, component, boxes):
+        if per_box:
             if box.tile:
                 raise DataError(
                     f"{component} has one row per rank and cannot be tiled. Remove source.tiles."
@@ -281,7 +288,7 @@ def is_partitioned(lattice: Lattice, boxes: Sequence[Box], axes: tuple[str, ...]
         return False
     if axes is not None and lattice.axes != axes[::-1]:
         return False
-    ends = [np.add(b.offset, b.extent)[::-1] for b in boxes]
+    ends = np.add([b.offset for b in boxes], [b.extent for b in boxes])[:, ::-1]
     return tuple((np.max(ends, axis=0) - lattice.corner).tolist()) == lattice.shape
 
 

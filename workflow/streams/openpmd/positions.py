@@ -11,6 +11,7 @@ import numpy as np
 from workflow.errors import DataError
 from workflow.streams.openpmd.boxes import BoxLayout
 from workflow.streams.openpmd.contents import Contents
+from workflow.streams.openpmd.merged_reads import GROUP, fetch_merged
 from workflow.types import Array, Box, Domain, Unit, offsets_are_lengths
 
 MAX_GAP = 2**14  # unwanted particles that are cheaper to transfer than another request
@@ -156,7 +157,8 @@ class ParticleLocator:
             if contents.shape(c) != (count := contents.count(c.split("/")[0]),):
                 raise DataError(f"{c} has {contents.shape(c)[0]} values, for {count} particles")
         wanted = [(contents.full(c), ((s,), (n,))) for c in stored for s, n in parts]
-        got = iter(contents.step.fetch(wanted))
+        many = len(self._layout.boxes) >= GROUP
+        got = iter(fetch_merged(contents.step, wanted) if many else contents.step.fetch(wanted))
         return {
             c: np.concatenate([next(got) for _ in parts])
             if c in stored

@@ -251,7 +251,7 @@ def _mesh(said: AttributeSet, form: IterationStructure, name: str, dimensions: i
     labels = list(OFF_GRID.get(kind, ("x",)))
     spacing, unit_length = np.ones(len(labels)), 1.0
     if kind not in OFF_GRID and dimensions == len(series.grid.shape):
-        labels = list(AXES[:dimensions][::-1])
+        labels = list((series.grid.axes or AXES)[:dimensions][::-1])
         spacing, unit_length = grid_spacing(series)
         said.attributes[f"{mesh}/fieldSmoothing"] = "none"
     said.attributes.update(
@@ -285,15 +285,15 @@ def _record(said: AttributeSet, form: IterationStructure, name: str) -> None:
     )
 
 
-def patch_columns(dimensions: int) -> Iterable[str]:
+def patch_columns(dimensions: int, axes: Sequence[str] = ()) -> Iterable[str]:
     """Yield the column names of particle patches."""
     yield from ("numParticles", "numParticlesOffset")
-    for axis in AXES[:dimensions]:
+    for axis in (axes or AXES)[:dimensions]:
         yield from (f"offset/{axis}", f"extent/{axis}")
 
 
 def _patches(said: AttributeSet, path: str, dimensions: int) -> None:
-    for name in patch_columns(dimensions):
+    for name in patch_columns(dimensions, said.form.series.grid.axes):
         said.attributes[f"{path}/{name}/unitSI"] = np.float64(1.0)
         said.attributes[f"{path}/{name.split('/')[0]}/unitDimension"] = np.array(DIMENSIONLESS)
     said.group(f"{path}/offset")

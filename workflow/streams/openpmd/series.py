@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from typing import Any, Protocol
 
 import numpy as np
@@ -10,7 +11,7 @@ import numpy as np
 from workflow.streams.openpmd.contents import Contents
 from workflow.streams.openpmd.labels import LABEL
 from workflow.streams.openpmd.meshes import Meshes
-from workflow.streams.openpmd.schema import JSON_SUFFIX, MESHES, PARTICLES
+from workflow.streams.openpmd.schema import AXES, JSON_SUFFIX, MESHES, PARTICLES
 from workflow.streams.openpmd.step import as_number, read_attribute
 from workflow.types import Array, Box, Grid, Series
 
@@ -50,7 +51,7 @@ def read_series(arrival: IterationMetadata, software: str, version: str) -> Seri
         and (value := contents.vector(f"{contents.full(component)}/position")).size
     }
     return Series(
-        grid=_grid(arrival, below),
+        grid=replace(_grid(arrival, below), axes=_axes(arrival.boxes[0])),
         dt_s=contents.number(contents.base + "timeUnitSI", 1.0),
         software=software,
         software_version=version,
@@ -103,6 +104,12 @@ def _offset(meshes: Meshes, mesh: str, below: Mapping[str, Any]) -> Array:
         return np.zeros(0)
     unit = lattice.unit_m / _scalar(below.get("unit_length"), 1.0)
     return np.asarray(np.array(lattice.offset) * unit)
+
+
+def _axes(box: Box) -> tuple[str, ...]:
+    """Return the names of Cartesian axes other than the default x, y(, z), or else ()."""
+    axes = box.domain.axes if box.domain else ()
+    return axes if set(axes) <= set(AXES) and axes != AXES[: len(axes)] else ()
 
 
 def _grid(arrival: IterationMetadata, below: Mapping[str, Any]) -> Grid:

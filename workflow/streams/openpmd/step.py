@@ -276,8 +276,6 @@ def _shared(
     start: Sequence[int], count: Sequence[int], blocks: Sequence[Span]
 ) -> list[tuple[Array, Array]]:
     """Return the corners of each block's nonempty overlap with a selection, relative to it."""
-    corners = [
-        (np.maximum(np.subtract(begin, start), 0), np.minimum(np.add(begin, size) - start, count))
-        for begin, size in blocks
-    ]
-    return [(low, high) for low, high in corners if (low < high).all()]
+    corners = np.array(blocks, np.int64).reshape(len(blocks), 2, len(start)).cumsum(axis=1)
+    corners = np.clip(corners - start, 0, count)
+    return [(low, high) for low, high in corners[(corners[:, 0] < corners[:, 1]).all(axis=1)]]

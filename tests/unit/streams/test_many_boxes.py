@@ -1,0 +1,34 @@
+"""The algorithms for many boxes agree with the direct ones."""
+
+from itertools import combinations, product
+
+import numpy as np
+import pytest
+
+from benchmarks.streaming import scale
+from workflow import streams
+from workflow.streams.openpmd.boxes import find_overlap
+
+
+@pytest.mark.parametrize("engine", ["bp5", "zarr"])
+def test_merged_reads_give_each_box_its_own_values(tmp_path, engine):
+    path = tmp_path / f"s.{engine}"
+    scale.write(engine, path, 400)
+    reader = streams.open_reader(engine, path, name="s")
+    arrival = reader.poll()
+    chosen = np.random.default_rng(0).permutation(400)[:300]
+    frames = arrival.read([arrival.boxes[i] for i in chosen], scale.RECORDS)
+    reader.close()
+    for i, frame in zip(chosen, frames, strict=True):
+        assert frame.arrays["rho"].tolist() == [[i] * 4] * 4
+        assert frame.arrays["e/weighting"].tolist() == [i] * 16
+
+
+@pytest.mark.parametrize("axes", [1, 2, 3])
+def test_an_overlap_is_found_exactly_if_two_boxes_share_a_cell(axes):
+    rng = np.random.default_rng(axes)
+    for _ in range(200):
+        spans = tuple(tuple(map(tuple, span)) for span in rng.integers(0, 5, (5, 2, axes)).tolist())
+        cells = [set(product(*map(range, start, np.add(start, count)))) for start, count in spans]
+        pairs = [(a, b) for a, b in combinations(range(5), 2) if cells[a] & cells[b]]
+        assert find_overlap(spans) in (pairs or [None])

@@ -1,0 +1,48 @@
+"""Merge the reads of many small boxes.
+
+Engines search all blocks of a variable for each selection, so one selection per box takes
+quadratic time. Neighbouring selections are therefore read as their bounding box and cut apart.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+
+import numpy as np
+
+from workflow.errors import DataError
+from workflow.streams.openpmd.step import Span, StreamStep
+from workflow.types import Array
+
+GROUP = 256  # selections per merged read; fewer boxes than this are not worth merging
+SMALL = 4096  # elements that are cheaper to transfer than another request
+
+
+def fetch_merged(step: StreamStep, wanted: Sequence[tuple[str, Span]]) -> list[Array]:
+    """Return the same arrays as `step.fetch(wanted)`."""
+    places: dict[str, list[int]] = {}
+    for place, (name, _) in enumerate(wanted):
+        places.setdefault(name, []).append(place)
+    arrays: dict[int, Array] = {}
+    for name, own in places.items():
+        own.sort(key=wanted.__getitem__)
+        for first in range(0, len(own), GROUP):
+            group = own[first : first + GROUP]
+            found = _fetch_group(step, name, [wanted[place][1] for place in group])
+            arrays.update(zip(group, found, strict=True))
+    return [arrays[place] for place in range(len(wanted))]
+
+
+def _fetch_group(step: StreamStep, name: str, spans: Sequence[Span]) -> list[Array]:
+    corners = np.array(spans, np.int64).cumsum(axis=1)  # (spans, 2, axes)
+    low, high = corners[:, 0].min(axis=0), corners[:, 1].max(axis=0)
+    start, count = tuple(low.tolist()), tuple((high - low).tolist())
+    if count and math.prod(count) <= SMALL * len(spans):
+        try:
+            (whole,) = step.fetch([(name, (start, count))])
+        except DataError:
+            pass  # the cause may lie between the selections
+        else:
+            return [whole[tuple(map(slice, *ends))].copy() for ends in (corners - low).tolist()]
+    return step.fetch([(name, span) for span in spans])
