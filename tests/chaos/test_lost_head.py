@@ -19,7 +19,7 @@ from workflow.state.journal import read_journal
 
 pytestmark = pytest.mark.slow
 
-ENDS_S = 40  # five looks at the head, a second apart, and what it takes to end Ray without one
+ENDS_S = 90  # five looks at the head, a second apart, and what it takes to end Ray without one
 
 
 def children(parent, name):

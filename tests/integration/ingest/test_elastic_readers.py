@@ -21,8 +21,10 @@ def test_an_actor_that_comes_gets_boxes_and_one_that_leaves_hands_its_own_over(r
         if not gone and newcomer is not None and newcomer.level:
             gone.append(intake.iterations)
             intake.dismiss("transform-0")
+        if newcomer is not None and newcomer.call is not None and newcomer.call.method == "start":
+            run.host.wait([newcomer.call], 20)  # or the stream may end before it has started
         if come and not gone:
-            time.sleep(0.25)  # hold the stream back, or it may end before the new actor has started
+            time.sleep(0.25)  # the writer has to keep making steps to admit it
 
     finished = run_light(*RUNS_ON, inline=False, on_turn=on_turn)
     summary = finished.summary

@@ -211,6 +211,7 @@ def test_a_stream_that_breaks_alone_is_told_and_the_other_goes_on(tmp_path, want
 
 @pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGSTOP], ids=["killed", "frozen"])
+@pytest.mark.serial  # the replacement has to start before the paced stream ends
 def test_a_partners_reader_that_is_gone_is_replaced_and_nothing_stands_still(
     tmp_path, wanted, number
 ):

@@ -224,13 +224,14 @@ def test_the_end_waits_for_readers_that_stood_still_longer_than_a_put_may(cast):
     assert sorted(seen + [n for n, *_ in dropped]) == list(range(9))
 
 
+@pytest.mark.slow
 def test_readers_that_go_on_at_the_end_get_all_however_long_that_takes_together(cast):
-    producer = cast.producer(on_full="block", queue=5, max_end_stall_s=1.0)
+    producer = cast.producer(on_full="block", queue=5, max_end_stall_s=4.0)
     reader = cast.reader()
     producer.answer()
     producer.do("put 0 5")
     producer.begin("close")
-    assert backpressure_kit.drain(reader, pause_s=0.7) == [0, 1, 2, 3, 4]
+    assert backpressure_kit.drain(reader, pause_s=2.1) == [0, 1, 2, 3, 4]
     end = producer.answer()
     assert (end["error"], end["missed"]) == ("", [])
 

@@ -265,11 +265,13 @@ def test_a_growing_file_of_an_unknown_writer_is_lost_after_a_long_silence(tmp_pa
     writer.next()
     assert writer.process.stdout.readline() == "0\n"
     (path / "billow.writer").unlink()
-    reader = streams.open_reader("bp5", path, name="a", silence_s=0.1, lost_s=0.6)
+    reader = streams.open_reader("bp5", path, name="a", silence_s=0.1, lost_s=600)
     arrival_of(reader).release()
     kit.wait_for(
         lambda: reader.poll() is None and reader.state() is StreamState.STALLED, "stalled state"
     )
+    for file in path.iterdir():
+        os.utime(file, (file.stat().st_mtime - 601,) * 2)
     assert last_state(reader) is StreamState.PRODUCER_LOST
     reader.close()
 
