@@ -20,8 +20,10 @@ store metadata checksums in their status file.
 
 from __future__ import annotations
 
+import os
 import zlib
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -247,3 +249,12 @@ def _hash(content: bytes) -> bytes:
 def _rotate_left(word: int, bits: int) -> int:
     """Rotate a 32-bit word left."""
     return (word << bits | word >> (32 - bits)) & WORD
+
+
+def remove_profile(path: Path) -> None:
+    """Delete the timings that ADIOS2 2.12 leaves when this process closes a BP5 reader.
+
+    It writes them regardless of its `Profile` parameter and of TMPDIR.
+    """
+    with suppress(OSError):
+        Path(f"/tmp/{path.name}_{os.getpid():x}_profiling.json").unlink()

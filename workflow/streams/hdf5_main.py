@@ -31,6 +31,7 @@ from typing import Any
 import numpy as np
 import openpmd_api as io
 
+from workflow.streams.bp_files import remove_profile
 from workflow.streams.hdf5_reader import ApiContents
 from workflow.streams.openpmd.step import Span
 from workflow.types import Array
@@ -44,6 +45,7 @@ class ApiServer:
 
     def __init__(self) -> None:
         self._series: Any = None
+        self._path = Path()
         self._iterations: Iterator[Any] = iter(())
         self._held: Any = None
         self._components: dict[str, Any] = {}
@@ -54,6 +56,7 @@ class ApiServer:
         self, path: str, *, random_access: bool = False, unclosed: bool = False
     ) -> tuple[Any, ...]:
         self.close()
+        self._path = Path(path)
         if unclosed:
             raise ValueError("it is truncated, or its writer did not close it")
         # Otherwise a species is left out if its constants have shape [1], as FBPIC's do.
@@ -167,6 +170,7 @@ class ApiServer:
         self._iterations, series, self._series = iter(()), self._series, None
         if series is not None:
             series.close()
+            remove_profile(self._path)
         return ("done",)
 
 

@@ -1,6 +1,8 @@
 """The algorithms for many boxes agree with the direct ones."""
 
 from itertools import combinations, product
+from pathlib import Path
+from uuid import uuid4
 
 import numpy as np
 import pytest
@@ -12,13 +14,14 @@ from workflow.streams.openpmd.boxes import find_overlap
 
 @pytest.mark.parametrize("engine", ["bp5", "zarr"])
 def test_merged_reads_give_each_box_its_own_values(tmp_path, engine):
-    path = tmp_path / f"s.{engine}"
+    path = tmp_path / f"{uuid4().hex}.{engine}"
     scale.write(engine, path, 400)
     reader = streams.open_reader(engine, path, name="s")
     arrival = reader.poll()
     chosen = np.random.default_rng(0).permutation(400)[:300]
     frames = arrival.read([arrival.boxes[i] for i in chosen], scale.RECORDS)
     reader.close()
+    assert not list(Path("/tmp").glob(f"{path.name}*")), "ADIOS2's profile was left behind"
     for i, frame in zip(chosen, frames, strict=True):
         assert frame.arrays["rho"].tolist() == [[i] * 4] * 4
         assert frame.arrays["e/weighting"].tolist() == [i] * 16

@@ -42,7 +42,13 @@ from workflow.streams.adios.engine import (
 from workflow.streams.adios.identity import ReaderId, unique_reader_id
 from workflow.streams.adios.index import CHANGED, IndexCache
 from workflow.streams.adios.plain import BASE, PlainStep, is_plain
-from workflow.streams.bp_files import check_integrity, has_index, is_closed, is_flattened
+from workflow.streams.bp_files import (
+    check_integrity,
+    has_index,
+    is_closed,
+    is_flattened,
+    remove_profile,
+)
 from workflow.streams.contact import (
     GRACE_S,
     ONE_STREAM_PER_ITERATION,
@@ -192,6 +198,7 @@ class AdiosReader:
         try:
             if opened is not None:
                 opened.engine.Close()
+                remove_profile(self._file)
         except Exception as e:
             log.warning("%s: closing failed: %s", self.name, error_message(e))
 
@@ -597,7 +604,7 @@ def _open(
     adios = bindings.ADIOS()
     io = adios.DeclareIO("reader")
     io.SetEngine(engine)
-    quiet = {} if engine == "SST" else {"Profile": "Off"}  # profiling leaves temporary files
+    quiet = {} if engine == "SST" else {"Profile": "Off"}  # see also `remove_profile`
     io.SetParameters({**quiet, **{k: str(v) for k, v in parameters.items()}})
     flattened = engine == "BP5" and is_flattened(Path(path))
     opened = FlattenedEngine(io, path) if flattened else io.Open(path, bindings.Mode.Read)
