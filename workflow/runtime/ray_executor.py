@@ -33,7 +33,8 @@ log = logging.getLogger(__name__)
 
 POLL_S = 0.002  # polling interval; ADIOS2 has no callbacks
 TRIM_S = 2.0  # interval at which an actor returns freed memory to the system
-GATHER_S = 0.03  # `gather` collects for this long after its first result, polling faster
+GATHER_S = 0.03  # `gather` waits this long for each further result, polling faster
+GATHER_MAX_S = 0.15  # and returns this long after the first one at the latest
 
 
 class _Meter:
@@ -109,7 +110,7 @@ class _Actor:
             raise late
         receipts: list[Any] = []
         found: list[Any] = []
-        until = time.monotonic() + wait_s
+        until = latest = time.monotonic() + wait_s
         while len(receipts) < most:
             began = time.monotonic()
             try:
@@ -120,7 +121,8 @@ class _Actor:
                 self._late = e  # return the valid results now, and raise on the next call
                 break
             if returned is not None:
-                until = until if receipts else began + GATHER_S  # a slow result is sent alone
+                latest = latest if receipts else began + GATHER_MAX_S
+                until = min(latest, began + GATHER_S)  # a slow result is sent alone
                 receipts.append(returned[0])
                 found += returned[1:]
             if time.monotonic() > until:
