@@ -36,7 +36,8 @@ log = logging.getLogger(__name__)
 T = TypeVar("T")
 
 FACTS, FOLDER = "checkpoint.json", "checkpoints"
-FORMAT = 2  # 2 lists the iterations read ahead and counts unnumbered boxes; 1 has no version key
+# 1 has no version key; 2 adds the iterations read ahead and unnumbered boxes; 3 packs the ledger.
+FORMAT = 3
 MOMENTS, RESUME = "moments", "resume"
 UNDONE = "undone-"  # prefix of a checkpoint that was rolled back
 ASIDE = ".old"  # suffix of a checkpoint being replaced by another of the same step
