@@ -482,7 +482,7 @@ class LearnersConfig(ConfigSection):
         60.0, description="Seconds before an unresponsive learner is replaced."
     )
     max_restarts: CountOrZero = Field(
-        20, description="Maximum total number of restarts, over actors of all kinds."
+        20, description="Maximum number of restarts per hour, over actors of all kinds."
     )
 
 

@@ -92,7 +92,10 @@ class Run:
         self.losses: dict[str, dict[str, float]] = {}
         self.digests: dict[str, str] = {}
         self.peaks: dict[str, int] = {}
-        self.restarts = RestartBudget(limit=self.config.learners.max_restarts)
+        self.restarts = RestartBudget(
+            limit=self.config.learners.max_restarts,
+            progress=lambda: getattr(getattr(self, "training", None), "steps", 0),
+        )
         self._faults = FaultInjector(self.config.faults, self.journal, self._pid)
         self.keeper: Checkpointer | None = None
         self._memory = MemorySampler(

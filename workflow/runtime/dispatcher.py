@@ -17,6 +17,7 @@ from workflow.state.ledger import Ledger
 log = logging.getLogger(__name__)
 
 STARTUP_S = 120.0  # this much of an actor's start-up does not count against a call's timeout
+RESTART_WINDOW_S = 3600.0
 
 Take = Callable[[Any], None]
 Fail = Callable[[BillowError], None]
@@ -103,11 +104,17 @@ class Dispatcher:
 
 @dataclass
 class RestartBudget:
-    """Counts actor restarts, and fails the run when they exceed the limit."""
+    """Counts actor restarts, and fails the run when more than `limit` occur within an hour.
+
+    A restart also counts until `progress` has grown, so even a slow crash loop ends the run.
+    """
 
     limit: int
     by_node: dict[str, int] = field(default_factory=dict)
     earlier: int = 0  # restarts before a resume, which do not count against the limit
+    progress: Callable[[], int] = lambda: 0  # such as the number of training steps
+    clock: Callable[[], float] = time.monotonic
+    _recent: list[tuple[float, int]] = field(default_factory=list, init=False)  # time, progress
 
     @property
     def count(self) -> int:
@@ -117,10 +124,16 @@ class RestartBudget:
         """Count a restart, and raise NodeLost if it exceeds the limit."""
         log.warning("%s was lost: %s", name, why)
         self.by_node[name] = self.by_node.get(name, 0) + 1
-        if self.count > self.limit:
+        now, progress = self.clock(), self.progress()
+        self._recent = [
+            (then, reached)
+            for then, reached in (*self._recent, (now, progress))
+            if now - then < RESTART_WINDOW_S or progress <= reached
+        ]
+        if len(self._recent) > self.limit:
             raise NodeLost(
-                f"{name} was lost after {self.limit} restarts in this run, the limit set by "
-                f"learners.max_restarts. Last failure: {why}"
+                f"{name} was lost after {self.limit} restarts within an hour or without progress, "
+                f"the limit set by learners.max_restarts. Last failure: {why}"
             )
 
 

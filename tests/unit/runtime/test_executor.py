@@ -1,6 +1,7 @@
 """Nodes in one thread, and the inbox that drives them."""
 
 import time
+from contextlib import suppress
 
 import pytest
 
@@ -155,3 +156,17 @@ def test_restarts_are_counted_by_node_and_limited():
     assert restarts.by_node == {"a": 1, "b": 1}
     with pytest.raises(NodeLost, match="after 2 restarts"):
         restarts.note("a", "killed")
+
+
+@pytest.mark.parametrize(
+    ("interval_s", "steps", "survived"), [(1900, 1, 50), (1700, 1, 2), (10_000, 0, 2)]
+)
+def test_rare_restarts_go_on_and_a_fast_or_slow_crash_loop_ends(interval_s, steps, survived):
+    done = []
+    restarts = RestartBudget(
+        limit=2, clock=lambda: len(done) * interval_s, progress=lambda: len(done) * steps
+    )
+    with suppress(NodeLost):
+        while len(done) < 50:
+            done.append(restarts.note("a", "killed"))
+    assert len(done) == survived
