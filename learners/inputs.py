@@ -14,7 +14,7 @@ from workflow.types import Array
 
 def to_tensors(
     arrays: Mapping[str, Array],
-    needs: Mapping[str, tuple[int | None, ...]],
+    needs: Mapping[str, tuple[int | None, ...] | None],
     *,
     where: str,
     device: torch.device,
@@ -23,7 +23,7 @@ def to_tensors(
 
     Args:
         arrays: Arrays of shape (rows, ...).
-        needs: Required names and per-row shapes; None matches any size.
+        needs: Required names and per-row shapes; None matches any size, or any shape.
         where: Prefix for error messages.
         device: Target device.
 
@@ -35,12 +35,18 @@ def to_tensors(
     for name, shape in needs.items():
         if name not in arrays:
             raise DataError(
-                f"{where}: array '{name}' {shape} is missing; found {sorted(arrays)}. Add a "
-                "transform that produces it."
+                f"{where}: array '{name}' {shape or '(any shape)'} is missing; found "
+                f"{sorted(arrays)}. Add a transform that produces it."
             )
         array = arrays[name]
         row = array.shape[1:]
-        fits = len(row) == len(shape) and all(w in (None, g) for w, g in zip(shape, row))  # noqa: B905
+        fits = array.ndim > 0 and (
+            shape is None
+            or (
+                len(row) == len(shape)
+                and all(w in (None, g) for w, g in zip(shape, row, strict=True))
+            )
+        )
         if not fits or array.shape[0] == 0 or not np.issubdtype(array.dtype, np.floating):
             raise DataError(
                 f"{where}: '{name}' must have one or more rows of floats, each of shape {shape} "

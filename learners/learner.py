@@ -11,38 +11,56 @@ import logging
 import os
 import time
 import zlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 import numpy as np
 import torch
 from torch import Tensor
 
+from learners.buffers import Buffers
 from learners.environment import deterministic_torch, fingerprint
 from learners.inputs import to_tensors
-from learners.networks import build_network, eval_mode, on_available_device, seeded_rng, size_limit
+from learners.layout import FlatLayout
+from learners.networks import (
+    build_network,
+    eval_mode,
+    infer,
+    loss_terms,
+    on_cpu,
+    seeded_rng,
+    size_limit,
+    wants_gpu,
+)
+from learners.pretrained import load_pretrained
 from learners.protocols import Model, Optimizer
 from learners.reducers.optimizer_shard import merge_shards
 from learners.reducers.replica import find_by_digest
+from learners.restrictions import check_gradients_only, refusal
 from learners.snapshots import (
     OPTIMIZER,
     WEIGHTS,
     OptimizerState,
     copy_weights,
-    flat_gradient,
-    set_gradient,
+    lazy_weights,
+    load_weights,
+    view_weights,
     with_weights,
 )
 from workflow.digests import digest_of
 from workflow.errors import ConfigError, DataError
 from workflow.protocols import Attack
 from workflow.types import Array, Batch, Gradient, Update
+from workflow.utils.tracebacks import describe_error
 
 log = logging.getLogger(__name__)
 
 EVALUATION_ROWS = 32  # rows evaluated at once: bounds the memory
 LAST_STEP = "optimizer/last_step"  # state key: training step of the last applied update
+SKIPPED = "optimizer/skipped"  # state key: earlier steps without an update, if there were any
 
 
 class TorchLearner:
@@ -55,6 +73,13 @@ class TorchLearner:
         seed: Seed of the initial weights.
         attack: Makes this learner Byzantine, for experiments.
         threads: Number of torch threads.
+        device: Where to train; by default the GPU, if this process has one.
+        gradients_only: The config setting, if any, that limits updates to parameter gradients.
+
+    Attributes:
+        size: Length of a flat gradient (see `learners.layout`); 0 while lazy layers await data.
+        device: The network's device.
+        last_step: Training step of the last applied update.
     """
 
     def __init__(
@@ -66,40 +91,188 @@ class TorchLearner:
         seed: int,
         attack: Attack | None = None,
         threads: int = 1,
+        device: str | None = None,
+        gradients_only: str = "",
     ) -> None:
         self.name = name
-        self._model = model
-        self._clip = optimizer.clip
+        self._model = on_cpu(model) if device == "cpu" else model
+        self._plugin, self._seed, self._gradients_only = optimizer, seed, gradients_only
+        self._has_tail = not (gradients_only or getattr(model, "gradients_only", False))
         self._attack = attack
         self._attack_seed = [seed, zlib.crc32(name.encode())]
         self._threads = threads
         os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")  # deterministic cuBLAS
-        with deterministic_torch(self._threads):
-            self._network = build_network(model, seed)
-            self._parameters = dict(self._network.named_parameters())
-            self._optimizer = OptimizerState(optimizer, self._parameters)
-        self._device = next(iter(self._parameters.values())).device
-        self._shapes = {WEIGHTS + name: tuple(p.shape) for name, p in self._parameters.items()}
-        self.size = sum(p.numel() for p in self._parameters.values())
-        self.last_step = -1
+        self._placement = device or ("cuda" if wants_gpu(model) else None)
+        self._reset()
 
     @staticmethod
-    def check(model: Model, optimizer: Optimizer) -> None:
-        """Raise ConfigError if the model or optimizer cannot be built. Called before a run."""
+    def check(model: Model, optimizer: Optimizer, *, gradients_only: str = "") -> None:
+        """Raise ConfigError if the model or optimizer cannot be built. Uses only the CPU."""
         try:
             with size_limit():
-                optimizer.build(
-                    dict(build_network(on_available_device(model), 0).named_parameters())
+                TorchLearner(
+                    name="check",
+                    model=model,
+                    optimizer=optimizer,
+                    seed=0,
+                    device="cpu",
+                    gradients_only=gradients_only,
                 )
         except ConfigError:
             raise
         except Exception as e:  # raised by a plug-in or by torch
             raise ConfigError(
                 f"learners.model: {type(model).__name__} cannot be built, or is incompatible with "
-                f"{type(optimizer).__name__}: {type(e).__name__}: {e}"
+                f"learners.optimizer: {describe_error(e)}"
             ) from e
 
+    # ------------------------------------------------------------ construction
+
+    def _reset(self) -> None:
+        """Return to the state before the first step."""
+        self._network = self._build()
+        self.device = next(self._network.parameters()).device
+        self.size, self.last_step, self._updates = 0, -1, 0
+        shapes: Mapping[str, Any] = self._model.needs()
+        if not lazy_weights(self._network):
+            self._attach()
+        elif all(shape is not None and None not in shape for shape in shapes.values()):
+            self.prepare({name: np.zeros((1, *shape)) for name, shape in shapes.items()})
+        else:  # report a wrong optimizer now
+            stand_ins = {
+                n: torch.nn.Parameter(torch.ones(1, 1)) for n, _ in self._network.named_parameters()
+            }
+            self._plugin.build(stand_ins)
+        self._deferred = not self.size
+
+    def _build(self) -> torch.nn.Module:
+        with deterministic_torch(self._threads):
+            network = build_network(self._model, self._seed)
+        if source := getattr(self._model, "init_from", None):
+            load_pretrained(network, str(source))
+        return network.to(self._placement) if self._placement else network
+
+    def prepare(self, arrays: Mapping[str, Array]) -> None:
+        """Initialise any lazy layers from the shapes of a batch, so that `size` is known."""
+        if not self.size:
+            self._materialise(self._network, arrays)
+            self._attach()
+
+    def _materialise(self, network: torch.nn.Module, arrays: Mapping[str, Array]) -> None:
+        tensors = self._tensors(arrays, where="lazy layers")
+        ones = {name: t.new_ones(2, *t.shape[1:]) for name, t in tensors.items()}
+        with (
+            deterministic_torch(self._threads),
+            seeded_rng(self._seed, self.device),
+            eval_mode(network),
+        ):
+            loss_terms(self._model, network, ones)
+        if left := lazy_weights(network):
+            raise ConfigError(
+                f"learners.model: the lazy weight '{left[0]}' is not used in evaluation, so its "
+                "shape is unknown. Give the layer a size, or remove it."
+            )
+
+    def _attach(self) -> None:
+        """Create everything that depends on the shapes of the weights."""
+        self._parameters = dict(self._network.named_parameters())
+        if self._gradients_only:
+            check_gradients_only(self._gradients_only, self._network, self._plugin)
+        self._optimizer = OptimizerState(self._plugin, self._parameters)
+        self._buffers = Buffers(self._network)
+        self._layout = FlatLayout(
+            self._parameters.values(),
+            flags=self._has_tail,
+            buffer_size=self._buffers.size if self._has_tail else 0,
+        )
+        self._shapes = {WEIGHTS + name: tuple(p.shape) for name, p in self._parameters.items()}
+        self.size = self._layout.size
+
     # ------------------------------------------------------------ one training step
+
+    def backward(self, batch: Batch, out: Tensor | None = None) -> tuple[dict[str, float], Tensor]:
+        """Compute the flat gradient of a micro-batch, leaving the learner's state unchanged.
+
+        Args:
+            batch: Normalised arrays of shape (rows, ...).
+            out: A (size,) float32 tensor to write to; by default a new one on `device`.
+
+        Returns:
+            The loss terms and the flat gradient, altered by the learner's attack if it has one.
+        """
+        terms, flat = self._backward(batch, out)
+        if self._attack is not None:
+            flat.copy_(torch.tensor(self._attacked(flat.cpu().numpy().copy(), batch.step)))
+        return terms, flat
+
+    def step(self, step: int, flat: Tensor) -> None:
+        """Apply an averaged flat gradient (size,) unchecked. The optimizer may overwrite it."""
+        layout, flat = self._layout, flat.to(self.device)
+        with deterministic_torch(self._threads):
+            layout.set_gradients(flat, self._plugin.clip(flat[: layout.gradient_size]))
+            self._optimizer.step(step)
+            layout.clear_gradients()
+            if layout.size > layout.buffer_offset:
+                self._buffers.add(flat[layout.buffer_offset :])
+        self.last_step = step
+        self._updates += 1
+
+    @property
+    def lr(self) -> float | None:
+        """The learning rate of the last step that this learner took, if known."""
+        return self._optimizer.lr if self.size else None
+
+    def _backward(self, batch: Batch, out: Tensor | None) -> tuple[dict[str, float], Tensor]:
+        self.prepare(batch.arrays)
+        read, network = self._attacked_inputs(batch)
+        arrays = self._tensors(read, where=f"batch of step {batch.step}")
+        layout, buffers = self._layout, self._buffers
+        if network is not self._network:
+            layout = FlatLayout(network.parameters(), flags=self._has_tail)
+            buffers = Buffers(network)
+        if out is None:
+            out = torch.empty(self.size, dtype=torch.float32, device=self.device)
+        tail = out[layout.buffer_offset :] if self.size > layout.buffer_offset else None
+        versions = [p._version for p in self._parameters.values()]
+        with (
+            deterministic_torch(self._threads),
+            seeded_rng(batch.seed, self.device),
+            buffers.preserved(tail) as changed,
+        ):
+            generator = torch.Generator().manual_seed(batch.seed)
+            layout.clear_gradients()
+            terms = loss_terms(self._model, network, arrays, generator)
+            terms["total"].backward()  # type: ignore[no-untyped-call]
+            losses = {name: term.item() for name, term in terms.items()}
+            unused = layout.pack(out)
+            layout.clear_gradients()
+        self._check_synchronised(versions, changed, unused)
+        return losses, out
+
+    def _check_synchronised(
+        self, versions: list[int], changed: list[str], unused: list[int]
+    ) -> None:
+        """Raise ConfigError if a forward pass had effects that the flat gradient does not carry."""
+        for (name, parameter), version in zip(self._parameters.items(), versions, strict=True):
+            if parameter._version != version:
+                raise ConfigError(
+                    f"learners.model: forward changes the parameter '{name}' in place, so learners "
+                    "would diverge. Use a buffer or torch.nn.utils.parametrize."
+                )
+        if changed and not self._has_tail:
+            setting = self._gradients_only or "The model's gradients_only"
+            raise refusal(setting, f"buffers that change, such as '{changed[0]}'")
+        if unused and self._gradients_only:
+            decays = [group.get("weight_decay") for group in self._optimizer.groups]
+            if any(decays) or getattr(self._plugin, "weight_decay", 0):
+                what = f"weight decay with the unused parameter '{[*self._parameters][unused[0]]}'"
+                raise refusal(self._gradients_only, what)
+
+    def _attacked(self, values: Array, step: int) -> Array:
+        if self._attack is None:
+            return values
+        rng = np.random.default_rng(np.random.SeedSequence([*self._attack_seed, step]))
+        return np.asarray(self._attack(values, step=step, rng=rng), dtype=np.float32)
 
     def gradient(self, batch: Batch, name: str = "") -> tuple[Mapping[str, Any], Gradient]:
         """Compute the gradient of one micro-batch deterministically.
@@ -118,20 +291,9 @@ class TorchLearner:
             DataError: An array is missing or has the wrong shape.
         """
         begin = time.perf_counter()
-        read, network = self._attacked_inputs(batch)
-        arrays = self._tensors(read, where=f"batch of step {batch.step}")
-        with deterministic_torch(self._threads), seeded_rng(batch.seed, self._device):
-            generator = torch.Generator().manual_seed(batch.seed)
-            network.zero_grad(set_to_none=True)
-            terms = self._model.losses(network, arrays, generator)
-            terms["total"].backward()  # type: ignore[no-untyped-call]
-            values = flat_gradient(network.parameters())
-            network.zero_grad(set_to_none=True)
-        told = values
-        if self._attack is not None:
-            rng = np.random.default_rng(np.random.SeedSequence([*self._attack_seed, batch.step]))
-            lie = self._attack(values, step=batch.step, rng=rng)
-            values = np.asarray(lie, dtype=np.float32)
+        terms, flat = self._backward(batch, None)
+        told = flat.cpu().numpy()
+        values = self._attacked(told, batch.step)
         if not getattr(self._attack, "forges", False):
             told = values
         offer = Gradient(
@@ -147,7 +309,7 @@ class TorchLearner:
             "step": batch.step,
             "part": batch.part,
             "rows": len(batch.rows),
-            "loss": {term: float(value.detach()) for term, value in terms.items()},
+            "loss": terms,
             "norm": float(np.sqrt(np.square(values, dtype=np.float64).sum())),
             "finite": bool(np.isfinite(values).all()),
             "digest": offer.digest,
@@ -168,7 +330,7 @@ class TorchLearner:
 
     def basis(self) -> Mapping[str, str]:
         """Return the current weights digest and environment fingerprint, for voting."""
-        environment = fingerprint(str(self._device), self._threads)
+        environment = fingerprint(str(self.device), self._threads)
         return {"weights": self.digest(), "environment": environment}
 
     def vote(self, batch: Batch) -> tuple[Mapping[str, Any], Gradient]:
@@ -193,7 +355,7 @@ class TorchLearner:
             digest: Selects the first candidate with this digest.
 
         Returns:
-            Metadata: learner, step, applied, digest (of the weights) and busy_s.
+            Metadata: learner, step, applied, digest (of the weights), lr and busy_s.
 
         Raises:
             DataError: The values are non-finite or have the wrong size, or no candidate matches.
@@ -204,12 +366,7 @@ class TorchLearner:
             update = find_by_digest(update, digest)
         fresh = update.values is not None and update.step > self.last_step
         if update.values is not None and fresh:
-            values = self._checked(update.values, update.step)
-            with deterministic_torch(self._threads):
-                set_gradient(self._parameters.values(), self._clip(values))
-                self._optimizer.step(update.step)
-                self._network.zero_grad(set_to_none=True)
-            self.last_step = update.step
+            self.step(update.step, self._checked(update.values, update.step))
         return self._applied(update.step, fresh, begin)
 
     def take_weights(self, step: int, shares: Sequence[Mapping[str, Array]]) -> Mapping[str, Any]:
@@ -227,6 +384,7 @@ class TorchLearner:
                         continue  # reducers do not know which parameters are frozen
                     parameter.copy_(torch.from_numpy(weights[WEIGHTS + name]))
             self._optimizer.load({})
+            self._updates += 1
             self.last_step = step
         return self._applied(step, fresh, begin)
 
@@ -235,6 +393,7 @@ class TorchLearner:
             "learner": self.name,
             "step": step,
             "applied": fresh,
+            "lr": self.lr,
             "digest": self.digest(),
             "busy_s": time.perf_counter() - begin,
         }
@@ -251,16 +410,43 @@ class TorchLearner:
             state: Weights to evaluate instead of the learner's own, which are left unchanged.
         """
         tensors = self._tensors(arrays, where="evaluation")
-        network = self._network if state is None else with_weights(self._network, state)
+        self.prepare(arrays)
+        if state is not None and self._is_blank(state):
+            self._materialise(network := self._build(), arrays)
+        else:
+            network = self._network if state is None else with_weights(self._network, state)
         rows = len(next(iter(tensors.values())))
         sums: dict[str, float] = {}
-        with deterministic_torch(self._threads), torch.no_grad(), eval_mode(network):
+        with self._evaluating(network):
             for first in range(0, rows, EVALUATION_ROWS):
                 part = {n: t[first : first + EVALUATION_ROWS] for n, t in tensors.items()}
                 count = min(EVALUATION_ROWS, rows - first)
-                for term, value in self._model.losses(network, part, None).items():
-                    sums[term] = sums.get(term, 0.0) + count * float(value)
+                for term, value in infer(partial(loss_terms, self._model, network, part)).items():
+                    sums[term] = sums.get(term, 0.0) + count * value.item()
         return {term: value / rows for term, value in sums.items()}
+
+    def predict(self, arrays: Mapping[str, Array]) -> dict[str, Array]:
+        """Return normalised predictions (rows, ...) by name, or {} if the model makes none."""
+        predict = getattr(self._model, "predict", None)
+        if predict is None:
+            return {}
+        self.prepare(arrays)
+        inputs = getattr(self._model, "inputs", self._model.needs())
+        needs = {n: shape for n, shape in self._model.needs().items() if n in arrays or n in inputs}
+        tensors = to_tensors(arrays, needs, where=f"{self.name}, prediction", device=self.device)
+        with self._evaluating(self._network):
+            outputs = infer(partial(predict, self._network, tensors))
+            return {name: t.detach().float().cpu().numpy().copy() for name, t in outputs.items()}
+
+    @contextmanager
+    def _evaluating(self, network: torch.nn.Module) -> Iterator[None]:
+        with (
+            deterministic_torch(self._threads),
+            seeded_rng(self._seed, self.device),
+            eval_mode(network),
+            Buffers(network).preserved(),
+        ):
+            yield
 
     def evaluate_windows(
         self,
@@ -282,6 +468,7 @@ class TorchLearner:
             `way` is present and gives the reason.
         """
         try:
+            self.prepare(arrays)
             return self._imagined(self._tensors(arrays, where="model preview"))
         except Exception as e:  # a failure in model code should only cost the preview
             log.warning("%s could not generate preview particles: %r", self.name, e)
@@ -289,7 +476,7 @@ class TorchLearner:
 
     def _imagined(self, tensors: Mapping[str, Tensor]) -> Mapping[str, Any]:
         model: Any = self._model
-        with deterministic_torch(self._threads), torch.no_grad(), eval_mode(self._network):
+        with self._evaluating(self._network), torch.no_grad():
             if hasattr(model, "draw"):
                 generator = torch.Generator().manual_seed(0)
                 clouds = model.draw(self._network, tensors, clouds=1, generator=generator)[:, 0]
@@ -307,6 +494,10 @@ class TorchLearner:
             shares: State shards to merge in when the reducers hold the optimizer state.
         """
         last = {LAST_STEP: np.array(self.last_step, dtype=np.int64)}
+        if self._deferred and self.last_step < 0:
+            return last
+        if skipped := self.last_step + 1 - self._updates:
+            last[SKIPPED] = np.array(skipped, dtype=np.int64)
         own = copy_weights(self._network) | self._optimizer.arrays()
         frozen = tuple(
             f"{OPTIMIZER}{n}/" for n, p in self._parameters.items() if not p.requires_grad
@@ -321,27 +512,48 @@ class TorchLearner:
             CheckpointError: An array is missing, unknown, non-finite or has the wrong shape. The
                 learner is unchanged.
         """
-        network = with_weights(self._network, state)
-        loaded = self._optimizer.checked({k: v for k, v in state.items() if k != LAST_STEP})
-        last_step = int(state[LAST_STEP]) if LAST_STEP in state else -1
-        self._network.load_state_dict(network.state_dict())
+        if self._is_blank(state):
+            self._reset()
+            return self.digest()
+        if not self.size:
+            self._network = with_weights(self._network, state)
+            self._attach()
+        entries = {name: a for name, a in state.items() if name not in (LAST_STEP, SKIPPED)}
+        loaded = self._optimizer.checked(entries)
+        load_weights(self._network, state)
+        self.last_step = int(state.get(LAST_STEP, -1))
+        self._updates = self.last_step + 1 - int(state.get(SKIPPED, 0))
+        self._optimizer.restart(self._updates)
         self._optimizer.load(loaded)
-        self.last_step = last_step
+        load_weights(self._network, state)  # the restart may have moved them
         return self.digest()
 
+    def _is_blank(self, state: Mapping[str, Array]) -> bool:
+        """Return whether a state stands for the initial weights of a network with lazy layers.
+
+        It holds none, so that it is the same for learners that have and have not seen a batch.
+        """
+        return self._deferred and state.keys() == {LAST_STEP}
+
     def digest(self) -> str:
-        """Hash the names, dtypes, shapes and bytes of the weights."""
-        return digest_of(copy_weights(self._network))
+        """Hash the names, dtypes, shapes and bytes of the parameters and buffers."""
+        blank = self._deferred and self.last_step < 0
+        return digest_of({} if blank else view_weights(self._network))
 
     # ------------------------------------------------------------ checks
 
     def _tensors(self, arrays: Mapping[str, Array], *, where: str) -> dict[str, Tensor]:
         """Return the model's input tensors; raise DataError if an array is invalid."""
         needs, where = self._model.needs(), f"{self.name}, {where}"
-        return to_tensors(arrays, needs, where=where, device=self._device)
+        return to_tensors(arrays, needs, where=where, device=self.device)
 
     def _checked(self, values: Array, step: int) -> Tensor:
         """Convert an update to a tensor; raise DataError if it is mis-sized or non-finite."""
+        if not self.size:
+            raise DataError(
+                f"{self.name} computed no micro-batch before step {step}, so the sizes of its lazy "
+                "layers are unknown. Give the layers sizes, or each learner a micro-batch."
+            )
         if values.shape != (self.size,):
             raise DataError(
                 f"{self.name}: update of step {step} must have {self.size} values, got "
@@ -353,4 +565,4 @@ class TorchLearner:
                 f"of {self.size:,} values are not finite. Nothing was applied; the reducer must "
                 "reject non-finite gradients."
             )
-        return torch.from_numpy(np.array(values, dtype=np.float32)).to(self._device)
+        return torch.from_numpy(np.array(values, dtype=np.float32)).to(self.device)

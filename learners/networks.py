@@ -4,17 +4,20 @@ from __future__ import annotations
 
 import dataclasses
 import os
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
-from typing import Any
+from typing import Any, TypeVar
 
 import torch
-from torch import nn
+from torch import Tensor, nn
 
 from learners.protocols import Model
+from learners.snapshots import remember_constants
 from workflow.errors import ConfigError
 
 MAX_PARAMETERS = 2**31
+
+T = TypeVar("T")
 
 
 def build_network(model: Model, seed: int) -> nn.Module:
@@ -23,13 +26,17 @@ def build_network(model: Model, seed: int) -> nn.Module:
     Constants need not be checkpointed, because the run's seed regenerates them.
 
     Raises:
-        ConfigError: Learners could not keep the network in sync; see `Model.build`.
+        ConfigError: The model does not build a module with parameters.
     """
     with torch.random.fork_rng(devices=[]):
         torch.manual_seed(seed)
         network = model.build()
-    _refuse_odd_weights(network)
-    _refuse_statistics(network)
+    if not isinstance(network, nn.Module) or not list(network.parameters()):
+        raise ConfigError(
+            "learners.model: the network must be a torch.nn.Module with parameters, got "
+            f"{type(network).__name__}."
+        )
+    remember_constants(network)
     return network
 
 
@@ -61,14 +68,31 @@ def size_limit() -> Iterator[None]:
 
 def on_available_device(model: Any) -> Any:
     """Return the model with CUDA devices replaced by the CPU if CUDA is unavailable."""
-    if torch.cuda.is_available() or not dataclasses.is_dataclass(model):
+    return model if torch.cuda.is_available() else on_cpu(model, instead_of=("cuda",))
+
+
+def on_cpu(model: Any, *, instead_of: tuple[str, ...] = ("cuda", "auto")) -> Any:
+    """Return the model with its `device` fields, including nested ones, set to the CPU."""
+    if not dataclasses.is_dataclass(model) or isinstance(model, type):
         return model
     inner = {f.name: getattr(model, f.name) for f in dataclasses.fields(model) if f.init}
-    changed = {name: on_available_device(value) for name, value in inner.items()}
-    if str(changed.get("device", "")).startswith("cuda"):
+    changed = {name: on_cpu(value, instead_of=instead_of) for name, value in inner.items()}
+    if str(changed.get("device", "")).startswith(instead_of):
         changed["device"] = "cpu"
     same = all(changed[name] is value for name, value in inner.items())
-    return model if same else dataclasses.replace(model, **changed)  # type: ignore[type-var]
+    return model if same else dataclasses.replace(model, **changed)
+
+
+def wants_gpu(model: Any) -> bool:
+    """Return whether this process has a GPU and no `device` field of the model names a device."""
+    return torch.cuda.is_available() and _leaves_device_open(model)
+
+
+def _leaves_device_open(model: Any) -> bool:
+    fields = dataclasses.fields(model) if dataclasses.is_dataclass(model) else ()
+    return getattr(model, "device", "auto") == "auto" and all(
+        _leaves_device_open(getattr(model, field.name, None)) for field in fields
+    )
 
 
 @contextmanager
@@ -103,31 +127,35 @@ def eval_mode(network: nn.Module) -> Iterator[None]:
             module.training = mode
 
 
-def _refuse_odd_weights(network: nn.Module) -> None:
-    """Raise ConfigError for tied weights or unsupported dtypes."""
-    names: dict[int, str] = {}
-    for name, weight in network.named_parameters(remove_duplicate=False):
-        if weight.dtype not in (torch.float32, torch.float64, torch.float16):
-            raise ConfigError(
-                f"Model weights must be float32, float64 or float16, got {weight.dtype} in {name}. "
-                "Store complex weights as pairs of real numbers and call torch.view_as_complex in "
-                "forward; for bfloat16, use torch.autocast in forward."
-            )
-        if id(weight) in names:
-            raise ConfigError(
-                f"The model registers one weight under two names: {names[id(weight)]} and {name}. "
-                "Reuse the first in forward instead of adding a second module."
-            )
-        names[id(weight)] = name
+def infer(compute: Callable[[], T]) -> T:
+    """Call a function without autograd, or with it if the function takes derivatives itself."""
+    try:
+        with torch.no_grad():
+            return compute()
+    except RuntimeError as e:
+        if "grad" not in str(e):
+            raise
+    with torch.enable_grad():  # type: ignore[no-untyped-call]
+        return compute()
 
 
-def _refuse_statistics(network: nn.Module) -> None:
-    """Raise ConfigError for persistent buffers, which would diverge between learners."""
-    constants = set(network.state_dict()) - {name for name, _ in network.named_parameters()}
-    if constants:
+def loss_terms(
+    model: Model,
+    network: nn.Module,
+    arrays: Mapping[str, Tensor],
+    generator: torch.Generator | None = None,
+) -> Mapping[str, Tensor]:
+    """Return a model's loss terms; raise ConfigError unless they are scalars with a "total"."""
+    result: Any = model.losses(network, arrays, generator)
+    terms = result if isinstance(result, Mapping) else {"total": result}
+    if "total" not in terms:
         raise ConfigError(
-            "The model must not keep running statistics, but has persistent buffers such as "
-            f"{sorted(constants)[0]} ({len(constants)} in all). Learners see different data, so "
-            "these would diverge. Use layer norm instead of batch norm, and register constants "
-            "with persistent=False."
+            f"learners.model: the loss terms must include 'total', got {sorted(terms)}."
         )
+    for name, term in terms.items():
+        if not isinstance(term, Tensor) or term.numel() != 1:
+            got = f"shape {tuple(term.shape)}" if isinstance(term, Tensor) else type(term).__name__
+            raise ConfigError(
+                f"learners.model: the loss '{name}' must be a scalar tensor, got {got}."
+            )
+    return terms

@@ -142,6 +142,7 @@ class FunctionalAdam(FunctionalOptimizer):
             squares,
             [],
             steps,
+            has_complex=any(p.is_complex() for p in some),
             amsgrad=False,
             beta1=beta1,
             beta2=beta2,

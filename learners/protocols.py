@@ -25,19 +25,24 @@ SAMPLE = np.dtype(
 
 
 class Model(Protocol):
-    """A frozen dataclass plug-in that defines a network, its inputs and its loss."""
+    """A frozen dataclass plug-in that defines a network, its inputs and its loss.
 
-    def needs(self) -> Mapping[str, tuple[int | None, ...]]:
-        """Return the name and per-row shape of each input array; None matches any size."""
+    Optional attributes:
+        init_from: Path of pretrained weights; see `learners.pretrained`.
+        device: Unless this is "auto", the network stays on the device where `build` puts it.
+        gradients_only: True promises that buffers are constant and all parameters are used, so
+            learners exchange nothing but gradients.
+    """
+
+    def needs(self) -> Mapping[str, tuple[int | None, ...] | None]:
+        """Return the name and per-row shape of each input array; None matches any size or shape."""
         ...
 
     def build(self) -> torch.nn.Module:
-        """Build the network on its device, initialised from torch's current CPU generator.
+        """Build the network, initialised from torch's current CPU generator.
 
-        The network must not keep running statistics (batch norm), which would diverge between
-        learners. Register constants as non-persistent buffers; they may be random, since the
-        network is always built with the run's seed. Weights must be real and registered under one
-        name each. Frozen weights (requires_grad=False) are not updated.
+        All state must be in parameters and buffers. Constants may be random, since the network is
+        always built with the run's seed. Frozen weights (requires_grad=False) are not updated.
         """
         ...
 
@@ -56,7 +61,8 @@ class Model(Protocol):
                 (use the latent mean), omit terms that need them, and average the rest over rows.
 
         Returns:
-            Scalar tensors by name. The gradient is taken of "total".
+            Scalar tensors by name. The gradient is taken of "total". A single tensor is also
+            accepted.
         """
         ...
 
@@ -64,9 +70,9 @@ class Model(Protocol):
 class OptimizerInstance(Protocol):
     """Updates parameters from their gradients, like any `torch.optim.Optimizer`.
 
-    An optional `at(step)` method is called with the training step before each `step()`. A
-    learning-rate schedule must be a function of that number so that it survives restarts and
-    resuming.
+    An optional `at(step)` method is called with the training step before each `step()`. Without
+    it, a restored optimizer first repeats its earlier `step()` calls without gradients, which
+    advances any scheduler or counter that it hides.
     """
 
     @property

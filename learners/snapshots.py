@@ -10,90 +10,205 @@ from typing import Any
 import numpy as np
 import torch
 from torch import Tensor
+from torch.nn.parameter import is_lazy
 
+from learners.buffers import dense_buffers, same_values
+from learners.layout import FlatLayout, as_real
+from learners.optimizers import SGD, Adam
 from learners.protocols import Optimizer, OptimizerInstance
-from workflow.errors import CheckpointError
+from learners.torch_optim import TorchOptimizer
+from workflow.errors import CheckpointError, ConfigError
 from workflow.types import Array
 
 WEIGHTS = "weights/"
 OPTIMIZER = "optimizer/"
+CONSTANTS = "_billow_constants"  # attribute of a network; see `remember_constants`
 
 
 def flat_gradient(parameters: Iterable[torch.nn.Parameter]) -> Array:
     """Concatenate all gradients into (d,) float32, with zeros for unused parameters."""
-    parts = [(torch.zeros_like(p) if p.grad is None else p.grad).reshape(-1) for p in parameters]
-    return torch.cat(parts).to(device="cpu", dtype=torch.float32).numpy()
+    layout = FlatLayout(parameters)
+    layout.pack(out := torch.empty(layout.size, dtype=torch.float32))
+    return out.numpy()
 
 
 def set_gradient(parameters: Iterable[torch.nn.Parameter], values: Tensor) -> None:
     """Set the gradients from a flat (d,) tensor, skipping frozen parameters."""
-    first = 0
-    for parameter in parameters:
-        piece = values[first : first + parameter.numel()]
-        if parameter.requires_grad:
-            parameter.grad = piece.view_as(parameter).to(parameter.dtype)
-        first += parameter.numel()
+    FlatLayout(parameters).set_gradients(values)
+
+
+def remember_constants(network: torch.nn.Module) -> None:
+    """Record the buffers that are stored only once they differ from their present value.
+
+    These are non-persistent buffers, and masks with infinities, which checkpoints reject.
+    """
+    vars(network)[CONSTANTS] = {
+        name: buffer.detach().clone()
+        for name, buffer in dense_buffers(network).items()
+        if not is_lazy(buffer) and not (_persistent(network, name) and buffer.isfinite().all())
+    }
+
+
+def _persistent(network: torch.nn.Module, name: str) -> bool:
+    module, _, key = name.rpartition(".")
+    return key not in network.get_submodule(module)._non_persistent_buffers_set
+
+
+def _weights(network: torch.nn.Module) -> tuple[dict[str, Tensor], dict[str, Tensor]]:
+    """Return the parameters and buffers, and the initial values of optional ones, by state key."""
+    tensors: dict[str, Tensor] = {WEIGHTS + name: p for name, p in network.named_parameters()}
+    constants, initial = vars(network).get(CONSTANTS, {}), {}
+    for name, buffer in dense_buffers(network).items():
+        if name in constants and constants[name].shape == buffer.shape:
+            initial[WEIGHTS + name] = constants[name]
+        elif not _persistent(network, name):
+            continue  # a cache
+        tensors[WEIGHTS + name] = buffer
+    return tensors, initial
+
+
+def lazy_weights(network: torch.nn.Module) -> list[str]:
+    """Return the names of the parameters and buffers whose shape is not known yet."""
+    return [n for n, t in (*network.named_parameters(), *network.named_buffers()) if is_lazy(t)]
+
+
+def view_weights(network: torch.nn.Module) -> dict[str, Array]:
+    """Return parameters and buffers by "weights/<name>", sharing their memory where possible.
+
+    Tied weights appear under their first name, complex values as pairs and bfloat16 as float32.
+    """
+    tensors, initial = _weights(network)
+    return {
+        name: _view(tensor)
+        for name, tensor in tensors.items()
+        if name not in initial or not same_values(tensor, initial[name])
+    }
 
 
 def copy_weights(network: torch.nn.Module) -> dict[str, Array]:
-    """Return copies of the weights, keyed by "weights/<name>"."""
-    return {WEIGHTS + name: _array(tensor) for name, tensor in network.state_dict().items()}
+    """Return copies of the arrays of `view_weights`."""
+    return {name: array.copy() for name, array in view_weights(network).items()}
+
+
+def load_weights(network: torch.nn.Module, state: Mapping[str, Array]) -> None:
+    """Load a state's weights in place; raise CheckpointError first if they do not match."""
+    tensors, initial = _weights(network)
+    given = {name: array for name, array in state.items() if name.startswith(WEIGHTS)}
+    for name, tensor in tensors.items():
+        if is_lazy(tensor) and name in given:
+            shape = given[name].shape
+            tensor.materialize(shape[:-1] if tensor.dtype.is_complex else shape)  # type: ignore[attr-defined]
+    wanted = {name: t for name, t in tensors.items() if name in given or name not in initial}
+    for name, value in (initial | _validated_tensors(given, wanted)).items():
+        if 0 in tensors[name].stride():  # an expanded tensor cannot be written to
+            if not same_values(tensors[name], value):
+                tensors[name].data = value.to(tensors[name].device, copy=True)
+        else:
+            tensors[name].detach().copy_(value)
 
 
 def with_weights(network: torch.nn.Module, state: Mapping[str, Array]) -> torch.nn.Module:
     """Copy the network and load the state's weights; raise CheckpointError on a mismatch."""
-    wanted = {WEIGHTS + name: tensor for name, tensor in network.state_dict().items()}
-    given = {name: array for name, array in state.items() if name.startswith(WEIGHTS)}
-    tensors = _validated_tensors(given, wanted)
-    twin = copy.deepcopy(network)
-    twin.load_state_dict({name.removeprefix(WEIGHTS): t for name, t in tensors.items()})
+    # deepcopy rejects lazy buffers, and computed attributes such as that of weight_norm.
+    memo: dict[int, Any] = {
+        id(value): value.detach().clone()
+        for module in network.modules()
+        for value in vars(module).values()
+        if isinstance(value, Tensor) and not value.is_leaf
+    }
+    memo |= {id(b): type(b)(device=b.device) for b in network.buffers() if is_lazy(b)}
+    twin = copy.deepcopy(network, memo)
+    load_weights(twin, state)
     return twin
 
 
 class OptimizerState:
-    """An optimizer wrapper that exposes state as "optimizer/<parameter>/<entry>" arrays."""
+    """An optimizer wrapper that exposes state as "optimizer/<parameter>/<entry>" arrays.
+
+    Attributes:
+        lr: The first parameter group's learning rate in the last step, if known.
+    """
 
     def __init__(self, plugin: Optimizer, parameters: Mapping[str, torch.nn.Parameter]) -> None:
         self._plugin, self._parameters = plugin, dict(parameters)
         self._optimizer = plugin.build(self._parameters)
+        self.lr: float | None = None
+
+    @property
+    def groups(self) -> list[dict[str, Any]]:
+        """The parameter groups, if the optimizer has any."""
+        return getattr(self._optimizer, "param_groups", [])
 
     def step(self, number: int) -> None:
         """Run the optimizer for training step `number`."""
         if hasattr(self._optimizer, "at"):
             self._optimizer.at(number)
+        if (groups := self.groups) and groups[0].get("lr") is not None:
+            self.lr = float(groups[0]["lr"])
         self._optimizer.step()
 
     def arrays(self) -> dict[str, Array]:
         """Return copies of all state entries; empty before the first step."""
         entries = _entries(self._optimizer, self._parameters)
-        return {name: _array(tensor) for name, tensor in entries.items()}
+        return {name: _view(value).copy() for name, value in entries.items()}
 
     def checked(self, state: Mapping[str, Array]) -> dict[str, Tensor]:
-        """Validate and return a state's optimizer entries, which must be complete or absent."""
+        """Validate and return a state's optimizer entries; a parameter has all or none."""
         given = {name: array for name, array in state.items() if name.startswith(OPTIMIZER)}
-        return _validated_tensors(given, self._wanted) if given else {}
+        if not given:
+            return {}
+        used = {name.rpartition("/")[0] for name in given}
+        wanted = {n: t for n, t in self._wanted.items() if n.rpartition("/")[0] in used}
+        return _validated_tensors(given, wanted)
 
     @cached_property
     def _wanted(self) -> dict[str, Tensor]:
         return _entries_after_a_step(self._plugin, self._parameters)
+
+    def restart(self, updates: int) -> None:
+        """Rebuild the optimizer with any hidden scheduler advanced by `updates` steps.
+
+        This may change the weights and the state entries, so load both afterwards.
+        """
+        plugin = self._plugin
+        self._optimizer = plugin.build(self._parameters)
+        of_torch = isinstance(plugin, TorchOptimizer) and plugin.optimizer.use.startswith("torch.")
+        if of_torch or type(plugin) in (Adam, SGD) or hasattr(self._optimizer, "at"):
+            return
+        try:
+            for _ in range(updates):
+                self._optimizer.step()
+        except (TypeError, AttributeError):  # it cannot step without gradients
+            self._optimizer = plugin.build(self._parameters)
+            for p in self._parameters.values():
+                p.grad = torch.zeros_like(p) if p.requires_grad else None
+            for _ in range(updates):
+                self._optimizer.step()
 
     def load(self, entries: Mapping[str, Tensor]) -> None:
         """Replace the state with validated entries."""
         self._optimizer.state.clear()
         for name, tensor in entries.items():
             parameter, _, entry = name.removeprefix(OPTIMIZER).rpartition("/")
-            self._optimizer.state[self._parameters[parameter]][entry] = tensor
+            self._optimizer.state.setdefault(self._parameters[parameter], {})[entry] = tensor
 
 
 def _entries(
     optimizer: OptimizerInstance, parameters: Mapping[str, torch.nn.Parameter]
-) -> dict[str, Tensor]:
-    return {
+) -> dict[str, Any]:
+    entries = {
         f"{OPTIMIZER}{name}/{entry}": value
         for name, parameter in parameters.items()
         for entry, value in optimizer.state.get(parameter, {}).items()
-        if isinstance(value, Tensor)
+        if value is not None
     }
+    for name, value in entries.items():
+        if not isinstance(value, Tensor | int | float):
+            raise ConfigError(
+                f"learners.optimizer: '{name}' is a {type(value).__name__}, which cannot be "
+                "checkpointed. Optimizer state must consist of tensors and numbers."
+            )
+    return entries
 
 
 def _entries_after_a_step(
@@ -129,12 +244,13 @@ def _validated_tensors(
     return {name: _tensor(name, given[name], like=wanted[name]) for name in wanted}
 
 
-def _tensor(name: str, array: Array, *, like: Tensor) -> Tensor:
-    wanted: np.dtype[Any] = _array(like).dtype
-    array = np.array(array)
-    if array.shape != tuple(like.shape) or array.dtype != wanted:
+def _tensor(name: str, array: Array, *, like: Tensor | float) -> Any:
+    wanted, array = _view(like), np.array(array)
+    if not isinstance(like, Tensor) and array.shape == ():
+        return array.item()
+    if not isinstance(like, Tensor) or (array.shape, array.dtype) != (wanted.shape, wanted.dtype):
         raise CheckpointError(
-            f"state: '{name}' must be {wanted} {tuple(like.shape)}, got {array.dtype} "
+            f"state: '{name}' must be {wanted.dtype} {wanted.shape}, got {array.dtype} "
             f"{array.shape}. Use the config that it was written with."
         )
     if not np.isfinite(array).all():
@@ -142,11 +258,15 @@ def _tensor(name: str, array: Array, *, like: Tensor) -> Tensor:
             f"state: '{name}': {np.count_nonzero(~np.isfinite(array)):,} of {array.size:,} values "
             "are not finite. Use an earlier checkpoint."
         )
-    return torch.from_numpy(array).to(like.device)
+    tensor = torch.from_numpy(array)
+    return (torch.view_as_complex(tensor) if like.is_complex() else tensor).to(like)
 
 
-def _array(tensor: Tensor) -> Array:
-    return tensor.detach().to("cpu", copy=True).numpy()
+def _view(value: Tensor | float) -> Array:
+    if not isinstance(value, Tensor):
+        return np.array(value)
+    tensor = as_real(value.detach()).cpu()
+    return (tensor.float() if tensor.dtype == torch.bfloat16 else tensor).numpy()
 
 
 def _summarise_names(names: list[str]) -> str:

@@ -16,8 +16,9 @@ draw, losses) with random noise and variable particle counts. Pickle can run arb
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -26,8 +27,9 @@ import torch
 from safetensors import SafetensorError, safe_open
 from torch import Tensor, nn
 
+from learners import trust as trusted
 from learners.inputs import to_tensors
-from learners.networks import build_network, on_available_device
+from learners.networks import build_network, infer, loss_terms, on_available_device
 from learners.snapshots import WEIGHTS, with_weights
 from workflow import plugins
 from workflow._compat import canonical_specs
@@ -37,7 +39,7 @@ from workflow.types import Array
 from workflow.utils.files import check_new_path, save_arrays
 
 FORMAT = "billow surrogate 1"
-OURS = ("learners", "transforms")  # packages whose plug-ins a file may name
+OURS = trusted.OURS  # packages whose plug-ins a file may name
 EXAMPLES = 4  # validation samples exported with the weights
 HELD_OUT = "held_out/data/"  # key prefix in a checkpoint
 MOMENTS, EXAMPLE = "moments/", "examples/"
@@ -65,26 +67,24 @@ class Surrogate:
 
     def losses(self, arrays: Mapping[str, Array]) -> dict[str, float]:
         """Return the mean loss terms of arrays (rows, ...), without random draws."""
-        with torch.no_grad():
-            terms = self.model.losses(self.network, self.tensors(arrays), None)
-        return {name: float(term) for name, term in terms.items()}
+        terms = self._call(partial(loss_terms, self.model), arrays)
+        return {name: term.item() for name, term in terms.items()}
 
     def predict(self, arrays: Mapping[str, Array]) -> dict[str, Array]:
-        """Predict the spectra that particle clouds emit.
+        """Predict a model's targets, such as the next fields or the spectra of particle clouds.
 
         Args:
-            arrays: Inputs by name, including the clouds (rows, particles, features).
+            arrays: Inputs of shape (rows, ...), by name.
 
         Returns:
-            Spectra of shape (rows, frequencies), by name.
+            Predictions of shape (rows, ...), by name.
 
         Raises:
-            DataError: The model has no `predict`, or an array is unknown or has the wrong shape.
+            DataError: The model has no `predict`, or an array is missing, unknown or has the wrong
+                shape.
         """
-        predict = self._of_model("predict")
-        with torch.no_grad():
-            spectra = predict(self.network, self.tensors(arrays))
-        return {name: self.array(name, spectrum) for name, spectrum in spectra.items()}
+        outputs = self._call(self._of_model("predict"), arrays)
+        return {name: self.array(name, output) for name, output in outputs.items()}
 
     def draw(self, arrays: Mapping[str, Array], *, clouds: int, seed: int) -> Array:
         """Sample particle clouds that are consistent with the given spectra.
@@ -104,19 +104,29 @@ class Surrogate:
         generator = torch.Generator().manual_seed(seed)
         cloud = getattr(self.model, "cloud", "particles")
         seen = {name: array for name, array in arrays.items() if name != cloud}
-        with torch.no_grad():
-            drawn = draw(self.network, self.tensors(seen), clouds=clouds, generator=generator)
+        drawn = self._call(partial(draw, clouds=clouds, generator=generator), seen)
         return self.array(cloud, drawn)
 
     def tensors(self, arrays: Mapping[str, Array]) -> dict[str, Tensor]:
         """Normalise arrays (rows, ...) and move them to the network's device."""
         needs = self.model.needs()
+        if not hasattr(arrays, "keys"):
+            raise DataError(
+                f"The surrogate takes a dict of the arrays {sorted(needs)}, got "
+                f"{type(arrays).__name__}."
+            )
         if unknown := sorted(arrays.keys() - needs.keys()):
             raise DataError(
                 f"The surrogate accepts the arrays {sorted(needs)}, got '{unknown[0]}'. See "
                 "about['arrays'] for their shapes and units."
             )
         ready = {name: np.asarray(array, dtype=np.float32) for name, array in arrays.items()}
+        for name, example in self.examples.items():
+            if name in ready and needs[name] is None and ready[name].ndim != example.ndim:
+                raise DataError(
+                    f"surrogate: '{name}' must have a leading axis of rows, as in "
+                    f"{(1, *example.shape[1:])}, got {ready[name].shape}."
+                )
         if self.normaliser is not None:
             ready = {n: self.normaliser.normalise(n, a, self.moments) for n, a in ready.items()}
         device = next(self.network.parameters()).device
@@ -130,6 +140,17 @@ class Surrogate:
             return array
         back: Array = self.normaliser.denormalise(name, array, self.moments)
         return back
+
+    def _call(self, method: Any, arrays: Mapping[str, Array]) -> Any:
+        try:
+            return infer(partial(method, self.network, self.tensors(arrays)))
+        except KeyError as e:
+            if not e.args or e.args[0] not in self.model.needs().keys() - arrays.keys():
+                raise
+            raise DataError(
+                f"surrogate: the array {e} is missing; got {sorted(arrays)}. See about['arrays'] "
+                "for its shape and units."
+            ) from None
 
     def _of_model(self, method: str) -> Any:
         if not hasattr(self.model, method):
@@ -191,21 +212,18 @@ def load(path: str | Path, *, trust: tuple[str, ...] = ()) -> Surrogate:
         CheckpointError: The file is not a valid export or names an untrusted plug-in.
     """
     arrays, about = _read(Path(path))
-    known = (*OURS, *trust)
-    for use in sorted({*_plug_ins([about["model"], about["normaliser"]])}):
-        package = use.partition(":")[0].partition(".")[0]
-        if package not in known:
+    packages = (trust,) if isinstance(trust, str) else tuple(trust)
+    with plugins.guarded(partial(trusted.load_trusted, str(path), packages)):
+        model = plugins.build(about["model"], f"{path}: model")
+        if not callable(getattr(model, "build", None)):
             raise CheckpointError(
-                f"{path} names the plug-in '{use}', which is outside the trusted packages "
-                f"({', '.join(known)}). If you trust that package, load the file with "
-                f"trust=('{package}',)."
+                f"{path}: {about['model']} is not a model (it has no build method)."
             )
-    model = plugins.build(about["model"], f"{path}: model")
-    if not callable(getattr(model, "build", None)):
-        raise CheckpointError(f"{path}: {about['model']} is not a model (it has no build method).")
-    model = on_available_device(model)
-    normaliser = about["normaliser"] and plugins.build(about["normaliser"], f"{path}: normaliser")
-    network = with_weights(build_network(model, int(about.get("seed", 0))), arrays).eval()
+        model = on_available_device(model)
+        normaliser = about["normaliser"] and plugins.build(
+            about["normaliser"], f"{path}: normaliser"
+        )
+        network = with_weights(build_network(model, int(about.get("seed", 0))), arrays).eval()
     return Surrogate(
         model=model,
         network=network,
@@ -230,7 +248,7 @@ def _build_header(
         "normaliser": kept["transforms.normaliser"],
         "transforms": kept["transforms.chain"],
         "arrays": {
-            name: {"row": list(shape), "units": units.get(name, "")}
+            name: {"row": None if shape is None else list(shape), "units": units.get(name, "")}
             for name, shape in model.needs().items()
         },
         "parameters": sum(array.size for array in weights.values()),
@@ -269,15 +287,6 @@ def _read(path: Path) -> tuple[dict[str, Array], dict[str, Any]]:
         return arrays, {**about, **{name: about[name] for name in ("model", "normaliser")}}
     except (ValueError, LookupError, TypeError, RecursionError) as e:
         raise CheckpointError(f"{path}: its header is damaged: {e!r}.") from e
-
-
-def _plug_ins(value: Any) -> Iterator[str]:
-    """Yield every `use` value in nested dicts and lists."""
-    for key, item in value.items() if isinstance(value, dict) else enumerate(value):
-        if key == "use":
-            yield str(item)
-        elif isinstance(item, dict | list):
-            yield from _plug_ins(item)
 
 
 def _under(prefix: str, arrays: Mapping[str, Array]) -> dict[str, Array]:

@@ -10,6 +10,7 @@ import dataclasses
 import difflib
 import enum
 import importlib.util
+import inspect
 import math
 import os
 import re
@@ -17,8 +18,11 @@ import reprlib
 import sys
 import types
 import typing
-from collections.abc import Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from contextvars import ContextVar
 from decimal import Decimal
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -184,12 +188,31 @@ def suggest_name(name: str, known: typing.Iterable[str]) -> str:
     return f" Known: {', '.join(known)}." if known else ""
 
 
+Guard = Callable[[str, Callable[[], Any]], Any]
+_guard: ContextVar[Guard | None] = ContextVar("guard", default=None)
+
+
+@contextmanager
+def guarded(guard: Guard) -> Iterator[None]:
+    """Route every `load` in the block through `guard(path, import_it)`, which may refuse it."""
+    token = _guard.set(guard)
+    try:
+        yield
+    finally:
+        _guard.reset(token)
+
+
 def load(path: str, where: str) -> Any:
     """Import the object named "package.module:Name"; `where` is its config key, for errors.
 
     The current folder is searched after the installed packages. Code inside a run folder is never
     imported, because the folder may come from someone else.
     """
+    guard = _guard.get()
+    return guard(path, partial(_import, path, where)) if guard else _import(path, where)
+
+
+def _import(path: str, where: str) -> Any:
     module_name, _, attribute = path.partition(":")
     if not module_name or not attribute or len(path) > 255:
         hint = _suggest_builtin(shorten(path))
@@ -284,6 +307,91 @@ def build(spec: Mapping[str, Any], where: str) -> Any:
     return construct(factory, values, where)
 
 
+@dataclasses.dataclass(frozen=True)
+class Call:
+    """An ordinary class or function with keyword arguments from a config, to be called later.
+
+    A plug-in field of this type accepts "module:name" or `{use: module:name, argument: ...}`.
+    Arguments may contain further `use` mappings, which are passed as described in `resolve`.
+    """
+
+    use: str
+    target: Any = dataclasses.field(repr=False)
+    arguments: Mapping[str, Any] = dataclasses.field(default_factory=dict)
+
+    @classmethod
+    def of(cls, value: Any, where: str) -> Call:
+        """Import the target and check the names of its arguments, without calling anything."""
+        if isinstance(value, Call):
+            return value
+        if isinstance(value, type) or inspect.isroutine(value):
+            return cls(path_of(value), value)
+        given = dict(value) if isinstance(value, Mapping) else {"use": value}
+        if not isinstance(use := given.pop("use", None), str):
+            raise ConfigError(f"{where}: the key 'use: package.module:Name' is missing.")
+        target = load(use, f"{where}.use")
+        if not callable(target):
+            raise ConfigError(f"{where}: '{use}' is not a class or function.")
+        known = parameters_of(target)
+        if known is not None and all(p.kind != p.VAR_KEYWORD for p in known.values()):
+            for key in given:
+                if key not in known:
+                    raise ConfigError(
+                        f"{where}.{key}: '{use}' has no such argument.{suggest_name(key, known)}"
+                    )
+        return cls(use, target, {k: _deferred(v, f"{where}.{k}") for k, v in given.items()})
+
+    def __call__(self, *first: Any, **overrides: Any) -> Any:
+        return self.target(*first, **self._keywords(overrides))
+
+    def resolve(self) -> Any:
+        """Return an instance of a class, or a function with its arguments bound."""
+        return self() if isinstance(self.target, type) else self._bound()
+
+    def _bound(self) -> Any:
+        return partial(self.target, **self._keywords({})) if self.arguments else self.target
+
+    def _keywords(self, overrides: Mapping[str, Any]) -> dict[str, Any]:
+        known, keywords = parameters_of(self.target) or {}, dict(overrides)
+        defaults = {key: p.default for key, p in known.items() if p.default is not p.empty}
+        for key, value in self.arguments.items():
+            if key in overrides:
+                continue
+            if isinstance(value, Call) and isinstance(defaults.get(key), type):
+                keywords[key] = value._bound()  # as in `activation=nn.ReLU`
+            elif isinstance(value, list) and isinstance(defaults.get(key), tuple):
+                keywords[key] = tuple(_resolved(value))
+            else:
+                keywords[key] = _resolved(value)
+        return keywords
+
+
+def parameters_of(target: Any) -> Mapping[str, inspect.Parameter] | None:
+    """Return the parameters of a callable, or None if it has no signature."""
+    try:
+        return inspect.signature(target).parameters
+    except (TypeError, ValueError):
+        return None
+
+
+def _deferred(value: Any, where: str) -> Any:
+    if isinstance(value, Mapping):
+        if "use" in value:
+            return Call.of(value, where)
+        return {key: _deferred(item, f"{where}.{key}") for key, item in value.items()}
+    if isinstance(value, list | tuple):
+        return [_deferred(item, f"{where}.{i}") for i, item in enumerate(value)]
+    return value
+
+
+def _resolved(value: Any) -> Any:
+    if isinstance(value, Mapping):
+        return {key: _resolved(item) for key, item in value.items()}
+    if isinstance(value, list):
+        return [_resolved(item) for item in value]
+    return value.resolve() if isinstance(value, Call) else value
+
+
 def path_of(factory: Any) -> str:
     """Return the "package.module:Name" of a class or function."""
     return f"{factory.__module__}:{factory.__qualname__}"
@@ -291,6 +399,8 @@ def path_of(factory: Any) -> str:
 
 def spec(plugin: Any) -> dict[str, Any]:
     """Return JSON-compatible values from which `build` creates an equal plug-in."""
+    if isinstance(plugin, Call):
+        return {"use": plugin.use, **_plain(plugin.arguments, plugin.use)}
     factory = type(plugin)
     values = {f.name: getattr(plugin, f.name) for f in dataclasses.fields(plugin) if f.init}
     return {
@@ -346,6 +456,8 @@ def construct(factory: type[Any], values: Mapping[str, Any], where: str) -> Any:
 
 
 def _field(hint: Any, value: Any, where: str, default: Any) -> Any:
+    if Call in (options := _options(hint)):
+        return None if value is None and type(None) in options else Call.of(value, where)
     if isinstance(value, Mapping) and "use" in value:
         return build(value, where)
     if isinstance(value, Mapping) and (nested := _dataclass_in(hint)) is not None:

@@ -1,0 +1,87 @@
+"""The layout of the flat float32 vector that learners aggregate in each training step.
+
+    [ parameter gradients | one "unused" flag per parameter | buffer changes ]
+
+Complex values are stored as pairs. Everything after the gradients is zero for a network that uses
+all parameters and changes no buffer, so it affects no norm or distance. Vectors must be averaged,
+not summed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+import torch
+from torch import Tensor, nn
+
+UNUSED = 2.0**-40  # too small to influence distance-based rules
+
+
+def as_real(tensor: Tensor) -> Tensor:
+    """View a complex tensor as (..., 2) real numbers; return others unchanged."""
+    return torch.view_as_real(tensor.resolve_conj()) if tensor.is_complex() else tensor
+
+
+class FlatLayout:
+    """Moves gradients between parameters and a flat vector.
+
+    Attributes:
+        gradient_size: Number of leading values that are gradients.
+        buffer_offset: Index of the first buffer change.
+        size: Length of the vector.
+    """
+
+    def __init__(
+        self, parameters: Iterable[nn.Parameter], *, flags: bool = False, buffer_size: int = 0
+    ) -> None:
+        self._parameters, self._flags = list(parameters), flags
+        self._sizes = [as_real(p).numel() for p in self._parameters]
+        self.gradient_size = sum(self._sizes)
+        self.buffer_offset = self.gradient_size + flags * len(self._parameters)
+        self.size = self.buffer_offset + buffer_size
+
+    def pack(self, out: Tensor) -> list[int]:
+        """Write gradients and flags into `out` (size,); return the unused parameters' indices."""
+        pieces, unused = [], []
+        for i, parameter in enumerate(self._parameters):
+            if (gradient := parameter.grad) is None:
+                gradient = torch.zeros_like(parameter)
+                if parameter.requires_grad:
+                    unused.append(i)
+            elif gradient.is_sparse:
+                gradient = gradient.to_dense()
+            pieces.append(as_real(gradient).reshape(-1))
+        if pieces[0].device == out.device:
+            torch.cat(pieces, out=out[: self.gradient_size])
+        else:
+            out[: self.gradient_size] = torch.cat(pieces)
+        if self._flags:
+            flags = out[self.gradient_size : self.buffer_offset].zero_()
+            if unused:
+                flags[unused] = UNUSED
+        return unused
+
+    def set_gradients(self, flat: Tensor, gradients: Tensor | None = None) -> None:
+        """Set each `.grad` to a view of `flat`, or of `gradients` (its clipped leading part).
+
+        Frozen and unused parameters get none, so optimizers skip them. A parameter is unused if it
+        is flagged and its gradient is zero. This test holds under any weighting of the learners,
+        and a false flag cannot suppress the gradients of others.
+        """
+        gradients = flat[: self.gradient_size] if gradients is None else gradients
+        flags = flat[self.gradient_size : self.buffer_offset].tolist() or [0] * len(self._sizes)
+        pieces = gradients.split_with_sizes(self._sizes)
+        for parameter, piece, flag in zip(self._parameters, pieces, flags, strict=True):
+            if not parameter.requires_grad or (flag and not piece.any()):
+                parameter.grad = None
+                continue
+            values = piece
+            if parameter.is_complex():
+                aligned = piece.clone() if piece.storage_offset() % 2 else piece
+                values = torch.view_as_complex(aligned.view(-1, 2))
+            parameter.grad = values.view_as(parameter).to(parameter.dtype)
+
+    def clear_gradients(self) -> None:
+        """Set every `.grad` to None."""
+        for parameter in self._parameters:
+            parameter.grad = None

@@ -1,0 +1,54 @@
+"""Initialise a network from pretrained weights, named by a model's `init_from` field."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+import torch
+from safetensors.torch import load_file
+from torch import nn
+
+from learners.snapshots import WEIGHTS, load_weights
+from learners.supervised import NetworkWithLoss
+from workflow.errors import ConfigError
+from workflow.plugins import expand_path, shorten
+from workflow.state.checkpoint import read_checkpoint, read_newest_valid
+
+
+def load_pretrained(network: nn.Module, source: str) -> None:
+    """Load all weights and buffers of a network.
+
+    Args:
+        network: The network to change.
+        source: A run folder, checkpoint or export, or a state dict saved by safetensors or
+            `torch.save`. The latter is read with `weights_only`, which runs no code.
+
+    Raises:
+        ConfigError: The source cannot be read or does not match the network.
+    """
+    try:
+        path = Path(expand_path(source))
+        if path.is_dir():
+            load_weights(network, read_newest_valid(path, read_checkpoint)[0])
+            return
+        state = _read(path)
+        if any(name.startswith(WEIGHTS) for name in state):
+            load_weights(network, {name: tensor.numpy() for name, tensor in state.items()})
+        else:
+            inner = network.network if isinstance(network, NetworkWithLoss) else network
+            inner.load_state_dict(state)
+    except Exception as e:  # torch.load raises many types
+        raise ConfigError(
+            f"learners.model.init_from: cannot load '{source}': {shorten(str(e), 600)}"
+        ) from e
+
+
+def _read(path: Path) -> Mapping[str, Any]:
+    with path.open("rb") as file:
+        if file.read(9)[8:] == b"{":  # safetensors: a length, then JSON
+            return load_file(path)
+    saved = torch.load(path, map_location="cpu", weights_only=True)
+    nested = (saved.get(key) for key in ("state_dict", "model_state_dict", "model"))
+    return next((state for state in nested if isinstance(state, Mapping)), saved)

@@ -1,0 +1,50 @@
+"""Use a plain function as a transform."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
+
+import numpy as np
+
+from workflow.errors import ConfigError
+from workflow.plugins import Call, parameters_of
+from workflow.types import Dropped, Frame
+
+
+@dataclass(frozen=True, kw_only=True)
+class Function:
+    """The plug-in behind a chain entry whose `use` names a function.
+
+    The function takes the frame, or its arrays if the first parameter is called `arrays`, and
+    optionally `rng`. It returns a mapping of arrays to add or replace, a Frame, or Dropped.
+
+    Attributes:
+        function: The function and its further arguments.
+        records: Stream records to read.
+        outputs: Shapes of the arrays that it adds to the sample; None matches any.
+    """
+
+    function: Call
+    records: tuple[str, ...] = ()
+    outputs: Mapping[str, tuple[int | None, ...] | None] = field(default_factory=dict)
+
+    def needs(self) -> tuple[str, ...]:
+        return self.records
+
+    def makes(self) -> Mapping[str, tuple[int | None, ...] | None]:
+        return self.outputs
+
+    def apply(self, frame: Frame, rng: np.random.Generator) -> Frame | Dropped:
+        names = list(parameters_of(self.function.target) or ())
+        first = dict(frame.arrays) if names[:1] == ["arrays"] else frame
+        result = self.function(first, **{"rng": rng} if "rng" in names else {})
+        if isinstance(result, Mapping):
+            arrays = {name: np.asarray(array) for name, array in result.items()}
+            return replace(frame, arrays={**frame.arrays, **arrays})
+        if not isinstance(result, Frame | Dropped):
+            raise ConfigError(
+                f"transform '{self.function.use}' must return a dict of arrays, a Frame or "
+                f"Dropped, got {type(result).__name__}."
+            )
+        return result

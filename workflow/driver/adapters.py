@@ -1,0 +1,97 @@
+"""Wrap the plain functions and torch classes that a config names as plug-ins."""
+
+from __future__ import annotations
+
+import dataclasses
+import inspect
+from collections.abc import Callable
+from typing import Any
+
+from workflow import plugins
+from workflow.config.loader import Config
+from workflow.config.schema import LearnersConfig, PlugIn
+from workflow.errors import ConfigError
+from workflow.protocols import Transform
+
+TORCH_OPTIM = "learners.torch_optim"
+FUNCTION = "transforms.function:Function"
+
+
+def build_optimizer(config: LearnersConfig) -> Any:
+    """Build the optimizer plug-in, including the learning-rate schedule."""
+    where = "learners.optimizer"
+    target = _target(config.optimizer, where)
+    if inspect.isfunction(target) or (
+        hasattr(target, "step") and not dataclasses.is_dataclass(target)
+    ):
+        optimizer = plugins.load(f"{TORCH_OPTIM}:from_config", where)(config.optimizer, where)
+    else:
+        optimizer = plugins.build(config.optimizer, where)
+    if not hasattr(optimizer, "for_rows") or not hasattr(optimizer, "build"):
+        raise ConfigError(
+            f"{where}: {type(optimizer).__name__} does not implement Optimizer. See "
+            "learners/protocols.py."
+        )
+    if config.schedule is None:
+        return optimizer
+    schedule = plugins.Call.of(config.schedule, "learners.schedule")
+    return plugins.load(f"{TORCH_OPTIM}:Scheduled", where)(optimizer=optimizer, schedule=schedule)
+
+
+def unwrap_optimizer(optimizer: Any) -> Any:
+    """Return the optimizer that the config named, without the wrappers of `build_optimizer`."""
+    while type(optimizer).__module__ == TORCH_OPTIM:
+        optimizer = optimizer.optimizer
+    return optimizer
+
+
+def learner_options(config: Config, receiver: Any) -> dict[str, Any]:
+    """Return the optional arguments that a learner class, or its `check`, accepts."""
+    if "gradients_only" not in (plugins.parameters_of(receiver) or ()):
+        return {}
+    if config.reducer.sends == "weights":
+        return {"gradients_only": "reducer.sends: weights"}
+    return {"gradients_only": "reducer.compression"} if config.reducer.compression else {}
+
+
+def build_chain(
+    config: Config, offers: Callable[[], tuple[str, ...] | None]
+) -> tuple[Transform, ...]:
+    """Build the transforms; `offers` returns the source's records, if they are known.
+
+    By default, a function at the start reads all records, and the last function produces the model
+    inputs that no other stage does.
+    """
+    specs = {f"transforms.chain.{i}": spec for i, spec in enumerate(config.transforms.chain)}
+    functions = [key for key, spec in specs.items() if inspect.isfunction(_target(spec, key))]
+    chain = {}
+    for where, spec in specs.items():
+        chain[where] = (_function if where in functions else plugins.build)(spec, where)
+        plugins.check_protocol(chain[where], Transform, where)
+    if (first := "transforms.chain.0") in functions and "records" not in specs[first]:
+        records = offers() or ()
+        if not records and not any(stage.needs() for stage in chain.values()):
+            raise ConfigError(
+                f"{first}: the records of a live source are not known in advance. List those "
+                "that the function reads, as in records: [u]."
+            )
+        chain[first] = dataclasses.replace(chain[first], records=records)
+    if functions and "outputs" not in specs[last := functions[-1]]:
+        needs = getattr(plugins.build(config.learners.model, "learners.model"), "needs", dict)()
+        made = {name for stage in chain.values() for name in stage.makes()}
+        outputs = {name: shape for name, shape in needs.items() if name not in made}
+        chain[last] = dataclasses.replace(chain[last], outputs=outputs)
+    return tuple(chain.values())
+
+
+def _function(spec: PlugIn, where: str) -> Any:
+    own = {key: spec[key] for key in ("records", "outputs") if key in spec}
+    if isinstance(own.get("outputs"), list):
+        own["outputs"] = dict.fromkeys(map(str, own["outputs"]))
+    call = plugins.Call.of({key: value for key, value in spec.items() if key not in own}, where)
+    return plugins.build({"use": FUNCTION, "function": call, **own}, where)
+
+
+def _target(spec: PlugIn, where: str) -> Any:
+    use = spec.get("use")
+    return plugins.load(use, f"{where}.use") if isinstance(use, str) else None
