@@ -65,20 +65,3 @@ class Scheduled(SGD):
 
     def build(self, parameters: Mapping[str, nn.Parameter]) -> Any:
         return Halving(parameters.values(), lr=1.0)
-
-
-@dataclass(frozen=True, kw_only=True)
-class Odd(Own):
-    """What learners cannot keep equal: `kind` says what it is."""
-
-    kind: str
-
-    def build(self) -> nn.Module:
-        network = Waves(self.width)
-        if self.kind == "complex":
-            network.scale = nn.Parameter(torch.ones(2, dtype=torch.complex64))
-        elif self.kind == "bfloat16":
-            network.last.to(torch.bfloat16)
-        else:
-            network.tied = network.last
-        return network

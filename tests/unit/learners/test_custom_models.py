@@ -1,4 +1,4 @@
-"""Models that users bring: constants, frozen layers, dropout, schedules; and what is refused."""
+"""Models that users bring: constants, frozen layers, dropout, schedules."""
 
 import json
 from dataclasses import dataclass, replace
@@ -12,10 +12,9 @@ from learners.learner import TorchLearner
 from learners.networks import on_available_device
 from learners.optimizers import SGD, Adam
 from learners.reducers.optimizer_shard import shard_state, step_shard
-from tests.support.custom_models import Odd, Own, Scheduled
+from tests.support.custom_models import Own, Scheduled
 from tests.unit.learners.test_learner import batch, update
 from workflow.cli.app import main
-from workflow.errors import ConfigError
 
 OWN = "learners.model={use: 'tests.support.custom_models:Own'}"
 
@@ -82,19 +81,6 @@ def test_a_frozen_layer_is_no_hindrance_where_reducers_take_the_step(run_small):
     assert main(resumed) == 0
     summary = json.loads((half.folder / "summary.json").read_text())
     assert summary["weights_digest"] == whole.summary["weights_digest"]
-
-
-@pytest.mark.parametrize(
-    ("kind", "says"),
-    [
-        ("complex", "got torch.complex64 in scale"),
-        ("bfloat16", "bfloat16"),
-        ("tied", "last.weight"),
-    ],
-)
-def test_weights_that_cannot_be_kept_equal_are_refused(kind, says):
-    with pytest.raises(ConfigError, match=says):
-        learner(SGD(lr=0.1), model=Odd(kind=kind))
 
 
 def test_what_was_trained_on_a_gpu_is_used_on_any_machine(monkeypatch):

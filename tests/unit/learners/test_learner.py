@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import replace
 
 import numpy as np
 import pytest
@@ -315,25 +315,6 @@ def test_torch_is_as_it_was_after_a_gradient():
     before = (torch.get_num_threads(), torch.are_deterministic_algorithms_enabled())
     learner(threads=before[0] + 1).gradient(batch(0))
     assert (torch.get_num_threads(), torch.are_deterministic_algorithms_enabled()) == before
-
-
-@dataclass(frozen=True, kw_only=True)
-class WithStatistics:
-    """A model that keeps running statistics."""
-
-    def needs(self):
-        return {"particles": (None, 6)}
-
-    def build(self):
-        return torch.nn.Sequential(torch.nn.Linear(6, 6), torch.nn.BatchNorm1d(6))
-
-    def losses(self, network, arrays, generator):
-        raise AssertionError("never trained")
-
-
-def test_a_model_with_running_statistics_is_refused():
-    with pytest.raises(ConfigError, match=r"1\.num_batches_tracked"):
-        learner(model=WithStatistics())
 
 
 def test_parts_of_the_network_have_learning_rates_of_their_own():

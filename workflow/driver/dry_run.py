@@ -1,0 +1,163 @@
+"""Pass one sample through the transforms and a learner on the CPU, for `billow check`."""
+
+from __future__ import annotations
+
+import copy
+import itertools
+from collections.abc import Generator, Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager
+from typing import Any
+
+import numpy as np
+
+from workflow import plugins, streams
+from workflow.driver.adapters import learner_options
+from workflow.driver.plan import Plan
+from workflow.errors import ConfigError, DataError
+from workflow.ingest import chain as chains
+from workflow.ingest.tiles import tiled
+from workflow.types import Array, Batch, Dropped, Frame, Hosting, Sample, Update
+from workflow.utils.tracebacks import describe_error
+
+ITERATIONS = 8  # tried beyond the chain's history
+ROWS = 2  # the fewest that batch normalisation accepts
+MAX_SOLVER_BYTES = 2**25  # of a built-in solver: iteration size times steps until the first sample
+
+
+def dry_run(plan: Plan) -> str:
+    """Try a transform, gradient, optimizer step and validation; return a line about the outcome.
+
+    Raises:
+        ConfigError: One of them fails. The message quotes the user's line.
+    """
+    sample = _obstacle(plan) or _first_sample(plan)
+    if isinstance(sample, str):
+        return f"dry run skipped: {sample}."
+    shapes = ", ".join(f"{name} {array.shape}" for name, array in sample.arrays.items())
+    loss = _train(plan, sample)
+    return f"dry run passed: transforms, gradient, step and validation on {shapes}; loss {loss:.4g}"
+
+
+@contextmanager
+def _stage(name: str) -> Iterator[None]:
+    try:
+        yield
+    except ConfigError:
+        raise
+    except Exception as e:  # users' code can raise anything
+        raise ConfigError(f"The dry run failed in {name}: {describe_error(e)}") from e
+
+
+def _obstacle(plan: Plan) -> str:
+    """Return why no sample can be had quickly and without side effects, or ""."""
+    source = plan.config.source
+    producer: Any = plan.producer
+    if source.partners or getattr(source, "ensemble", None):
+        return "a sample needs several streams or ensemble members"
+    if producer is None:
+        return "" if plan.offers else "the source is live, and reading would consume its data"
+    if source.tiles:
+        return "a producer's frames are tiled only in a run"
+    if hasattr(producer, "iteration_bytes") and len(getattr(producer, "outputs", ())):
+        *_, steps = itertools.islice(producer.outputs, 1 + chains.history_length(plan.chain))
+        if producer.iteration_bytes() * (1 + steps) > MAX_SOLVER_BYTES:
+            return "the simulation takes too long to produce a sample"
+    return ""
+
+
+def _iterations(plan: Plan) -> Generator[Sequence[Frame | Dropped]]:
+    source, chain = plan.config.source, plan.chain
+    if plan.producer is not None:
+        yield from plan.producer.iterations(plan.config.seed, hosting=Hosting.INLINE)
+        return
+    assert source.contact is not None
+    reader = streams.open_reader(
+        source.stream.engine, source.contact, name=source.name, follow=False
+    )
+    with closing(reader):
+        try:
+            while (found := reader.poll()) is not None:
+                arrival = tiled(found, source.tiles)
+                boxes = [box for box in arrival.boxes if chains.selects_box(chain, box)]
+                records = chains.offered_records(chain, arrival.offers())
+                draw = chains.draw_ranges(chain, seed=plan.config.seed)
+                yield arrival.read(boxes[:ITERATIONS], records, draw)
+                arrival.release()
+        except DataError:  # a run skips unreadable iterations
+            return
+
+
+def _first_sample(plan: Plan) -> Sample | str:
+    """Return a sample, or why there is none. Later frames may still yield samples in a run."""
+    chain, reason = copy.deepcopy(plan.chain), "no readable frames"
+    dropped: Frame | None = None
+    with _stage("the source"), closing(_iterations(plan)) as iterations:
+        for frames in itertools.islice(iterations, ITERATIONS + chains.history_length(chain)):
+            for frame in frames:
+                with _stage("the transforms"):
+                    outcome = (
+                        frame
+                        if isinstance(frame, Dropped)
+                        else chains.run(chain, frame, seed=plan.config.seed)
+                    )
+                if isinstance(outcome, Sample):
+                    return outcome
+                reason = f"{outcome.by}: {outcome.reason}"
+                if isinstance(frame, Frame) and "Error: " in outcome.reason:
+                    dropped = frame
+        if dropped is not None:
+            _raise_cause(plan, dropped)
+    if "did not produce" in reason or "expected shape" in reason:
+        raise ConfigError(f"The dry run failed in the transforms: {reason}.")
+    return f"the first iterations gave no sample ({reason})"
+
+
+def _raise_cause(plan: Plan, frame: Frame | Dropped) -> None:
+    """Repeat the transforms without the handler that turns errors into dropped frames."""
+    with _stage("the transforms"):
+        for stage in copy.deepcopy(plan.chain):
+            if isinstance(frame, Frame):
+                try:
+                    frame = stage.apply(frame, chains.frame_rng(plan.config.seed, frame.key))
+                except DataError:  # a fault of this frame, not of the code
+                    return
+
+
+def _normalised(plan: Plan, sample: Sample) -> Mapping[str, Array]:
+    arrays = {name: np.stack([array] * ROWS) for name, array in sample.arrays.items()}
+    if (normaliser := plan.normaliser) is None:
+        return arrays
+    with _stage("the normaliser"):
+        moments = normaliser.merge({}, normaliser.measure(sample))
+        return {name: normaliser.normalise(name, a, moments) for name, a in arrays.items()}
+
+
+def _train(plan: Plan, sample: Sample) -> float:
+    arrays, options = _normalised(plan, sample), learner_options(plan.config, plan.learner)
+    if "device" in (plugins.parameters_of(plan.learner) or ()):
+        options["device"] = "cpu"
+    batch = Batch(step=0, part=0, arrays=arrays, rows=(sample.key,) * ROWS, from_now=ROWS, seed=0)
+    with _stage("the gradient"):
+        learner = plan.learner(
+            name="check",
+            model=plan.model,
+            optimizer=plan.optimizer,
+            seed=plan.config.seed,
+            attack=None,
+            threads=1,
+            **options,
+        )
+        values = learner.gradient(batch)[1].values
+        again = learner.gradient(batch)[1].values
+    if not np.array_equal(values, again, equal_nan=True):
+        raise ConfigError(
+            "learners.model gave two different gradients for one batch, so it cannot be resumed "
+            "or voted on. Keep state in buffers, and draw random numbers only with torch."
+        )
+    with _stage("the optimizer step"):
+        values = np.nan_to_num(values, posinf=0, neginf=0)  # identical rows can cause NaN
+        learner.apply(Update(step=0, values=values, heard=(), missing=(), suspects={}, reason=""))
+        state = learner.state()
+    with _stage("validation"):
+        losses = learner.evaluate_windows({"check": arrays}, state)["losses"]
+    return float(losses["check"]["total"])
