@@ -11,7 +11,7 @@ from __future__ import annotations
 import itertools
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Literal
+from typing import ClassVar, Literal
 
 import torch
 from torch import Tensor, nn
@@ -55,6 +55,8 @@ class PointCloudVAE:
     distance: CloudDistance = field(default_factory=Chamfer)
     kl_weight: float = 1e-3
     device: Literal["auto", "cpu", "cuda"] = "auto"
+
+    gradients_only: ClassVar[bool] = True
 
     def __post_init__(self) -> None:
         at_most(self, MAX_SIZE, "features", "encoder", "heads", "latent", "decoder")

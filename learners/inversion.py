@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
-from typing import cast
+from typing import ClassVar, cast
 
 import torch
 from torch import Tensor, nn
@@ -70,6 +70,8 @@ class SpectrumInversion:
     latent_mmd_weight: float = 0.0
     reverse_mmd_weight: float = 0.0
     cycle_weight: float = 0.0
+
+    gradients_only: ClassVar[bool] = True
 
     def __post_init__(self) -> None:
         if not self.spectra or min(self.spectra.values()) < 1:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Literal
+from typing import ClassVar, Literal
 
 import torch
 from torch import Tensor, nn
@@ -50,6 +50,8 @@ class CloudFromHistory:
     points: int = 128
     distance: CloudDistance = field(default_factory=Sliced)
     device: Literal["auto", "cpu", "cuda"] = "auto"
+
+    gradients_only: ClassVar[bool] = True
 
     def __post_init__(self) -> None:
         at_most(self, MAX_SIZE, "steps", "values", "features", "width", "hidden")

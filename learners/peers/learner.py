@@ -80,7 +80,7 @@ class PeerLearner(TorchLearner):
 
     def describe(self, address: str, interfaces: Sequence[str]) -> tuple[schemes.Capabilities, int]:
         """Return this process's means of communication, and the size of a gradient."""
-        return capabilities(self._device, address, interfaces), self.size
+        return capabilities(self.device, address, interfaces), self.size
 
     def listen(self, group: schemes.GroupSpec) -> Any:
         """Leave the previous group, and return the endpoint for a new one or a `Failure`."""
@@ -181,7 +181,7 @@ class PeerLearner(TorchLearner):
             if "weights/0" in carried:
                 self._step_shards(transport, step, update, carried)
             else:
-                self._step(step, update.to(self._device))
+                self._step(step, update.to(self.device))
             reports.append(replace(report, ended_s=time.perf_counter() - began))
         weights = self.digest()
         total_s = time.perf_counter() - began

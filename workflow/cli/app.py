@@ -426,10 +426,13 @@ def _export(options: argparse.Namespace) -> int:
 
 def _check(options: argparse.Namespace) -> int:
     from workflow.cli import console
+    from workflow.driver.dry_run import dry_run
     from workflow.driver.launch import load_plan
 
     built = load_plan(options.config, *options.overrides)
+    outcome = dry_run(built)
     console.print_estimate(built.config, built)
+    print(sanitise_text(outcome))
     return DONE
 
 

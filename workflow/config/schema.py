@@ -471,7 +471,10 @@ class LearnersConfig(ConfigSection):
     )
     count: SmallCount = Field(2, description="Number of learner actors.")
     model: PlugIn = Field(description="Model plug-in to train.")
-    optimizer: PlugIn = Field(description="Optimizer plug-in.")
+    optimizer: PlugIn = Field(description="Optimizer plug-in, or a `torch.optim` class.")
+    schedule: PlugIn | None = Field(
+        None, description="A `torch.optim.lr_scheduler` class, advanced once per training step."
+    )
     attacks: dict[int, PlugIn] = Field(
         {}, description="Attack plug-ins by learner index, for experiments with Byzantine workers."
     )

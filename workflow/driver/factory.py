@@ -16,6 +16,7 @@ from workflow.aggregation.base import Aggregator, SingleAggregator
 from workflow.aggregation.local import LocalAggregator
 from workflow.aggregation.replicated import ReplicaGroupAggregator, ReplicatedAggregator
 from workflow.aggregation.sharded import ShardedAggregator
+from workflow.driver.adapters import learner_options
 from workflow.driver.plan import Plan
 from workflow.driver.sources import secondary_reader
 from workflow.ingest import chain as chains
@@ -110,6 +111,7 @@ class ActorFactory:
             "seed": self._config.seed,
             "attack": self._plan.attacks.get(_index(name)),
             "threads": self._config.learners.threads,
+            **learner_options(self._config, self._plan.learner),
         }
         if not self.peers:
             return self._host.start(name, "learner", self._plan.learner, arguments)

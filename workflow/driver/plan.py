@@ -18,6 +18,7 @@ from workflow.averaging import Averaging, Cheapest, Direct, Grid, Mesh
 from workflow.averaging.plans import LinkCosts
 from workflow.config.loader import Config
 from workflow.config.schema import MAX_REDUCERS, PlugIn
+from workflow.driver.adapters import build_chain, build_optimizer, learner_options
 from workflow.driver.chain_defaults import with_chain_defaults
 from workflow.driver.source_schema import SourceSchema, infer_source_schema
 from workflow.driver.topology import check_topology, why_reducer_actors
@@ -117,7 +118,7 @@ def _plan(config: Config) -> Plan:
     if source.producer is not None:
         producer = plugins.build(source.producer, "source.producer")
         plugins.check_protocol(producer, Producer, "source.producer")
-    chain = _chain(config)
+    chain = build_chain(config, lambda: infer_source_schema(config, producer).offers)
     config = with_chain_defaults(config, chain)
     assignment = _named(
         config.transforms.assignment, ASSIGNMENTS, Assignment, "transforms.assignment"
@@ -137,7 +138,7 @@ def _plan(config: Config) -> Plan:
     optimizer = _optimizer(config)
     learner = plugins.load(config.learners.use, "learners.use")
     if hasattr(learner, "check"):
-        learner.check(model, optimizer)
+        learner.check(model, optimizer, **learner_options(config, learner.check))
     rule = _rule(config.reducer.rule)
     _check_rule(rule, config.offers)
     averaging = _averaging(config, rule)
@@ -172,16 +173,6 @@ def _plan(config: Config) -> Plan:
     )
 
 
-def _chain(config: Config) -> tuple[Transform, ...]:
-    chain = []
-    for i, spec in enumerate(config.transforms.chain):
-        where = f"transforms.chain.{i}"
-        stage = plugins.build(spec, where)
-        plugins.check_protocol(stage, Transform, where)
-        chain.append(stage)
-    return tuple(chain)
-
-
 def _named(spec: str | PlugIn, module: str, protocol: type[Any], where: str) -> Any:
     """Build a plug-in, looking up a bare name in `module`."""
     if isinstance(spec, str):
@@ -193,12 +184,7 @@ def _named(spec: str | PlugIn, module: str, protocol: type[Any], where: str) -> 
 
 def _optimizer(config: Config) -> Any:
     """Build the optimizer, scaled for the total batch size of a training step."""
-    optimizer = plugins.build(config.learners.optimizer, "learners.optimizer")
-    if not hasattr(optimizer, "for_rows") or not hasattr(optimizer, "build"):
-        raise ConfigError(
-            f"learners.optimizer: {type(optimizer).__name__} does not implement Optimizer. See "
-            "learners/protocols.py."
-        )
+    optimizer = build_optimizer(config.learners)
     return optimizer.for_rows(min(config.parts, config.offers) * config.replay.rows)
 
 

@@ -20,6 +20,7 @@ from typing import Any
 from workflow import plugins
 from workflow._compat import canonical_specs
 from workflow.config.aliases import Spellings
+from workflow.driver.adapters import unwrap_optimizer
 from workflow.driver.context import RunContext
 from workflow.driver.folder import make_run_folder
 from workflow.driver.plan import Plan
@@ -161,7 +162,7 @@ def fixed_settings(plan: Plan) -> dict[str, Any]:
         "transforms.normaliser": describe_plugin(plan.normaliser),
         "replay": {k: v for k, v in replay.items() if k not in FREE} | {"parts": config.parts},
         "learners.model": describe_plugin(plan.model),
-        "learners.optimizer": {"use": describe_plugin(plan.optimizer)["use"]},
+        "learners.optimizer": {"use": describe_plugin(unwrap_optimizer(plan.optimizer))["use"]},
     }
 
 
