@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import replace
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -12,9 +12,10 @@ import torch
 from torch import Tensor
 
 from learners.environment import deterministic_torch
-from learners.learner import TorchLearner
+from learners.learner import LAST_STEP, TorchLearner
 from learners.peers.capabilities import capabilities
 from learners.peers.direct import DirectAllReduce
+from learners.peers.overlap import GradientCopier
 from learners.peers.scheduled import ScheduledAllReduce
 from learners.peers.shared_memory import ALIGN, SharedMemoryTransport
 from learners.peers.transport import ExchangeTimeout, Transport
@@ -69,7 +70,6 @@ class PeerLearner(TorchLearner):
         super().__init__(**arguments)
         self._rule, self._gradients, self._voting = rule, gradients, voting
         self._compression, self._shard_attack = compression, shard_attack
-        self._optimizer_plugin = arguments["optimizer"]
         self._transport: Transport | None = None
         self._reduction: DirectAllReduce | ScheduledAllReduce | None = None
         self._outgoing: list[Tensor] = []
@@ -78,8 +78,12 @@ class PeerLearner(TorchLearner):
 
     # ------------------------------------------------------------ the group
 
-    def describe(self, address: str, interfaces: Sequence[str]) -> tuple[schemes.Capabilities, int]:
+    def describe(
+        self, address: str, interfaces: Sequence[str]
+    ) -> tuple[schemes.Capabilities, int] | Failure:
         """Return this process's means of communication, and the size of a gradient."""
+        if not self.size:
+            return Failure("its lazy layers need one step to find their sizes")
         return capabilities(self.device, address, interfaces), self.size
 
     def listen(self, group: schemes.GroupSpec) -> Any:
@@ -100,13 +104,18 @@ class PeerLearner(TorchLearner):
     def _connect(self, endpoints: Sequence[Any], plan: AllReducePlan | None) -> None:
         assert self._transport is not None
         self._transport.connect(endpoints)
+        self._copier = GradientCopier([*self._parameters.values()])
         if plan is not None:
             self._reduction = ScheduledAllReduce(
                 self._transport, plan, size=self.size, compression=self._compression
             )
             return
         self._reduction = DirectAllReduce(
-            self._transport, self._rule, size=self.size, parameters=self.size, voting=self._voting
+            self._transport,
+            self._rule,
+            size=self.size,
+            parameters=self._layout.gradient_size,
+            voting=self._voting,
         )
         if (attack := self._shard_attack) is not None:
             self._reduction.corrupt = lambda values, step: attack(
@@ -116,8 +125,9 @@ class PeerLearner(TorchLearner):
     def roll_back(self, number: int) -> None:
         """Leave the group, and undo the block with this number if it was started."""
         self._disconnect()
-        if self._before is not None and self._before[0] == number:
-            self.load_state(self._before[1])
+        saved, state = self._before or (None, {})
+        if saved == number and state[LAST_STEP] != self.last_step:
+            self.load_state(state)
         self._before = None
 
     def _disconnect(self) -> None:
@@ -181,8 +191,10 @@ class PeerLearner(TorchLearner):
             if "weights/0" in carried:
                 self._step_shards(transport, step, update, carried)
             else:
-                self._step(step, update.to(self.device))
-            reports.append(replace(report, ended_s=time.perf_counter() - began))
+                self.last_step = step  # a step that fails halfway must be rolled back too
+                self.step(step, update)
+            report.lr, report.ended_s = self.lr, time.perf_counter() - began
+            reports.append(report)
         weights = self.digest()
         total_s = time.perf_counter() - began
         return BlockReport(
@@ -211,11 +223,14 @@ class PeerLearner(TorchLearner):
         while len(self._outgoing) < len(names):
             self._outgoing.append(transport.allocate(self.size))
         own = dict(zip(names, self._outgoing, strict=False))
+        ready = None
         if isinstance(reduction, DirectAllReduce):
             reduction.begin(step, inputs, own)
+            ready = reduction.ready if reduction.overlaps and self._attack is None else None
         for name in names:
             began = time.perf_counter()
-            terms = self._gradient_into(next(batches), own[name])
+            backward = partial(self.backward, next(batches))
+            terms = self._copier.fill(own[name], backward, ready if name == names[-1] else None)
             report.losses[name] = terms, time.perf_counter() - began
         began = time.perf_counter()
         if isinstance(reduction, DirectAllReduce):
@@ -224,15 +239,6 @@ class PeerLearner(TorchLearner):
             update = reduction.mean(step, inputs, own, carried, report)
         report.busy_s = time.perf_counter() - began
         return update
-
-    def _gradient_into(self, batch: Batch, out: Tensor) -> dict[str, float]:
-        receipt, gradient = self.gradient(batch)
-        out.copy_(torch.tensor(gradient.values))
-        return dict(receipt["loss"])
-
-    def _step(self, step: int, update: Tensor) -> None:
-        values = update.cpu().numpy()
-        self.apply(Update(step=step, values=values, heard=(), missing=(), suspects={}, reason=""))
 
     def _step_shards(
         self, transport: Transport, step: int, values: Tensor, carried: dict[str, Any]
@@ -249,7 +255,7 @@ class PeerLearner(TorchLearner):
             if i % size == rank:
                 with deterministic_torch(self._threads):
                     weights, carried[f"moments/{i}"] = step_shard(
-                        self._optimizer_plugin, weights | carried[f"moments/{i}"], update
+                        self._plugin, weights | carried[f"moments/{i}"], update
                     )
             else:
                 weights = {name: np.empty_like(array) for name, array in weights.items()}

@@ -10,7 +10,16 @@ from workflow.errors import NodeLost
 from workflow.runtime.executor import ActorFuture, ActorHandle, InlineExecutor, flatten, unflatten
 
 # PyTorch's generator and settings belong to the process, so these must not run concurrently.
-EXCLUSIVE = ("__init__", "gradient", "apply", "backward", "step", "evaluate", "imagine")
+EXCLUSIVE = (
+    "__init__",
+    "gradient",
+    "apply",
+    "backward",
+    "step",
+    "evaluate",
+    "imagine",
+    "load_state",
+)
 
 
 class ThreadedExecutor:
@@ -92,6 +101,6 @@ def use_threads(monkeypatch):
 
         return locked
 
-    for name in filter(functools.partial(hasattr, PeerLearner), EXCLUSIVE):
+    for name in EXCLUSIVE:
         monkeypatch.setattr(PeerLearner, name, exclusive(getattr(PeerLearner, name)))
     monkeypatch.setattr(Run, "_make_host", lambda run: ThreadedExecutor())
