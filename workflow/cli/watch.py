@@ -52,6 +52,11 @@ def run(options: argparse.Namespace) -> int:
             )
     if options.beside and (options.text or options.once):
         raise ConfigError("--beside works only in the browser. Remove --text and --once.")
+    if options.page and options.once:
+        raise ConfigError(
+            "--once prints the state and exits, but --page serves until Ctrl-C. Remove one of "
+            "them, or use `billow report` to save a page as a file."
+        )
     if options.page or options.beside:
         _serve(options)
     else:

@@ -40,6 +40,7 @@ from workflow.training.learner_group import LearnerGroup
 from workflow.training.loop import TrainingLoop
 from workflow.training.pacing import make_pacing
 from workflow.training.peer_loop import PeerTrainingLoop
+from workflow.training.previews import predicted_fields
 from workflow.training.validation import Validator
 from workflow.training.voting import VoteCoordinator
 from workflow.types import StreamState
@@ -85,7 +86,11 @@ class Run:
         self.ledger = Ledger()
         self.journal = Journal(run_file(folder), "run", hold_s=HOLD_S)
         self.exam = Validator(
-            self.config.held_out, plan.learner, normaliser=plan.normaliser, journal=self.journal
+            self.config.held_out,
+            plan.learner,
+            normaliser=plan.normaliser,
+            journal=self.journal,
+            fields=predicted_fields(plan.chain, plan.model),
         )
         self._signals, self._stop = signals, StopRequests()
         self.status, self.reason = "failed", ""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import time
 from collections import Counter, deque
 from collections.abc import Callable, Mapping
@@ -14,6 +15,7 @@ from workflow.state.forgetting import ForgettingMatrix
 from workflow.state.journal import Event, number
 from workflow.state.ledger import ByteCounts
 
+METRICS = 8  # that are compared with baselines
 NOTES = 8  # number of recent events to show
 DAY_S = 86_400  # timestamps include the date after this long
 NOT_OPEN = "not open yet"
@@ -47,6 +49,41 @@ class DigestTracker:
         return f"{digest[:16]} in {len(held)} learner(s) at step {step}"
 
 
+class EnsembleProgress:
+    """The state of each member of an ensemble."""
+
+    STATES = ("done", "running", "retrying", "failed")
+
+    def __init__(self) -> None:
+        self.total = 0
+        self.counts = dict.fromkeys(self.STATES, 0)
+        self.unfinished: dict[int, list[str]] = {}  # member -> state, attempt, use, parameters
+        self._states: dict[int, str] = {}
+
+    def add(self, event: Event) -> None:
+        member, state = as_int(event.get("member")), str(event.get("state"))
+        if member is None or state not in self.STATES:
+            return
+        if member in self._states:
+            self.counts[self._states[member]] -= 1
+        self._states[member] = state
+        self.counts[state] += 1
+        self.total = max(as_int(event.get("total")) or self.total, len(self._states))
+        self.unfinished.pop(member, None)
+        if state != "done":
+            values = numbers(event.get("parameters"))
+            self.unfinished[member] = [
+                state,
+                sanitise(event.get("attempt", ""), 20),
+                "validation" if event.get("held_out") is True else "training",
+                sanitise(", ".join(f"{name}={value:.4g}" for name, value in values.items())),
+            ]
+
+    def words(self) -> str:
+        others = "".join(f", {n} {state}" for state in self.STATES[1:] if (n := self.counts[state]))
+        return f"{self.counts['done']} of {self.total} members done{others}"
+
+
 class RunStats:
     """Counters, curves and notable events of a run."""
 
@@ -66,6 +103,8 @@ class RunStats:
         self.wait_s: float | None = None
         self.loss = Curve()  # mean over the learners of a step
         self.held_out = Curve()
+        self.baselines: dict[str, str] = {}  # metric -> the latest comparison in words
+        self.ensemble = EnsembleProgress()
         self.forgetting = ForgettingMatrix()
         self.learners: set[str] = set()
         self.suspects: dict[str, str] = {}
@@ -240,6 +279,24 @@ class RunStats:
         if value is not None:
             self.held_out.add(value)
 
+    def _baselines(self, event: Event) -> None:
+        metric, value = sanitise(event.get("metric"), 60), number(event.get("value"))
+        if value is None or (metric not in self.baselines and len(self.baselines) >= METRICS):
+            return
+        beaten: list[str] = []
+        unbeaten: list[str] = []
+        for name, baseline in numbers(event.get("baselines")).items():
+            if not math.isnan(baseline):
+                (beaten if value < baseline else unbeaten).append(f"{name} ({baseline:.3g})")
+        groups = {"LOSES to": unbeaten, "beats": beaten}
+        verdict = " but ".join(f"{verb} {', '.join(some)}" for verb, some in groups.items() if some)
+        words = f"{metric}: the model ({value:.3g}) {verdict or 'has no baseline'}"
+        floor = number(event.get("floor"))
+        self.baselines[metric] = words if floor is None else f"{words}; the floor is {floor:.3g}"
+
+    def _ensemble_member(self, event: Event) -> None:
+        self.ensemble.add(event)
+
     def _forgetting_loss(self, event: Event) -> None:
         terms, step = event.get("terms"), step_of(event)
         if isinstance(terms, dict) and step is not None:
@@ -296,6 +353,16 @@ def format_growth_rate(growth: Mapping[str, Any]) -> str:
     return f"{rate / omega_pe:.3g} omega_pe" if omega_pe else f"{rate:.3g}/s"
 
 
+def numbers(terms: object) -> dict[str, float]:
+    """Return an event's numeric terms, keyed by sanitised name."""
+    found = {}
+    for name, said in terms.items() if isinstance(terms, dict) else ():
+        value = said if type(said) is float else number(said)
+        if value is not None:
+            found[sanitise(name, 60)] = value
+    return found
+
+
 def sanitise(text: object, limit: int = 200) -> str:
     """Return untrusted text as one printable line of at most `limit` characters."""
     if type(text) is str and len(text) <= limit and text.isprintable():
@@ -313,6 +380,9 @@ def _cleaned(shown: str, limit: int) -> str:
 _TAKE: dict[str, Callable[[RunStats, Event], None]] = {
     "run/start": RunStats._run_start,
     "run/end": RunStats._run_end,
+    "validation/baselines": RunStats._baselines,
+    "ensemble/member": RunStats._ensemble_member,
+    "dataset/step": RunStats._reduce_update,
     "stream/state": RunStats._stream_state,
     "stream/iteration": RunStats._stream_iteration,
     "stream/bytes": RunStats._stream_bytes,

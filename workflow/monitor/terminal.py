@@ -92,6 +92,8 @@ class LiveView:
         )
         summary = read_summary(self._folder) if state.over else None
         yield "stream", ("last known: " if state.over else "") + tally.stream_words()
+        if tally.ensemble.total:
+            yield "ensemble", tally.ensemble.words()
         yield "frames", tally.frame_words(_summary_int(summary, "frames_lost"))
         yield "data", str(tally.bytes)
         if tally.plasma:
@@ -100,6 +102,8 @@ class LiveView:
         yield "training", tally.training_words()
         yield "loss", _format_curve(tally.loss.first, tally.loss.last)
         yield "held-out loss", _format_curve(tally.held_out.first, tally.held_out.last)
+        if tally.baselines:
+            yield "baselines", ". ".join(tally.baselines.values())
         yield "forgetting", tally.forgetting_words()
         yield "learners", tally.learner_words("at the end" if state.over else "alive")
         if tally.suspects:

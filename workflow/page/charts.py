@@ -14,8 +14,8 @@ from typing import Any, Literal
 import numpy as np
 
 from workflow.monitor.csv_files import format_cell
-from workflow.monitor.run_stats import sanitise
-from workflow.monitor.thumbnails import decode_thumbnail
+from workflow.monitor.run_stats import numbers, sanitise
+from workflow.monitor.thumbnails import decode_thumbnail, parse_axis
 from workflow.page.series import KEPT, DownsampledSeries
 from workflow.state.journal import Event, number
 
@@ -30,7 +30,7 @@ RATE_OVER = 10  # events that a rate is averaged over
 Told = dict[str, Any]
 UNITS_OF_X = {
     "time": "unix time [s]", "step": "training step", "iteration": "iteration",
-    "age": "age [iterations]",
+    "age": "age [iterations]", "cell": "cell",
 }  # fmt: skip
 
 
@@ -43,7 +43,7 @@ class ChartInfo:
     unit: str
     meaning: str
     nothing: str  # placeholder text for an empty chart
-    x: Literal["time", "step", "iteration", "age"] = "time"
+    x: Literal["time", "step", "iteration", "age", "cell"] = "time"
     log: bool = False  # always logarithmic; for losses the user chooses
 
 
@@ -85,7 +85,8 @@ class Chart:
             if width <= WIDEST:
                 y = [float(f"{value:.6g}") for value in y]  # enough precision for a screen
             x, y = self._with_gaps(x, y)
-            curves.append({"name": name, "x": x, "y": y, "not_finite": series.not_finite})
+            facts = {"not_finite": series.not_finite, "latest": series.latest}
+            curves.append({"name": name, "x": x, "y": y, **facts})
         for name, (x, y) in self.lines.items():
             curves.append({"name": name, "x": x, "y": y, "not_finite": 0, "line": True})
         return {**vars(self.about), "curves": curves, "left_out": len(self.left_out)}
@@ -109,9 +110,7 @@ def to_csv(about: ChartInfo, told: Told) -> str:
     if "picture" in told:
         picture = told["picture"]
         (across, left, right), (up, bottom, top) = picture["x"], picture["y"]
-        lines.writerow(
-            [about.x, format_cell(across), format_cell(up), f"{about.title} [{picture['unit']}]"]
-        )
+        lines.writerow(map(format_cell, [about.x, across, up, _heading(about, picture["unit"])]))
         values = decode_thumbnail(picture)
         assert values is not None
         rows, columns = values.shape
@@ -120,11 +119,15 @@ def to_csv(about: ChartInfo, told: Told) -> str:
             y = bottom + (row + 0.5) / rows * (top - bottom)
             lines.writerow([picture["at"], f"{x:.6g}", f"{y:.6g}", f"{value:.6g}"])
         return text.getvalue()
-    lines.writerow(["curve", UNITS_OF_X[about.x], f"{about.title} [{about.unit}]"])
+    lines.writerow(["curve", UNITS_OF_X[about.x], format_cell(_heading(about, about.unit))])
     for curve in told["curves"]:
         points = zip(curve["x"], curve["y"], strict=True)
         lines.writerows([format_cell(curve["name"]), x, y] for x, y in points if y is not None)
     return text.getvalue()
+
+
+def _heading(about: ChartInfo, unit: str) -> str:
+    return f"{about.title} [{unit}]" if unit else about.title
 
 
 class TimelineChart(Chart):
@@ -190,6 +193,17 @@ class HistogramChart(Chart):
         return {**super().drawn(low, high, width=width, mean=1), "bars": True}
 
 
+class ProfileChart(Chart):
+    """The current values of a 1-D field, stored in `lines`."""
+
+    caption = ""
+
+    def drawn(self, low: float, high: float, *, width: int, mean: int) -> Told:
+        told = super().drawn(low, high, width=width, mean=1)
+        curves = [{**curve, "line": False} for curve in told["curves"]]
+        return {**told, "curves": curves, "caption": self.caption}
+
+
 class ImageChart(Chart):
     """Images indexed by x. Shows the latest one up to the end of the zoomed range."""
 
@@ -251,14 +265,19 @@ class StepMeans:
         return {term: total / count for term, (total, count) in sums.items()}
 
 
-def numbers(terms: object) -> dict[str, float]:
-    """Return an event's numeric terms, keyed by sanitised name."""
-    found = {}
-    for name, said in terms.items() if isinstance(terms, dict) else ():
-        value = said if type(said) is float else number(said)
-        if value is not None:
-            found[sanitise(name, 60)] = value
-    return found
+def parse_image(event: Any) -> Told | None:
+    """Return a thumbnail in the form that `ImageChart` stores, or None if it is malformed."""
+    pixels = decode_thumbnail(event)
+    if pixels is None:
+        return None
+    return {
+        **{name: sanitise(event.get(name) or "", 80) for name in ("what", "unit")},
+        **{axis: list(parse_axis(event.get(axis))) for axis in "xy"},
+        "low": float(pixels.min()),
+        "high": float(pixels.max()),
+        "pixels": list(pixels.shape),
+        "base64": event["base64"],
+    }
 
 
 def losses(event: Event) -> dict[str, float]:

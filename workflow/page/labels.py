@@ -12,6 +12,23 @@ ABOUT = (
         nothing="No training step was taken yet.",
     ),
     ChartInfo(
+        name="learning/learning rate", title="Learning rate", unit="", x="step",
+        meaning="The optimizer's learning rate, after any schedule.",
+        nothing="No training step was taken yet.",
+    ),
+    ChartInfo(
+        name="ensemble/members", title="Members", unit="simulations",
+        meaning="Number of ensemble members in each state. A failed member has no retries left.",
+        nothing="No member has started yet.",
+    ),
+    ChartInfo(
+        name="run/memory", title="Memory", unit="MB",
+        meaning="Resident memory on the driver's machine, by kind of process. 'Other' includes "
+        "simulations and Ray's services if the run started them. Shared pages count in every "
+        "process that uses them.",
+        nothing="Not measured yet.",
+    ),
+    ChartInfo(
         name="forgetting/windows", title="Loss by window of simulation time", unit="no unit",
         x="step",
         meaning="Each curve is the loss on held-out samples from one window of the simulation, "
@@ -142,6 +159,8 @@ MEANINGS = {  # label of `LiveView.rows` -> (panel, tooltip)
     "training": ("learners", "An update is skipped when too few gradients arrive in time."),
     "loss": ("learning", "Mean over the learners at the first and latest step."),
     "held-out loss": ("learning", "Loss at the first and latest validation."),
+    "baselines": ("learning", "Held-out metrics beside those of trivial models. Lower is better."),
+    "ensemble": ("ensemble", "Simulations that feed this run."),
     "forgetting": ("forgetting", "Negative backward transfer indicates forgetting."),
     "learners": ("learners", "Learners that are currently active."),
     "suspects": (
@@ -168,6 +187,19 @@ def event_lane(event: str) -> str:
     if verb in VERDICTS:
         return "verdicts"
     return KINDS.get(verb, "run" if area == "run" else "stream")
+
+
+def baseline_chart_info(metric: str) -> ChartInfo:
+    """Describe the chart that compares a held-out metric with its baselines."""
+    return ChartInfo(
+        name=f"learning/baselines {metric}",
+        title=f"Held-out {metric}",
+        unit="lower is better",
+        x="step",
+        meaning="A useful model is below every baseline. The floor is the value that sampling "
+        "noise alone would give.",
+        nothing="No validation results yet.",
+    )
 
 
 def loss_chart_info(term: str) -> ChartInfo:

@@ -3,10 +3,13 @@
 
 const byId = (id) => document.getElementById(id);
 const HEIGHT = 170;
+const LOSS = "learning/total";
+const LOSS_HEIGHT = 320;
+const ALWAYS = ["learning", "run", "stream"]; // sections that are shown even without a chart
 const LANE = 20; // pixels of a lane
 const PATIENCE = 20000; // request timeout in ms: a broken tunnel raises no error
 const NOTES = 200; // rows of events that are kept
-const NAMES = { step: "step ", iteration: "iteration ", age: "age ", time: "" }; // x-axis label prefixes
+const NAMES = { step: "step ", iteration: "iteration ", age: "age ", cell: "cell ", time: "" }; // x-axis label prefixes
 const LOGARITHMIC = /^(learning|forgetting)\/|^reducer\/norms$/;
 
 const drawn = new Map(); // name of a chart -> what is on the screen
@@ -31,6 +34,7 @@ function colour(name) {
 
 function short(value) {
   if (value === null || value === undefined) return "";
+  if (typeof value === "string") return value; // "NaN" or "Infinity"
   const size = Math.abs(value);
   if (size !== 0 && (size >= 1e6 || size < 1e-3)) return value.toExponential(2).replace(/\.?0*e\+?/, "e");
   return String(Number(value.toPrecision(4)));
@@ -61,7 +65,12 @@ async function turn() {
     life = news.life;
     show(news);
     since = news.events;
+    for (const [name, changed] of Object.entries(news.charts)) {
+      if (!drawn.has(name)) drawn.set(name, frame(name, changed));
+    }
+    hideEmptySections(); // before the charts measure their width
     await Promise.all(Object.entries(news.charts).map(([name, changed]) => update(name, changed)));
+    hideEmptySections();
     if (news.reading) wait = 200;
   } catch (error) {
     away(error);
@@ -96,6 +105,15 @@ function show(news) {
   for (const list of document.querySelectorAll("section > dl")) {
     say(list, news.words[list.parentNode.id] ?? []);
   }
+  for (const said of document.querySelectorAll("#learning dd")) said.classList.toggle("loses", said.textContent.includes(" LOSES "));
+  if (news.config && byId("config").textContent !== news.config) {
+    byId("config").textContent = news.config;
+    byId("settings").hidden = false;
+  }
+  if (news.ensemble) {
+    byId("members").replaceChildren(...proportions(news.ensemble.parts));
+    fill("ensemble", "Members that are not done", ["member", "state", "attempt", "used for", "parameters"], news.ensemble.members, "");
+  }
   showLedger(news.ledger, news.over);
   fill("stream", "Data not used for training", ["outcome", "by", "reason", "count"], news.reasons,
     "Nothing has been dropped or lost.");
@@ -124,28 +142,33 @@ function say(list, words) {
   });
 }
 
-function showLedger(ledger, over) {
-  const told = JSON.stringify([ledger, over]);
-  if (byId("ledger").dataset.told === told) return;
-  byId("ledger").dataset.told = told;
+// Return a stacked bar of [label, count] pairs, and its legend.
+function proportions(parts) {
   const bar = make("div", "", "bar");
   const list = make("ul", "", "parts");
-  const end = { true: "closed: every box is accounted for", false: "NOT closed: some boxes are not accounted for" };
-  ledger.parts.forEach(([what, count], i) => {
+  parts.forEach(([what, count], i) => {
     if (!count) return;
     const part = make("div");
     part.style.flex = `${count} 0 0`;
-    part.title = `${what}: ${count} of ${ledger.made} boxes`;
+    part.title = `${what}: ${count}`;
     const item = make("li");
     const key = make("i");
-    part.style.background = key.style.background = `var(--c${i % 8})`;
+    part.style.background = key.style.background = what === "not started" ? "var(--line)" : `var(--c${i % 8})`;
     item.append(key, `${what} ${count}`);
     bar.append(part);
     list.append(item);
   });
+  return [bar, list];
+}
+
+function showLedger(ledger, over) {
+  const told = JSON.stringify([ledger, over]);
+  if (byId("ledger").dataset.told === told) return;
+  byId("ledger").dataset.told = told;
+  const end = { true: "closed: every box is accounted for", false: "NOT closed: some boxes are not accounted for" };
   const title = make("h3", `Ledger: ${ledger.made} boxes produced; ${end[ledger.closed] ?? (over ? "left open when the run was lost" : "open until the run ends")}`);
   title.title = "The outcome of every box of every iteration. A box is the subdomain of one simulation rank.";
-  byId("ledger").replaceChildren(title, ...(ledger.made ? [bar, list] : []));
+  byId("ledger").replaceChildren(title, ...(ledger.made ? proportions(ledger.parts) : []));
 }
 
 function fill(panel, caption, heads, rows, nothing) {
@@ -168,14 +191,23 @@ function fill(panel, caption, heads, rows, nothing) {
 
 // ---------------------------------------------------------------- charts
 
-function frame(name) {
+function hideEmptySections() {
+  for (const section of document.querySelectorAll("section")) {
+    section.hidden = !ALWAYS.includes(section.id) && !section.querySelector("figure:not([hidden]), table");
+  }
+  const omitted = [...new Set([...drawn.values()].map((chart) => chart.omitted).filter(Boolean))].join(" ");
+  if (byId("omitted").textContent !== omitted) byId("omitted").textContent = omitted;
+}
+
+function frame(name, changed) {
   const figure = make("figure");
+  figure.hidden = !changed && name !== LOSS;
   figure.tabIndex = 0;
   const caption = make("figcaption");
   const parts = { title: make("h3"), note: make("span", "", "note"), meaning: make("p", "", "meaning"), plot: make("div") };
   const files = make("span", "", "files");
   caption.append(parts.title, parts.note, files);
-  parts.meaning.id = `about-${name}`;
+  parts.meaning.id = `about-${drawn.size}`;
   figure.setAttribute("aria-describedby", parts.meaning.id);
   figure.append(caption, parts.meaning, parts.plot);
   document.querySelector(`#${name.split("/")[0]} > .charts`).append(figure);
@@ -188,18 +220,18 @@ function frame(name) {
   }
   figure.addEventListener("keydown", (event) => move(chart, event));
   parts.plot.addEventListener("dblclick", () => zoom(chart.x, null));
-  new ResizeObserver(() => { if (chart.uplot && chart.uplot.width !== parts.plot.clientWidth) turn(); }).observe(figure);
+  new ResizeObserver(() => { if (!figure.hidden && chart.width !== figure.clientWidth) turn(); }).observe(figure);
   return chart;
 }
 
 async function update(name, changed) {
-  if (!drawn.has(name)) drawn.set(name, frame(name));
   const chart = drawn.get(name);
   const width = Math.max(200, Math.min(4000, chart.figure.clientWidth));
+  chart.width = width;
   const range = ranges[chart.x];
   const wanted = { name, width, mean: name.startsWith("learning/") ? byId("mean").value : 1 };
   if (range) Object.assign(wanted, { from: range[0], to: range[1] });
-  const asked = JSON.stringify([wanted, byId("scale").value, colour("--ink")]);
+  const asked = JSON.stringify([wanted, byId("scale").value, byId("magnify").checked, colour("--ink")]);
   if (chart.changed === changed && chart.asked === asked) {
     if (chart.x === "time" && !range && chart.uplot) chart.uplot.setScale("x", { min: times[0], max: times[1] });
     return;
@@ -217,11 +249,14 @@ function draw(chart, told, width) {
   const below = log ? points - positive : 0;
   chart.x = told.x;
   if (odd) told.nothing = "No value so far was a finite number.";
-  Object.assign(chart, { bars: told.bars, lanes: told.lanes });
+  Object.assign(chart, { bars: told.bars, lanes: told.lanes, latest: told.curves.map((curve) => curve.latest) });
+  chart.figure.hidden = !(points || odd || told.picture || chart.name === LOSS);
+  chart.figure.classList.toggle("image", Boolean(told.picture));
+  chart.omitted = chart.figure.hidden && told.nothing.startsWith("Not shown") ? told.nothing : "";
   chart.figure.dataset.points = told.picture ? told.picture.pixels[0] * told.picture.pixels[1] : points;
   chart.title.textContent = told.title;
   chart.meaning.textContent = told.meaning;
-  chart.note.textContent = [told.unit && `[${told.unit}]`, odd && `${odd} values were not finite`,
+  chart.note.textContent = [told.caption, told.unit && `[${told.unit}]`, odd && `${odd} values were not finite`,
     told.left_out && `${told.left_out} more are not drawn`, below && `${below} points at or below 0 are hidden on the log scale`].filter(Boolean).join(", ");
   chart.figure.setAttribute("aria-label", inWords(told));
   if (told.picture) {
@@ -237,11 +272,15 @@ function draw(chart, told, width) {
   }
   const data = uPlot.join(told.curves.map(({ x, y }) => [x, log ? y.map((v) => (v > 0 ? v : undefined)) : y]));
   const shape = JSON.stringify([told.curves.map((curve) => [curve.name, told.bars ? curve.x.length : curve.x.length === 1]), log, width, colour("--ink")]);
-  if (chart.uplot && chart.shape === shape) return chart.uplot.setData(data);
-  chart.uplot?.destroy();
-  chart.plot.replaceChildren();
-  chart.uplot = new uPlot(options(told, width, log), data, chart.plot);
-  chart.shape = shape;
+  if (chart.uplot && chart.shape === shape) {
+    chart.uplot.setData(data);
+  } else {
+    chart.uplot?.destroy();
+    chart.plot.replaceChildren();
+    chart.uplot = new uPlot(options(chart, told, width, log), data, chart.plot);
+    chart.shape = shape;
+  }
+  chart.uplot.setLegend({ idx: chart.uplot.cursor.idx });
 }
 
 function inWords(told) {
@@ -259,7 +298,7 @@ function apart(x) {
   return x === "iteration" ? 115 : x === "time" && times[1] - times[0] < 86400 ? 62 : 80;
 }
 
-function options(told, width, log) {
+function options(chart, told, width, log) {
   const { lanes, marks } = told;
   const axis = { stroke: colour("--soft"), grid: { stroke: colour("--line"), width: 1 }, ticks: { stroke: colour("--line"), width: 1 } };
   const upright = lanes
@@ -268,7 +307,8 @@ function options(told, width, log) {
   const series = told.curves.map((curve, place) => {
     const i = Number(/^[a-z]+-(\d+)$/.exec(curve.name)?.[1] ?? place); // learner-3 is the same colour everywhere
     const stroke = colour(`--c${i % 8}`);
-    const line = { label: curve.name, stroke, width: lanes ? 8 : 1.5, dash: i < 8 ? undefined : [6, 3], value: (_, v) => short(v) };
+    const value = (plot, v) => short(plot.cursor.left >= 0 ? v : chart.latest[place]);
+    const line = { label: curve.name, stroke, width: lanes ? 8 : 1.5, dash: i < 8 ? undefined : [6, 3], value };
     if (curve.line && !told.bars) Object.assign(line, { stroke: colour("--ink"), width: 2, dash: [3, 4] });
     if (marks) Object.assign(line, { paths: () => null, points: { show: true, space: 0, size: 8, fill: stroke } });
     else if (told.bars) Object.assign(line, { paths: uPlot.paths.bars(beside(place, told.curves.length)), fill: stroke, points: { show: false } });
@@ -277,7 +317,7 @@ function options(told, width, log) {
   });
   return {
     width,
-    height: lanes ? 50 + LANE * Math.max(2, lanes.length) : HEIGHT,
+    height: lanes ? 50 + LANE * Math.max(2, lanes.length) : chart.name === LOSS ? LOSS_HEIGHT : HEIGHT,
     padding: [null, told.x === "iteration" ? 44 : 26, null, null], // for half of the last label
     legend: { show: !lanes },
     cursor: { sync: { key: told.x }, points: { width: 2, size: 8 }, hover: { prox: 10 }, drag: { x: true, y: false, setScale: false } },
@@ -287,7 +327,7 @@ function options(told, width, log) {
     },
     axes: [{ ...axis, size: 32, space: apart(told.x), values: (_, splits, __, ___, step) => splits.map((at) => told.x === "time"
       ? clock(at, step < 60) : Number.isInteger(at) ? `${NAMES[told.x]}${at}` : "") }, { ...axis, ...upright }],
-    series: [{ label: told.x, value: (_, at) => at === null ? "" : told.x === "time" ? clock(at) : short(at) }, ...series],
+    series: [{ label: told.x, value: (_, at) => at == null ? (chart.latest.some((v) => v != null) ? "latest" : "") : told.x === "time" ? clock(at) : short(at) }, ...series],
     hooks: { setSelect: [(plot) => {
       const { left, width: wide } = plot.select;
       if (wide > 3) zoom(told.x, [plot.posToVal(left, "x"), plot.posToVal(left + wide, "x")]);
@@ -334,6 +374,7 @@ function move(chart, event) {
 }
 
 byId("scale").addEventListener("change", turn);
+byId("magnify").addEventListener("change", turn);
 byId("mean").addEventListener("change", turn);
 byId("whole").addEventListener("click", () => { for (const x in ranges) ranges[x] = null; turn(); });
 document.addEventListener("visibilitychange", () => { if (!document.hidden) turn(); });

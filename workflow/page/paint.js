@@ -1,8 +1,9 @@
 "use strict";
-// Draw plasma images and export charts as files. Depends on page.js.
+// Draw images and export charts as files. Depends on page.js.
 
 const SEQUENTIAL = [[13, 8, 60], [84, 15, 109], [158, 41, 99], [219, 80, 69], [249, 150, 34], [252, 230, 130]];
 const DIVERGING = [[20, 70, 160], [110, 165, 215], [245, 245, 245], [230, 140, 100], [165, 25, 35]];
+const THIN = 60; // a narrower image is stretched to this many pixels
 const TALL = 250; // image height in pixels, including axes
 
 function tint(stops, share) {
@@ -11,13 +12,20 @@ function tint(stops, share) {
   return stops[i].map((from, channel) => from + (at - i) * (stops[i + 1][channel] - from));
 }
 
-// Return 256 colours, diverging around zero if the values have both signs.
-function colours({ low, high }) {
-  const both = low < 0 && high > 0;
+// Return the ends of an image's colour bar. A field's truth, prediction and error share a `scale`.
+function limits({ low, high, scale, panel }) {
+  const most = Math.max(-low, high);
+  return panel === "error" && most && byId("magnify").checked ? [-most, most] : scale ?? [low, high];
+}
+
+// Return the colours of 256 values from `first` to `last`.
+function colours(picture, first, last) {
+  const [low, high] = limits(picture);
   const most = Math.max(-low, high);
   return Array.from({ length: 256 }, (_, i) => {
-    const value = low + (high - low) * i / 255;
-    return both ? tint(DIVERGING, (value + most) / (2 * most)) : tint(SEQUENTIAL, i / 255);
+    const value = first + (last - first) * i / 255;
+    if (picture.scale) return tint(DIVERGING, (value - low) / (high - low) || 0);
+    return low < 0 && high > 0 ? tint(DIVERGING, (value + most) / (2 * most)) : tint(SEQUENTIAL, i / 255);
   });
 }
 
@@ -47,11 +55,11 @@ function paint(told, width) {
   const [up, bottom, top] = picture.y;
   const cells = across.includes("cells");
   const scale = Math.min(room.wide / (to - from), room.high / (top - bottom));
-  const wide = cells ? scale * (to - from) : Math.min(room.wide, 1.4 * room.high);
-  const high = cells ? scale * (top - bottom) : room.high;
-  const table = colours(picture);
+  const wide = cells ? Math.max(THIN, scale * (to - from)) : Math.min(room.wide, 1.4 * room.high);
+  const high = cells ? Math.max(THIN, scale * (top - bottom)) : room.high;
+  const [least, most] = limits(picture);
   pen.imageSmoothingEnabled = false;
-  pen.drawImage(bitmap(picture, table), room.left, room.top, wide, high);
+  pen.drawImage(bitmap(picture, colours(picture, picture.low, picture.high)), room.left, room.top, wide, high);
   pen.strokeStyle = colour("--line");
   pen.strokeRect(room.left, room.top, wide, high);
   pen.fillStyle = colour("--soft");
@@ -69,13 +77,13 @@ function paint(told, width) {
   write(up, 0, 0);
   pen.restore();
   const bar = room.left + wide + 14;
-  table.forEach((rgb, i) => {
+  colours(picture, least, most).forEach((rgb, i) => {
     pen.fillStyle = `rgb(${rgb})`;
     pen.fillRect(bar, under - (i + 1) * high / 256, 12, high / 256 + 0.6);
   });
   pen.fillStyle = colour("--soft");
-  write(short(picture.high), bar + 17, room.top + 10, "left");
-  write(short(picture.low), bar + 17, under, "left");
+  write(short(most), bar + 17, room.top + 10, "left");
+  write(short(least), bar + 17, under, "left");
   write(picture.unit, bar + 17, room.top + high / 2 + 4, "left");
   return canvas;
 }

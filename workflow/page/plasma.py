@@ -7,9 +7,8 @@ from dataclasses import replace
 
 import numpy as np
 
-from workflow.monitor.run_stats import as_int, format_growth_rate, sanitise, step_of
-from workflow.monitor.thumbnails import decode_thumbnail, parse_axis
-from workflow.page.charts import Chart, ImageChart, Told, numbers
+from workflow.monitor.run_stats import as_int, format_growth_rate, numbers, sanitise, step_of
+from workflow.page.charts import Chart, ImageChart, parse_image
 from workflow.state.journal import Event, number
 from workflow.types import Array
 
@@ -47,13 +46,9 @@ def add_fields(charts: Charts, event: Event) -> Iterator[str]:
 def add_image(charts: Charts, event: Event) -> Iterator[str]:
     """Add a valid image to its chart and yield the chart's name."""
     chart, step = charts.get(f"physics/{event.get('name')}"), step_of(event)
-    pixels = decode_thumbnail(event)
-    if isinstance(chart, ImageChart) and step is not None and pixels is not None:
-        told: Told = {name: sanitise(event.get(name) or "", 80) for name in ("what", "unit")}
-        axes = {axis: list(parse_axis(event.get(axis))) for axis in "xy"}
-        ends = {"low": float(pixels.min()), "high": float(pixels.max())}
-        plain = {"pixels": list(pixels.shape), "base64": event["base64"]}
-        chart.put(step, {**told, **axes, **ends, **plain})
+    image = parse_image(event)
+    if isinstance(chart, ImageChart) and step is not None and image is not None:
+        chart.put(step, image)
         yield chart.about.name
 
 

@@ -26,7 +26,7 @@ AT_ONCE = 2000  # events processed per lock acquisition
 KEEP_BYTES = 2**25  # save the cache once the journal has grown by this much and by 5 %
 EVERY_S = 0.5  # polling interval
 BYTES_OF_EVENT = 220  # approximate
-LOOKED_AT = ("learning/", "forgetting/", "physics/", "reducer/")  # charts that work on a sample
+LOOKED_AT = ("learning/", "fields/", "forgetting/", "physics/", "reducer/")  # work on a sample
 IDLE_S = 30.0  # pause reading after this long without a request
 
 Query = Mapping[str, str]
@@ -92,6 +92,7 @@ class PageReader:
             "notes": [],
             "ledger": {"made": 0, "parts": [], "closed": None},
             "faults": [],
+            "ensemble": None,
             "reading": True,
             "life": self._life - 1.0,
             "progress": f"showing a preview while reading the journal: {done} %",

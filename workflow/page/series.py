@@ -29,6 +29,7 @@ class DownsampledSeries:
         self._kept = kept
         self._x, self._y = array("d"), array("d")  # faster to append to than NumPy arrays
         self.newest = -math.inf
+        self.latest: float | None = None  # the last y, even if it is not finite
         self.not_finite = 0
 
     def __len__(self) -> int:
@@ -36,6 +37,7 @@ class DownsampledSeries:
 
     def add(self, x: float, y: float) -> None:
         """Append a point, clamping an out-of-order x to the latest one."""
+        self.latest = y
         if not isfinite(y):
             self.not_finite += 1
             return

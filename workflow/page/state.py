@@ -8,9 +8,9 @@ from itertools import islice
 from pathlib import Path
 from typing import Any
 
-from workflow.monitor.run_stats import as_int, sanitise, step_of
+from workflow.monitor.run_stats import as_int, numbers, sanitise, step_of
 from workflow.monitor.terminal import LiveView
-from workflow.page import plasma
+from workflow.page import fields, plasma
 from workflow.page.charts import (
     Chart,
     EventChart,
@@ -22,13 +22,14 @@ from workflow.page.charts import (
     Told,
     degrees,
     losses,
-    numbers,
 )
-from workflow.page.labels import ABOUT, MEANINGS, event_lane, loss_chart_info
+from workflow.page.labels import ABOUT, MEANINGS, baseline_chart_info, event_lane, loss_chart_info
 from workflow.state.journal import Event, number
 from workflow.state.liveness import read_summary
 
-CHARTS = 40  # maximum; each loss term adds one
+CHARTS = 44  # no chart for a further loss term is added beyond this many
+CONFIG_BYTES = 2**16  # shown
+MEMBERS = 50  # unfinished ensemble members to list
 NOTES = 300  # recent events to keep
 REASONS = 50  # distinct drop and loss reasons to keep
 UNREAD = 100_000  # maximum lag tracked, in iterations
@@ -126,6 +127,8 @@ class PageState:
             "reasons": [[*reason, n] for reason, n in self._reasons.most_common()],
             "faults": [[*fault, n] for fault, n in self._faults.most_common()],
             "forgetting": self._forgetting(),
+            "ensemble": self._ensemble(),
+            "config": None if since else self._config(),
             "notes": [note for note in self._notes if note["n"] > since],
             "charts": {name: chart.changed for name, chart in self.charts.items()},
         }
@@ -153,6 +156,28 @@ class PageState:
         parts = [(words, counts.get(name, 0)) for name, words in ENDS.items()]
         closed = summary.get("ledger_closed") is True
         return {"made": counts.get("produced", 0), "parts": parts, "closed": closed}
+
+    def _ensemble(self) -> Told | None:
+        """Return the number of members in each state, and the latest ones that are not done."""
+        progress = self._view.tally.ensemble
+        if not progress.total:
+            return None
+        waiting = progress.total - sum(progress.counts.values())
+        latest = sorted(islice(reversed(progress.unfinished.items()), MEMBERS))
+        return {
+            "parts": [*progress.counts.items(), ("not started", waiting)],
+            "members": [[str(member), *row] for member, row in latest],
+        }
+
+    def _config(self) -> str:
+        path = self.folder / "config.yaml"
+        if path.is_symlink() or not path.is_file():  # a link could expose any file to viewers
+            return ""
+        try:
+            with path.open("rb") as file:
+                return file.read(CONFIG_BYTES).decode(errors="replace")
+        except OSError:
+            return ""
 
     def _forgetting(self) -> list[list[Any]]:
         """Return each window's name, its loss when it ended, and its current loss."""
@@ -273,6 +298,32 @@ class PageState:
         for term, value in losses(event).items() if step is not None else ():
             self._add_loss(term, "held out", step or 0, value)
 
+    def _learning_rate(self, event: Event, t: float) -> None:
+        if (step := step_of(event)) is not None:
+            self._add("learning/learning rate", "learning rate", step, number(event.get("value")))
+
+    def _baselines(self, event: Event, t: float) -> None:
+        step, metric = step_of(event), sanitise(event.get("metric"), 60)
+        if step is None or metric not in self._view.tally.baselines:
+            return
+        about = baseline_chart_info(metric)
+        self.charts.setdefault(about.name, Chart(about))
+        self._add(about.name, "model", step, number(event.get("value")))
+        for name, value in numbers(event.get("baselines")).items():
+            self._add(about.name, f"{name} (baseline)", step, value)
+        self._add(about.name, "floor", step, number(event.get("floor")))
+
+    def _field(self, event: Event, t: float) -> None:
+        self._changed(fields.add_field(self.charts, event))
+
+    def _member(self, event: Event, t: float) -> None:
+        for state, count in self._view.tally.ensemble.counts.items():
+            self._add("ensemble/members", state, t, count)
+
+    def _memory(self, event: Event, t: float) -> None:
+        for kind, size in numbers(event.get("terms")).items():
+            self._add("run/memory", kind, t, size / 1e6)
+
     def _windows(self, event: Event, t: float) -> None:
         step, terms = step_of(event), numbers(event.get("terms"))
         curves = self.charts["forgetting/windows"].curves
@@ -355,6 +406,12 @@ _TAKE: dict[str, Callable[[PageState, Event, float], None]] = {
     "sample/insert": PageState._came,
     "learner/loss": PageState._loss,
     "learner/heldout_loss": PageState._held_out_loss,
+    "learner/lr": PageState._learning_rate,
+    "learner/field": PageState._field,
+    "validation/baselines": PageState._baselines,
+    "ensemble/member": PageState._member,
+    "memory/resident_bytes": PageState._memory,
+    "dataset/step": PageState._updated,
     "forgetting/loss": PageState._windows,
     "learner/join": PageState._comes,
     "learner/lost": PageState._goes,

@@ -6,26 +6,23 @@ window and the backward transfer. summary.json contains the forgetting matrix.
 
 from __future__ import annotations
 
-import time
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Any
 
 import numpy as np
 
 from workflow.config.schema import HeldOutConfig
-from workflow.monitor.thumbnails import LEARNT, MISSING, momentum_thumbnails
 from workflow.protocols import Normaliser
 from workflow.runtime.executor import ActorHandle, Executor, gather_results
 from workflow.state.forgetting import ForgettingMatrix
 from workflow.state.journal import Journal
 from workflow.training.held_out import HeldOutWindows
 from workflow.training.learner_group import LearnerGroup
+from workflow.training.previews import Previews
 from workflow.types import Array
 
 Terms = dict[str, float]
-
-PICTURES_S = 5.0  # minimum interval between previews of the model's output
 
 
 class Validator:
@@ -38,10 +35,12 @@ class Validator:
         *,
         normaliser: Normaliser | None,
         journal: Journal,
+        fields: Mapping[str, Sequence[str]] | None = None,
     ) -> None:
         self._config, self._journal, self._normaliser = config, journal, normaliser
-        self._imagines = hasattr(learner, "imagine")
-        self._pictured_at = 0.0  # time.monotonic()
+        self._previews = Previews(
+            learner, fields=fields or {}, normaliser=normaliser, journal=journal
+        )
         self.windows = HeldOutWindows(
             windows=config.windows, keep=config.keep, normaliser=normaliser
         )
@@ -58,10 +57,9 @@ class Validator:
             self._held = due
             questions = host.keep(self.windows.arrays(moments, rows=self._config.evaluate_rows))
             team.evaluate(questions, partial(self._take, step))
-            if self._imagines and time.monotonic() > self._pictured_at:
-                self._pictured_at = time.monotonic() + PICTURES_S
-                ready, take = self._newest(step, moments)
-                team.evaluate(host.keep(ready), take, method="imagine")
+            if self._previews.due():
+                ready, take = self._previews.request(step, self.windows, moments)
+                team.evaluate(host.keep(ready), take, method=self._previews.method)
 
     def conclude(
         self, host: Executor, node: ActorHandle, step: int, moments: Mapping[str, Array], first: Any
@@ -76,12 +74,12 @@ class Validator:
             "first": host.call(node, "evaluate_windows", everything, first),
             "last": host.call(node, "evaluate_windows", everything),
         }
-        if self._imagines:
-            ready, show = self._newest(step, moments)
-            calls["imagined"] = host.call(node, "imagine", host.keep(ready))
+        if self._previews.method:
+            ready, show = self._previews.request(step, self.windows, moments)
+            calls["preview"] = host.call(node, self._previews.method, host.keep(ready))
         told = gather_results(host, calls)
-        if "imagined" in told:
-            show(told.pop("imagined"))
+        if "preview" in told:
+            show(told.pop("preview"))
         if "exam" in told:
             self._take(step, told.pop("exam"))
         return {name: mean_losses(answer) for name, answer in told.items()}
@@ -97,34 +95,6 @@ class Validator:
         transfer = self.matrix.backward_transfer()
         if transfer is not None:
             self._journal.write("forgetting/backward_transfer", step=step, value=transfer)
-
-    def _newest(self, step: int, moments: Mapping[str, Array]) -> tuple[Any, Callable[[Any], None]]:
-        """Return the newest window's normalised arrays and a callback for the model's output."""
-        window, raw, ready = self.windows.newest(moments)
-        return ready, partial(self._show, step, window, raw, dict(moments))
-
-    def _show(
-        self,
-        step: int,
-        window: str,
-        raw: Mapping[str, Array],
-        moments: Mapping[str, Array],
-        told: Mapping[str, Any],
-    ) -> None:
-        """Journal thumbnails that compare a window's particles with generated ones."""
-        if "clouds" not in told:
-            self._journal.write(MISSING, value="model", why=told["way"])
-            return
-        name, clouds = told["array"], told["clouds"]
-        try:
-            if self._normaliser is not None:
-                clouds = self._normaliser.denormalise(name, clouds, moments)
-            pictures = momentum_thumbnails(raw[name], clouds, window=window, way=told["way"])
-        except (ValueError, LookupError, ArithmeticError) as e:  # unsupported cloud layout
-            self._journal.write(MISSING, value="model", why=str(e))
-            return
-        for picture in pictures:
-            self._journal.write(LEARNT, step=step, **picture)
 
     # ------------------------------------------------------------ checkpoints
 

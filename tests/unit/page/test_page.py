@@ -229,6 +229,12 @@ def test_the_page_outlives_whatever_an_event_holds(tmp_path, name):
         "x",
         "width",
         "reservoir",
+        "images",
+        "curves",
+        "baselines",
+        "floor",
+        "member",
+        "state",
     )
     for odd in ODD:
         run.take(event(name, **dict.fromkeys(fields, odd)))

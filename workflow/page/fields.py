@@ -1,0 +1,85 @@
+"""Update the charts of predicted fields from events, tolerating malformed values."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+from dataclasses import replace
+
+from workflow.monitor.field_previews import MAX_POINTS, PANELS
+from workflow.monitor.run_stats import as_int, sanitise, step_of
+from workflow.page.charts import Chart, ChartInfo, ImageChart, ProfileChart, parse_image
+from workflow.state.journal import Event, number
+
+MAX_CHARTS = 36
+MEANINGS = {
+    "truth": "A sample of the newest held-out window, in physical units.",
+    "prediction": "The model's output for the same sample, on the same scale.",
+    "error": "Prediction minus truth. The RMS is taken over the whole grid.",
+}
+
+
+def add_field(charts: dict[str, Chart], event: Event) -> Iterator[str]:
+    """Add a preview, creating its charts if necessary. Yield the names of changed charts."""
+    step, name = step_of(event), sanitise(event.get("name"), 60)
+    full = sum(chart.startswith("fields/") for chart in charts) >= MAX_CHARTS
+    if step is None or (full and _info(name, "error").name not in charts):
+        return
+    window, rms = sanitise(event.get("window"), 60), number(event.get("value"))
+    if rms is not None and math.isfinite(rms):
+        captions = {"truth": window, "prediction": window, "error": f"RMS {rms:.3g}"}
+    else:
+        captions = {"truth": window, "prediction": "NOT FINITE", "error": "NOT FINITE"}
+    add = _add_images if "images" in event else _add_curves
+    yield from add(charts, event, name, step, captions)
+
+
+def _add_images(
+    charts: dict[str, Chart], event: Event, name: str, step: int, captions: dict[str, str]
+) -> Iterator[str]:
+    given = event["images"] if isinstance(event["images"], list) else []
+    images = [image for image in map(parse_image, given) if image is not None]
+    if len(images) != len(PANELS):
+        return
+    low, high = min(i["low"] for i in images[:2]), max(i["high"] for i in images[:2])
+    centre = 0.0 if images[0]["low"] < 0 < images[0]["high"] else (low + high) / 2
+    half = max(high - centre, centre - low) or 1.0
+    for panel, image in zip(PANELS, images, strict=True):
+        about, middle = _info(name, panel), 0.0 if panel == "error" else centre
+        chart = charts.setdefault(about.name, ImageChart(about))
+        if isinstance(chart, ImageChart):
+            scale = [middle - half, middle + half]
+            chart.put(step, {**image, "what": captions[panel], "panel": panel, "scale": scale})
+            yield about.name
+
+
+def _add_curves(
+    charts: dict[str, Chart], event: Event, name: str, step: int, captions: dict[str, str]
+) -> Iterator[str]:
+    given, stride = event.get("curves"), as_int(event.get("stride")) or 1
+    if not isinstance(given, dict) or not all(isinstance(given.get(p), list) for p in PANELS):
+        return
+    for panel, curves in (("prediction", PANELS[:2]), ("error", PANELS[2:])):
+        about = replace(_info(name, panel), x="cell")
+        chart = charts.setdefault(about.name, ProfileChart(about))
+        if isinstance(chart, ProfileChart):
+            chart.caption = f"{captions[panel]}, step {step}"
+            chart.lines = {curve: _finite_points(given[curve], stride) for curve in curves}
+            yield about.name
+
+
+def _finite_points(values: list[object], stride: int) -> tuple[list[float], list[float]]:
+    numbers = enumerate(map(number, values[:MAX_POINTS]))
+    points = {float(i * stride): y for i, y in numbers if y is not None and math.isfinite(y)}
+    return list(points), list(points.values())
+
+
+def _info(name: str, panel: str) -> ChartInfo:
+    return ChartInfo(
+        name=f"fields/{name} {panel}",
+        title=f"{name}: {panel}",
+        unit="",
+        x="step",
+        meaning=MEANINGS[panel],
+        nothing="No value is finite.",
+    )
