@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 from billow._conflicts import check_conflicts
 
 if TYPE_CHECKING:
+    from billow._dataset import dataset
     from learners.protocols import Model, Optimizer
     from learners.surrogate import Surrogate
     from learners.surrogate import load as load_model
@@ -61,6 +62,7 @@ if TYPE_CHECKING:
 _EXPORTS = {
     "run": "workflow.driver.launch:run",
     "resume": "workflow.driver.launch:resume",
+    "dataset": "billow._dataset:dataset",
     "Config": "workflow.config.loader:Config",
     "load_config": "workflow.config.loader:load_config",
     "load_run": "workflow.monitor.run_data:load_run",
@@ -136,6 +138,7 @@ __all__ = [
     "Unit",
     "Update",
     "Writer",
+    "dataset",
     "load_config",
     "load_model",
     "load_run",

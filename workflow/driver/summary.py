@@ -145,6 +145,8 @@ def _problem(run: RunContext, balance: Balance) -> str:
         return ""
     if run.training.steps:
         return f"Nothing was learned: all {run.training.steps} updates were skipped."
+    if run.status == "stopped":  # a dataset was closed before its first batch
+        return ""
     return f"No training step was taken: {_why_untrained(run, balance)}"
 
 

@@ -1,0 +1,232 @@
+"""The PyTorch side of `billow.dataset`: a client of the batch server in `workflow.dataset`."""
+
+from __future__ import annotations
+
+import os
+import weakref
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import closing, contextmanager, suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, TypeVar
+
+import torch
+import torch.distributed as dist
+from torch.utils.data import IterableDataset, get_worker_info
+
+from workflow.errors import ConfigError, DataError, RunFailed
+from workflow.protocols import Normaliser
+from workflow.types import Array, Key
+from workflow.utils.messages import Channel
+
+T = TypeVar("T")
+
+
+@dataclass(frozen=True)
+class Scaling:
+    """A normaliser with fixed statistics, applied to tensors of shape (batch, ...)."""
+
+    normaliser: Normaliser | None
+    moments: Mapping[str, Array]
+
+    def apply(self, method: str, name: str, values: torch.Tensor | Array) -> torch.Tensor:
+        """Return the result of "normalise" or "denormalise", detached, on the input's device."""
+        tensor = torch.as_tensor(values).detach()
+        if self.normaliser is None:
+            return tensor
+        if not self.moments:
+            raise DataError(f"Cannot {method} '{name}' before the first batch has been read.")
+        array = tensor.cpu().to(torch.promote_types(tensor.dtype, torch.float32)).numpy()
+        result = getattr(self.normaliser, method)(name, array, self.moments)
+        return torch.as_tensor(result, device=tensor.device)
+
+
+class TensorBatch(dict[str, torch.Tensor]):
+    """Normalised tensors of shape (batch, ...), by array name.
+
+    Attributes:
+        rows: The (stream, iteration, box) of each row of a training batch.
+        scaling: The statistics that the batch was normalised with.
+        shapes: The shapes before any collation by a DataLoader.
+    """
+
+    rows: tuple[Key, ...]
+    scaling: Scaling
+    shapes: Mapping[str, tuple[int, ...]]
+
+    def denormalise(self, name: str, values: torch.Tensor | Array | None = None) -> torch.Tensor:
+        """Convert `values`, by default `self[name]`, to the physical units of the array `name`."""
+        if values is None:
+            values = self[name]
+        if name in self.shapes and values.ndim != len(self.shapes[name]):
+            raise DataError(
+                f"Cannot denormalise shape {tuple(values.shape)} as '{name}', which has shape "
+                f"{self.shapes[name]}. Keep one batch axis, and give DataLoader batch_size=None."
+            )
+        return self.scaling.apply("denormalise", name, values)
+
+    def __missing__(self, name: str) -> torch.Tensor:
+        found = f"the arrays are {list(self)}" if self else "no samples have been held out yet"
+        raise KeyError(f"{name}: {found}")
+
+
+class StreamDataset(IterableDataset[TensorBatch]):
+    """One rank's batches from a stream. Create it with `billow.dataset`.
+
+    Attributes:
+        folder: The run folder, on the machine of rank 0.
+    """
+
+    def __init__(
+        self, *, address: tuple[str, int], key: bytes, folder: Path, normaliser: Normaliser | None
+    ) -> None:
+        self.folder = folder
+        self._address, self._key, self._normaliser = address, key, normaliser
+        self._rank, self._ranks = rank_and_size()
+        self._final: dict[str, Any] | None = None  # the state when the dataset was closed
+        self._owner = os.getpid()
+        channel, _ = self._open("attach")
+        self._attachment: Channel | None = channel
+        weakref.finalize(self, _detach, channel, self._owner)
+
+    def __iter__(self) -> Iterator[TensorBatch]:
+        if self._final is not None:
+            raise DataError("The dataset is closed. Create a new one to read the source again.")
+        if _distributed() and rank_and_size() != (self._rank, self._ranks):
+            raise ConfigError(_TOO_EARLY)
+        info = get_worker_info()
+        if info is None:
+            place = {"worker": 0, "workers": 1, "loader": None}
+        else:
+            place = {"worker": info.id, "workers": info.num_workers, "loader": info.seed - info.id}
+        channel, _ = self._open("iterate", **place)
+        return self._batches(channel)
+
+    def held_out(self) -> TensorBatch:
+        """Return the validation samples so far as one batch, which is empty if there are none."""
+        return self._batch(self._state(held_out=True))
+
+    def normalise(self, name: str, values: torch.Tensor | Array) -> torch.Tensor:
+        """Scale physical values of shape (batch, ...) like the array `name` of the newest batch."""
+        return Scaling(self._normaliser, self.statistics).apply("normalise", name, values)
+
+    def denormalise(self, name: str, values: torch.Tensor | Array) -> torch.Tensor:
+        """Invert `normalise`. Inside the loop, use the batch's own `denormalise`."""
+        return Scaling(self._normaliser, self.statistics).apply("denormalise", name, values)
+
+    @property
+    def statistics(self) -> dict[str, Array]:
+        """The normaliser's moments for the newest batch."""
+        return dict(self._state(held_out=False)["moments"])
+
+    @property
+    def summary(self) -> dict[str, Any]:
+        """The run's summary with its ledger; empty until the stream ends or `close` is called."""
+        return dict(self._state(held_out=False)["summary"])
+
+    def close(self) -> None:
+        """Stop the run for all ranks and settle the ledger. Only iterating is then unavailable."""
+        if self._attachment is not None and os.getpid() == self._owner:
+            with closing(self._attachment) as channel:
+                self._attachment = None
+                self._final = self._request(channel, {"held_out": True})
+
+    def __enter__(self) -> StreamDataset:
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        self.close()
+
+    def __getstate__(self) -> dict[str, Any]:
+        return {**vars(self), "_attachment": None}  # a worker's copy does not own the run
+
+    def _batches(self, channel: Channel) -> Iterator[TensorBatch]:
+        with closing(channel):
+            while self._final is None and (reply := self._request(channel, {})):
+                yield self._batch(reply)
+
+    def _batch(self, reply: Mapping[str, Any]) -> TensorBatch:
+        batch = TensorBatch({name: torch.tensor(array) for name, array in reply["arrays"].items()})
+        batch.rows = tuple(Key(*row) for row in reply.get("rows", ()))
+        batch.shapes = {name: tuple(tensor.shape) for name, tensor in batch.items()}
+        batch.scaling = Scaling(self._normaliser, reply["moments"])
+        return batch
+
+    def _state(self, *, held_out: bool) -> dict[str, Any]:
+        if self._final is not None:
+            return self._final
+        channel, state = self._open("state", held_out=held_out)
+        channel.close()
+        return state
+
+    def _open(self, purpose: str, **fields: Any) -> tuple[Channel, dict[str, Any]]:
+        with self._reporting_loss():
+            channel = Channel.connect(self._address, self._key)
+        return channel, self._request(channel, {"purpose": purpose, "rank": self._rank, **fields})
+
+    def _request(self, channel: Channel, message: Mapping[str, Any]) -> dict[str, Any]:
+        with self._reporting_loss():
+            channel.send(message)
+            reply = channel.receive()
+        if "error" in reply:
+            raise DataError(reply["error"])
+        if "failed" in reply:
+            raise RunFailed(f"{reply['failed']} (run folder: {self.folder})", self.folder)
+        return reply
+
+    @contextmanager
+    def _reporting_loss(self) -> Iterator[None]:
+        try:
+            yield
+        except (OSError, EOFError) as e:
+            host, port = self._address
+            raise RunFailed(
+                f"The process that serves the dataset at {host}:{port} has died or cannot be "
+                f"reached ({e!r}). See the error output of rank 0 (run folder: {self.folder}).",
+                self.folder,
+            ) from e
+
+
+def _detach(channel: Channel, owner: int) -> None:
+    """Stop the run of a dataset that was never closed, and wait for its summary."""
+    if os.getpid() == owner:
+        with suppress(OSError, EOFError), closing(channel):
+            channel.send({"held_out": False})
+            channel.receive()
+
+
+# ---------------------------------------------------------------- ranks
+
+_TOO_EARLY = (
+    "Call billow.dataset on every rank after torch.distributed.init_process_group. Otherwise "
+    "the data cannot be divided among the ranks."
+)
+
+
+def _distributed() -> bool:
+    return dist.is_available() and dist.is_initialized()
+
+
+def rank_and_size() -> tuple[int, int]:
+    """Return this process's rank and the number of ranks; (0, 1) outside distributed training."""
+    if _distributed():
+        return dist.get_rank(), dist.get_world_size()
+    if os.environ.get("WORLD_SIZE", "") not in ("", "1"):
+        raise ConfigError(f"WORLD_SIZE is {os.environ['WORLD_SIZE']}. {_TOO_EARLY}")
+    return 0, 1
+
+
+def on_all_ranks(function: Callable[[], T]) -> list[T]:
+    """Return each rank's result. If the function fails on one rank, all of them raise."""
+    if not _distributed():
+        return [function()]
+    results: list[Any] = [None] * dist.get_world_size()
+    try:
+        own = function()
+    except Exception as e:
+        dist.all_gather_object(results, (None, f"Rank {dist.get_rank()}: {e}"))
+        raise
+    dist.all_gather_object(results, (own, ""))
+    if errors := [error for _, error in results if error]:
+        raise ConfigError(errors[0])
+    return [result for result, _ in results]

@@ -1,0 +1,120 @@
+"""Hand each training step's batches to the ranks, and within a rank to one DataLoader worker.
+
+A pass is one `for` loop over the dataset. Worker w of n receives steps w, w + n, ... of its pass,
+so a DataLoader yields the same sequence with any number of workers. A loop that breaks discards
+what its workers prefetched, which differs between ranks. The k-th pass therefore starts at the
+same step on all ranks, so that they still reach the end together.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+from workflow.errors import DataError
+
+MAX_LEAD = 32  # steps that are kept for the slowest rank before faster ones wait
+
+
+@dataclass
+class Pass:
+    """One rank's loop over the dataset."""
+
+    rank: int
+    number: int = -1
+    loader: object = None  # equal for the workers of one DataLoader iterator
+    workers: int = 1
+    joined: set[int] = field(default_factory=set)
+    left: int = 0  # workers
+
+
+class BatchExchange:
+    """The thread-safe buffer between the run loop and the connections of the ranks."""
+
+    def __init__(self, ranks: int) -> None:
+        self._changed = threading.Condition()
+        self._passes = [Pass(rank) for rank in range(ranks)]
+        self._starts: list[int] = []  # first step of each pass
+        self._waiting: list[dict[int, Any]] = [{} for _ in range(ranks)]  # batches by step
+        self._steps = self._requested = 0
+        self._over = False
+
+    def wanted(self, timeout_s: float = 0.0) -> bool:
+        """Wait up to `timeout_s` for a request for a new step, and return whether there is one."""
+        with self._changed:
+            return self._changed.wait_for(
+                lambda: self._requested > self._steps and max(map(len, self._waiting)) < MAX_LEAD,
+                timeout_s,
+            )
+
+    def put(self, batches: Sequence[Any]) -> None:
+        """Add a step, with one batch per rank."""
+        with self._changed:
+            for loop, waiting, batch in zip(self._passes, self._waiting, batches, strict=True):
+                if loop.left < loop.workers or loop.number + 1 < len(self._starts):
+                    waiting[self._steps] = batch
+            self._steps += 1
+            self._changed.notify_all()
+
+    def end(self) -> None:
+        """Declare that no step follows. Slower ranks still receive the earlier ones."""
+        with self._changed:
+            self._over = True
+            self._changed.notify_all()
+
+    def join(self, rank: int, *, worker: int, workers: int, loader: object) -> Pass:
+        """Return the pass of a worker that starts iterating."""
+        with self._changed:
+            loop = self._passes[rank]
+            same = loop.number >= 0 and (loop.loader, loop.workers) == (loader, workers)
+            if not same or worker in loop.joined:
+                loop = self._passes[rank] = Pass(rank, loop.number + 1, loader, workers)
+                if loop.number == len(self._starts):
+                    self._starts.append(self._steps)
+                self._discard(rank, before=self._starts[loop.number])
+            loop.joined.add(worker)
+            return loop
+
+    def leave(self, loop: Pass) -> None:
+        """Note that a worker has stopped iterating, so that other ranks do not wait for it."""
+        with self._changed:
+            loop.left += 1
+            if loop.left == loop.workers and self._passes[loop.rank] is loop:
+                self._discard(loop.rank, before=[*self._starts, self._steps][loop.number + 1])
+
+    def get(self, loop: Pass, index: int) -> Any:
+        """Wait for the batch at `index` of a pass. Return None after the last one."""
+        with self._changed:
+            step = self._starts[loop.number] + index
+            while True:
+                self._check_current(loop, step)
+                if step < self._steps:
+                    self._changed.notify_all()
+                    return self._waiting[loop.rank].pop(step)
+                if self._over:
+                    return None
+                if step >= self._requested:
+                    self._requested = step + 1
+                    self._changed.notify_all()
+                self._changed.wait()
+
+    def _check_current(self, loop: Pass, step: int) -> None:
+        if self._passes[loop.rank] is not loop:
+            raise DataError(
+                "A newer loop over this dataset has started. Use one iterator or DataLoader at a "
+                "time, or create a second dataset."
+            )
+        if self._over and step >= self._steps:
+            return
+        if loop.number + 1 < len(self._starts) and step >= self._starts[loop.number + 1]:
+            raise DataError(
+                f"Another rank has started a new loop over the dataset, but rank {loop.rank} has "
+                "not, so they would receive different numbers of batches. Start and leave every "
+                "loop, including next(iter(dataset)), on all ranks."
+            )
+
+    def _discard(self, rank: int, *, before: int) -> None:
+        self._waiting[rank] = {s: b for s, b in self._waiting[rank].items() if s >= before}
+        self._changed.notify_all()

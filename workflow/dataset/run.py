@@ -1,0 +1,163 @@
+"""A run whose batches go to a user's training loop instead of to learners."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from functools import partial
+from pathlib import Path
+from typing import Any, cast
+
+import numpy as np
+
+from workflow.dataset.exchange import BatchExchange
+from workflow.driver import sources
+from workflow.driver.factory import ActorFactory
+from workflow.driver.plan import Plan
+from workflow.driver.run import DRAIN_S, Run
+from workflow.errors import PayloadLost
+from workflow.runtime.dispatcher import DriverContext
+from workflow.runtime.executor import ActorHandle
+from workflow.training.batch_scheduler import BatchScheduler
+from workflow.training.loop import TrainingLoop
+from workflow.types import Array, Batch, Key, Sample
+
+POLL_S = 0.005
+IDLE_TURNS = 8  # passes of the loop without progress before it starts to sleep
+
+
+class WholeSampleShard:
+    """Wraps a replay shard to store every array, and to report each batch's statistics."""
+
+    def __init__(self, make: Callable[..., Any], **arguments: Any) -> None:
+        self._make = partial(make, **arguments)
+        self._shard: Any = None  # created with the first sample, which names the arrays
+
+    def insert(self, samples: Sequence[Sample]) -> Mapping[str, Any]:
+        if self._shard is None:
+            if not samples:
+                return {"now": 0, "reservoir": 0, "seen": 0, "evicted_unseen": [], "refused": []}
+            self._shard = self._make(arrays=tuple(samples[0].arrays))
+        return dict(self._shard.insert(samples))
+
+    def batch(self, step: int, moments: Mapping[str, Array]) -> tuple[Any, Batch | None]:
+        if self._shard is None:
+            return {"rows": ()}, None
+        manifest, batch = self._shard.batch(step, moments)
+        return {**manifest, "moments": moments}, batch
+
+    def state(self) -> Mapping[str, Array]:
+        return {} if self._shard is None else dict(self._shard.state())
+
+    def load_state(self, state: Mapping[str, Array]) -> None:
+        if names := tuple(key.removeprefix("data/") for key in state if key.startswith("data/")):
+            self._shard = self._make(arrays=names)
+            self._shard.load_state(state)
+
+
+@dataclass
+class Progress:
+    """The part of `TrainingLoop` that the source supervisor and the summary read."""
+
+    feed: BatchScheduler
+    steps: int = 0
+    skipped: int = 0
+    waited_s: float = 0.0
+    first_step_at: float | None = None  # time.time()
+    suspects: dict[str, str] = field(default_factory=dict)
+
+    def idle(self) -> bool:
+        return self.feed.idle()
+
+
+class DatasetRun(Run):
+    """Puts (batch, moments) pairs into `exchange` as the ranks request them."""
+
+    def __init__(self, plan: Plan, folder: Path, *, ray: bool) -> None:
+        plan = replace(plan, shard=partial(WholeSampleShard, plan.shard))
+        super().__init__(plan, folder, inline=not ray, signals=True)
+        self.exchange = BatchExchange(plan.config.parts)
+        self.closed = ""  # why the run should stop; set by another thread
+        self._windows_lock = threading.Lock()
+
+    def held_out(self, moments: Mapping[str, Array]) -> dict[str, Array]:
+        """Return all validation samples, normalised. Any thread may call this."""
+        if self.plan.normaliser is not None and not moments:
+            return {}
+        with self._windows_lock:
+            windows = [*self.exam.windows.arrays(moments, rows=self.config.held_out.keep).values()]
+        names = windows[0] if windows else ()
+        return {name: np.concatenate([window[name] for window in windows]) for name in names}
+
+    def connecting(self) -> bool:
+        """Return whether the loop may be blocked in opening the stream."""
+        return self._stop.waiting
+
+    def _make_source(self) -> sources.Source:
+        # Even without Ray, a producer gets its own process, so that it runs during training.
+        inline = self.inline and self.config.source.contact is not None
+        return sources.make_source(self.plan, self.folder, inline=inline)
+
+    def _build_training(self, driver: DriverContext, nodes: ActorFactory) -> None:
+        self.training = cast(TrainingLoop, Progress(self.feed))
+
+    def _training_actors(self) -> list[ActorHandle]:
+        return []
+
+    def _train(self) -> None:
+        self._heartbeat.by_itself = False
+        idle = 0
+        while not self._finished():
+            began, before = time.monotonic(), (self.training.steps, self.intake.iterations)
+            wanted = self.exchange.wanted()
+            self._turn()
+            idle = idle + 1 if before == (self.training.steps, self.intake.iterations) else 0
+            if idle > IDLE_TURNS and wanted:
+                time.sleep(POLL_S)
+            elif idle > IDLE_TURNS:
+                self.exchange.wanted(POLL_S)
+            if wanted and 0 < before[0] == self.training.steps:
+                self.training.waited_s += time.monotonic() - began
+        self._heartbeat.by_itself = True
+        self._leave_stream(self.host)
+        until = time.monotonic() + DRAIN_S
+        while self.inbox.busy() and time.monotonic() < until:
+            self.inbox.turn(POLL_S)
+
+    def _turn(self) -> None:
+        if self.exchange.wanted():
+            self._deliver()
+        self._stop.waiting = self.inline and not self.intake.iterations
+        self.epochs.produce()
+        self.feed.turn(self.intake.ready)
+        self.intake.turn()
+        self._stop.waiting = False
+        self.inbox.turn(0.0)
+        with self._windows_lock:
+            self._supervise_source()
+        self._heartbeat.turn()
+
+    def _deliver(self) -> None:
+        """Pass on the next step. If a lost shard left one rank without a batch, all skip it."""
+        step = self.feed.take()
+        if step is None or len(step.batches) < self.config.parts:
+            return
+        try:
+            batches = [self.host.fetch(step.batches[rank]) for rank in range(self.config.parts)]
+        except PayloadLost:
+            return
+        self.exchange.put([(batch, step.manifests[0]["moments"]) for batch in batches])
+        for batch in batches:
+            rows = [Key(*row) for row in batch.rows]
+            self.ledger.trained(rows[: batch.from_now], rows[batch.from_now :])
+        self.journal.write("dataset/step", step=self.training.steps)
+        self.training.steps += 1
+        self.training.first_step_at = self.training.first_step_at or time.time()
+
+    def _finished(self) -> bool:
+        if self.closed or self.stop_asked:
+            self.status, self.reason = "stopped", self.closed or f"by {self.stop_asked}"
+            return True
+        return self._exhausted()

@@ -1,0 +1,160 @@
+"""Entry point of the batch server: the run in the main thread, and one thread per connection.
+
+    python -m workflow.dataset.server RUNFOLDER SOCKET_FD [--ray] < KEY
+
+The first message of a connection names its rank and its purpose:
+
+    attach     stays open while the rank uses the dataset; the run stops when it ends
+    iterate    each further message requests one batch
+    state      returns the statistics, the summary and optionally the validation samples
+"""
+
+from __future__ import annotations
+
+import argparse
+import itertools
+import logging
+import os
+import signal
+import socket
+import sys
+import threading
+import time
+from collections.abc import Mapping
+from contextlib import closing, suppress
+from multiprocessing import AuthenticationError
+from pathlib import Path
+from typing import Any
+
+from workflow.dataset.run import DatasetRun
+from workflow.driver.launch import load_plan
+from workflow.errors import DataError
+from workflow.state.liveness import read_summary
+from workflow.utils.messages import Arrays, Channel
+
+log = logging.getLogger(__name__)
+
+ATTACH_S = 120.0  # for all ranks to connect
+INTERRUPT_S = 2.0  # after a stop request, before opening the stream is interrupted
+STOP_S = 90.0  # for the run to stop; then a plug-in is assumed to hang
+
+
+class BatchServer:
+    """Answers the requests of `learners.dataset.StreamDataset`."""
+
+    def __init__(self, run: DatasetRun, key: bytes) -> None:
+        self._run, self._key = run, key
+        self._attached: set[int] = set()
+        self._detached = [threading.Event() for _ in range(run.config.parts)]
+        self._newest: dict[int, tuple[int, Arrays]] = {}  # rank -> step and moments last sent
+        self._lock = threading.Lock()
+        self._over = threading.Event()
+
+    def serve(self, listening: socket.socket) -> None:
+        """Execute the run, then keep answering until every rank has detached."""
+        threading.Thread(target=self._accept, args=(listening,), daemon=True).start()
+        threading.Thread(target=self._await_ranks, daemon=True).start()
+        try:
+            self._run.go()
+        except Exception as e:  # a plug-in may raise anything; the ranks receive the reason
+            log.exception("the dataset failed")
+            self._run.status, self._run.reason = "failed", repr(e)
+        self._over.set()
+        self._run.exchange.end()
+        for detached in self._detached:
+            detached.wait()
+
+    def _await_ranks(self) -> None:
+        time.sleep(ATTACH_S)
+        for rank in set(range(len(self._detached))) - self._attached:
+            self._stop(f"rank {rank} did not connect")
+            self._detached[rank].set()
+
+    def _accept(self, listening: socket.socket) -> None:
+        while True:
+            with suppress(ConnectionError):
+                connected, _ = listening.accept()
+                threading.Thread(target=self._answer, args=(connected,), daemon=True).start()
+
+    def _answer(self, connected: socket.socket) -> None:
+        with (
+            suppress(OSError, EOFError, AuthenticationError),
+            closing(Channel(connected, self._key, server=True)) as channel,
+        ):
+            request = channel.receive()
+            handlers = {"attach": self._attach, "iterate": self._iterate, "state": self._state}
+            try:
+                handlers[request["purpose"]](channel, request)
+            except DataError as e:
+                channel.send({"error": str(e)})
+
+    def _attach(self, channel: Channel, request: Mapping[str, Any]) -> None:
+        rank = request["rank"]
+        self._attached.add(rank)
+        try:
+            channel.send({})
+            last = channel.receive()
+            self._stop(f"rank {rank} closed the dataset")
+            self._state(channel, {**request, **last})
+        finally:
+            self._stop(f"rank {rank} exited")
+            self._detached[rank].set()
+
+    def _stop(self, why: str) -> None:
+        self._run.closed = self._run.closed or why
+        if not self._over.wait(INTERRUPT_S) and self._run.connecting():
+            signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGTERM)
+        if not self._over.wait(STOP_S):
+            log.error("The dataset did not stop within %g s after %s.", STOP_S, why)
+            os._exit(3)
+
+    def _iterate(self, channel: Channel, request: Mapping[str, Any]) -> None:
+        exchange = self._run.exchange
+        rank, worker, workers = request["rank"], request["worker"], request["workers"]
+        loop = exchange.join(rank, worker=worker, workers=workers, loader=request["loader"])
+        try:
+            channel.send({})
+            for index in itertools.count(worker, workers):
+                channel.receive()
+                if (found := exchange.get(loop, index)) is None:
+                    break
+                batch, moments = found
+                with self._lock:
+                    if batch.step > self._newest.get(rank, (-1, {}))[0]:
+                        self._newest[rank] = batch.step, moments
+                channel.send({"rows": batch.rows}, arrays=batch.arrays, moments=moments)
+        finally:
+            exchange.leave(loop)
+        if self._run.status == "failed":
+            channel.send({"failed": self._run.reason})
+        elif loop.number and not index:
+            raise DataError(
+                "The dataset has no batches left: a stream is read once. To train longer, raise "
+                "replay.batches_per_sample or limits.steps_after_end, or create a new dataset."
+            )
+        else:
+            channel.send({})
+
+    def _state(self, channel: Channel, request: Mapping[str, Any]) -> None:
+        _, moments = self._newest.get(request["rank"], (-1, {}))
+        summary = read_summary(self._run.folder) if self._over.is_set() else None
+        arrays = self._run.held_out(moments) if request["held_out"] else {}
+        channel.send({"summary": summary or {}}, arrays=arrays, moments=moments)
+
+
+def main() -> None:
+    """Serve the dataset of a run folder."""
+    parser = argparse.ArgumentParser(prog="workflow.dataset.server", description=__doc__)
+    parser.add_argument("folder", type=Path)
+    parser.add_argument("socket", type=int)
+    parser.add_argument("--ray", action="store_true")
+    options = parser.parse_args()
+    logging.basicConfig(level=logging.WARNING, format="billow.dataset: %(message)s")
+    listening = socket.socket(fileno=options.socket)
+    listening.set_inheritable(False)
+    run = DatasetRun(load_plan(options.folder / "config.yaml"), options.folder, ray=options.ray)
+    BatchServer(run, sys.stdin.buffer.read()).serve(listening)
+
+
+if __name__ == "__main__":
+    main()
