@@ -55,11 +55,12 @@ class Config(ConfigSection):
     KEY = ""
 
     name: Name = Field(
+        "run",
         description="Name of the run, used in the default run folder. Letters of any script, "
-        "digits, `_`, `.` and `-`."
+        "digits, `_`, `.` and `-`.",
     )
     seed: Annotated[int, Field(ge=0, lt=2**64)] = Field(
-        description="Seed from which all random numbers of the run are derived."
+        0, description="Seed from which all random numbers of the run are derived."
     )
     source: SourceConfig = Field(description="The simulation or recording to learn from.")
     transforms: TransformsConfig = Field(description="How frames are turned into training samples.")

@@ -175,8 +175,8 @@ def test_a_file_is_not_waited_for_as_a_stream(write, tmp_path):
 
 
 def test_a_missing_key_and_a_quorum_that_cannot_be_reached_are_named(write):
-    with pytest.raises(ConfigError, match="seed: is required"):
-        read_config(write(changed("seed: 1 ", "# ")))
+    with pytest.raises(ConfigError, match="model: is required"):
+        read_config(write(changed("  model:", "  modle:")))
     with pytest.raises(ConfigError, match=r"more than learners\.count"):
         read_config(write(changed("quorum: 0.5", "quorum: 3")))
 
@@ -184,11 +184,11 @@ def test_a_missing_key_and_a_quorum_that_cannot_be_reached_are_named(write):
 def test_all_problems_are_named_at_once(write):
     text = changed("seed: 1 ", "sead: 1 ").replace("every: 6", "every: 1")
     with pytest.raises(ConfigError) as caught:
-        read_config(write(text))
+        read_config(write(text.replace("  model:", "  modle:")))
     message = str(caught.value)
     assert "sead" in message
     assert "validation.every" in message
-    assert "seed: is required" in message
+    assert "model: is required" in message
 
 
 def test_a_key_given_twice_is_refused_with_both_lines(write):
