@@ -16,16 +16,19 @@ import signal
 import sys
 import time
 from collections.abc import Sequence
+from contextlib import closing
 from pathlib import Path
 from types import FrameType
 
 from workflow import plugins, streams
-from workflow.config.loader import read_config
+from workflow.config.loader import Config, read_config
+from workflow.ensemble.multiplexer import PAUSE_S, Multiplexer
 from workflow.errors import BillowError
 from workflow.protocols import Producer, StreamWriter
 from workflow.runtime.executor import process_info
 from workflow.state.journal import Journal
 from workflow.streams.ipc.parent_death import exit_with_parent
+from workflow.streams.openpmd.schema import Layout
 from workflow.types import Hosting
 
 log = logging.getLogger(__name__)
@@ -60,6 +63,8 @@ def main(argv: Sequence[str] | None = None) -> None:
 
 def _produce(options: argparse.Namespace, journal: Journal) -> int:
     config = read_config(options.folder / "config.yaml")
+    if config.source.ensemble is not None:
+        return _merge(config, options, journal)
     assert config.source.producer is not None
     producer: Producer = plugins.build(config.source.producer, "source.producer")
     iterations = producer.iterations(config.seed, hosting=Hosting.PROCESSES)
@@ -109,6 +114,49 @@ def _produce(options: argparse.Namespace, journal: Journal) -> int:
         **_counters(writer),
     )
     return 0
+
+
+def _merge(config: Config, options: argparse.Namespace, journal: Journal) -> int:
+    """Publish the outputs of an ensemble's members."""
+    from workflow.streams.adios.writer import AdiosWriter  # loads ADIOS2
+
+    journal.write("producer/start", pid=os.getpid(), ranks=[], epoch=options.epoch)
+    stream = config.source.stream
+    parameters = {"QueueLimit": str(stream.queue), **stream.parameters}
+    writer = AdiosWriter(
+        "SST",
+        options.stream,
+        None,
+        parameters={**parameters, "RendezvousReaderCount": str(options.readers)},
+        encoding="variable_based",
+        waits_for_reader=True,
+    )
+    stop = _StopRequest(writer)
+    with closing(Multiplexer(config, options.folder, inline=False)) as members:
+        while not (members.done or stop.asked):
+            if (layout := members.poll()) is None:
+                time.sleep(PAUSE_S)
+                continue
+            writer.put_layout(layout)
+            write_published(journal, layout, **writer.stats())
+            write_missed(journal, writer)
+    writer.close()
+    journal.write(
+        "producer/end",
+        value="stopped" if stop.asked else "ended",
+        peak_bytes=process_info()["peak_bytes"],
+        peak_bytes_rank=0,
+        **writer.stats(),
+    )
+    return 0
+
+
+def write_published(journal: Journal, layout: Layout, **counters: float) -> None:
+    """Log an iteration of an ensemble, for the ledger."""
+    boxes = list(range(layout.boxes))
+    journal.write(
+        "producer/iteration", step=layout.iteration, value=len(boxes), boxes=boxes, **counters
+    )
 
 
 def write_missed(journal: Journal, writer: StreamWriter) -> None:

@@ -164,6 +164,8 @@ class SourceSupervisor:
             log.warning("stream '%s': %s", self.source.name, why)
         if self._config.source.follow and not self.source.live and not missing:
             return  # the readers apply the idle timeout; they see whether a file still grows
+        if self._config.source.ensemble is not None:
+            return  # members may wait in a batch queue; each has its own timeout
         limit = "open_deadline_s" if first and missing else "lost_deadline_s"
         if stalled_s > getattr(stream, limit):
             key = standard_key("source.stream", limit)

@@ -13,9 +13,10 @@ from typing import Protocol
 from workflow import streams
 from workflow.config.schema import SourceConfig
 from workflow.driver.plan import Plan
-from workflow.driver.producer_main import write_missed
+from workflow.driver.producer_main import write_missed, write_published
 from workflow.driver.source_schema import secondary_engine
-from workflow.errors import ConfigError
+from workflow.ensemble.multiplexer import PAUSE_S, Multiplexer
+from workflow.errors import BillowError, ConfigError
 from workflow.ingest.cursor import MakeReader
 from workflow.protocols import Producer, StreamReader
 from workflow.runtime.supervise import ProducerProcess
@@ -23,6 +24,7 @@ from workflow.state.journal import Journal, read_journal
 from workflow.streams.contact import Contact, contact_name, read_contact, writer_note_path
 from workflow.streams.endpoint import StreamEndpoint
 from workflow.streams.file_queue import unfinished_reason
+from workflow.streams.layout_stream import LayoutStream
 from workflow.streams.presence import WriterState, WriterStatusFile
 from workflow.types import Frame, Hosting, StreamState
 
@@ -91,6 +93,8 @@ def make_source(plan: Plan, folder: Path, *, inline: bool, first: int = 1) -> So
             f"source.secondary_streams: a separate process is needed for each of {live} SST "
             "streams, because opening one would block the others. Run without --inline."
         )
+    if source.ensemble is not None:
+        return (InlineEnsembleSource if inline else EnsembleSource)(plan, first, folder)
     if plan.producer is None:
         return ExternalSource(plan, first)
     if inline:
@@ -161,7 +165,7 @@ class _Named:
             silence_s=stream.silence_s,
             deadline_s=stream.open_deadline_s,
             lost_s=stream.lost_deadline_s,
-            foreign=self._source.producer is None,
+            foreign=self._source.contact is not None,
             idle_s=self._source.idle_s,
         )
 
@@ -419,4 +423,65 @@ class InlineSource(_Named):
 
     def stop(self) -> None:
         self._stream.leave_disk()
+        self._journal.close()
+
+
+class EnsembleSource(SubprocessSource):
+    """An ensemble whose members are merged in the producer process."""
+
+    def may_start_anew(self) -> bool:
+        return False  # only a resume can tell which outputs have arrived
+
+
+class InlineEnsembleSource(_Named):
+    """An ensemble whose members are merged in the driver's thread."""
+
+    def __init__(self, plan: Plan, first: int, folder: Path) -> None:
+        super().__init__(plan, first)
+        if self._source.record:
+            raise ConfigError("source.record: to record an ensemble, run without --inline.")
+        self._config, self._folder, self.live = plan.config, folder, False
+        self._stream = LayoutStream(
+            readers=plan.config.transforms.count, queue=self._source.stream.queue
+        )
+        self._members: Multiplexer | None = None
+        self._why, self._began = "", time.monotonic()
+        self._journal = Journal(folder / "journal" / f"producer-{first}.jsonl", source="producer")
+
+    def look(self) -> tuple[Contact | None, str]:
+        return Contact(path="memory"), ""
+
+    def start(self) -> None:
+        self.epoch = self.first
+        self._members = Multiplexer(self._config, self._folder, inline=True)
+        self._journal.write("producer/start", pid=os.getpid(), ranks=[], epoch=self.epoch)
+
+    def make_reader(self) -> MakeReader:
+        return lambda name, contact: self._stream.reader(name)
+
+    def turn(self) -> None:
+        """Publish one output, if there is one and the queue has room."""
+        members, stream = self._members, self._stream
+        if members is None or stream.state is not StreamState.RUNNING or stream.full():
+            return
+        try:
+            layout = members.poll()
+        except BillowError as e:
+            self._why, stream.state = str(e), StreamState.PRODUCER_LOST
+            return
+        if layout is not None:
+            stream.put(layout)
+            write_published(self._journal, layout, wall_s=time.monotonic() - self._began)
+        elif members.done:
+            stream.state = StreamState.ENDED
+            self._journal.write("producer/end", value="ended")
+        else:
+            time.sleep(PAUSE_S)
+
+    def lost(self) -> str:
+        return self._why
+
+    def stop(self) -> None:
+        if self._members is not None:
+            self._members.close()
         self._journal.close()

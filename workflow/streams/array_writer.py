@@ -17,7 +17,6 @@ from typing import Any, Self
 import numpy as np
 
 from workflow.errors import ConfigError, DataError, StreamError
-from workflow.streams.adios.writer import AdiosWriter
 from workflow.streams.openpmd.labels import check_parameters
 from workflow.streams.openpmd.layout import build_layout
 from workflow.streams.openpmd.schema import AXES, MESHES, OFF_GRID, PATCHES, Layout, stored_type
@@ -83,6 +82,8 @@ class Writer:
         wait: bool = True,
         engine_parameters: Mapping[str, str] | None = None,
     ) -> None:
+        from workflow.streams.adios.writer import AdiosWriter  # loads ADIOS2
+
         if path is None and OUTPUT not in os.environ:
             raise ConfigError("Outside an ensemble, Writer needs a path, such as 'heat.sst'.")
         place = Path(os.environ[OUTPUT] if path is None else path).expanduser().absolute()
@@ -147,6 +148,7 @@ class Writer:
         if not meshes and not records:
             raise DataError(f"Step {step} has neither fields nor particles.")
         series, box = self._describe(meshes, records)
+        numbers = {n: v for n, v in self.parameters.items() if not isinstance(v, str)}
         frame = Frame(
             stream="",
             iteration=int(step),
@@ -154,7 +156,7 @@ class Writer:
             dt_s=self._dt,
             box=box,
             arrays=meshes | records,
-            parameters={**self.parameters, **(parameters or {})},
+            parameters={**numbers, **(parameters or {})},
         )
         layout = build_layout(series, [frame], "variable_based", last=self._last)
         self._writer.put_layout(_without_patches(layout))

@@ -1,0 +1,215 @@
+"""One execution of a member, in its own process or in the calling thread."""
+
+from __future__ import annotations
+
+import json
+import logging
+import os
+import shutil
+import signal
+import subprocess
+import time
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, Protocol
+
+from workflow import streams
+from workflow.config.schema import SourceConfig
+from workflow.ensemble.design import MemberSpec
+from workflow.ensemble.members import MemberProducer, fill_in, producer_spec
+from workflow.errors import BillowError, NodeLost, sanitise_text
+from workflow.streams.array_writer import ENGINE_PARAMETERS, OUTPUT, PARAMETERS
+from workflow.streams.contact import read_contact
+from workflow.streams.file_queue import existing_files
+from workflow.streams.openpmd.layout import build_layout
+from workflow.streams.openpmd.schema import Layout
+from workflow.streams.series_files import detect_engine
+from workflow.types import Hosting, StreamState
+from workflow.utils.processes import PYTHON, python_environment
+
+log = logging.getLogger(__name__)
+
+EXIT_S = 2.0  # time for a member to exit after SIGTERM, or after its stream broke
+DRAIN_S = 10.0  # time for the end of a stream to arrive after its writer exited
+SCAN_S = 0.05  # interval between searches for a member's stream
+NOT_INHERITED = ("Queue", "Rendezvous", "Reserve")  # SST parameters that could lose outputs
+# Leads a member's process group, and ends the group if the owner of its input dies.
+GUARD = ("/bin/sh", "-c", "trap '' TERM; read _; kill -TERM 0; sleep 2; kill -KILL 0")
+
+
+class Attempt(Protocol):
+    """A running member. `poll` returns its next output or None; a failure raises BillowError."""
+
+    done: bool
+    pid: int | None
+
+    def poll(self) -> Layout | None: ...
+    def close(self) -> None: ...
+
+
+class InlineAttempt:
+    """Steps a producer in the calling thread."""
+
+    def __init__(self, producer: MemberProducer, seed: int) -> None:
+        self.done = False
+        self.pid: int | None = None
+        self._series = producer.series()
+        self._iterations = producer.iterations(seed, hosting=Hosting.INLINE)
+
+    def poll(self) -> Layout | None:
+        try:
+            frames = next(self._iterations, None)
+        except Exception as e:  # a plug-in may raise anything
+            log.info("A member failed.", exc_info=True)
+            raise NodeLost(repr(e)) from e
+        if frames is None:
+            self.done = True
+            return None
+        copies = [replace(f, arrays={n: a.copy() for n, a in f.arrays.items()}) for f in frames]
+        return build_layout(self._series, copies, "variable_based")
+
+    def close(self) -> None:
+        self._iterations.close()
+
+
+class ProcessAttempt:
+    """Runs a member in an empty folder, and reads its live stream or, afterwards, its files."""
+
+    def __init__(self, source: SourceConfig, member: MemberSpec, attempt: int, run: Path) -> None:
+        assert source.ensemble is not None
+        self._ensemble, self._name = source.ensemble, f"member-{member.index}"
+        self._folder = run / "members" / f"{member.index}-{attempt}"
+        self._log = run / "logs" / f"{self._name}-{attempt}.log"
+        self._output = self._folder / (self._ensemble.output or "output.sst")
+        self._open_s = source.stream.open_deadline_s
+        self._network = {
+            k: v for k, v in source.stream.parameters.items() if not k.startswith(NOT_INHERITED)
+        }
+        self._reader: Any = None
+        self._waiting_since: float | None = None
+        self._exited_at: float | None = None
+        self._scan_at = 0.0
+        self.done = False
+        shutil.rmtree(self._folder, ignore_errors=True)  # from before a resume
+        self._folder.mkdir(parents=True)
+        self._log.parent.mkdir(exist_ok=True)
+        self._guard = subprocess.Popen(GUARD, stdin=subprocess.PIPE, process_group=0)
+        try:
+            self._process = self._start(source, member, attempt)
+        except OSError as e:
+            self._kill_group()
+            raise NodeLost(f"Member {member.index} cannot be started: {e}.") from e
+        self.pid: int | None = self._process.pid
+
+    def _start(
+        self, source: SourceConfig, member: MemberSpec, attempt: int
+    ) -> subprocess.Popen[bytes]:
+        values = {"member": member.index, "seed": member.seed, "attempt": attempt}
+        environment = {f"BILLOW_{name.upper()}": str(value) for name, value in values.items()} | {
+            OUTPUT: str(self._output),
+            PARAMETERS: json.dumps(member.parameters),
+            ENGINE_PARAMETERS: json.dumps(self._network),
+        }
+        command = fill_in(
+            [*self._ensemble.launcher, *(self._ensemble.command or ())],
+            {**values, "output": self._output, **member.parameters},
+        )
+        if source.producer is not None:
+            spec = json.dumps(producer_spec(source.producer, member))
+            command += [*PYTHON, "-m", "workflow.ensemble.member_main", spec, str(member.seed)]
+        with self._log.open("ab") as file:
+            return subprocess.Popen(
+                command,
+                cwd=None if source.producer else self._folder,
+                env=(python_environment() if source.producer else dict(os.environ)) | environment,
+                stdin=subprocess.DEVNULL,
+                stdout=file,
+                stderr=subprocess.STDOUT,
+                process_group=self._guard.pid,
+            )
+
+    def poll(self) -> Layout | None:
+        try:
+            layout = self._read()
+        except BillowError as e:
+            with suppress(subprocess.TimeoutExpired):
+                self._process.wait(EXIT_S)  # its own error explains more than the reader's
+            raise NodeLost(self._explain(str(e))) from e
+        now, limit_s = time.monotonic(), self._ensemble.timeout_s
+        if layout is not None or self.done:
+            self._waiting_since = self._exited_at = None
+            return layout
+        self._waiting_since = self._waiting_since or now
+        if limit_s is not None and now - self._waiting_since > limit_s:
+            raise NodeLost(self._explain(f"no output for {limit_s:g} s (ensemble.timeout_s)"))
+        return None
+
+    def _read(self) -> Layout | None:
+        code = self._process.poll()
+        if code:
+            raise NodeLost("it failed")
+        self._reader = self._reader or self._open(exited=code == 0)
+        if self._reader is None:
+            return None
+        if (arrival := self._reader.poll()) is not None:
+            layout: Layout = arrival.copy()
+            arrival.release()
+            return layout
+        state, now = self._reader.state(), time.monotonic()
+        if code == 0:
+            self._exited_at = self._exited_at or now
+            self.done = state is StreamState.ENDED
+        overdue = not self.done and now - (self._exited_at or now) > DRAIN_S
+        if state is StreamState.PRODUCER_LOST or overdue:
+            raise NodeLost("it did not close its output")
+        return None
+
+    def _open(self, *, exited: bool) -> Any:
+        named = self._ensemble.output is not None
+        if exited:
+            path = self._output if named else self._folder
+            engine = detect_engine(path)
+            if engine == "sst" or not existing_files(path, engine):
+                raise NodeLost(f"it wrote nothing to {path}; check source.ensemble.output")
+            return streams.open_reader(engine, path, name=self._name, follow=False)
+        if self._output.suffix != ".sst" or time.monotonic() < self._scan_at:
+            return None
+        self._scan_at = time.monotonic() + SCAN_S
+        path = self._output if named else min(self._folder.rglob("*.sst"), default=self._output)
+        contact, _ = read_contact(path)
+        return contact and streams.open_reader(
+            "sst",
+            path,
+            contact=contact,
+            name=self._name,
+            parameters=self._network,
+            deadline_s=self._open_s,
+            apart=True,  # a dying writer can crash or hang its reader
+        )
+
+    def _explain(self, why: str) -> str:
+        if code := self._process.poll():
+            why = f"killed by signal {-code}" if code < 0 else f"exit code {code}"
+            with suppress(OSError, IndexError), self._log.open("rb") as file:
+                file.seek(max(0, file.seek(0, os.SEEK_END) - 300))
+                why += f": {file.read().decode(errors='replace').strip().splitlines()[-1]}"
+        return sanitise_text(f"{why} (log: {self._log.name})")
+
+    def close(self) -> None:
+        """End the member and its children, and delete its folder unless files are to be kept."""
+        if self._process.poll() is None:
+            os.killpg(self._guard.pid, signal.SIGTERM)  # lets a launcher cancel its remote job
+            with suppress(subprocess.TimeoutExpired):
+                self._process.wait(EXIT_S)
+        self._kill_group()
+        self._process.kill()  # it may have left the group
+        self._process.wait()
+        if self._reader is not None:
+            self._reader.close()
+        if not self._ensemble.keep_files:
+            shutil.rmtree(self._folder, ignore_errors=True)
+
+    def _kill_group(self) -> None:
+        os.killpg(self._guard.pid, signal.SIGKILL)
+        self._guard.communicate()

@@ -1,0 +1,40 @@
+"""Check an ensemble before any member starts."""
+
+from __future__ import annotations
+
+import shutil
+from typing import Any
+
+from workflow.config.loader import Config
+from workflow.ensemble.design import Design
+from workflow.ensemble.members import BUILT_IN, MemberProducer, fill_in
+from workflow.errors import ConfigError
+
+CHECKED = 64  # members whose producers are built in advance
+
+
+def first_member(config: Config) -> MemberProducer | None:
+    """Return the producer of member 0, or None for a command. Raise ConfigError on a mistake."""
+    ensemble, template, design = config.source.ensemble, config.source.producer, Design(config)
+    assert ensemble is not None
+    words = [*ensemble.launcher, *(ensemble.command or ())]
+    command = fill_in(words, dict.fromkeys(BUILT_IN) | design.member(0).parameters)
+    if command and shutil.which(command[0]) is None:
+        raise ConfigError(f"source.ensemble: '{command[0]}' was not found or is not executable.")
+    if template is None:
+        return None
+    for index in range(0, design.size, 1 + design.size // CHECKED):
+        member = design.member(index)
+        try:
+            MemberProducer.of(template, member)
+        except ConfigError as e:
+            raise ConfigError(f"source.ensemble: member {index}, {member.parameters}: {e}") from e
+    return MemberProducer.of(template, design.member(0))
+
+
+def design_settings(config: Config) -> dict[str, Any]:
+    """Return the settings that define the members, and so must not change on resume."""
+    if (ensemble := config.source.ensemble) is None:
+        return {}
+    fixed = ensemble.model_dump(mode="json", include={"parameters", "design", "members"})
+    return {"source.ensemble": fixed, "held_out.every": config.held_out.every}

@@ -1,0 +1,33 @@
+"""Entry point of a member that is a producer plug-in.
+
+python -m workflow.ensemble.member_main PRODUCER_JSON SEED
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import sys
+from pathlib import Path
+
+from workflow import plugins, streams
+from workflow.streams.array_writer import ENGINE_PARAMETERS, OUTPUT
+from workflow.types import Hosting
+
+
+def main() -> None:
+    """Write the producer's iterations to the output that the environment names."""
+    producer = plugins.build(json.loads(sys.argv[1]), "source.producer")
+    iterations = producer.iterations(int(sys.argv[2]), hosting=Hosting.PROCESSES)
+    frames = next(iterations, None)  # ranks start before the stream has threads of its own
+    path = Path(os.environ[OUTPUT])
+    engine = path.suffix[1:]
+    parameters = json.loads(os.environ[ENGINE_PARAMETERS]) if engine == "sst" else {}
+    with streams.open_writer(engine, path, producer.series(), parameters=parameters) as writer:
+        while frames is not None:
+            writer.put(frames)
+            frames = next(iterations, None)
+
+
+if __name__ == "__main__":
+    main()

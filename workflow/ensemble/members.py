@@ -1,0 +1,81 @@
+"""Apply a member's parameters to the producer or command in the config."""
+
+from __future__ import annotations
+
+import copy
+import re
+from collections.abc import Generator, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Any
+
+from workflow import plugins
+from workflow.ensemble.design import MemberSpec
+from workflow.errors import ConfigError
+from workflow.protocols import Producer
+from workflow.types import Frame, Hosting, Series
+
+BUILT_IN = ("member", "seed", "attempt", "output")  # placeholders besides the parameters
+PLACEHOLDER = re.compile(r"\{(\{[\w.]+\})\}|(?<!\$)\{([^\W\d][\w.]*)\}")
+
+
+def fill_in(words: Sequence[str], values: Mapping[str, Any]) -> list[str]:
+    """Replace {name} by its value and {{name}} by {name}; leave other braces and ${name} alone."""
+
+    def value(match: re.Match[str]) -> str:
+        if match[1] is None and match[2] not in values:
+            raise ConfigError(
+                f"source.ensemble: {match[0]} is not a parameter."
+                f"{plugins.suggest_name(match[2], values)} For literal braces write {{{match[0]}}}."
+            )
+        return match[1] or str(values[match[2]])
+
+    return [PLACEHOLDER.sub(value, word) for word in words]
+
+
+def producer_spec(template: Mapping[str, Any], member: MemberSpec) -> dict[str, Any]:
+    """Set the fields that the parameters name. Dots lead into nested fields and lists."""
+    spec = copy.deepcopy(dict(template))
+    for name, value in member.parameters.items():
+        *parents, last = name.split(".")
+        place: Any = spec
+        try:
+            for key in parents:
+                place = place[int(key)] if isinstance(place, list) else place.setdefault(key, {})
+            place[int(last) if isinstance(place, list) else last] = value
+        except (AttributeError, IndexError, TypeError, ValueError) as e:
+            raise ConfigError(f"source.ensemble: source.producer has no field '{name}'.") from e
+    return spec
+
+
+@dataclass(frozen=True)
+class MemberProducer:
+    """One member as an ordinary `Producer`, whose frames carry its parameters."""
+
+    producer: Producer
+    parameters: Mapping[str, float]
+
+    @classmethod
+    def of(cls, template: Mapping[str, Any], member: MemberSpec) -> MemberProducer:
+        """Build a member's producer, or raise ConfigError."""
+        producer = plugins.build(producer_spec(template, member), "source.producer")
+        plugins.check_protocol(producer, Producer, "source.producer")
+        return cls(producer, member.numbers)
+
+    def offers(self) -> tuple[str, ...]:
+        return self.producer.offers()
+
+    def series(self) -> Series:
+        return self.producer.series()
+
+    def boxes(self) -> int:
+        return self.producer.boxes()
+
+    def iterations(self, seed: int, *, hosting: Hosting) -> Generator[tuple[Frame, ...]]:
+        outputs: Iterator[Sequence[Frame]] = self.producer.iterations(seed, hosting=hosting)
+        try:
+            for frames in outputs:
+                yield tuple(
+                    replace(f, parameters={**f.parameters, **self.parameters}) for f in frames
+                )
+        finally:
+            getattr(outputs, "close", lambda: None)()
