@@ -113,6 +113,11 @@ def simulate(config: Config, where: OutputPaths, *, plain: bool) -> bool:
         ConfigError: The config has no valid producer.
         NodeLost: A rank died. Other producer errors also propagate.
     """
+    if config.source.ensemble is not None:
+        raise ConfigError(
+            "`billow simulate` runs one simulation. Set source.ensemble=null, or save the whole "
+            "ensemble with `billow run` and source.record=true."
+        )
     if config.source.producer is None:
         raise ConfigError(
             "`billow simulate` needs source.producer, but this config reads an external stream "

@@ -22,6 +22,7 @@ from workflow.driver.adapters import build_chain, build_optimizer, learner_optio
 from workflow.driver.chain_defaults import with_chain_defaults
 from workflow.driver.source_schema import SourceSchema, infer_source_schema
 from workflow.driver.topology import check_topology, why_reducer_actors
+from workflow.ensemble.checks import first_member
 from workflow.errors import ConfigError, DataError
 from workflow.ingest import chain as chains
 from workflow.ingest.assignments import Balanced, RoundRobin
@@ -57,7 +58,7 @@ class Plan:
     """The components of a run. Plug-ins are picklable, so actors can be built remotely."""
 
     config: Config
-    producer: Producer | None  # None for an external stream
+    producer: Producer | None  # None for a contact or a command; member 0 of an ensemble
     chain: tuple[Transform, ...]
     assignment: Assignment
     averaging: Averaging
@@ -114,8 +115,10 @@ def plan(config: Config) -> Plan:
 
 def _plan(config: Config) -> Plan:
     source = config.source
-    producer = None
-    if source.producer is not None:
+    producer: Producer | None = None
+    if source.ensemble is not None:
+        producer = first_member(config)
+    elif source.producer is not None:
         producer = plugins.build(source.producer, "source.producer")
         plugins.check_protocol(producer, Producer, "source.producer")
     chain = build_chain(config, lambda: infer_source_schema(config, producer).offers)
@@ -361,6 +364,11 @@ def _check_training(config: Config, coming: SourceSchema) -> None:
 def _check_memories(config: Config, assignment: Assignment, chain: tuple[Transform, ...]) -> None:
     """Check that a stateful transform receives the same boxes in every iteration."""
     moves = isinstance(assignment, RoundRobin | Balanced) and config.transforms.count > 1
+    if config.source.ensemble is not None and chains.history_length(chain):
+        raise ConfigError(
+            "transforms.chain: a stage that remembers earlier iterations, such as History, would "
+            "mix the members of an ensemble. Use transforms.fields:NextStep with 'history'."
+        )
     if moves and chains.history_length(chain):
         raise ConfigError(
             f"transforms.assignment: {type(assignment).__name__} gives a box to another actor in "

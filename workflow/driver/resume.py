@@ -24,6 +24,7 @@ from workflow.driver.adapters import unwrap_optimizer
 from workflow.driver.context import RunContext
 from workflow.driver.folder import make_run_folder
 from workflow.driver.plan import Plan
+from workflow.ensemble.checks import design_settings
 from workflow.errors import CheckpointError, ConfigError
 from workflow.ingest import chain as chains
 from workflow.state.checkpoint import (
@@ -155,6 +156,7 @@ def fixed_settings(plan: Plan) -> dict[str, Any]:
     }
     return {
         **(sums if plan.compression is not None else {}),  # reducers hold residuals
+        **design_settings(config),
         "seed": config.seed,
         "source.name": config.source.name,
         **({"source.tiles": dict(config.source.tiles)} if config.source.tiles else {}),
@@ -264,7 +266,7 @@ def first_generation(plan: Plan, saved: LoadedCheckpoint | None, journal: Path) 
 
 def is_external_live_stream(plan: Plan) -> bool:
     """Return whether the stream continues without the run and cannot be read again."""
-    return plan.producer is None and plan.config.source.stream.engine == "sst"
+    return plan.config.source.contact is not None and plan.config.source.stream.engine == "sst"
 
 
 def restore(run: RunContext, saved: LoadedCheckpoint) -> None:

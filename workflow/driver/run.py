@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Any
 
 from workflow.aggregation.base import Aggregator
-from workflow.driver import recording, resume, sources, summary
+from workflow.driver import ensembles, recording, resume, sources, summary
 from workflow.driver.checkpointer import Checkpointer
 from workflow.driver.factory import ActorFactory
 from workflow.driver.plan import Plan
@@ -129,6 +129,7 @@ class Run:
         try:
             # Loading an inline producer, or connecting to a cluster, can block for minutes.
             self._stop.waiting = self.inline
+            ensembles.rewind(self.config, self.folder, self._saved)
             self.source.start()
             self._stop.waiting = self.config.cluster.address is not None
             host = self._make_host()
@@ -227,6 +228,7 @@ class Run:
             start=nodes.shard,
             prepare=config.replay.prepare,
             lag=plan.lag,
+            on_loss=ensembles.loss_listener(config, self.journal),
             bulk=nodes.peers and hasattr(plan.shard, "batches"),
             capacity=0 if self.inline else config.replay.now + config.replay.reservoir,
             checkpointed=partial(resume.newest_replay_state, self.folder),
@@ -281,7 +283,7 @@ class Run:
             open_deadline_s=config.source.stream.open_deadline_s,
             sign_of_life=self.source.sign_of_life,
             partners=nodes.partners(),
-            foreign=plan.producer is None,
+            foreign=config.source.contact is not None,
         )
         self.intake.under_way.ordered = ordered_stages(
             self.host, plan.chain, plan.normaliser, seed=config.seed, shards=config.parts

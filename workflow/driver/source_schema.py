@@ -41,7 +41,8 @@ def infer_source_schema(config: Config, producer: Producer | None) -> SourceSche
                 boxes=source.tile_count or producer.boxes(),
                 iterations=None if outputs is None else len(outputs),
             )
-        assert source.contact is not None
+        if source.contact is None:  # an ensemble of commands
+            return SourceSchema()
         if engine == "sst":
             _refuse_file(source.contact)
             resolve_stream(source.contact)

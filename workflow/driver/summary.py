@@ -13,6 +13,7 @@ from workflow.driver import resume
 from workflow.driver.context import RunContext
 from workflow.driver.folder import write_json
 from workflow.driver.plan import Plan
+from workflow.ensemble.report import ensemble_summary
 from workflow.errors import DataError
 from workflow.runtime.executor import ActorHandle, Executor, gather_results
 from workflow.state.journal import read_journal
@@ -127,6 +128,7 @@ def summarise(run: RunContext) -> dict[str, Any]:
         "weights_agree": len(set(run.digests.values())) == 1 if run.digests else None,
         "ledger_closed": balance.closed,
         "ledger": balance.as_dict(),
+        **ensemble_summary(run.config, run.folder, run.ledger),
         "bytes": vars(run.ledger.bytes),
         "first_step_s": first_at - run.began if first_at else None,
         "wall_s": wall_s,

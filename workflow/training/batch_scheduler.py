@@ -50,6 +50,7 @@ class BatchScheduler:
         start: Callable[[str], tuple[ActorHandle, ActorFuture]],
         prepare: int,
         lag: int = 0,
+        on_loss: Callable[[Sequence[Key], float], None] | None = None,
         bulk: bool = False,
         capacity: int = 0,
         checkpointed: Callable[[int], Mapping[str, Array]] = lambda part: {},
@@ -59,6 +60,7 @@ class BatchScheduler:
         self.pacing, self._normaliser = pacing, normaliser
         self._bulk, self._prepare, self._lag = bulk, prepare, lag
         self.losses: dict[int, dict[int, list[tuple[Any, float]]]] = {}  # by step and micro-batch
+        self._on_loss = on_loss
         self.moments: Mapping[str, Array] = {}
         self.held_out: list[list[Any]] = []  # per iteration, references to lists of samples
         self._prepared: deque[PreparedStep] = deque()
@@ -115,6 +117,8 @@ class BatchScheduler:
 
     def tell(self, step: int, part: int, rows: Sequence[Key], loss: float) -> None:
         """Record a loss, to be passed to loss-prioritised shards `lag` steps later."""
+        if self._on_loss is not None:
+            self._on_loss(rows, loss)
         if self._lag:
             self.losses.setdefault(step, {}).setdefault(part, []).append((rows, loss))
 
