@@ -22,15 +22,21 @@ class Function:
     Attributes:
         function: The function and its further arguments.
         records: Stream records to read.
+        all_required: Whether to drop a frame that lacks any of them, rather than only one that
+            lacks a record which the function accesses.
         outputs: Shapes of the arrays that it adds to the sample; None matches any.
     """
 
     function: Call
     records: tuple[str, ...] = ()
+    all_required: bool = True
     outputs: Mapping[str, tuple[int | None, ...] | None] = field(default_factory=dict)
 
     def needs(self) -> tuple[str, ...]:
         return self.records
+
+    def optional(self) -> tuple[str, ...]:
+        return () if self.all_required else self.records
 
     def makes(self) -> Mapping[str, tuple[int | None, ...] | None]:
         return self.outputs
@@ -38,7 +44,14 @@ class Function:
     def apply(self, frame: Frame, rng: np.random.Generator) -> Frame | Dropped:
         names = list(parameters_of(self.function.target) or ())
         first = dict(frame.arrays) if names[:1] == ["arrays"] else frame
-        result = self.function(first, **{"rng": rng} if "rng" in names else {})
+        try:
+            result = self.function(first, **{"rng": rng} if "rng" in names else {})
+        except KeyError as e:
+            path = str(e).strip("'")
+            present = {*frame.arrays, *(name.rpartition("/")[0] for name in frame.arrays)}
+            if not {path, path.rpartition("/")[0]} & (set(self.records) - present):
+                raise
+            return Dropped(key=frame.key, by=type(self).__name__, reason=f"missing: {path}")
         if isinstance(result, Mapping):
             arrays = {name: np.asarray(array) for name, array in result.items()}
             return replace(frame, arrays={**frame.arrays, **arrays})

@@ -50,8 +50,9 @@ def test_votes_and_a_sharded_optimizer_give_the_same_loss(setting, tmp_path):
 
 
 @pytest.mark.slow
-def test_a_killed_learner_changes_no_bit(ray_session, tmp_path):
-    one = ["learners.count=2", "limits.steps_after_end=100"]
+@pytest.mark.parametrize("kind", ["bn", "lazy"])
+def test_a_killed_learner_changes_no_bit(kind, ray_session, tmp_path):
+    one = [f"{KIND}={kind}", "limits.steps_after_end=100"]
     faults = "faults=[{at_step: 10, node: learner-0}]"
     calm = run_in(tmp_path, *one, text=CONFIG, inline=True)
     killed = run_in(tmp_path, *one, faults, text=CONFIG, inline=False, name="killed")

@@ -75,7 +75,7 @@ def build_chain(
                 f"{first}: the records of a live source are not known in advance. List those "
                 "that the function reads, as in records: [u]."
             )
-        chain[first] = dataclasses.replace(chain[first], records=records)
+        chain[first] = dataclasses.replace(chain[first], records=records, all_required=False)
     if functions and "outputs" not in specs[last := functions[-1]]:
         needs = getattr(plugins.build(config.learners.model, "learners.model"), "needs", dict)()
         made = {name for stage in chain.values() for name in stage.makes()}

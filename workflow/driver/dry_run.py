@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import copy
 import itertools
+import os
 from collections.abc import Generator, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
+from dataclasses import replace
 from typing import Any
 
 import numpy as np
@@ -19,6 +21,7 @@ from workflow.ingest.tiles import tiled
 from workflow.types import Array, Batch, Dropped, Frame, Hosting, Sample, Update
 from workflow.utils.tracebacks import describe_error
 
+VISIBLE_GPUS = "CUDA_VISIBLE_DEVICES"
 ITERATIONS = 8  # tried beyond the chain's history
 ROWS = 2  # the fewest that batch normalisation accepts
 MAX_SOLVER_BYTES = 2**25  # of a built-in solver: iteration size times steps until the first sample
@@ -34,7 +37,8 @@ def dry_run(plan: Plan) -> str:
     if isinstance(sample, str):
         return f"dry run skipped: {sample}."
     shapes = ", ".join(f"{name} {array.shape}" for name, array in sample.arrays.items())
-    loss = _train(plan, sample)
+    with _hidden_gpus():
+        loss = _train(plan, sample)
     return f"dry run passed: transforms, gradient, step and validation on {shapes}; loss {loss:.4g}"
 
 
@@ -46,6 +50,19 @@ def _stage(name: str) -> Iterator[None]:
         raise
     except Exception as e:  # users' code can raise anything
         raise ConfigError(f"The dry run failed in {name}: {describe_error(e)}") from e
+
+
+@contextmanager
+def _hidden_gpus() -> Iterator[None]:
+    """Hide the GPUs, which torch's autograd and optimizers query even for CPU tensors."""
+    before = os.environ.get(VISIBLE_GPUS)
+    os.environ[VISIBLE_GPUS] = ""
+    try:
+        yield
+    finally:
+        del os.environ[VISIBLE_GPUS]
+        if before is not None:
+            os.environ[VISIBLE_GPUS] = before
 
 
 def _obstacle(plan: Plan) -> str:
@@ -68,7 +85,14 @@ def _obstacle(plan: Plan) -> str:
 def _iterations(plan: Plan) -> Generator[Sequence[Frame | Dropped]]:
     source, chain = plan.config.source, plan.chain
     if plan.producer is not None:
-        yield from plan.producer.iterations(plan.config.seed, hosting=Hosting.INLINE)
+        read = tuple(f"{record}/" for record in chains.offered_records(chain, plan.offers or ()))
+        for frames in plan.producer.iterations(plan.config.seed, hosting=Hosting.INLINE):
+            yield [
+                replace(
+                    f, arrays={n: a.copy() for n, a in f.arrays.items() if f"{n}/".startswith(read)}
+                )
+                for f in frames
+            ]
         return
     assert source.contact is not None
     reader = streams.open_reader(
