@@ -264,7 +264,7 @@ class TorchLearner:
             raise refusal(setting, f"buffers that change, such as '{changed[0]}'")
         if unused and self._gradients_only:
             decays = [group.get("weight_decay") for group in self._optimizer.groups]
-            if any(decays) or getattr(self._plugin, "weight_decay", 0):
+            if any(decays) or getattr(self._plugin, "weight_decay", None):
                 what = f"weight decay with the unused parameter '{[*self._parameters][unused[0]]}'"
                 raise refusal(self._gradients_only, what)
 

@@ -135,7 +135,7 @@ def infer(compute: Callable[[], T]) -> T:
     except RuntimeError as e:
         if "grad" not in str(e):
             raise
-    with torch.enable_grad():  # type: ignore[no-untyped-call]
+    with torch.enable_grad():
         return compute()
 
 

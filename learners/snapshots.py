@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 from collections.abc import Iterable, Mapping
 from functools import cached_property
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 import torch
@@ -97,7 +97,7 @@ def load_weights(network: torch.nn.Module, state: Mapping[str, Array]) -> None:
     for name, tensor in tensors.items():
         if is_lazy(tensor) and name in given:
             shape = given[name].shape
-            tensor.materialize(shape[:-1] if tensor.dtype.is_complex else shape)  # type: ignore[attr-defined]
+            tensor.materialize(shape[:-1] if tensor.dtype.is_complex else shape)
     wanted = {name: t for name, t in tensors.items() if name in given or name not in initial}
     for name, value in (initial | _validated_tensors(given, wanted)).items():
         if 0 in tensors[name].stride():  # an expanded tensor cannot be written to
@@ -116,7 +116,11 @@ def with_weights(network: torch.nn.Module, state: Mapping[str, Array]) -> torch.
         for value in vars(module).values()
         if isinstance(value, Tensor) and not value.is_leaf
     }
-    memo |= {id(b): type(b)(device=b.device) for b in network.buffers() if is_lazy(b)}
+    memo |= {
+        id(b): cast(Any, type(b))(device=b.device, dtype=b.dtype)
+        for b in network.buffers()
+        if is_lazy(b)
+    }
     twin = copy.deepcopy(network, memo)
     load_weights(twin, state)
     return twin

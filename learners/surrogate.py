@@ -200,7 +200,7 @@ def export(place: Path, out: Path) -> dict[str, Any]:
     return about
 
 
-def load(path: str | Path, *, trust: tuple[str, ...] = ()) -> Surrogate:
+def load(path: str | Path, *, trust: str | tuple[str, ...] = ()) -> Surrogate:
     """Load a file written by `billow export`.
 
     Args:

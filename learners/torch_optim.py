@@ -59,7 +59,7 @@ class TorchOptimizer:
             and not given.keys() & {"fused", "foreach", "differentiable"}
             and all(p.is_floating_point() and p.is_contiguous() for p in parameters.values())
         )
-        groups = parameter_groups(parameters, given["lr"], self.parts) if self.parts else None
+        groups: Any = parameter_groups(parameters, given["lr"], self.parts) if self.parts else None
         return self.optimizer(groups or [*parameters.values()], **{"fused": True} if fused else {})
 
     def clip(self, values: Tensor) -> Tensor:

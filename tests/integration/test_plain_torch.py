@@ -3,6 +3,7 @@
 import json
 
 import pytest
+import yaml
 
 from learners import surrogate
 from tests.support.plain_torch import CONFIG
@@ -73,3 +74,12 @@ def test_check_quotes_the_failing_line(override, code, says, tmp_path, capsys):
     (tmp_path / "plain.yaml").write_text(CONFIG)
     assert main(["check", str(tmp_path / "plain.yaml"), override]) == code
     assert says in "".join(capsys.readouterr())
+
+
+def test_check_tries_the_model_of_a_live_source_on_random_values(tmp_path, capsys):
+    config = yaml.safe_load(CONFIG) | {"source": {"contact": str(tmp_path / "live.sst")}}
+    config["transforms"]["chain"][0] |= {"records": ["u"], "outputs": {"input": [4], "target": [4]}}
+    (file := tmp_path / "live.yaml").write_text(yaml.safe_dump(config))
+    assert main(["check", str(file)]) == 0
+    assert "random values" in capsys.readouterr().out
+    assert main(["check", str(file), f"{KIND}=shape"]) == 2

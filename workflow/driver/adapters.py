@@ -77,7 +77,9 @@ def build_chain(
             )
         chain[first] = dataclasses.replace(chain[first], records=records, all_required=False)
     if functions and "outputs" not in specs[last := functions[-1]]:
-        needs = getattr(plugins.build(config.learners.model, "learners.model"), "needs", dict)()
+        needs: Any = getattr(
+            plugins.build(config.learners.model, "learners.model"), "needs", dict
+        )()
         made = {name for stage in chain.values() for name in stage.makes()}
         outputs = {name: shape for name, shape in needs.items() if name not in made}
         chain[last] = dataclasses.replace(chain[last], outputs=outputs)
@@ -85,7 +87,7 @@ def build_chain(
 
 
 def _function(spec: PlugIn, where: str) -> Any:
-    own = {key: spec[key] for key in ("records", "outputs") if key in spec}
+    own: PlugIn = {key: spec[key] for key in ("records", "outputs") if key in spec}
     if isinstance(own.get("outputs"), list):
         own["outputs"] = dict.fromkeys(map(str, own["outputs"]))
     call = plugins.Call.of({key: value for key, value in spec.items() if key not in own}, where)

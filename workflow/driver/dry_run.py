@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import itertools
+import math
 import os
 from collections.abc import Generator, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
@@ -18,13 +19,14 @@ from workflow.driver.plan import Plan
 from workflow.errors import ConfigError, DataError
 from workflow.ingest import chain as chains
 from workflow.ingest.tiles import tiled
-from workflow.types import Array, Batch, Dropped, Frame, Hosting, Sample, Update
+from workflow.types import Array, Batch, Box, Dropped, Frame, Hosting, Sample, Update
 from workflow.utils.tracebacks import describe_error
 
 VISIBLE_GPUS = "CUDA_VISIBLE_DEVICES"
 ITERATIONS = 8  # tried beyond the chain's history
 ROWS = 2  # the fewest that batch normalisation accepts
-MAX_SOLVER_BYTES = 2**25  # of a built-in solver: iteration size times steps until the first sample
+MAX_SOLVER_BYTES = 2**28  # iteration size times solver steps until the first sample
+MAX_RANDOM_VALUES = 2**16  # in a random sample; larger models may be too slow for a CPU
 
 
 def dry_run(plan: Plan) -> str:
@@ -33,13 +35,48 @@ def dry_run(plan: Plan) -> str:
     Raises:
         ConfigError: One of them fails. The message quotes the user's line.
     """
-    sample = _obstacle(plan) or _first_sample(plan)
+    plan = _without_warm_up(plan)
+    sample, scope = _obstacle(plan) or _first_sample(plan), "transforms, "
+    note = ""
     if isinstance(sample, str):
-        return f"dry run skipped: {sample}."
+        if (random := _random_sample(plan)) is None:
+            return f"dry run skipped: {sample}."
+        sample, scope, note = random, "", f" with random values, because {sample}"
     shapes = ", ".join(f"{name} {array.shape}" for name, array in sample.arrays.items())
     with _hidden_gpus():
-        loss = _train(plan, sample)
-    return f"dry run passed: transforms, gradient, step and validation on {shapes}; loss {loss:.4g}"
+        _train(plan, sample)
+    return f"dry run passed: {scope}gradient, step and validation on {shapes}{note}."
+
+
+def _known_shapes(plan: Plan) -> dict[str, Any]:
+    """Return the shapes of a sample, or {} if any depends on the data."""
+    shapes = chains.output_shapes(plan.chain)
+    return {} if any(shape is None or None in shape for shape in shapes.values()) else shapes
+
+
+def _random_sample(plan: Plan) -> Sample | None:
+    shapes, rng = _known_shapes(plan), np.random.default_rng(0)
+    if not 0 < sum(map(math.prod, shapes.values())) <= MAX_RANDOM_VALUES:
+        return None
+    arrays = {name: rng.random(shape, dtype=np.float32) for name, shape in shapes.items()}
+    box = Box(index=0, offset=(0,), extent=(1,))
+    return Sample(stream="random", iteration=0, time_s=0.0, box=box, arrays=arrays)
+
+
+def _without_warm_up(plan: Plan) -> Plan:
+    """Make a built-in solver write from its first step, if only real frames can test the chain."""
+    producer: Any = plan.producer
+    built_in = all(type(stage).__module__.startswith("transforms.") for stage in plan.chain)
+    if not _is_solver(producer) or (built_in and _known_shapes(plan)):
+        return plan
+    try:
+        return replace(plan, producer=replace(producer, first_step=1, period=1))
+    except (ConfigError, TypeError):  # its other settings rule this out
+        return plan
+
+
+def _is_solver(producer: Any) -> bool:
+    return all(hasattr(producer, name) for name in ("first_step", "outputs", "iteration_bytes"))
 
 
 @contextmanager
@@ -75,7 +112,7 @@ def _obstacle(plan: Plan) -> str:
         return "" if plan.offers else "the source is live, and reading would consume its data"
     if source.tiles:
         return "a producer's frames are tiled only in a run"
-    if hasattr(producer, "iteration_bytes") and len(getattr(producer, "outputs", ())):
+    if _is_solver(producer) and len(producer.outputs):
         *_, steps = itertools.islice(producer.outputs, 1 + chains.history_length(plan.chain))
         if producer.iteration_bytes() * (1 + steps) > MAX_SOLVER_BYTES:
             return "the simulation takes too long to produce a sample"
@@ -156,7 +193,7 @@ def _normalised(plan: Plan, sample: Sample) -> Mapping[str, Array]:
         return {name: normaliser.normalise(name, a, moments) for name, a in arrays.items()}
 
 
-def _train(plan: Plan, sample: Sample) -> float:
+def _train(plan: Plan, sample: Sample) -> None:
     arrays, options = _normalised(plan, sample), learner_options(plan.config, plan.learner)
     if "device" in (plugins.parameters_of(plan.learner) or ()):
         options["device"] = "cpu"
@@ -183,5 +220,4 @@ def _train(plan: Plan, sample: Sample) -> float:
         learner.apply(Update(step=0, values=values, heard=(), missing=(), suspects={}, reason=""))
         state = learner.state()
     with _stage("validation"):
-        losses = learner.evaluate_windows({"check": arrays}, state)["losses"]
-    return float(losses["check"]["total"])
+        learner.evaluate_windows({"check": arrays}, state)
