@@ -25,6 +25,7 @@ from workflow.averaging import schemes
 from workflow.averaging.blocks import Block, BlockReport, Contribution, Failure, StepReport
 from workflow.averaging.plans import AllReducePlan
 from workflow.protocols import Attack, Compression, Rule
+from workflow.streams.tuning import keep_freed_memory
 from workflow.types import Array, Batch, Update
 
 TRANSPORTS = {
@@ -67,6 +68,7 @@ class PeerLearner(TorchLearner):
         shard_attack: Attack | None = None,
         **arguments: Any,
     ) -> None:
+        keep_freed_memory()  # page faults for each step's tensors are expensive
         super().__init__(**arguments)
         self._rule, self._gradients, self._voting = rule, gradients, voting
         self._compression, self._shard_attack = compression, shard_attack

@@ -287,7 +287,8 @@ class PeerTrainingLoop(TrainingLoop):
                 self._journal.write(event, **{**fields, "learner": name})
         self._rollbacks, self._step_s = 0, (clock.total_s - clock.overhead_s) / count
         wanted = math.ceil(max(BLOCK_S, clock.overhead_s / OVERHEAD) / self._step_s)
-        self._length = min(MAX_STEPS, wanted, 8 * self._length)
+        # Grow quickly at first, but do not let one slow copy lengthen the next block much.
+        self._length = min(MAX_STEPS, wanted, self._length + max(7, self._length // 2))
         self._prefetch()
 
     def _commit_step(
