@@ -31,6 +31,7 @@ class Adam:
         eps: Term added to the denominator.
         weight_decay: Decoupled weight decay.
         clip_norm: Maximum Euclidean norm of the update, or None for no clipping.
+        fused: Use torch's fused CPU kernel, which is several times faster and rounds differently.
     """
 
     lr: float
@@ -40,6 +41,7 @@ class Adam:
     eps: float = 1e-8
     weight_decay: float = 0.0
     clip_norm: float | None = None
+    fused: bool = True
 
     def __post_init__(self) -> None:
         if not (self.lr > 0 and self.eps > 0 and all(0 <= b < 1 for b in self.betas)):
@@ -143,6 +145,7 @@ class FunctionalAdam(FunctionalOptimizer):
             [],
             steps,
             has_complex=any(p.is_complex() for p in some),
+            fused=(self._settings.fused and all(map(_can_fuse, some))) or None,
             amsgrad=False,
             beta1=beta1,
             beta2=beta2,
@@ -151,6 +154,10 @@ class FunctionalAdam(FunctionalOptimizer):
             eps=self._settings.eps,
             maximize=False,
         )
+
+
+def _can_fuse(parameter: Tensor) -> bool:
+    return parameter.is_cpu and parameter.dtype == torch.float32 and parameter.is_contiguous()
 
 
 class FunctionalSGD(FunctionalOptimizer):

@@ -24,6 +24,7 @@ from learners.snapshots import OPTIMIZER, WEIGHTS, OptimizerState, set_gradient
 from workflow.errors import DataError
 from workflow.types import Array, Update
 
+ALIGN = 16  # fused optimizers round the values after the last whole SIMD vector differently
 FIRST = "first"  # state key: the shard's offset in the flat update
 
 
@@ -97,8 +98,8 @@ def shard_state(state: Mapping[str, Array], number: int, of: int) -> dict[str, A
     Parameters outside the shard get empty slices, so the optimizer still sees every name.
     """
     weights = {name: array for name, array in state.items() if name.startswith(WEIGHTS)}
-    size = sum(array.size for array in weights.values())
-    first, last, begin = size * number // of, size * (number + 1) // of, 0
+    sizes = [array.size for array in weights.values()]
+    first, last, begin = _boundary(sizes, number, of), _boundary(sizes, number + 1, of), 0
     found, here = {FIRST: np.array(first)}, dict[str, slice]()
     for name, array in weights.items():
         here[name] = slice(max(first - begin, 0), max(last - begin, 0))
@@ -110,6 +111,12 @@ def shard_state(state: Mapping[str, Array], number: int, of: int) -> dict[str, A
             of_values = array.shape == weights[owner].shape  # otherwise a per-tensor entry
             found[name] = array.reshape(-1)[here[owner]].copy() if of_values else array
     return found
+
+
+def _boundary(sizes: Sequence[int], number: int, of: int) -> int:
+    """Return where a shard begins, at a multiple of ALIGN values into its parameter."""
+    even, starts = sum(sizes) * number // of, np.cumsum([0, *sizes])
+    return even - int(even - starts[starts <= even][-1]) % ALIGN
 
 
 def merge_shards(

@@ -51,11 +51,16 @@ def run(options: argparse.Namespace) -> int:
     saved = None if config.learners.attacks else checkpoint_before(folder, step)  # stateful attacks
     until = min(s for s in past.digests if s >= step)  # a block's digest covers all its steps
     again = replay(folder, until, past, saved)
+    built = plan(config)
+    if again.digests.get(until) != past.digests[until] and getattr(built.optimizer, "fused", False):
+        # Earlier versions had no fused Adam, and their configs do not say so.
+        unfused = replay(folder, until, past, saved, "learners.optimizer.fused=false")
+        again = unfused if unfused.digests.get(until) == past.digests[until] else again
     first = 0 if saved is None else saved.facts["step"]
     steps = range(first, until + 1)
     logged = [s for s in steps if s in past.digests]
     wrong = next((s for s in logged if again.digests.get(s) != past.digests[s]), None)
-    placement = plan(config).placement
+    placement = built.placement
     for deal in [past.deals[s] for s in steps if s in past.deals]:
         drawn = Redrawn() if deal["placement"] == str(Redrawn()) else placement
         if not audit(deal, seed=config.seed, placement=drawn):
@@ -86,13 +91,13 @@ def checkpoint_before(folder: Path, step: int) -> resume.LoadedCheckpoint | None
 
 
 def replay(
-    folder: Path, step: int, past: StepLog, saved: resume.LoadedCheckpoint | None
+    folder: Path, step: int, past: StepLog, saved: resume.LoadedCheckpoint | None, *settings: str
 ) -> StepLog:
     """Recompute all steps up to and including `step`, and return their new log."""
     from workflow.driver.folder import describe_run, make_run_folder
     from workflow.driver.run import Run
 
-    overrides = [f"limits.max_steps={step + 1}", "faults=[]", "source.record=false"]
+    overrides = [f"limits.max_steps={step + 1}", "faults=[]", "source.record=false", *settings]
     config = read_config(folder / "config.yaml")
     if config.source.contact is not None and config.source.stream.engine == "sst":
         overrides += recording_overrides(folder, config.source.partners)

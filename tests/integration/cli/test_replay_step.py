@@ -117,3 +117,11 @@ def test_a_step_with_votes_is_taken_again_and_one_that_was_forged_in_the_journal
     journal.write_text("".join(json.dumps(event) + "\n" for event in events))
     assert main(["replay-step", str(run.folder), "6"]) == 3
     assert "step 5: the micro-batch assignment does not match the seed" in capsys.readouterr().out
+
+
+def test_a_run_from_before_the_fused_optimizer_is_replayed(run_small):
+    run = run_small("limits.max_steps=5", "learners.optimizer.fused=false", inline=True)
+    config = run.folder / "config.yaml"
+    assert "fused: false" in config.read_text()
+    config.write_text(config.read_text().replace("fused: false", ""))
+    assert main(["replay-step", str(run.folder), "4"]) == 0
