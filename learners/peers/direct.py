@@ -19,7 +19,7 @@ import torch
 from torch import Tensor
 
 from learners.peers.transport import ExchangeFailed, Messages, Transport
-from learners.reducers.angles import gram_matrix
+from learners.reducers.angles import symmetrise
 from learners.reducers.means import mean_with_products
 from learners.reducers.reducer import all_finite
 from learners.reducers.rules import Mean
@@ -30,7 +30,7 @@ from workflow.types import Array
 
 BUCKET = 2**20  # values from which a separate transfer pays off
 MAX_BUCKETS = 8
-COLUMNS = 2**16  # stacked at a time, so that they stay in the cache
+COLUMNS = 2**15  # stacked at a time, so that they stay in the cache
 
 
 @dataclass(frozen=True)
@@ -188,6 +188,8 @@ class DirectAllReduce:
         chunk.of(self._update).copy_(out)
 
     def _apply_rule(self, rows: Sequence[Array], out: Array, *, measure: bool) -> Array:
+        from learners.reducers import kernels  # small means do not need numba
+
         height, width = len(rows) + 1, COLUMNS if self._sharded else len(out)
         if len(self._stacked) < height * width:
             self._stacked = np.empty(height * width, np.float32)
@@ -200,10 +202,10 @@ class DirectAllReduce:
             result[:] = np.reshape(self._rule(stacked[:-1]), result.shape)
             if measure:
                 stacked[-1] = result
-                gram += gram_matrix(stacked)
+                kernels.add_products(stacked, gram)
             elif not all_finite(result):  # the sender may have concealed it
                 raise ExchangeFailed("the update is not finite")
-        return gram
+        return symmetrise(gram, [*rows, out]) if measure else gram
 
     def _gather(self, chunks: Sequence[Chunk]) -> None:
         send, receive = defaultdict(list), defaultdict(list)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
@@ -20,6 +21,7 @@ from learners.peers.scheduled import ScheduledAllReduce
 from learners.peers.shared_memory import ALIGN, SharedMemoryTransport
 from learners.peers.transport import ExchangeTimeout, Transport
 from learners.reducers.optimizer_shard import step_shard
+from learners.reducers.rules import MANY, Mean
 from workflow import plugins
 from workflow.averaging import schemes
 from workflow.averaging.blocks import Block, BlockReport, Contribution, Failure, StepReport
@@ -76,7 +78,9 @@ class PeerLearner(TorchLearner):
         self._reduction: DirectAllReduce | ScheduledAllReduce | None = None
         self._outgoing: list[Tensor] = []
         self._before: tuple[int, Mapping[str, Array]] | None = None  # block number and state
-        rule(np.zeros((gradients, 1), np.float32))  # load its kernels before peers wait for them
+        if not isinstance(rule, Mean) or self.size >= MANY:  # compile before peers have to wait
+            importlib.import_module("learners.reducers.kernels")
+            rule(np.zeros((gradients, 1), np.float32))
 
     # ------------------------------------------------------------ the group
 

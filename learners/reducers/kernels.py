@@ -181,6 +181,14 @@ def put_mean_with_products(addresses, mean, gram):
         _add_products(addresses, begin, end, gram)
 
 
+@njit([types.void(OFFERS, types.float64[:, ::1])], cache=True)
+def add_products(rows, gram):
+    """Add all dot products of the rows (k, d) to the lower triangle of `gram` (k, k)."""
+    addresses = np.array([rows[i].ctypes.data for i in range(len(rows))], np.uintp)
+    for begin in range(0, rows.shape[1], BLOCK):
+        _add_products(addresses, begin, min(begin + BLOCK, rows.shape[1]), gram)
+
+
 @njit(fastmath={"contract"})
 def _add_four(total, share, a, b, c, d):
     for i in range(len(total)):

@@ -27,7 +27,7 @@ def test_steps_and_state_are_those_of_torch(name):
     start = [torch.randn(shape, generator=generator) for shape in ((5, 4), (4,), (2, 3, 1))]
     ours, others = ([torch.nn.Parameter(t.clone()) for t in start] for _ in range(2))
     mine = plugin.build({str(n): p for n, p in enumerate(ours)})
-    wanted = theirs(others, **settings)
+    wanted = theirs(others, **settings, fused=getattr(plugin, "fused", None))
     for step in range(6):
         for n, (p, q) in enumerate(zip(ours, others, strict=True)):
             gradient = torch.randn(p.shape, generator=generator)
