@@ -10,10 +10,14 @@ import ctypes
 import logging
 import math
 import os
+import re
+import shutil
 import signal
 import socket
 import time
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import ray
@@ -24,6 +28,10 @@ from workflow.errors import ClusterLost, ConfigError, NodeLost, PayloadLost
 from workflow.runtime import ray_start
 from workflow.runtime.executor import ActorFuture, ActorHandle, flatten, process_info, unflatten
 from workflow.runtime.head_monitor import HeadMonitor
+from workflow.runtime.placement import ROLE, SHARED, TRAINING, ClusterNode, Placer, default_gpu_share
+from workflow.streams.contact import read_contact
+from workflow.streams.routes import writer_address
+from workflow.utils.network import INTERFACE, is_loopback, local_addresses
 
 if TYPE_CHECKING:  # every actor imports this module, and most need neither
     from workflow.config.loader import Config
@@ -35,6 +43,8 @@ POLL_S = 0.002  # polling interval; ADIOS2 has no callbacks
 TRIM_S = 2.0  # interval at which an actor returns freed memory to the system
 GATHER_S = 0.03  # `gather` waits this long for each further result, polling faster
 GATHER_MAX_S = 0.15  # and returns this long after the first one at the latest
+REFRESH_S = 1.0  # interval at which the cluster's nodes and resources are queried
+CLEAN_S = 20.0  # timeout for removing files on other nodes
 
 
 class _Meter:
@@ -148,6 +158,7 @@ def make_executor(config: Config, journal: Journal) -> RayExecutor:
         cpus={str(kind): n for kind, n in cluster.cpus.items()},
         gpus={str(kind): n for kind, n in cluster.gpus.items()},
     )
+    host.configure(config, journal.path.parents[1])
     if lacks := host.lacks({str(kind): n for kind, n in config.nodes.items()}):
         if cluster.address is None:
             host.close()
@@ -158,6 +169,29 @@ def make_executor(config: Config, journal: Journal) -> RayExecutor:
         log.warning("The cluster is too small: the run needs %s. Waiting for more nodes.", lacks)
         journal.write("cluster/small", why=f"the run needs {lacks}; waiting for more nodes")
     return host
+
+
+def advertise_node_interface() -> bool:
+    """Make streams of this process and its children use Ray's network, unless one was chosen.
+
+    Returns:
+        Whether the environment was changed.
+    """
+    interface = local_addresses().get(ray.util.get_node_ip_address())
+    if interface is None or INTERFACE in os.environ:
+        return False
+    os.environ[INTERFACE] = interface
+    return True
+
+
+def _writes_locally(config: Config) -> bool:
+    """Return whether a live stream comes from the driver's host, as far as is known."""
+    if config.source.contact is None:
+        return True
+    if config.source.stream.engine != "sst":
+        return False
+    contact, _ = read_contact(config.source.contact)
+    return contact is None or is_loopback(writer_address(contact.text) or "")
 
 
 def required_gpus(share: float, nodes: int) -> float:
@@ -184,12 +218,86 @@ class RayExecutor:
             cpus: CPUs reserved per actor, by kind.
             gpus: GPUs reserved per actor, by kind.
         """
-        self._cpus, self._gpus = cpus, gpus
+        self._cpus, self._gpus = cpus, dict(gpus)
         self._nodes: list[ActorHandle] = []
         self._ours = ray_start.acquire(address, object_store_mb)
         self._alone = self._ours and address is None  # then nobody collects Ray's metrics
         service = ray.get_runtime_context().gcs_address
         self._head: HeadMonitor | None = HeadMonitor(service, own=address is None)
+        self._advertised = address is not None and advertise_node_interface()
+        self._here = ray.get_runtime_context().get_node_id()
+        self._placer = Placer(cpus=cpus, gpus=self._gpus)
+        self._cluster: list[ClusterNode] = []
+        self._homes: dict[str, ClusterNode | None] = {}  # by actor name
+        self._counts: dict[str, int] = {}  # actors of the run, by kind
+        self._local_writer = False
+        self._spill_folder: Path | None = None
+        self._fatal: ConfigError | None = None  # raised by the next `wait`
+        self._failed = False  # it was raised, and the run is shutting down
+        self._shortage, self._shortage_at, self._listed_at = "", -math.inf, -math.inf
+
+    def configure(self, config: Config, folder: Path) -> None:
+        """Adapt placement, default GPU shares and clean-up to a run, before starting actors."""
+        self._counts = {str(kind): n for kind, n in config.nodes.items()}
+        learners = config.learners.count
+        if "learner" not in self._gpus and config.learners.model.get("device") != "cpu":
+            taken = sum(required_gpus(self._gpus.get(k, 0), n) for k, n in self._counts.items())
+            free = ray.cluster_resources().get("GPU", 0) - taken
+            self._gpus["learner"] = default_gpu_share(free, learners)
+        self._placer = Placer(cpus=self._cpus, gpus=self._gpus, learners=learners)
+        self._local_writer = not self._alone and _writes_locally(config)
+        if config.replay.memory_mb is not None and not self._alone:
+            self._spill_folder = folder / "replay"
+
+    def cluster_nodes(self) -> list[ClusterNode]:
+        """Return the live nodes, the driver's first."""
+        nodes = [
+            ClusterNode(
+                id=node["NodeID"],
+                host=node["NodeManagerHostname"],
+                address=node["NodeManagerAddress"],
+                cpus=node["Resources"].get("CPU", 0),
+                gpus=node["Resources"].get("GPU", 0),
+                role=node.get("Labels", {}).get(ROLE, TRAINING),
+            )
+            for node in ray.nodes()
+            if node["Alive"]
+        ]
+        if self._local_writer and all(node.role == TRAINING for node in nodes):
+            nodes = [replace(n, role=SHARED) if n.id == self._here else n for n in nodes]
+        return sorted(nodes, key=lambda node: (node.id != self._here, node.host))
+
+    def shortage(self) -> str:
+        """Describe the resources that unstarted actors are waiting for, or return ""."""
+        reserves = any((*self._cpus.values(), *self._gpus.values()))
+        if reserves and not self._alone and time.monotonic() - self._shortage_at > REFRESH_S:
+            self._shortage_at = time.monotonic()
+            lacks = self.lacks(self._counts)
+            self._shortage = f"the run needs {lacks}" if lacks else self._unscheduled()
+        return self._shortage
+
+    def _unscheduled(self) -> str:
+        """Name an unstarted actor whose reservation exceeds what any node has free."""
+        free, nodes = ray.available_resources(), self.cluster_nodes()
+        limits = (
+            ("GPU", self._gpus, min(free.get("GPU", 0), max(node.gpus for node in nodes))),
+            ("CPU", self._cpus, min(free.get("CPU", 0), max(node.cpus for node in nodes))),
+        )
+        for actor in {actor.name: actor for actor in self._nodes}.values():
+            for name, wanted, most in limits:
+                if actor.host is None and wanted.get(actor.kind, 0) > most:
+                    return f"{actor.name} has yet to start with {wanted[actor.kind]:g} {name}s"
+        return ""
+
+    def _strategy(self, name: str, kind: str, pinned: ClusterNode | None) -> Any:
+        if self._alone:
+            return None
+        if name in self._homes or time.monotonic() - self._listed_at > REFRESH_S:
+            self._cluster, self._listed_at = self.cluster_nodes(), time.monotonic()
+        home = self._homes[name] = pinned or self._placer.place(name, kind, self._cluster)
+        if home is None or len(self._cluster) == 1:
+            return None
+        return ray_start.on_node(home.id, strict=pinned is not None)
 
     def lacks(self, nodes: Mapping[str, int]) -> str:
         """Describe the resources that are short for these actor counts by kind, or return "".
@@ -207,8 +315,9 @@ class RayExecutor:
         )
 
     def start(
-        self, name: str, kind: str, factory: Callable[..., Any], arguments: Mapping[str, Any]
+        self, name: str, kind: str, factory: Callable[..., Any], arguments: Mapping[str, Any], *, on: ClusterNode | None = None
     ) -> tuple[ActorHandle, ActorFuture]:
+        """Start an actor on the node that suits its kind, or on the node `on`."""
         actor = (
             ray.remote(_Actor)
             .options(
@@ -216,6 +325,7 @@ class RayExecutor:
                 num_gpus=self._gpus.get(kind, 0),
                 max_restarts=0,
                 max_task_retries=0,
+                scheduling_strategy=self._strategy(name, kind, on),
             )
             .remote(factory, dict(arguments), "" if self._alone else name)
         )
@@ -256,6 +366,10 @@ class RayExecutor:
     def wait(self, calls: Sequence[ActorFuture], timeout_s: float) -> list[ActorFuture]:
         if self._head is not None and self._head.lost:
             self._give_up(self._head)
+        if self._fatal is not None:
+            fatal, self._fatal = self._fatal, None
+            self._failed = True
+            raise fatal
         if not calls:
             time.sleep(min(timeout_s, 0.05))
             return []
@@ -276,9 +390,25 @@ class RayExecutor:
                 ) from e
             raise (e.cause if isinstance(e.cause, Exception) else e) from e
         except ray.exceptions.RayActorError as e:
+            if getattr(e, "actor_init_failed", False):
+                raise self._start_failure(call.node, str(e)) from e
             raise NodeLost(f"{call.node.name}: its process died ({_failure_reason(e)})") from e
         except ray.exceptions.RayError as e:  # out of memory, an object lost, a node gone
             raise NodeLost(f"{call.node.name}: {type(e).__name__} ({_failure_reason(e)})") from e
+
+    def _start_failure(self, actor: ActorHandle, trace: str) -> NodeLost:
+        """Explain a failed start. A missing module ends the run, as a restart would not help."""
+        hosts = (node.host for node in self._cluster if f"ip={node.address}," in trace)
+        host = next(hosts, getattr(self._homes.get(actor.name), "host", socket.gethostname()))
+        missing = re.search(r"No module named '[\w.]+'", trace)
+        why = missing[0] if missing else trace.strip().rpartition("\n")[2][:400]
+        text = f"{actor.name} cannot start on {host}: {why}"
+        if missing and not self._failed:
+            self._fatal = ConfigError(
+                f"{text}. Install it on every node, start Billow in a shared folder that holds "
+                "it, or ship it with `billow submit --address`."
+            )
+        return NodeLost(text)
 
     def fetch(self, payload: Any) -> Any:
         try:
@@ -312,9 +442,23 @@ class RayExecutor:
             ray.kill(node.engine, no_restart=True)
         if self._head is not None:
             self._head.close()
+            self._remove_spilled_samples()
+        if self._advertised:
+            self._advertised = False
+            os.environ.pop(INTERFACE, None)
         if self._ours:
             self._ours = False
             ray_start.release()
+
+    def _remove_spilled_samples(self) -> None:
+        """Remove replay files on the other nodes, which may not share the driver's file system."""
+        folder, self._spill_folder = self._spill_folder, None
+        if folder is None:
+            return
+        remove = ray.remote(lambda: shutil.rmtree(folder, ignore_errors=True))
+        places = [ray_start.on_node(node.id, strict=True) for node in self.cluster_nodes()[1:]]
+        if calls := [remove.options(num_cpus=0, scheduling_strategy=p).remote() for p in places]:
+            ray.wait(calls, num_returns=len(calls), timeout=CLEAN_S)
 
 
 def _failure_reason(error: Exception) -> str:

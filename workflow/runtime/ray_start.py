@@ -6,13 +6,16 @@ Every use of Ray's private interfaces is in this module, is guarded, and has a t
 from __future__ import annotations
 
 import atexit
+import inspect
 import logging
 import os
 import secrets
 import signal
+import socket
 import sys
 import threading
-from collections.abc import Iterator
+import time
+from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from contextlib import contextmanager, suppress
 from functools import partial
@@ -22,9 +25,14 @@ from typing import Any
 import psutil
 import ray
 import ray._private.node
+import ray._private.parameter
 import ray._private.ray_constants
+import ray._private.services
+import ray._private.utils
 import ray._private.worker
+import ray.exceptions
 from ray.job_config import JobConfig
+from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from workflow.errors import ConfigError
 from workflow.streams.tuning import reader_environment
@@ -32,6 +40,10 @@ from workflow.utils.processes import python_environment
 from workflow.utils.signals import STOPS
 
 log = logging.getLogger(__name__)
+
+CONNECT_S = 10  # time for a head or a local node that is still starting
+# A silent node counts as dead after about 30 s, which is below the run's timeouts.
+HEALTH_CHECKS = {"period_ms": 2000, "timeout_ms": 6000, "failure_threshold": 4}
 
 _lock = threading.Lock()
 _users = 0  # runs in this process that share the Ray which `acquire` started
@@ -57,8 +69,10 @@ def start_ray(address: str | None, object_store_mb: int) -> None:
             "_node_ip_address": "127.0.0.1",
             "include_dashboard": False,
             "object_store_memory": object_store_mb * 2**20,
-            "num_cpus": os.cpu_count() or 1,
+            "num_cpus": len(os.sched_getaffinity(0)),
         }
+    else:
+        _check_reachable(address)
     # Ray prints a page for each dead actor, where the journal has a line, and a C++ stack for
     # SIGTERM, which is an ordinary way to stop a run.
     _replace(ray._private.worker, "print_to_stdstream", lambda data, **_: log.debug("%s", data))
@@ -67,7 +81,7 @@ def start_ray(address: str | None, object_store_mb: int) -> None:
         _init_in_thread(address=address or "local", **options)
     except ConfigError:
         raise
-    except (ConnectionError, ValueError, RuntimeError) as e:
+    except (ConnectionError, ValueError, RuntimeError, ray.exceptions.RayError) as e:
         raise ConfigError(
             f"cluster.address: cannot reach Ray at {address or 'this machine'}: {e}. "
             "Leave the address out to start Ray here."
@@ -77,6 +91,102 @@ def start_ray(address: str | None, object_store_mb: int) -> None:
     for started in getattr(node, "all_processes", {}).values():
         for info in started:
             info.process.terminate = partial(_kill_tree, info.process.pid)
+
+
+def start_node(
+    *, head: str | None, address: str, folder: str, object_store_mb: int, labels: dict[str, str]
+) -> tuple[str, Callable[[], bool]]:
+    """Start a cluster node on free ports. The caller must end its processes.
+
+    Args:
+        head: Address of the head to join, or None to start one.
+        address: This node's IP address.
+        folder: A private folder for sockets and logs.
+        object_store_mb: Size of the object store in MiB.
+        labels: Ray labels of the node.
+
+    Returns:
+        The head's address, and a function that tells whether the node still works.
+    """
+    os.environ.update(reader_environment(os.environ), RAY_USAGE_STATS_ENABLED="0")
+    os.environ.setdefault("RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO", "0")
+    for name, value in HEALTH_CHECKS.items():
+        os.environ.setdefault(f"RAY_health_check_{name}", str(value))
+    cpus = len(os.sched_getaffinity(0))
+    parameters = ray._private.parameter.RayParams(
+        gcs_address=head,
+        node_ip_address=address,
+        num_cpus=min(cpus, int(os.environ.get("SLURM_CPUS_ON_NODE", cpus))),
+        object_store_memory=object_store_mb * 2**20,
+        temp_dir=folder,
+        labels=labels,
+        include_dashboard=False,
+        include_log_monitor=False,
+        no_monitor=True,
+        dashboard_agent_listen_port=0,
+    )
+    with without_api_server():
+        node = ray._private.node.Node(parameters, head=head is None, shutdown_at_exit=False)
+
+    def alive() -> bool:
+        vital = [i for kind in ("gcs_server", "raylet") for i in node.all_processes.get(kind, ())]
+        return all(info.process.poll() is None for info in vital)
+
+    return node.gcs_address, alive
+
+
+def on_node(node_id: str, *, strict: bool) -> NodeAffinitySchedulingStrategy:
+    """Return the strategy to run on a node or, unless `strict`, elsewhere if it has no room."""
+    return NodeAffinitySchedulingStrategy(
+        node_id, soft=not strict, _spill_on_unavailable=not strict
+    )
+
+
+def _check_reachable(address: str) -> None:
+    """Fail early, where Ray would retry for minutes."""
+    if address.startswith(("http://", "https://")):
+        raise ConfigError(
+            f"cluster.address: {address} is a job server. Use `billow submit CONFIG --address "
+            f"{address}`, or give the head's HOST:PORT."
+        )
+    host, _, port = address.rpartition(":")
+    until = time.monotonic() + CONNECT_S
+    while port.isdecimal() and "://" not in host:
+        try:
+            socket.create_connection((host.strip("[]"), int(port)), CONNECT_S).close()
+            return
+        except OSError as e:
+            if time.monotonic() > until or not isinstance(e, ConnectionRefusedError):
+                raise ConfigError(
+                    f"cluster.address: cannot reach Ray at {address} from {socket.gethostname()}: "
+                    f"{e}. Check the address, or leave it out to start Ray here."
+                ) from e
+            time.sleep(0.5)
+
+
+@contextmanager
+def _requiring_local_node(address: str) -> Iterator[None]:
+    """Explain promptly that a driver needs a Ray node on its host; Ray searches for a minute."""
+    services, name = ray._private.services, "get_node_to_connect_for_driver"
+    original = getattr(services, name, None)
+    if original is None or address == "local":
+        yield
+        return
+
+    def find(*arguments: Any, **options: Any) -> Any:
+        if "timeout_seconds" in inspect.signature(original).parameters:
+            options["timeout_seconds"] = CONNECT_S // 2
+        try:
+            return original(*arguments, **options)
+        except RuntimeError as e:
+            raise ConfigError(
+                f"cluster.address: Ray answers at {address}, but {socket.gethostname()} is not a "
+                "node of that cluster. Run this command on one of its nodes, or use `billow "
+                "submit CONFIG --address http://HEAD:8265`."
+            ) from e
+
+    with _replaced(services, name, find):
+        yield
 
 
 def _kill_tree(pid: int) -> None:
@@ -119,22 +229,33 @@ def without_api_server() -> Iterator[None]:
 
     With the dashboard off, that process only collects usage statistics. Even when those are
     disabled it queries cloud metadata addresses and may post a report, and no option prevents it.
+    Each node's agent stays minimal even if `ray[default]` is installed.
 
     Raises:
         ConfigError: This version of Ray starts the process in another way.
     """
     node = ray._private.node.Node
-    original = getattr(node, "start_api_server", None)
-    if original is None:
+    if not hasattr(node, "start_api_server"):
         raise ConfigError(
             f"Billow cannot keep Ray {ray.__version__} from querying cloud metadata addresses. "
             "Install ray<2.62, or run with --inline."
         )
-    _replace(node, "start_api_server", lambda *_, **__: None)
+    with (
+        _replaced(node, "start_api_server", lambda *_, **__: None),
+        _replaced(ray._private.utils, "get_dashboard_dependency_error", ImportError),
+    ):
+        yield
+
+
+@contextmanager
+def _replaced(owner: object, name: str, value: object) -> Iterator[None]:
+    original = getattr(owner, name, None)
+    _replace(owner, name, value)
     try:
         yield
     finally:
-        _replace(node, "start_api_server", original)
+        if original is not None:
+            setattr(owner, name, original)
 
 
 def _init_in_thread(**options: Any) -> None:
@@ -148,7 +269,7 @@ def _init_in_thread(**options: Any) -> None:
     def initialise() -> None:
         signal.pthread_sigmask(signal.SIG_BLOCK, STOPS)
         try:
-            with without_api_server():
+            with without_api_server(), _requiring_local_node(options["address"]):
                 ray.init(**options)
         except BaseException as e:
             result.set_exception(e)

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any, BinaryIO, Literal
 
 from workflow.state.journal import HEARTBEAT, Event, Journal, decode, run_file
-from workflow.utils.processes import is_alive, machine_id
+from workflow.utils.processes import is_alive, machine_id, process_identity
 
 log = logging.getLogger(__name__)
 
@@ -40,7 +40,7 @@ EVERY_S = 1.0
 class RunStatus:
     """The state of a run and the evidence for it."""
 
-    state: Literal["running", "ended", "stopped", "failed", "lost"]
+    state: Literal["running", "waiting", "ended", "stopped", "failed", "lost"]
     why: str
     over: bool = True  # the state is final; an unresponsive run with a live process may recover
 
@@ -55,7 +55,7 @@ class HeartbeatRecord:
     host: str | None = None
     machine: str | None = None
     end: str | None = None  # the final status, for an end event
-    why: str = ""
+    why: str = ""  # of the end; in a heartbeat, the resources that the run is waiting for
 
     @classmethod
     def of(cls, event: Event) -> HeartbeatRecord:
@@ -121,7 +121,10 @@ class LivenessMonitor:
             return RunStatus(state="lost", why="no heartbeat in the journal")
         if sign.end in ENDINGS:
             return RunStatus(state=sign.end, why=sign.why or "according to the journal")
-        return self._here(sign, now) if sign.here() else self._elsewhere(sign, now)
+        status = self._here(sign, now) if sign.here() else self._elsewhere(sign, now)
+        if status.state == "running" and sign.why:
+            return RunStatus(state="waiting", why=sign.why, over=False)
+        return status
 
     def _here(self, sign: HeartbeatRecord, now: float) -> RunStatus:
         if sign.pid is not None and not is_alive(sign.pid, sign.born):
@@ -240,11 +243,14 @@ class Heartbeat:
         self._thread = threading.Thread(target=self._beat, name="heartbeat", daemon=True)
         self._thread.start()
 
-    def turn(self) -> None:
-        """Write a heartbeat if one is due."""
+    def turn(self, shortage: str = "") -> None:
+        """Write a heartbeat if one is due. With a `shortage`, the run is reported as waiting."""
         if time.monotonic() - self._last > EVERY_S:
             self._last = time.monotonic()
-            self._journal.heartbeat()
+            if shortage:
+                self._journal.write(HEARTBEAT, **process_identity(), why=shortage)
+            else:
+                self._journal.heartbeat()
 
     def close(self) -> None:
         self._over.set()

@@ -6,7 +6,8 @@ therefore record their state. Other programs' streams are judged by inactivity.
 
 SST does not tell a writer whether it has readers, and discards steps when there are none, even
 under Block. Each Billow reader therefore keeps a status file too. These are ignored if any initial
-reader belongs to another program and has none.
+reader belongs to another program and has none. A reader on another host lists its connections to
+the writer, and counts as alive while the writer's host still has one of them.
 """
 
 from __future__ import annotations
@@ -21,12 +22,15 @@ import os
 import stat
 import time
 import weakref
-from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+import psutil
+
+from workflow.streams.routes import writer_port
+from workflow.utils.network import established_ports
 from workflow.utils.processes import machine_id, parse_start_time, start_time, stat_path, state_code
 
 FOLDER = ".readers"  # suffix of the stream name
@@ -164,7 +168,8 @@ class ReaderStatusFile:
         return cls(file=Path(stream + FOLDER) / safe, pid=pid, born=start_time(pid))
 
     def write(self, seat: ReaderPhase) -> None:
-        facts = {"seat": seat.value, "pid": self.pid, "born": self.born}
+        ports = self._connections() if seat is ReaderPhase.INSIDE else []
+        facts = {"seat": seat.value, "pid": self.pid, "born": self.born, "ports": ports}
         new = self.file.with_name(self.file.name + NEW)
         try:
             self.file.parent.mkdir(parents=True, exist_ok=True)
@@ -172,6 +177,15 @@ class ReaderStatusFile:
             new.replace(self.file)
         except OSError:
             return  # unwritable folder: behave like another program's reader
+
+    def _connections(self) -> list[tuple[int, int]]:
+        """Return the (writer's, own) ports of this process's connections to the writer."""
+        port = writer_port(self.file.parent.with_suffix(".sst"))
+        try:
+            found = psutil.Process().net_connections("tcp4")
+        except (psutil.Error, OSError):
+            return []
+        return [(c.raddr.port, c.laddr.port) for c in found if c.raddr and c.raddr.port == port]
 
     def remove(self) -> None:
         try:
@@ -192,48 +206,66 @@ class ReaderRegistry:
 
     stream: str
     known: bool = field(default=False, init=False)
-    _readers: list[tuple[ReaderPhase, ProcessWatch | None]] = field(
+    _readers: list[tuple[ReaderPhase, ProcessWatch | ConnectionWatch]] = field(
         default_factory=list, init=False
     )
     _changed_ns: int | None = field(default=None, init=False)  # folder mtime at the last scan
 
     def opened(self, expected: int) -> None:
         """Check whether all `expected` initial readers have status files."""
-        self.known = expected > 0 and sum(self._count_phases().values()) >= expected
+        self.known = expected > 0 and sum(who.lives() for _, who in self._scan()) >= expected
 
     def inside(self) -> bool:
         """Return whether a reader is connected, or assumed to be."""
-        return not self.known or self._count_phases()[ReaderPhase.INSIDE] > 0
+        return not self.known or self._any(ReaderPhase.INSIDE)
 
     def coming(self) -> bool:
         """Return whether a reader is waiting to be admitted."""
-        return self.known and self._count_phases()[ReaderPhase.COMING] > 0
+        return self.known and self._any(ReaderPhase.COMING)
 
-    def _count_phases(self) -> Counter[ReaderPhase]:
-        """Count live readers by phase. Readers on other machines count as alive."""
+    def _any(self, phase: ReaderPhase) -> bool:
+        return any(seat is phase and who.lives() for seat, who in self._scan())
+
+    def _scan(self) -> list[tuple[ReaderPhase, ProcessWatch | ConnectionWatch]]:
         folder = Path(self.stream + FOLDER)
         try:
             changed_ns = folder.stat().st_mtime_ns
         except OSError:
-            return Counter()
+            return []
         if changed_ns != self._changed_ns:
             # Do not cache a recent mtime: a file added within the same tick would be missed.
             self._changed_ns = changed_ns if time.time_ns() - changed_ns > TICK_NS else None
             self._readers = list(_read_status_files(folder))
-        return Counter(seat for seat, who in self._readers if who is None or who.lives())
+        return self._readers
 
 
-def _read_status_files(folder: Path) -> Iterator[tuple[ReaderPhase, ProcessWatch | None]]:
-    """Yield each reader's phase and process watch (None on another machine)."""
+def _read_status_files(folder: Path) -> Iterator[tuple[ReaderPhase, ProcessWatch | ConnectionWatch]]:
+    """Yield each reader's phase, and the means to check that it is alive."""
     for file in folder.iterdir():
         if file.name.endswith(NEW):
             continue
         try:
             facts = json.loads(file.read_text())
             seat, pid, born, host = (facts[k] for k in ("seat", "pid", "born", "host"))
-            yield ReaderPhase(seat), ProcessWatch(pid, born) if host == machine_id() else None
+            remote = ConnectionWatch({(ours, theirs) for ours, theirs in facts.get("ports", ())})
+            yield ReaderPhase(seat), ProcessWatch(pid, born) if host == machine_id() else remote
         except (OSError, ValueError, KeyError, TypeError):
             continue  # it is being removed
+
+
+@dataclass(frozen=True)
+class ConnectionWatch:
+    """Checks whether a reader on another host is connected. Without ports it is assumed to be."""
+
+    ports: set[tuple[int, int]]  # local, remote
+
+    def lives(self) -> bool:
+        # The kernel's listing can skip an entry while other sockets close, so confirm an absence.
+        return not self.ports or self._listed() or self._listed()
+
+    def _listed(self) -> bool:
+        established = established_ports()
+        return established is None or not self.ports.isdisjoint(established)
 
 
 class ProcessWatch:

@@ -1,0 +1,195 @@
+"""`billow status`, `logs` and `cancel`: follow and stop a submitted run."""
+
+from __future__ import annotations
+
+import argparse
+import codecs
+import getpass
+import json
+import logging
+import shlex
+import socket
+import sys
+import time
+import zlib
+from collections.abc import Callable
+from dataclasses import asdict
+from pathlib import Path
+
+from workflow.cluster.job import Job, JobStatus, read_manifest
+from workflow.cluster.slurm import SlurmJob
+from workflow.errors import ConfigError, sanitise_text
+from workflow.state.journal import run_file
+from workflow.state.liveness import RunStatus, run_status
+
+log = logging.getLogger(__name__)
+
+POLL_S, MAX_POLL_S = 1.0, 30.0  # the interval grows, as schedulers serve many users
+RETRIES = 10  # consecutive failed queries to tolerate while waiting
+CANCEL_S = 180.0  # time for the last checkpoint
+
+
+def add_commands(add: Callable[..., argparse.ArgumentParser]) -> None:
+    """Add the three commands with `add(name, function, text, examples)`."""
+    for name, function, text, option, meaning in (
+        ("status", _status, "show the state of a run and its job", "--json", "print JSON"),
+        ("logs", _logs, "print a job's output", "--follow", "continue until the job ends"),
+        ("cancel", _cancel, "stop a job with a checkpoint", "--now", "call scancel at once"),
+    ):
+        command = add(name, function, text, f"example: billow {name} runs/first")
+        command.add_argument("folder", type=lambda text: Path(text).resolve(), metavar="RUNFOLDER")
+        command.add_argument(option, action="store_true", help=meaning)
+        command.add_argument(
+            "--address", metavar="URL", help="Ray job server, if the folder is only on its cluster"
+        )
+
+
+def find_job(folder: Path, address: str | None = None) -> Job | None:
+    """Return the latest job of a run folder, if it has one."""
+    manifest = read_manifest(folder)
+    if address or manifest.get("scheduler") == "ray":
+        from workflow.cluster import ray_job
+
+        return ray_job.find(address or manifest["address"], folder)
+    if manifest.get("scheduler") == "slurm":
+        return SlurmJob(manifest["id"], folder.resolve(), cluster=manifest.get("cluster", ""))
+    return None
+
+
+def print_tunnel(folder: Path) -> None:
+    """Print the command that serves the live page from this host through SSH."""
+    port = 20000 + zlib.crc32(bytes(folder)) % 10000  # login nodes have many users
+    serve = [sys.executable, "-m", "billow", "watch", str(folder), "--page", f"--port={port}"]
+    try:
+        host = f"{getpass.getuser()}@{socket.gethostname()}"
+    except (KeyError, OSError):  # a container's user may have no name
+        host = socket.gethostname()
+    tunnel = shlex.join(["ssh", "-t", "-L", f"{port}:127.0.0.1:{port}", host, shlex.join(serve)])
+    print(f"page: run this on your computer, then open http://127.0.0.1:{port}/")
+    print(f"  {tunnel}", flush=True)
+
+
+def follow(job: Job) -> int:
+    """Print a job's output until it ends, and return its exit code."""
+    decoder, offset = codecs.getincrementaldecoder("utf-8")("replace"), 0
+
+    def show() -> bool:
+        nonlocal offset
+        new = job.output(offset)
+        offset += len(new)
+        print(sanitise_text(decoder.decode(new)), end="", flush=True)
+        return False
+
+    code = _wait(job, until=show).exit_code
+    return code if code in (0, 2, 130) else 3
+
+
+def watch_job(folder: Path, show: Callable[[], RunStatus], *, once: bool) -> None:
+    """Call `show` for each start of a run, waiting while its job is queued or requeued."""
+    try:  # `watch` contacts no server that a folder names
+        job = find_job(folder) if read_manifest(folder).get("scheduler") == "slurm" else None
+        active = job is not None and job.status().active
+    except ConfigError:  # the folder was copied from its cluster
+        job, active = None, False
+
+    def running() -> bool:
+        return run_file(folder).exists() and run_status(folder, time.time()).state in (
+            "running",
+            "waiting",
+        )
+
+    if job is None or not active:
+        show()
+    elif once:
+        print(_describe(job, job.status()))
+        if run_file(folder).exists():
+            show()
+    else:
+        while _wait(job, until=running).active and show().over:
+            pass
+
+
+def _wait(job: Job, *, until: Callable[[], bool]) -> JobStatus:
+    """Print a job's changes of state until it ends or a condition holds."""
+    began, shown, failures = time.monotonic(), "", 0
+    while True:
+        try:
+            status = job.status()
+            done, failures = until() or not status.active, 0
+        except ConfigError as e:
+            if (failures := failures + 1) > RETRIES:
+                raise
+            log.warning("%s", e)
+        else:
+            if status.state != shown:
+                shown = status.state
+                print(_describe(job, status), flush=True)
+            if done:
+                return status
+        time.sleep(min(MAX_POLL_S, POLL_S + (time.monotonic() - began) / 60))
+
+
+def _describe(job: Job, status: JobStatus) -> str:
+    detail = status.detail if status.exit_code is None else f"(exit code {status.exit_code})"
+    return sanitise_text(f"job {job.id}: {status.state} {detail}".rstrip())
+
+
+def _required_job(options: argparse.Namespace) -> Job:
+    job = find_job(options.folder, options.address)
+    if job is None:
+        raise ConfigError(
+            f"{options.folder} has no job. Pass the run folder that `billow submit` printed."
+        )
+    return job
+
+
+def _status(options: argparse.Namespace) -> int:
+    from workflow.monitor.terminal import LiveView
+    from workflow.state.journal_reader import tail
+
+    folder, started = options.folder, run_file(options.folder).exists()
+    try:
+        job = find_job(folder, options.address) if started else _required_job(options)
+        status = None if job is None else job.status()
+    except ConfigError as e:
+        if not started:
+            raise
+        log.warning("%s", e)
+        job = status = None
+    view = LiveView(folder)
+    view.take(tail(folder).each() if started else ())
+    state = view.state(time.time())
+    if options.json:
+        run = {"state": state.state, "why": state.why, "steps": view.tally.steps}
+        facts = {"id": job.id, **asdict(status)} if job and status else None
+        print(json.dumps({"job": facts, "run": run if started else None}))
+        return 0
+    if job and status:
+        print(_describe(job, status))
+    if started:
+        print(sanitise_text(f"run: {view.one_line()}\n     {state.why}"))
+    else:
+        print("run: not started" if folder.exists() else "run: its folder is not on this host")
+    if status and status.active and folder.exists():
+        print_tunnel(folder)
+    return 0
+
+
+def _logs(options: argparse.Namespace) -> int:
+    job = _required_job(options)
+    if options.follow:
+        follow(job)
+    else:
+        print(sanitise_text(job.output(0).decode(errors="replace")), end="")
+    return 0
+
+
+def _cancel(options: argparse.Namespace) -> int:
+    job = _required_job(options)
+    if job.status().active:
+        job.cancel(now=options.now)
+    due = time.monotonic() + CANCEL_S
+    if _wait(job, until=lambda: time.monotonic() > due).active:
+        log.warning("The run did not stop within %g s. Ending its job.", CANCEL_S)
+        job.cancel(now=True)
+    return 0

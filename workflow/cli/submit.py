@@ -1,0 +1,181 @@
+"""`billow submit`: hand a run to Slurm or to Ray Jobs."""
+
+from __future__ import annotations
+
+import argparse
+import itertools
+import os
+import shlex
+import shutil
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext, suppress
+from pathlib import Path
+
+from workflow.cli import jobs
+from workflow.cluster import slurm
+from workflow.cluster.job import Job, read_manifest, write_job, write_manifest
+from workflow.cluster.plugin_files import user_code
+from workflow.cluster.settings import LISTS, SlurmSettings, flag, load_settings
+from workflow.config.loader import Config, read_config
+from workflow.errors import ConfigError
+from workflow.state.journal import run_file
+from workflow.state.run_lock import run_lock
+
+WHAT = "run a workflow under Slurm or on a Ray cluster"
+EXAMPLES = """examples:
+  billow submit configs/khi-laptop.yaml --slurm --nodes 2 --time 30
+  billow submit my.yaml --slurm --profile site.yaml --nodes 4 --gpus 4 learners.count=16
+  billow submit my.yaml --slurm --nodes 2 --simulation-nodes 1 --simulation 'warpx.2d inputs'
+  billow submit my.yaml --address http://127.0.0.1:8265 --out /shared/runs/first
+"""
+
+
+def add_options(command: argparse.ArgumentParser) -> None:
+    """Add the command's arguments, other than the config, to its parser."""
+    target = command.add_mutually_exclusive_group(required=True)
+    target.add_argument("--slurm", action="store_true", help="submit a Slurm batch job")
+    target.add_argument("--address", metavar="URL", help="submit to this Ray job server")
+    command.add_argument("--out", type=Path, help="run folder (default: runs/<name>-<time>)")
+    command.add_argument(
+        "--continue", dest="continued", action="store_true", help="continue the run in --out"
+    )
+    command.add_argument("--dry-run", action="store_true", help="only print the job's script")
+    command.add_argument("--wait", action="store_true", help="show the output; exit with the job")
+    command.add_argument("--doctor", action="store_true", help="check the nodes; do not train")
+    command.add_argument("--no-check", action="store_true", help="do not load plug-ins here")
+    command.add_argument(
+        "--include",
+        type=Path,
+        action="append",
+        default=[],
+        metavar="PATH",
+        help="with --address: also upload this file or folder; repeatable",
+    )
+    group = command.add_argument_group("Slurm")
+    group.add_argument(
+        "--profile", metavar="FILE", help="YAML defaults for these (default: $BILLOW_PROFILE)"
+    )
+    for name, field in SlurmSettings.model_fields.items():
+        action = "append" if name in LISTS else "store"
+        group.add_argument(flag(name), action=action, help=field.description)
+
+
+def run(options: argparse.Namespace) -> int:
+    """Submit the job. Return 0 or, with --wait, the job's exit code."""
+    if options.continued and options.out is None:
+        raise ConfigError("--continue needs --out RUNFOLDER.")
+    config = read_config(options.config, options.overrides)
+    folder = (options.out or _default_folder(config.name)).expanduser().resolve()
+    job = (_to_slurm if options.slurm else _to_ray)(options, config, folder)
+    if job is None:
+        return 0
+    visible = bool(read_manifest(folder))
+    where = shlex.join([str(folder), *([] if visible else ["--address", options.address])])
+    print(f"submitted job {job.id}\nrun folder: {folder}")
+    for name in ("status", "logs", "cancel", *["watch"] * visible):
+        print(f"  billow {name} {where}", flush=True)
+    if visible:
+        jobs.print_tunnel(folder)
+    return jobs.follow(job) if options.wait else 0
+
+
+def _to_slurm(options: argparse.Namespace, config: Config, folder: Path) -> Job | None:
+    if options.include:
+        raise ConfigError("--include needs --address. Slurm's nodes share this file system.")
+    profile = options.profile or os.environ.get("BILLOW_PROFILE")
+    settings = load_settings(Path(profile).expanduser() if profile else None, _flags(options))
+    script = slurm.batch_script(settings, folder, config.name, doctor=options.doctor)
+    _check(options)
+    settings.writer_nodes(config)
+    if options.dry_run:
+        print(script, end="")
+        return None
+    if _finished(options, config, folder):
+        return None
+    with _job_folder(folder, config, continued=options.continued):
+        return slurm.submit(script, folder)
+
+
+def _to_ray(options: argparse.Namespace, config: Config, folder: Path) -> Job | None:
+    from workflow.cluster import ray_job
+
+    if unused := [*_flags(options).keys() - {"python"}, *["profile"] * bool(options.profile)]:
+        raise ConfigError(f"{flag(unused[0])} needs --slurm. A Ray cluster already has its nodes.")
+    if not options.address.startswith(("http://", "https://")):
+        raise ConfigError("--address must be the URL of a job server: http://HEAD:8265.")
+    _check(options)
+    # An absolute --out may exist only on the cluster. Any other folder must be shared with it.
+    shared = options.out is None or not options.out.is_absolute()
+    words = ["doctor"] if options.doctor else ["run", "--plain"]
+    words += [ray_job.staged_config(), f"--out={folder}"]
+    local = shared or os.access(folder.parent, os.W_OK)
+    if options.continued and not options.doctor:
+        words.append("--continue")
+    python = options.python or "python"
+    line = ray_job.entrypoint(words, python=python, shared=folder if shared else None)
+    files = [*user_code(config), *(path.resolve() for path in options.include)]
+    if options.dry_run:
+        print(*(f"# uploads {str(path)!r}" for path in files), line, sep="\n")
+        return None
+    with _job_folder(folder, config, continued=options.continued) if local else nullcontext():
+        job = ray_job.submit(options.address, line, config=config, files=files, folder=folder)
+    if local:
+        write_manifest(folder, scheduler="ray", id=job.id, address=options.address)
+    return job
+
+
+def _flags(options: argparse.Namespace) -> dict[str, object]:
+    given = {name: getattr(options, name) for name in SlurmSettings.model_fields}
+    return {name: value for name, value in given.items() if value is not None}
+
+
+def _check(options: argparse.Namespace) -> None:
+    """Find mistakes before the job waits in a queue."""
+    if options.no_check:
+        return
+    from workflow.driver.launch import load_plan
+
+    try:
+        load_plan(options.config, *options.overrides)
+    except ConfigError as e:
+        raise ConfigError(f"{e}\nIf this applies only to this host, pass --no-check.") from e
+
+
+def _finished(options: argparse.Namespace, config: Config, folder: Path) -> bool:
+    from workflow.driver.continuation import finished_summary
+
+    finished = options.continued and finished_summary(folder, config) is not None
+    if finished:
+        print(f"The run in {folder} has already finished. Nothing was submitted.")
+    return bool(finished)
+
+
+def _default_folder(name: str) -> Path:
+    base = f"runs/{name}-{time.strftime('%Y%m%d-%H%M%S')}"
+    names = itertools.chain([base], (f"{base}-{n}" for n in itertools.count(2)))
+    return next(Path(each) for each in names if not os.path.exists(each))
+
+
+@contextmanager
+def _job_folder(folder: Path, config: Config, *, continued: bool) -> Iterator[None]:
+    """Prepare the run folder for a submission, and remove a new one if that is rejected."""
+    from workflow.driver.continuation import check_folder
+
+    check_folder(folder)
+    if run_file(folder).exists() and not continued:
+        raise ConfigError(f"--out {folder} holds a run. Pass --continue, or choose a new folder.")
+    if read_manifest(folder).get("scheduler") == "slurm":  # a queued job holds no lock
+        job = jobs.find_job(folder)
+        if job is not None and job.status().active:
+            raise ConfigError(f"{folder} already has job {job.id}. Cancel it first.")
+    new = not folder.exists()
+    with run_lock(folder):
+        write_job(folder, config)
+    try:
+        yield
+    except ConfigError:
+        if new:
+            with suppress(OSError):
+                shutil.rmtree(folder)
+        raise

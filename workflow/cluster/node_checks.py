@@ -1,0 +1,154 @@
+"""Check that every node of a Ray cluster can take part in a run."""
+
+from __future__ import annotations
+
+import fcntl
+import importlib
+import secrets
+import shutil
+import sys
+import tempfile
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import closing
+from pathlib import Path
+from typing import Any, NamedTuple, cast
+
+from workflow.cluster import self_test
+from workflow.config.loader import Config
+from workflow.errors import ConfigError
+from workflow.runtime.executor import ActorFuture
+from workflow.runtime.ray_executor import RayExecutor, advertise_node_interface
+from workflow.streams.contact import Contact
+
+TIMEOUT_S = 180.0  # per check, for all nodes together
+
+
+class Finding(NamedTuple):
+    """The result of one check on one node."""
+
+    host: str
+    check: str
+    passed: bool
+    text: str
+
+
+class NodeProbe:
+    """An actor whose methods describe a passed check, or raise."""
+
+    def __init__(self) -> None:
+        advertise_node_interface()
+        self._writer: self_test.ProbeWriter | None = None
+
+    def versions(self, expected: Mapping[str, str | None]) -> str:
+        own = self_test.versions()
+        if wrong := [n for n in expected if own.get(n) != expected[n]]:
+            raise ConfigError(
+                "; ".join(f"{n} is {own.get(n)}, but the driver has {expected[n]}" for n in wrong)
+            )
+        return ", ".join(f"{name} {version}" for name, version in own.items())
+
+    def plugins(self, modules: Sequence[str]) -> str:
+        for module in modules:
+            importlib.import_module(module)
+        return f"{len(modules)} modules imported by {sys.executable}"
+
+    def folder(self, scratch: Path) -> str:
+        if not scratch.is_dir():
+            raise ConfigError(f"{scratch.parent} is not shared with the driver's node.")
+        with (scratch / secrets.token_hex(8)).open("w") as file:
+            try:
+                fcntl.flock(file, fcntl.LOCK_EX)
+            except OSError:
+                return f"{scratch.parent} is shared and writable; no flock, so lock files are used"
+        return f"{scratch.parent} is shared and writable"
+
+    def shared_memory(self) -> str:
+        return self_test.shared_memory()
+
+    def write(self) -> Contact:
+        self._writer = self_test.ProbeWriter()
+        return self._writer.contact()
+
+    def read(self, contact: Contact, host: str) -> str:
+        with tempfile.TemporaryDirectory(prefix="billow-doctor-") as folder:
+            self_test.read_stream(Contact(path=f"{folder}/doctor.sst", text=contact.text))
+        return f"received {self_test.STEPS} iterations from {host}"
+
+    def close(self) -> None:
+        if self._writer is not None:
+            self._writer.close()
+
+
+def check_nodes(
+    address: str, *, folder: Path, modules: Sequence[str], config: Config | None = None
+) -> Iterator[Finding]:
+    """Run the checks on all nodes at once. Each node streams to the next, in a ring.
+
+    Args:
+        address: Address of the cluster, of which this host must be a node.
+        folder: The intended run folder, which need not exist.
+        modules: Plug-in modules that every node must be able to import.
+        config: A config whose reservations the cluster must meet, if any.
+    """
+    wanted = (config.cluster.cpus, config.cluster.gpus, config.nodes) if config else ({}, {}, {})
+    cpus, gpus, counts = (cast(dict[str, Any], by_kind) for by_kind in wanted)
+    with closing(RayExecutor(address=address, object_store_mb=0, cpus=cpus, gpus=gpus)) as executor:
+        nodes = executor.cluster_nodes()
+        started = [executor.start(f"probe-{n.id}", "check", NodeProbe, {}, on=n) for n in nodes]
+        probes = []
+        results = _results(executor, [call for _, call in started])
+        for node, (actor, _), (passed, why) in zip(nodes, started, results, strict=True):
+            facts = f"{node.address}, {node.cpus:g} CPUs, {node.gpus:g} GPUs"
+            yield Finding(node.host, "node", passed, facts if passed else why)
+            if passed:
+                actor.host = node.host
+                probes.append(actor)
+        if lacks := executor.lacks(counts):
+            yield Finding("cluster", "resources", False, f"the run needs {lacks}")
+
+        def everywhere(method: str, *arguments: Any) -> list[ActorFuture]:
+            return [executor.call(probe, method, *arguments) for probe in probes]
+
+        def findings(check: str, calls: Sequence[ActorFuture]) -> Iterator[Finding]:
+            for call, result in zip(calls, _results(executor, calls), strict=True):
+                yield Finding(str(call.node.host), check, *result)
+
+        yield from findings("versions", everywhere("versions", self_test.versions()))
+        if modules:
+            yield from findings("plug-ins", everywhere("plugins", modules))
+        yield from findings("shared memory", everywhere("shared_memory"))
+        try:
+            existing = next(p for p in (folder, *folder.parents) if p.exists())
+            scratch = Path(tempfile.mkdtemp(prefix=".billow-doctor-", dir=existing))
+        except OSError as e:
+            yield Finding(nodes[0].host, "run folder", False, str(e))
+        else:
+            try:
+                yield from findings("run folder", everywhere("folder", scratch))
+            finally:
+                shutil.rmtree(scratch, ignore_errors=True)
+        reads = []
+        for i, (passed, contact) in enumerate(_results(executor, everywhere("write"))):
+            if passed:
+                reader = probes[(i + 1) % len(probes)]
+                reads.append(executor.call(reader, "read", contact, probes[i].host))
+            else:
+                yield Finding(str(probes[i].host), "SST", False, contact)
+        yield from findings("SST", reads)
+        _results(executor, everywhere("close"), within_s=10.0)
+
+
+def _results(
+    executor: RayExecutor, calls: Sequence[ActorFuture], within_s: float = TIMEOUT_S
+) -> list[tuple[bool, Any]]:
+    """Return (True, result) or (False, reason) for each call."""
+    until, results = time.monotonic() + within_s, list[tuple[bool, Any]]()
+    for call in calls:
+        try:
+            if not executor.wait([call], max(0.0, until - time.monotonic())):
+                raise TimeoutError(f"no response within {within_s:g} s")
+            results.append((True, executor.result(call)))
+        except Exception as e:  # any error fails the check
+            results.append((False, str(e) or repr(e)))
+    return results

@@ -1,0 +1,166 @@
+"""The settings of a Slurm job, from a site profile and the command line."""
+
+from __future__ import annotations
+
+import re
+import shlex
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Annotated, Any
+
+from pydantic import AfterValidator, Field, ValidationError, field_validator, model_validator
+
+from workflow.config.loader import Config
+from workflow.config.schema import ConfigSection, Count, CountOrZero, Text
+from workflow.config.yaml import load_yaml, read_text
+from workflow.errors import ConfigError
+from workflow.plugins import explain, show, suggest_name
+
+WARNING_S = 120
+TIME = re.compile(r"(?:(\d+)-)?(\d+(?::\d+){0,2})")
+RESERVED = ("--nodes", "--time", "--output", "--error", "--signal", "--array", "--wrap", "--wait")
+
+
+def _one_line(text: str) -> str:
+    if not text.strip() or not text.isprintable():
+        raise ValueError(f"must be one line of text (got {show(text)})")
+    return text
+
+
+def _long_option(text: str) -> str:
+    option = text if text.startswith("-") else f"--{text}"
+    if not re.fullmatch(r"--[a-z][a-z0-9-]*(=.+)?", option):
+        raise ValueError(f"must have the form NAME or NAME=VALUE, as in qos=high (got {show(text)})")
+    return option
+
+
+Line = Annotated[Text, AfterValidator(_one_line)]
+Option = Annotated[Line, AfterValidator(_long_option)]
+
+
+def time_limit_s(text: str) -> int:
+    """Return the seconds of a Slurm time: M, M:S, H:M:S, D-H, D-H:M or D-H:M:S."""
+    found = TIME.fullmatch(text)
+    if not found:
+        raise ValueError(f"time must be minutes, H:M:S or D-H:M:S (got {show(text)})")
+    parts = [int(part) for part in found[2].split(":")]
+    units = (3600, 60, 1) if found[1] or len(parts) == 3 else (60, 1)
+    return int(found[1] or 0) * 86400 + sum(n * s for n, s in zip(parts, units, strict=False))
+
+
+class SlurmSettings(ConfigSection):
+    """Each field is a key of a site profile and a flag of `billow submit`."""
+
+    nodes: Count = Field(1, description="number of nodes (default: 1)")
+    time: Line | None = Field(None, description="time limit of each allocation, such as 2:00:00")
+    partition: Line | None = Field(None, description="Slurm partition")
+    account: Line | None = Field(None, description="account to charge")
+    cpus: Count | None = Field(None, description="CPUs per node (default: whole nodes)")
+    gpus: Line | None = Field(None, description="GPUs per node, such as 4 or a100:4")
+    memory: Line | None = Field(None, description="memory per node, such as 64G")
+    setup: list[str] = Field([], description="a shell line to run first; repeatable")
+    option: list[Option] = Field([], description="an sbatch option such as qos=high; repeatable")
+    python: Line | None = Field(None, description="Python on the nodes (default: this one)")
+    interface: Line | None = Field(None, description="network interface (default: automatic)")
+    warning: Annotated[int, Field(ge=1, le=65535)] | None = Field(
+        None, description="seconds before the time limit to checkpoint and requeue (default: 120)"
+    )
+    simulation: Line | None = Field(None, description="a command that writes source.contact")
+    simulation_nodes: CountOrZero = Field(
+        0, description="nodes dedicated to the simulation (default: 0, which shares nodes)"
+    )
+    simulation_tasks: Count | None = Field(
+        None, description="MPI ranks of --simulation (default: one per dedicated node, or 1)"
+    )
+    simulation_option: list[Option] = Field(
+        [], description="an srun option of the simulation, such as mpi=pmix; repeatable"
+    )
+
+    @field_validator("option")
+    @classmethod
+    def _not_reserved(cls, options: list[str]) -> list[str]:
+        for option in options:
+            if (name := option.partition("=")[0]) in RESERVED:
+                raise ValueError(f"{name} would conflict with the job that Billow sets up")
+        return options
+
+    @model_validator(mode="after")
+    def _consistent(self) -> SlurmSettings:
+        if self.simulation_nodes >= self.nodes:
+            raise ValueError("--simulation-nodes must be less than --nodes, to leave one to train")
+        if 0 < time_limit_s(self.time or "0") <= (self.warning or 0):
+            raise ValueError("--warning must be shorter than --time")
+        if self.simulation_tasks and not self.simulation:
+            raise ValueError("--simulation-tasks needs --simulation")
+        if self.tasks < self.simulation_nodes:
+            raise ValueError("--simulation-tasks must be at least --simulation-nodes")
+        try:
+            shlex.split(self.simulation or "")
+        except ValueError as e:
+            raise ValueError(f"--simulation cannot be split into words: {e}") from e
+        return self
+
+    @property
+    def tasks(self) -> int:
+        """The number of processes of an external simulation."""
+        return self.simulation_tasks or max(1, self.simulation_nodes)
+
+    @property
+    def warning_s(self) -> int:
+        """Seconds from the warning to the time limit; by default at most a quarter of the limit."""
+        return self.warning or min(WARNING_S, time_limit_s(self.time or "0") // 4 or WARNING_S)
+
+    def writer_nodes(self, config: Config) -> int:
+        """Return on how many nodes the simulation runs; ConfigError if it does not fit the job."""
+        source = config.source
+        if self.simulation:
+            if source.contact is None:
+                raise ConfigError("--simulation needs a config whose source.contact is its output.")
+            if source.stream.engine != "sst" and not source.follow:
+                raise ConfigError("--simulation writes files here, so set source.follow=true.")
+            return self.simulation_nodes or min(self.tasks, self.nodes)
+        if source.contact is not None:
+            if self.simulation_nodes:
+                raise ConfigError("--simulation-nodes needs --simulation, as the config has none.")
+            return 0
+        if source.producer is None:  # an ensemble of commands
+            return self.simulation_nodes or self.nodes
+        hosts = int(source.producer.get("hosts", 1))
+        if hosts > self.nodes or self.simulation_nodes not in (0, hosts):
+            raise ConfigError(
+                f"The producer runs on {hosts} host(s) (source.producer.hosts), but the job gives "
+                f"it {self.simulation_nodes or self.nodes}. Make the two equal."
+            )
+        return hosts
+
+
+LISTS = tuple(name for name, field in SlurmSettings.model_fields.items() if field.default == [])
+
+
+def flag(name: str) -> str:
+    """Return the command-line flag of a setting."""
+    return f"--{name.replace('_', '-')}"
+
+
+def load_settings(profile: Path | None, flags: Mapping[str, Any]) -> SlurmSettings:
+    """Combine a profile with flags, which replace its values and extend its lists.
+
+    Raises:
+        ConfigError: The profile cannot be read, or a setting is invalid.
+    """
+    values = {} if profile is None else load_yaml(read_text(profile), str(profile))[0] or {}
+    if not isinstance(values, dict):
+        raise ConfigError(f"{profile}: a profile must be a mapping, such as `partition: gpu`.")
+    known = list(SlurmSettings.model_fields)
+    for key in values.keys() - set(known):
+        raise ConfigError(f"{profile}: unknown key {show(key)}.{suggest_name(str(key), known)}")
+    merged = {**values, **flags}
+    for name in LISTS:
+        listed = values.get(name) or []
+        merged[name] = [*(listed if isinstance(listed, list) else [listed]), *flags.get(name, ())]
+    try:
+        return SlurmSettings.model_validate(merged)
+    except ValidationError as e:
+        error = e.errors()[0]
+        where = [flag(str(k)) if k in flags else f"{profile}: {k}" for k in error["loc"][:1]]
+        raise ConfigError(": ".join([*where, explain(error)])) from e

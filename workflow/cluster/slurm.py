@@ -1,0 +1,153 @@
+"""Write and submit a Slurm batch script, and query or cancel its job."""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+import subprocess
+import sys
+from contextlib import suppress
+from pathlib import Path
+
+from workflow.cluster.job import CANCEL, EXIT_CODE, LOG, SCRIPT, JobStatus, write_manifest
+from workflow.cluster.settings import LISTS, SlurmSettings, flag
+from workflow.errors import ConfigError
+
+# The settings that `job_main` needs inside the allocation.
+RUNTIME = (
+    "nodes", "interface", "simulation", "simulation_nodes", "simulation_tasks", "simulation_option",
+)  # fmt: skip
+SHARING = {"--cpus-per-task", "--cpus-per-gpu", "--oversubscribe", "--exclusive"}
+FINAL = {
+    "BOOT_FAIL", "CANCELLED", "COMPLETED", "DEADLINE", "FAILED", "NODE_FAIL", "OUT_OF_MEMORY",
+    "PREEMPTED", "TIMEOUT",
+}  # fmt: skip
+# Slurm lets these variables override a script's directives.
+OVERRIDING = {
+    "time": "SBATCH_TIMELIMIT", "mem": "SBATCH_MEM_PER_NODE", "requeue": "SBATCH_NO_REQUEUE",
+}  # fmt: skip
+
+
+def command(*words: str, unset: frozenset[str] = frozenset()) -> str:
+    """Run a Slurm command and return its output. Raise ConfigError with its reason if it fails."""
+    environment = {
+        k: v for k, v in os.environ.items() if k not in unset and not k.startswith("SQUEUE_")
+    }
+    try:
+        done = subprocess.run(
+            words, stdin=subprocess.DEVNULL, capture_output=True, text=True, env=environment
+        )
+    except OSError as e:
+        raise ConfigError(f"Cannot run {words[0]}: {e.strerror}. Use a Slurm login node.") from e
+    if done.returncode:
+        raise ConfigError(done.stderr.strip() or f"{words[0]} exited with code {done.returncode}.")
+    return done.stdout.strip()
+
+
+def batch_script(settings: SlurmSettings, folder: Path, name: str, *, doctor: bool = False) -> str:
+    """Return the script of a job that trains in `folder` or, with `doctor`, checks its nodes."""
+    if not str(folder).isprintable() or "\\" in str(folder):
+        raise ConfigError("--out: Slurm cannot log to a path with a backslash or a line break.")
+    values = {
+        "job-name": name,
+        "nodes": settings.nodes,
+        "ntasks-per-node": 1,
+        "cpus-per-task": settings.cpus,
+        "gpus-per-node": None if settings.gpus == "0" else settings.gpus,
+        "mem": settings.memory,
+        "time": settings.time,
+        "partition": settings.partition,
+        "account": settings.account,
+        "output": str(folder / LOG).replace("%", "%%"),
+        "open-mode": "append",
+        "signal": f"B:USR1@{settings.warning_s}",
+    }
+    options = [f"--{key}={value}" for key, value in values.items() if value is not None]
+    options += ["--requeue", "--no-kill"]
+    if not settings.cpus and SHARING.isdisjoint(o.partition("=")[0] for o in settings.option):
+        options.append("--exclusive")
+    python = shlex.quote(os.path.expanduser(settings.python or sys.executable))
+    start = [f"exec {python} -P -m workflow.cluster.job_main", shlex.quote(str(folder))]
+    for key in RUNTIME:
+        value = getattr(settings, key)
+        each = value if key in LISTS else [value]
+        start += [f"{flag(key)}={shlex.quote(str(item))}" for item in each if item]
+    lines = [
+        "#!/bin/bash",
+        *map(_directive, [*options, *settings.option]),
+        "",
+        "set -e",
+        "trap '' USR1  # until Billow handles the warning",
+        f"cd {shlex.quote(os.getcwd())}",
+        *settings.setup,
+        "",
+        "# Starts Ray and the simulation with srun, then `billow run job/config.yaml --continue`.",
+        "# On SIGUSR1 it writes a checkpoint and requeues the job.",
+        " \\\n    ".join([*start, *["--doctor"] * doctor]),
+    ]
+    return "\n".join(lines) + "\n"
+
+
+def _directive(option: str) -> str:
+    """Quote for sbatch, which treats a backslash as an escape inside any quotes."""
+    name, equals, value = option.partition("=")
+    if value and shlex.quote(value) != value:
+        value = '"' + re.sub(r'(["\\])', r"\\\1", value) + '"'
+    return f"#SBATCH {name}{equals}{value}"
+
+
+def submit(script: str, folder: Path) -> SlurmJob:
+    """Submit a script. Raise ConfigError with Slurm's reason if it is rejected."""
+    (folder / SCRIPT).write_text(script)
+    names = re.findall(r"^#SBATCH --([\w-]+)", script, re.M)
+    unset = frozenset(OVERRIDING.get(n, f"SBATCH_{n.upper().replace('-', '_')}") for n in names)
+    try:
+        answer = command("sbatch", "--parsable", str(folder / SCRIPT), unset=unset)
+    except ConfigError as e:
+        raise ConfigError(f"The job was not submitted. {e}") from e
+    found = re.search(r"^(\d+)(?:;(\S+))?$", answer, re.M)
+    if not found:
+        raise ConfigError(f"sbatch returned no job ID: {answer!r}")
+    write_manifest(folder, scheduler="slurm", id=found[1], cluster=found[2] or "")
+    return SlurmJob(found[1], folder, cluster=found[2] or "")
+
+
+class SlurmJob:
+    """A `Job` under Slurm. `cluster` is its cluster at a site that has several."""
+
+    def __init__(self, job_id: str, folder: Path, *, cluster: str = "") -> None:
+        self.id, self._folder = job_id, folder
+        self._cluster = [f"--clusters={cluster}"] if cluster else []
+
+    def status(self) -> JobStatus:
+        query = ("--noheader", "--states=all", f"--jobs={self.id}", "--format=%T|%R|%L|%o")
+        try:
+            row = command("squeue", *self._cluster, *query).rpartition("\n")[2].split("|", 3)
+        except ConfigError as e:
+            if "Invalid job id" not in str(e):
+                raise
+            row = []
+        # IDs are reused, and a run folder may be a copy.
+        ours = len(row) == 4 and row[3] == str(self._folder / SCRIPT)
+        if ours and row[0] not in FINAL:
+            detail = f"on {row[1]}, time left {row[2]}" if row[0] == "RUNNING" else row[1]
+            return JobStatus(state=row[0], active=True, detail=detail)
+        code = None
+        with suppress(OSError, ValueError):
+            code = int((self._folder / EXIT_CODE).read_text())
+        state = row[0] if ours else "FINISHED"
+        if code != 0 and (self._folder / CANCEL).exists():
+            state, code = "CANCELLED", code or 130
+        return JobStatus(state=state, active=False, exit_code=code)
+
+    def output(self, offset: int) -> bytes:
+        with suppress(FileNotFoundError), (self._folder / LOG).open("rb") as file:
+            file.seek(offset)
+            return file.read()
+        return b""
+
+    def cancel(self, *, now: bool) -> None:
+        (self._folder / CANCEL).touch()
+        if now or self.status().state != "RUNNING":
+            command("scancel", *self._cluster, "--", self.id)

@@ -1,0 +1,75 @@
+"""Run one Ray node of a batch job until standard input closes, then remove all that it started.
+
+The node prints one JSON line when it is ready and one for each stop signal. It survives those
+signals, so that the driver can still collect a checkpoint.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import select
+import shutil
+import signal
+import socket
+import sys
+import tempfile
+from contextlib import suppress
+
+from workflow.errors import ConfigError
+from workflow.runtime import ray_start
+from workflow.runtime.placement import ROLE, SIMULATION, TRAINING
+from workflow.utils.descendants import owning_descendants
+from workflow.utils.network import node_address
+from workflow.utils.signals import STOPS
+
+MAX_TEMP_PATH = 25  # Ray's socket paths below this folder must fit into 107 bytes
+
+
+def main() -> None:
+    """Run the node and exit the process."""
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--head", help="address of the head to join (default: become the head)")
+    parser.add_argument("--peer", required=True, help="a host that must be able to reach this one")
+    parser.add_argument("--interface")
+    parser.add_argument("--object-store-mb", type=int, required=True)
+    parser.add_argument("--roles", type=json.loads, default={}, help="by Slurm node name")
+    options = parser.parse_args()
+    name = os.environ.get("SLURMD_NODENAME", socket.gethostname())
+    role = options.roles.get(name, TRAINING)
+    allocated = {"CUDA_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES"} & os.environ.keys()
+    if role == SIMULATION or not allocated:
+        os.environ["CUDA_VISIBLE_DEVICES"] = ""
+    for number in STOPS:  # for the threads that imports have started
+        signal.signal(number, lambda *_: _report(node=name, event="signal"))
+    signal.pthread_sigmask(signal.SIG_BLOCK, STOPS)  # Ray's processes inherit the mask
+    base = os.environ.get("RAY_TMPDIR", tempfile.gettempdir())
+    folder = tempfile.mkdtemp(prefix="ray", dir=base if len(base) <= MAX_TEMP_PATH else "/tmp")
+    try:
+        with owning_descendants():
+            address, alive = ray_start.start_node(
+                head=options.head,
+                address=node_address(peer=options.peer, interface=options.interface),
+                folder=folder,
+                object_store_mb=options.object_store_mb,
+                labels={ROLE: role},
+            )
+            signal.pthread_sigmask(signal.SIG_UNBLOCK, STOPS)
+            _report(node=name, event="ready", address=address)
+            while alive() and not select.select([sys.stdin], [], [], 0.2)[0]:
+                pass
+    except Exception as e:  # Ray raises many kinds
+        _report(node=name, event="error", why=str(e) if isinstance(e, ConfigError) else repr(e))
+    finally:
+        shutil.rmtree(folder, ignore_errors=True)
+    os._exit(0)  # Ray's destructors would wait for the head
+
+
+def _report(**fields: str) -> None:
+    with suppress(OSError):
+        os.write(1, f"{json.dumps(fields)}\n".encode())
+
+
+if __name__ == "__main__":
+    main()

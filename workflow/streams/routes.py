@@ -1,0 +1,41 @@
+"""Read a writer's network address from its SST contact, and choose the interface to advertise."""
+
+from __future__ import annotations
+
+import base64
+import ipaddress
+from contextlib import suppress
+from pathlib import Path
+
+from workflow.utils.network import address_towards, local_addresses
+
+ADDRESS, PORT = 0x98023901, 0x8DF2C994  # attributes of a contact
+
+
+def integer_attributes(contact: str) -> dict[int, int]:
+    """Return the integers in the text of a contact by attribute; see `contact.contact_problem`."""
+    try:
+        data = base64.b64decode(contact.rpartition(":")[2])
+    except ValueError:
+        return {}
+    words = [int.from_bytes(data[at : at + 4], "little") for at in range(4, len(data) - 3, 4)]
+    return dict(zip(words[: 2 * data[1] : 2], words[1::2], strict=False)) if words else {}
+
+
+def writer_address(contact: str) -> str | None:
+    """Return the IPv4 address in the text of a contact, if it has one."""
+    number = integer_attributes(contact).get(ADDRESS)
+    return str(ipaddress.IPv4Address(number)) if number else None
+
+
+def writer_port(file: Path) -> int | None:
+    """Return the TCP port in a contact file, if it can be read."""
+    with suppress(OSError, UnicodeError):
+        return integer_attributes(file.read_text()).get(PORT)
+    return None
+
+
+def interface_towards(contact: str) -> str | None:
+    """Return the local interface on the route to the writer of a contact, if there is one."""
+    address = writer_address(contact)
+    return local_addresses().get(address_towards(address) or "") if address else None
