@@ -1,0 +1,37 @@
+# A KubeRay job. UNTESTED ON KUBERNETES.
+# It needs an image with Billow's `jobs` extra and your plug-ins, and a ReadWriteMany volume claim
+# that holds my.yaml. Restrict access to the pods, and see docs/cluster.md for Ray's outside requests.
+apiVersion: ray.io/v1
+kind: RayJob
+metadata:
+  name: billow
+spec:
+  entrypoint: billow run /shared/my.yaml --address auto --out /shared/runs/first --continue --plain
+  backoffLimit: 3   # each retry gets a new cluster and continues from the last checkpoint
+  shutdownAfterJobFinishes: true
+  rayClusterSpec:
+    headGroupSpec:
+      rayStartParams: {}
+      template: &pod
+        spec:
+          containers:
+            - name: ray
+              image: example.invalid/your-billow-image
+              env:
+                - {name: RAY_USAGE_STATS_ENABLED, value: "0"}
+                - {name: RAY_USAGE_STATS_REPORT_URL, value: disabled}
+                - {name: GLIBC_TUNABLES, value: glibc.malloc.tcache_count=2000}
+              resources:
+                limits: {cpu: 4, memory: 8Gi}
+              volumeMounts:
+                - {name: shared, mountPath: /shared}
+          volumes:
+            - name: shared
+              persistentVolumeClaim: {claimName: billow-shared}
+    workerGroupSpecs:
+      - groupName: learners
+        replicas: 2
+        minReplicas: 2
+        maxReplicas: 2
+        rayStartParams: {}
+        template: *pod

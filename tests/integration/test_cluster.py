@@ -1,0 +1,242 @@
+"""Runs on a real Slurm and on Ray Jobs, across hosts that are namespaces of this machine."""
+
+import json
+import os
+import secrets
+import shlex
+import shutil
+import signal
+from pathlib import Path
+
+import pytest
+import yaml
+
+import billow
+from tests.support.runs import with_numpy_learner
+from tests.support.slurm_site import ADDRESSES, LOCAL, PATH, Site, wait_for
+from workflow.state.journal import read_journal, run_file
+
+ROOT = Path(billow.__file__).parents[1]
+SHIPPED = ROOT / "configs/picongpu-recording.yaml"
+WARPX = os.environ.get("BILLOW_WARPX") or shutil.which("warpx.2d")
+AVAILABLE = os.geteuid() == 0 and shutil.which("slurmctld", path=PATH)
+ENDLESS = ("limits.steps_after_end=1e9", "learners.checkpoint_every=20")
+NODES = ("n1", "n2")
+
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.timeout(900),
+    pytest.mark.skipif(
+        not (AVAILABLE or os.environ.get("BILLOW_REQUIRE_SLURM")), reason="needs root and Slurm"
+    ),
+]
+
+
+@pytest.fixture
+def site(tmp_path):
+    """A new cluster, whose working folder has light.yaml: the shipped config without PyTorch."""
+    with Site(tmp_path) as made:
+        made.boot()
+        made.cwd = tmp_path / "work"
+        made.cwd.mkdir()
+        light = with_numpy_learner(SHIPPED.read_text())
+        (made.cwd / "light.yaml").write_text(light.replace("data/", f"{ROOT}/configs/data/"))
+        yield made
+        for log in made.cwd.glob("*/job/*.log"):
+            print(log, log.read_text(), sep="\n")
+
+
+def submit(site, config, *options, name="run"):
+    """Submit to Slurm; return the run folder and the job's ID."""
+    said = site.billow("submit", config, "--slurm", "--out", name, *options)
+    assert "ssh -t -L" in said
+    return site.cwd / name, said.partition("submitted job ")[2].split()[0]
+
+
+def events(folder, name):
+    found = read_journal(run_file(folder), undone=True) if run_file(folder).exists() else ()
+    return [event for event in found if event["event"] == name]
+
+
+def wait_for_event(folder, name, *, start=1):
+    """Wait for an event after the run's n-th start."""
+
+    def there():
+        assert not (folder / "job/exit_code").exists()
+        text = run_file(folder).read_text() if run_file(folder).exists() else ""
+        return any(f'"{name}"' in part for part in text.split('"run/start"')[start:])
+
+    wait_for(there)
+
+
+def hosts(folder, kind):
+    """Return the host on which each actor of a kind last started, in order of their names."""
+    last = {e.get("node") or e["learner"]: e["host"] for e in events(folder, f"{kind}/join")}
+    return [last[name] for name in sorted(last)]
+
+
+def finish(folder):
+    file = folder / "job/exit_code"
+    assert wait_for(lambda: file.exists() and file.read_text()) == "0\n"
+    summary = billow.load_run(folder).summary
+    assert (summary["status"], summary["ledger_closed"]) == ("ended", True)
+    return summary
+
+
+def assert_nothing_left(site, nodes=NODES):
+    wait_for(lambda: not any(map(site.processes, nodes)))
+    for host in nodes:
+        assert "ray" not in site.run(host, "ls", f"{LOCAL}/tmp")
+    assert os.listdir(site.folder / "home") == ["ray_bootstrap_config.yaml"]
+
+
+def has_pending(process, number):
+    mask = Path(f"/proc/{process.pid}/status").read_text().partition("ShdPnd:")[2].split()[0]
+    return int(mask, 16) >> (number - 1) & 1
+
+
+def test_a_shipped_config_is_requeued_and_ends_like_an_unbroken_run(site):
+    name = """it's 100%j "a" $(run) #1"""
+    folder, job = submit(site, SHIPPED, "--nodes", 2, "--time", 30, name=name)
+    wait_for_event(folder, "learner/join")
+    (driver,) = (p for p in site.processes("n1", "job_main")[0].children() if "run" in p.cmdline())
+    wait_for_event(folder, "reduce/update")
+    driver.suspend()  # so that it cannot finish before the warning arrives
+    site.run("login", "scancel", "--batch", "--signal=USR1", job)
+    wait_for(lambda: has_pending(driver, signal.SIGUSR1))
+    driver.resume()
+    watch = site.start("login", "python", "-m", "billow", "watch", folder)
+    site.billow("run", SHIPPED, "--inline", "--out", "unbroken")
+
+    summary, unbroken = finish(folder), billow.load_run(site.cwd / "unbroken").summary
+    assert summary["weights_digest"] == unbroken["weights_digest"]
+    assert 0 < events(folder, "run/resume")[0]["step"] < summary["training_steps"]
+    assert hosts(folder, "learner") == hosts(folder, "shard") == ["n2", "n1"]
+    assert hosts(folder, "transform") == ["n1", "n1"]
+    assert f"job {job}: COMPLETED" in watch.communicate()[0]
+    assert "Restarts=1" in site.run("login", "scontrol", "show", "job", job)
+    assert "resuming from step-" in site.billow("logs", folder)
+    status = json.loads(site.billow("status", folder, "--json"))
+    assert (status["job"]["exit_code"], status["run"]["state"]) == (0, "ended")
+    assert_nothing_left(site)
+
+
+def test_a_job_outlives_its_driver_its_head_and_a_neighbour(site):
+    bad = ("submit", "light.yaml", "--slurm", "--out", "run")
+    assert "Invalid partition name" in site.billow(*bad, "--partition", "absent", code=2)
+    assert not (site.cwd / "run").exists()
+
+    folder, _ = submit(site, "light.yaml", "--nodes", 2, "--cpus", 1, *ENDLESS)
+    neighbour = ("--slurm", "--nodes", 2, "--cpus", 1, "--doctor", "--wait", "--out", "doctor")
+    report = site.billow("submit", "light.yaml", *neighbour)
+    assert all(f"received 3 iterations from {host}" in report for host in NODES)
+    assert "already has job" in site.billow(*bad, "--continue", code=2)
+    for start, victim in enumerate(["billow run", "gcs/gcs_server"], 1):
+        wait_for_event(folder, "checkpoint/written", start=start)
+        site.kill("n1", victim)
+    wait_for_event(folder, "reduce/update", start=3)
+    again = ("run", "light.yaml", "--out", folder, "--continue", "--inline")
+    assert "still running" in site.billow(*again, code=2)
+    assert "CANCELLED" in site.billow("cancel", folder)
+    steps = billow.load_run(folder).summary["training_steps"]
+    assert events(folder, "checkpoint/written")[-1]["step"] == steps
+    assert len(events(folder, "run/resume")) == 2
+    assert_nothing_left(site)
+
+
+def test_a_run_finishes_when_a_worker_host_loses_power(site):
+    folder, _ = submit(site, SHIPPED, "--nodes", 2, "--no-check", "source.producer.rate_hz=2")
+    wait_for_event(folder, "reduce/update")
+    site.unplug("n2")  # its connections are never closed
+    site.power_off("n2")
+    summary = finish(folder)
+    assert summary["restarts"] >= 2
+    assert summary["weights_agree"]
+    assert summary["loss_last"] < summary["loss_first"]
+    assert hosts(folder, "shard") == ["n1", "n1"]
+    assert_nothing_left(site, ["n1"])
+
+
+@pytest.mark.skipif(not WARPX, reason="needs warpx.2d")
+def test_warpx_on_one_node_trains_learners_on_the_other(site):
+    warpx = [WARPX, str(ROOT / "examples/warpx/inputs")]
+    site.run("login", *warpx)
+    site.run("login", "sh", "-c", "python -m billow init --from diags/files > mine.yaml")
+    warpx += ["diagnostics.diags_names=stream"]
+    warpx += ["stream.adios2_engine.parameters.NetworkInterface={interface}"]
+    options = ["--nodes", 2, "--simulation-nodes", 1, "--simulation", shlex.join(warpx)]
+    options += ["source.contact=diags/stream/openpmd.sst", "replay.batches_per_sample=1"]
+    folder, _ = submit(site, "mine.yaml", *options)
+    summary = finish(folder)
+    assert (summary["iterations"], summary["frames_seen"], summary["frames_lost"]) == (12, 48, 0)
+    assert summary["loss_last"] < summary["loss_first"]
+    assert ({*hosts(folder, "transform")}, {*hosts(folder, "learner")}) == ({"n1"}, {"n2"})
+    assert_nothing_left(site)
+
+
+PLUGIN = """
+import os
+from benchmarks.faults.mean_learner import Learner
+
+class Own(Learner):
+    def __init__(self, **arguments):
+        assert os.environ["CUDA_VISIBLE_DEVICES"] == "0"
+        super().__init__(**arguments)
+"""
+
+
+def test_an_existing_cluster_with_code_that_only_one_host_has(site):
+    site.environment |= {"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": secrets.token_hex(16)}
+    head, url = f"{ADDRESSES['n1']}:6379", f"http://{ADDRESSES['n1']}:8265"
+    start = "ray start --num-cpus=1 --num-gpus=1 --object-store-memory=100000000"
+    site.run("n1", "sh", "-c", f"{start} --head --dashboard-host={ADDRESSES['n1']} >n1.log 2>&1")
+    # With this label the stream has to cross hosts, as the producer runs on n1.
+    site.run("n2", "sh", "-c", f"{start} --address={head} --labels=billow-role=shared >n2.log 2>&1")
+    shared, site.cwd = site.cwd, Path(LOCAL, "tmp")
+    (shared / "own.py").write_text(PLUGIN)
+    config = yaml.safe_load((shared / "light.yaml").read_text())
+    config["learners"]["use"] = "own:Own"
+    config["replay"] |= {"batches_per_sample": 1, "memory_mb": 0.005}
+    (shared / "own.yaml").write_text(yaml.safe_dump(config))
+    for host in ("login", "n1"):
+        site.run(host, "cp", shared / "own.py", shared / "own.yaml", ".")
+
+    direct = ("own.yaml", "--address", head)
+    assert "login is not a node" in " ".join(site.billow("run", *direct, code=3).split())
+    assert "on n2: No module named 'own'" in site.billow("run", *direct, host="n1", code=3)
+    report = site.billow("doctor", *direct, host="n1", code=3).splitlines()
+    failed = [line.split()[1:3] for line in report if line.startswith("FAILS")]
+    assert failed == [["n2", "plug-ins"], ["n2", "run"]]
+
+    out = f"{LOCAL}/volume/run"  # on each host another folder
+    site.billow("submit", "own.yaml", "--address", url, "--out", out, "--wait")
+    assert "SUCCEEDED" in site.billow("status", out, "--address", url)
+    site.run("n1", "cp", "-r", out, shared)
+    assert billow.load_run(shared / "run").summary["frames_seen"] == 52
+    assert hosts(shared / "run", "transform") == ["n2", "n2"]
+    assert sorted(hosts(shared / "run", "learner")) == ["n1", "n2"]
+    assert site.run("n2", "find", f"{out}/replay", code=1).count("\n") == 1
+
+
+READER = """
+from workflow import streams
+from tests.support.stream_kit import wait_for
+reader = streams.open_reader("sst", "s", name="remote")
+while True:
+    arrival = wait_for(reader.poll, "iteration")
+    arrival.release()
+    print(arrival.iteration, flush=True)
+"""
+
+
+def test_a_writer_waits_when_its_reader_on_another_host_is_killed(site):
+    kit = ("python", "-m", "tests.support.backpressure_kit", "s", 1, '{"spool": "spool"}', "{}")
+    writer = site.start("n1", "BILLOW_INTERFACE=eth0", *kit)
+    print("put 0 1", file=writer.stdin, flush=True)
+    first = site.start("n2", "python", "-c", READER)
+    assert first.stdout.readline() == "0\n"
+    site.kill("n2")
+    first.wait()
+    print("put 1 3", file=writer.stdin, flush=True)
+    second = site.start("n2", "python", "-c", READER)
+    assert [second.stdout.readline() for _ in range(3)] == ["1\n", "2\n", "3\n"]

@@ -1,0 +1,73 @@
+"""Settings and scripts of `billow submit`, without a scheduler."""
+
+import subprocess
+
+import pytest
+
+from tests.support.runs import SMALL, with_numpy_learner
+from workflow.cli.app import main
+from workflow.cluster.settings import load_settings, time_limit_s
+from workflow.cluster.slurm import batch_script
+from workflow.errors import ConfigError
+
+
+@pytest.fixture(autouse=True)
+def config(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "my.yaml").write_text(with_numpy_learner(SMALL))
+
+
+def test_times_follow_sbatch():
+    times = ["5", "5:01", "2:00:03", "1-2", "1-0:30", "1-0:0:7"]
+    assert [*map(time_limit_s, times)] == [300, 301, 7203, 93600, 88200, 86407]
+    assert [load_settings(None, {"time": t}).warning_s for t in ("2", "60", "0")] == [30, 120, 120]
+
+
+def test_flags_replace_values_and_extend_lists_of_a_profile(tmp_path):
+    profile = tmp_path / "site.yaml"
+    profile.write_text("partition: a\ntime: 2:00:00\naccount: 12\nsetup: one\n")
+    got = load_settings(profile, {"partition": "b", "setup": ["two"]})
+    assert (got.partition, got.time, got.account) == ("b", "2:00:00", "12")
+    assert got.setup == ["one", "two"]
+    profile.write_text("partiton: a")
+    with pytest.raises(ConfigError, match="partition"):
+        load_settings(profile, {})
+
+
+def test_the_shell_passes_user_text_unchanged(tmp_path):
+    python = tmp_path / "my python"
+    python.write_text('#!/bin/sh\nprintf "%s\\n" "$@"')
+    python.chmod(0o755)
+    text = """a "b's" $(touch x); `touch y` #*"""
+    settings = load_settings(None, {"python": str(python), "simulation": text})
+    script = batch_script(settings, tmp_path / text, "name")
+    words = subprocess.check_output(["bash", "-c", script], text=True).splitlines()
+    assert words[3:] == [str(tmp_path / text), "--nodes=1", f"--simulation={text}"]
+
+
+def test_a_dry_run_writes_nothing(tmp_path, capsys):
+    assert main(["submit", "my.yaml", "--slurm", "--gpus=4", "--option=qos=a", "--dry-run"]) == 0
+    assert {"#SBATCH --gpus-per-node=4", "#SBATCH --qos=a"} < {*capsys.readouterr().out.split("\n")}
+    assert [path.name for path in tmp_path.iterdir()] == ["my.yaml"]
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        (["--nodes=0"], "--nodes: must"),
+        (["--time=soon"], "time must be"),
+        (["--time=1", "--warning=60"], "shorter than --time"),
+        (["--account=a\nb"], "one line"),
+        (["--option=output=x"], "conflict"),
+        (["--simulation-nodes=1"], "less than --nodes"),
+        (["--nodes=3", "--simulation-nodes=2"], "source.producer.hosts"),
+        (["--simulation=warpx"], "source.contact"),
+        (["--continue"], "needs --out"),
+        (["--out=."], "no run to continue"),
+        ([], "Cannot run sbatch"),
+    ],
+)
+def test_bad_input_is_named(options, message, capsys, monkeypatch):
+    monkeypatch.setenv("PATH", "")
+    assert main(["submit", "my.yaml", "--slurm", *options]) == 2
+    assert message in capsys.readouterr().err
