@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Any
 
 from workflow import plugins
-from workflow.cli import doctor, evaluate, replay_step, watch
+from workflow.cli import doctor, evaluate, jobs, replay_step, submit, watch
 from workflow.cli.report import add_report_commands
 from workflow.config import template
 from workflow.config.examples import example_names, example_text
@@ -187,10 +187,20 @@ def _parser() -> argparse.ArgumentParser:
         type=Path,
         help="run folder (default: runs/<name>-<time>; with --resume the original folder)",
     )
+    run.add_argument(
+        "--continue",
+        dest="continued",
+        action="store_true",
+        help="start the run in --out, or resume it if it has begun",
+    )
     run.add_argument("--inline", action="store_true", help="run in one thread, without Ray")
     run.add_argument("--address", help="Ray cluster address (default: start Ray locally)")
     run.add_argument("--plain", action="store_true", help="print lines, not a live view")
     watch.add_page_option(run)
+    submission = add("submit", submit.run, submit.WHAT, submit.EXAMPLES)
+    _add_config(submission)
+    submit.add_options(submission)
+    jobs.add_commands(add)
     simulate = add(
         "simulate",
         _simulate,
@@ -268,7 +278,7 @@ def _parser() -> argparse.ArgumentParser:
     check = add("check", _check, "validate a config without running it", CHECK_EXAMPLES)
     _add_config(check)
     watch.add_options(add("watch", watch.run, watch.WHAT, watch.EXAMPLES))
-    add("doctor", lambda _: doctor.report(), "check that this machine can run Billow", "")
+    doctor.add_options(add("doctor", doctor.run, doctor.WHAT, doctor.EXAMPLES))
     init = add("init", _init, "print a commented config", "example: billow init > my.yaml")
     origin = init.add_mutually_exclusive_group()
     origin.add_argument(
@@ -322,9 +332,11 @@ def _run(options: argparse.Namespace) -> int:
 def _launch(options: argparse.Namespace) -> dict[str, Any]:
     from workflow.cli import console
     from workflow.driver import resume
-    from workflow.driver.launch import launch
+    from workflow.driver.launch import continue_run, launch
 
     config, overrides, saved = options.config, list(options.overrides), None
+    if options.continued and (options.out is None or options.resume is not None):
+        raise ConfigError("Use --continue as in `billow run CONFIG --out DIR --continue`.")
     if options.resume is not None:
         saved = resume.find(options.resume.expanduser().resolve())
         overrides = overrides if config is None else [config, *overrides]
@@ -343,9 +355,11 @@ def _launch(options: argparse.Namespace) -> dict[str, Any]:
         with view:
             yield view.turn
 
-    folder, summary = launch(
-        config, *overrides, out=options.out, inline=options.inline, saved=saved, observer=observer
-    )
+    how = {"out": options.out, "inline": options.inline, "observer": observer}
+    if options.continued:
+        folder, summary = continue_run(config, *overrides, announce=print, **how)
+    else:
+        folder, summary = launch(config, *overrides, saved=saved, **how)
     console.print_summary(summary, folder)
     return summary
 

@@ -1,28 +1,82 @@
-"""`billow doctor`: test whether this machine can run Billow."""
+"""`billow doctor`: test whether this machine or a cluster can run Billow."""
 
 from __future__ import annotations
 
-import multiprocessing
+import argparse
 import os
 import platform
-import shutil
 import socket
 import sys
-import tempfile
 import time
 from collections.abc import Callable
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any
 
-import numpy as np
-
+from workflow import plugins
+from workflow.cli.jobs import follow
+from workflow.config.loader import Config, read_config
 from workflow.driver.folder import PACKAGES, _version
-from workflow.types import Box, Frame, Grid, Series, StreamState, Unit
+from workflow.errors import ConfigError, sanitise_text
+from workflow.jobs import self_test
+from workflow.jobs.plugin_files import plugin_modules, user_code
 from workflow.utils.install import install_command
 
-STEPS = 3
-DEADLINE_S = 30.0  # for the writer process to start
-GIB = 2**30
+WHAT = "check that this machine, or every node of a cluster, can run Billow"
+EXAMPLES = """examples:
+  billow doctor                                                   this machine
+  billow doctor my.yaml --address HEAD:6379 --out /shared/runs    on a node of a Ray cluster
+  billow doctor my.yaml --address http://HEAD:8265                through Ray Jobs
+  billow submit my.yaml --slurm --nodes 2 --doctor --wait         in a short Slurm job
+"""
+
+
+def add_options(command: argparse.ArgumentParser) -> None:
+    """Add the command's arguments to its parser."""
+    command.add_argument("config", nargs="?", type=Path, help="also check its plug-ins")
+    command.add_argument("--address", help="check every node of this Ray cluster")
+    command.add_argument("--out", type=Path, help="a folder that all nodes must share (default: .)")
+
+
+def run(options: argparse.Namespace) -> int:
+    """Print the result of each check. Return 0 if all required checks pass, otherwise 3."""
+    config = None if options.config is None else read_config(options.config)
+    address = options.address or (config.cluster.address if config else None)
+    if address is None:
+        if options.config or options.out:
+            raise ConfigError("CONFIG and --out need --address. `billow check` validates a config.")
+        return report()
+    folder = (options.out or Path()).expanduser().resolve()
+    if address.startswith(("http://", "https://")):
+        return _report_as_job(address, config, folder)
+    return _report_cluster(address, config, folder)
+
+
+def _report_cluster(address: str, config: Config | None, folder: Path) -> int:
+    from workflow.jobs.node_checks import check_nodes
+
+    modules, failed = plugin_modules(config) if config else [], set()
+    for found in check_nodes(address, folder=folder, modules=modules, config=config):
+        mark = "ok" if found.passed else "FAILS"
+        print(sanitise_text(f"{mark:7} {found.host} {found.check:16} {found.text}"), flush=True)
+        if not found.passed:
+            failed.add(found.host)
+    if failed:
+        print(sanitise_text(f"Billow cannot run: fix the checks of {', '.join(sorted(failed))}"))
+        return 3
+    print("every node can run Billow")
+    return 0
+
+
+def _report_as_job(address: str, config: Config | None, folder: Path) -> int:
+    from workflow.jobs import ray_job
+
+    words = ["doctor", *([ray_job.staged_config()] if config else []), f"--out={folder}"]
+    for module in plugin_modules(config) if config else ():
+        with suppress(ConfigError):  # importing it reveals the local packages that it needs
+            plugins.load(f"{module}:__name__", "doctor")
+    line, files = ray_job.entrypoint(words, python="python"), user_code(config) if config else []
+    return follow(ray_job.submit(address, line, config=config, files=files, folder=Path("doctor")))
 
 
 def host_facts() -> dict[str, Any]:
@@ -40,8 +94,8 @@ def report() -> int:
     """Print the result of each check. Return 0 if all required checks pass, otherwise 3."""
     checks: list[tuple[str, Callable[[], str], bool]] = [
         ("python", lambda: sys.version.split()[0], True),
-        ("processors", lambda: f"{os.cpu_count()}", True),
-        ("shared memory", _shared_memory, True),
+        ("processors", lambda: f"{len(os.sched_getaffinity(0))} of {os.cpu_count()} usable", True),
+        ("shared memory", self_test.shared_memory, True),
         ("packages", _packages, True),
         ("SST self-stream", _self_stream, True),
         ("ray", _ray, True),
@@ -60,17 +114,8 @@ def report() -> int:
     return 0 if good else 3
 
 
-def _shared_memory() -> str:
-    place = Path("/dev/shm")
-    if not place.exists():
-        return "no /dev/shm on this system: Ray uses files instead"
-    free = shutil.disk_usage(place).free
-    note = "" if free > GIB / 2 else "; small: set cluster.object_store_mb below it"
-    return f"{free / GIB:.1f} GiB free in /dev/shm{note}"
-
-
 def _packages() -> str:
-    versions = {name: _version(name) for name in PACKAGES}
+    versions = self_test.versions()
     missing = [name for name, version in versions.items() if version is None]
     if missing:
         raise ImportError(f"not installed: {', '.join(missing)}")
@@ -78,79 +123,10 @@ def _packages() -> str:
 
 
 def _self_stream() -> str:
-    """Stream three iterations from a subprocess over SST."""
-    from workflow import streams
-    from workflow.streams.contact import read_contact
-
     began = time.monotonic()
-    with tempfile.TemporaryDirectory(prefix="billow-doctor-") as folder:
-        path = Path(folder) / "doctor.sst"
-        # Use a subprocess: opening a stream holds the GIL until the other end connects.
-        writer = multiprocessing.get_context("spawn").Process(target=_write_steps, args=(path,))
-        writer.start()
-        try:
-            # An ADIOS2 build without SST exits the process that opens a stream.
-            while read_contact(path)[0] is None:
-                if writer.exitcode is not None:
-                    raise OSError(
-                        f"The writer process exited with code {writer.exitcode}. Install ADIOS2 "
-                        f"2.12 or later with SST support (found {_version('adios2')})."
-                    )
-                if time.monotonic() - began > DEADLINE_S:
-                    raise TimeoutError(f"The writer did not start within {DEADLINE_S:g} s.")
-                time.sleep(0.02)
-            reader = streams.open_reader(
-                "sst", path, name="doctor", silence_s=10.0, deadline_s=DEADLINE_S
-            )
-            got: list[int] = []
-            while reader.state() in (StreamState.RUNNING, StreamState.STALLED):
-                arrival = reader.poll()
-                if arrival is None:
-                    if time.monotonic() - began > 60.0:
-                        raise TimeoutError("no iteration within 60 s: is adios2 2.12 or later?")
-                    time.sleep(0.002)
-                    continue
-                frame = arrival.read(arrival.boxes, ["E"])[0]
-                assert isinstance(frame, Frame)
-                got.append(int(frame.arrays["E/x"][0, 0]))
-                arrival.release()
-            reader.close()
-        finally:
-            writer.kill()
-            writer.join()
-    if got != list(range(STEPS)):
-        raise OSError(f"Sent iterations {list(range(STEPS))} but received {got}.")
-    return f"{STEPS} iterations from a subprocess in {time.monotonic() - began:.1f} s"
-
-
-def _write_steps(path: Path) -> None:
-    from workflow import streams
-
-    unit = Unit(si=1.0)
-    series = Series(
-        grid=Grid(shape=(4, 4), spacing_m=(1.0, 1.0)),
-        dt_s=1.0,
-        software="billow doctor",
-        units={"E/x": unit},
-        meshes=frozenset({"E"}),
-        mesh_position={"E/x": (0.5, 0.0)},
-    )
-    writer = streams.open_writer("sst", path, series)
-    for step in range(STEPS):
-        writer.put([_doctor_frame(step, unit)])
-    writer.close()
-
-
-def _doctor_frame(step: int, unit: Unit) -> Frame:
-    return Frame(
-        stream="doctor",
-        iteration=step,
-        time_s=float(step),
-        dt_s=1.0,
-        box=Box(index=0, offset=(0, 0), extent=(4, 4)),
-        arrays={"E/x": np.full((4, 4), step, np.float32)},
-        units={"E/x": unit},
-    )
+    with closing(self_test.ProbeWriter()) as writer:
+        self_test.read_stream(writer.contact())
+    return f"{self_test.STEPS} iterations from a subprocess in {time.monotonic() - began:.1f} s"
 
 
 def _ray() -> str:

@@ -16,9 +16,9 @@ from collections.abc import Callable
 from dataclasses import asdict
 from pathlib import Path
 
-from workflow.cluster.job import Job, JobStatus, read_manifest
-from workflow.cluster.slurm import SlurmJob
 from workflow.errors import ConfigError, sanitise_text
+from workflow.jobs.job import Job, JobStatus, read_manifest
+from workflow.jobs.slurm import SlurmJob
 from workflow.state.journal import run_file
 from workflow.state.liveness import RunStatus, run_status
 
@@ -48,7 +48,7 @@ def find_job(folder: Path, address: str | None = None) -> Job | None:
     """Return the latest job of a run folder, if it has one."""
     manifest = read_manifest(folder)
     if address or manifest.get("scheduler") == "ray":
-        from workflow.cluster import ray_job
+        from workflow.jobs import ray_job
 
         return ray_job.find(address or manifest["address"], folder)
     if manifest.get("scheduler") == "slurm":

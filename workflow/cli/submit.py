@@ -13,12 +13,12 @@ from contextlib import contextmanager, nullcontext, suppress
 from pathlib import Path
 
 from workflow.cli import jobs
-from workflow.cluster import slurm
-from workflow.cluster.job import Job, read_manifest, write_job, write_manifest
-from workflow.cluster.plugin_files import user_code
-from workflow.cluster.settings import LISTS, SlurmSettings, flag, load_settings
 from workflow.config.loader import Config, read_config
 from workflow.errors import ConfigError
+from workflow.jobs import slurm
+from workflow.jobs.job import Job, read_manifest, write_job, write_manifest
+from workflow.jobs.plugin_files import user_code
+from workflow.jobs.settings import LISTS, SlurmSettings, flag, load_settings
 from workflow.state.journal import run_file
 from workflow.state.run_lock import run_lock
 
@@ -98,7 +98,7 @@ def _to_slurm(options: argparse.Namespace, config: Config, folder: Path) -> Job 
 
 
 def _to_ray(options: argparse.Namespace, config: Config, folder: Path) -> Job | None:
-    from workflow.cluster import ray_job
+    from workflow.jobs import ray_job
 
     if unused := [*_flags(options).keys() - {"python"}, *["profile"] * bool(options.profile)]:
         raise ConfigError(f"{flag(unused[0])} needs --slurm. A Ray cluster already has its nodes.")
@@ -110,7 +110,7 @@ def _to_ray(options: argparse.Namespace, config: Config, folder: Path) -> Job | 
     words = ["doctor"] if options.doctor else ["run", "--plain"]
     words += [ray_job.staged_config(), f"--out={folder}"]
     local = shared or os.access(folder.parent, os.W_OK)
-    if options.continued and not options.doctor:
+    if (options.continued or local) and not options.doctor:  # a local folder is checked below
         words.append("--continue")
     python = options.python or "python"
     line = ray_job.entrypoint(words, python=python, shared=folder if shared else None)

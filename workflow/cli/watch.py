@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import argparse
 import sys
+from functools import partial
 from pathlib import Path
 
+from workflow.cli.jobs import watch_job
 from workflow.errors import ConfigError
 
 WHAT = "live view of a run: running, finished or killed"
@@ -62,7 +64,8 @@ def run(options: argparse.Namespace) -> int:
     else:
         from workflow.monitor.watch import watch
 
-        watch(options.folder, follow=not options.once)
+        show = partial(watch, options.folder, follow=not options.once)
+        watch_job(options.folder, show, once=options.once)
     return 0
 
 

@@ -10,12 +10,14 @@ from pathlib import Path
 from typing import Any
 
 from workflow.config.loader import Config, load_config
+from workflow.driver import continuation
 from workflow.driver.folder import describe_run, make_run_folder
 from workflow.driver.plan import Plan, plan
 from workflow.driver.resume import LoadedCheckpoint, check_compatible, find, prepare_folder
 from workflow.driver.run import make_run
 from workflow.errors import ConfigError, RunFailed
 from workflow.monitor.run_data import RunData, load_run
+from workflow.state.run_lock import run_lock
 
 PathLike = str | os.PathLike[str]
 ConfigLike = PathLike | Mapping[str, Any] | Config
@@ -97,7 +99,37 @@ def launch(
         folder = make_run_folder(place, built.config.name)
     else:
         check_compatible(built, saved)
-        folder = prepare_folder(saved, place)
+        folder = saved.home if place is None else prepare_folder(saved, place)
+    with run_lock(folder) as driver_dead:
+        if saved is not None and place is None:
+            prepare_folder(saved, None, driver_dead=driver_dead)
+        return _execute(built, folder, saved, inline=inline, observer=observer)
+
+
+def continue_run(
+    config: ConfigLike,
+    *overrides: str,
+    out: PathLike,
+    inline: bool,
+    observer: Observer = lambda folder: nullcontext(lambda: None),
+    announce: Callable[[str], None] = lambda text: None,
+) -> tuple[Path, dict[str, Any]]:
+    """Start the run in `out`, resume it, or leave it if it has finished; see `launch`."""
+    built, folder = load_plan(config, *overrides), Path(out).expanduser().resolve()
+    continuation.check_folder(folder)
+    with run_lock(folder) as driver_dead:
+        if summary := continuation.finished_summary(folder, built.config):
+            announce(f"the run in {folder} has already finished")
+            return folder, summary
+        saved = continuation.prepare(folder, built, driver_dead=driver_dead)
+        if saved is not None:
+            announce(f"resuming from {saved.path.name} of {folder}")
+        return _execute(built, folder, saved, inline=inline, observer=observer)
+
+
+def _execute(
+    built: Plan, folder: Path, saved: LoadedCheckpoint | None, *, inline: bool, observer: Observer
+) -> tuple[Path, dict[str, Any]]:
     try:
         describe_run(folder, built, inline=inline, command=sys.argv)
     except OSError as e:

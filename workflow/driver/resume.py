@@ -101,15 +101,16 @@ def read(path: Path) -> LoadedCheckpoint:
     )
 
 
-def prepare_folder(saved: LoadedCheckpoint, out: Path | None) -> Path:
+def prepare_folder(saved: LoadedCheckpoint, out: Path | None, *, driver_dead: bool = False) -> Path:
     """Prepare and return the folder of a resumed run: the original, or a copy at `out`.
 
-    Temporary files of earlier processes are removed, and their recordings are renamed.
+    Temporary files of earlier processes are removed, and their recordings are renamed. With
+    `driver_dead`, the run's lock has shown that a recent heartbeat is not a sign of life.
 
     Raises:
         ConfigError: The run is still running and `out` is None, or `out` is unusable.
     """
-    state = confirmed_status(saved.home) if out is None else None
+    state = confirmed_status(saved.home) if out is None and not driver_dead else None
     if state is not None and not state.over:
         raise ConfigError(
             f"--resume {saved.home}: the run is still running ({state.why}). Stop it first, or "

@@ -128,11 +128,13 @@ class Run:
         self._heartbeat = Heartbeat(self.journal)
         try:
             # Loading an inline producer, or connecting to a cluster, can block for minutes.
+            if self.config.cluster.address is not None:
+                self._stop.waiting = True
+                host = self._make_host()  # first, as it chooses the stream's network interface
             self._stop.waiting = self.inline
             ensembles.rewind(self.config, self.folder, self._saved)
             self.source.start()
-            self._stop.waiting = self.config.cluster.address is not None
-            host = self._make_host()
+            host = host or self._make_host()
             self._stop.waiting = False
             self._build(host)
             self._train()
@@ -350,7 +352,8 @@ class Run:
         self._faults.turn(self.training.steps)
         if self.training.settled():
             self.exam.watch(self.host, self.team, self.training.steps, self.feed.moments)
-        self._heartbeat.turn()
+        can_train = self.team.initial_state is not None and self.team.able() and self.training.steps
+        self._heartbeat.turn("" if can_train else getattr(self.host, "shortage", str)())
         self._on_turn()
 
     def _supervise_source(self) -> None:

@@ -34,6 +34,7 @@ TITLES = {
 }  # fmt: skip
 STATES = {
     "running": "is in progress",
+    "waiting": "is waiting for resources",
     "ended": "completed",
     "stopped": "was stopped",
     "failed": "failed",

@@ -18,6 +18,7 @@ from workflow.state.liveness import LivenessMonitor, RunStatus, read_summary
 
 COLOURS = {
     "running": "green",
+    "waiting": "yellow",
     "ended": "green",
     "stopped": "yellow",
     "failed": "red",

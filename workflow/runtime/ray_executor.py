@@ -28,7 +28,14 @@ from workflow.errors import ClusterLost, ConfigError, NodeLost, PayloadLost
 from workflow.runtime import ray_start
 from workflow.runtime.executor import ActorFuture, ActorHandle, flatten, process_info, unflatten
 from workflow.runtime.head_monitor import HeadMonitor
-from workflow.runtime.placement import ROLE, SHARED, TRAINING, ClusterNode, Placer, default_gpu_share
+from workflow.runtime.placement import (
+    ROLE,
+    SHARED,
+    TRAINING,
+    ClusterNode,
+    Placer,
+    default_gpu_share,
+)
 from workflow.streams.contact import read_contact
 from workflow.streams.routes import writer_address
 from workflow.utils.network import INTERFACE, is_loopback, local_addresses
@@ -315,7 +322,13 @@ class RayExecutor:
         )
 
     def start(
-        self, name: str, kind: str, factory: Callable[..., Any], arguments: Mapping[str, Any], *, on: ClusterNode | None = None
+        self,
+        name: str,
+        kind: str,
+        factory: Callable[..., Any],
+        arguments: Mapping[str, Any],
+        *,
+        on: ClusterNode | None = None,
     ) -> tuple[ActorHandle, ActorFuture]:
         """Start an actor on the node that suits its kind, or on the node `on`."""
         actor = (

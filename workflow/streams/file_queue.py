@@ -7,8 +7,11 @@ example, reopens it for each diagnostic. It is therefore held back until the nex
 
 from __future__ import annotations
 
+import errno
 import fcntl
+import functools
 import itertools
+import logging
 import math
 import time
 from collections import deque
@@ -175,9 +178,19 @@ def is_locked(file: Path) -> bool:
     try:
         with file.open("rb") as opened:
             fcntl.flock(opened, fcntl.LOCK_SH | fcntl.LOCK_NB)
-    except OSError as e:  # some file systems have no locks
+    except OSError as e:
+        if e.errno in (errno.ENOLCK, errno.ENOSYS, errno.EOPNOTSUPP):
+            _warn_without_locks(file.parent)
         return isinstance(e, BlockingIOError)
     return False
+
+
+@functools.cache
+def _warn_without_locks(folder: Path) -> None:
+    logging.getLogger(__name__).warning(
+        "%s: the file system refuses flock, so only its contents show whether a file is complete.",
+        folder,
+    )
 
 
 def unfinished_reason(path: Path, engine: str, *, since: float = math.inf) -> str:

@@ -239,7 +239,9 @@ class ReaderRegistry:
         return self._readers
 
 
-def _read_status_files(folder: Path) -> Iterator[tuple[ReaderPhase, ProcessWatch | ConnectionWatch]]:
+def _read_status_files(
+    folder: Path,
+) -> Iterator[tuple[ReaderPhase, ProcessWatch | ConnectionWatch]]:
     """Yield each reader's phase, and the means to check that it is alive."""
     for file in folder.iterdir():
         if file.name.endswith(NEW):

@@ -23,6 +23,8 @@ import stat
 from collections.abc import Mapping
 
 M_TRIM_THRESHOLD, M_MMAP_MAX = -1, -4  # of mallopt(3)
+# A host that loses power closes no connection. These probes detect that within 30 s of silence.
+KEEPALIVE = {socket.TCP_KEEPIDLE: 10, socket.TCP_KEEPINTVL: 4, socket.TCP_KEEPCNT: 5}
 EVERY = 16  # steps between socket scans while the number of open files is unchanged
 KEPT_BYTES = 2**31 - 1  # free heap to keep before trimming; the largest C int
 
@@ -72,6 +74,9 @@ class NoDelaySockets:
             try:
                 with socket.socket(fileno=os.dup(descriptor)) as copy:
                     copy.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+                    copy.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+                    for option, value in KEEPALIVE.items():
+                        copy.setsockopt(socket.IPPROTO_TCP, option, value)
             except OSError:
                 continue  # already closed, or not TCP
         self._known = now

@@ -169,13 +169,8 @@ def test_the_doctor_finds_this_machine_fit():
     assert "this machine can run Billow" in done.stdout
 
 
-def fail_to_load(path):
-    """What such a build does in the process that opens a stream."""
-    sys.exit("Failed to load requested libcmselect dll.")
-
-
 def test_b13_an_adios2_that_cannot_stream_is_told_by_the_doctor(monkeypatch):
-    monkeypatch.setattr(doctor, "_write_steps", fail_to_load)
+    monkeypatch.setattr(doctor.self_test, "PYTHON", ("sh", "-c", "exit 1"))
     with pytest.raises(OSError, match=r"exited with code 1. Install ADIOS2 .* with SST support"):
         doctor._self_stream()
 

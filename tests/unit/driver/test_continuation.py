@@ -59,7 +59,9 @@ def test_a_finished_run_is_left_alone_and_a_missing_summary_is_written(go_on, tm
 
 
 @pytest.mark.parametrize("flock", [fcntl.flock, refuse, lambda *_: None], ids=["all", "no", "own"])
-def test_a_live_driver_elsewhere_is_seen_whichever_nodes_a_lock_reaches(tmp_path, monkeypatch, flock):
+def test_a_live_driver_elsewhere_is_seen_whichever_nodes_a_lock_reaches(
+    tmp_path, monkeypatch, flock
+):
     monkeypatch.setattr(fcntl, "flock", flock)
     monkeypatch.setattr(locks, "machine_id", lambda: "another")
     for name, seconds in {"RENEW_S": 0.02, "RELEASE_S": 0, "EXPIRY_S": 60}.items():

@@ -16,6 +16,7 @@ process 0.5 s, about 200 MiB and a slow exit.
 
 from __future__ import annotations
 
+import os
 import re
 import socket
 import sys
@@ -36,6 +37,7 @@ from workflow.streams.openpmd.step import (
     is_covered,
 )
 from workflow.types import Array
+from workflow.utils.network import INTERFACE
 
 DTYPES = {
     "char": "i1",
@@ -76,8 +78,13 @@ def loopback() -> str:
     return next((name for name in names if name.startswith("lo")), "lo")
 
 
-def sst_parameters(parameters: Mapping[str, str], *, writer: bool) -> dict[str, str]:
-    """Add Billow's defaults to SST parameters, and validate a writer's queue limit."""
+def sst_parameters(
+    parameters: Mapping[str, str], *, writer: bool, interface: str | None = None
+) -> dict[str, str]:
+    """Add Billow's defaults to SST parameters, and validate a writer's queue limit.
+
+    The interface to advertise defaults to $BILLOW_INTERFACE, then `interface`, then the loopback.
+    """
     chosen = {str(k): str(v) for k, v in parameters.items()}
     chosen.setdefault("DataTransport", "WAN")
     if writer:
@@ -89,7 +96,7 @@ def sst_parameters(parameters: Mapping[str, str], *, writer: bool) -> dict[str, 
         chosen.setdefault("SpeculativePreloadMode", "OFF")
     chosen.pop("unbounded", None)  # Billow's option, unknown to ADIOS2
     if not any(name in chosen for name in ROUTES):
-        chosen["NetworkInterface"] = loopback()
+        chosen["NetworkInterface"] = os.environ.get(INTERFACE) or interface or loopback()
     return chosen
 
 

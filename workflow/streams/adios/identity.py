@@ -10,17 +10,18 @@ taken, it shuts SST down and retries in the next second. `STREAM.numbers` lists 
 
 from __future__ import annotations
 
-import base64
-import fcntl
 import json
 import logging
 import os
 import tempfile
 import time
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from workflow.streams.adios.engine import bindings, sst_parameters
+from workflow.streams.adios.engine import ROUTES, bindings, sst_parameters
+from workflow.streams.routes import integer_attributes
+from workflow.utils.locks import exclusive
 from workflow.utils.processes import machine_id, start_time
 
 log = logging.getLogger(__name__)
@@ -33,11 +34,13 @@ TRIES = 5  # a process that also reads another SST stream cannot change its ID
 class ReaderId:
     """This process's SST ID, kept stable by holding a dummy writer open."""
 
-    def __init__(self) -> None:
+    def __init__(self, parameters: Mapping[str, str] | None = None) -> None:
+        # The first engine of a process decides which address the later ones advertise.
+        route = {name: value for name, value in (parameters or {}).items() if name in ROUTES}
         self._adios = bindings.ADIOS()
         self._io = self._adios.DeclareIO("number")
         self._io.SetEngine("SST")
-        self._io.SetParameters(sst_parameters({"RendezvousReaderCount": "0"}, writer=True))
+        self._io.SetParameters(sst_parameters({**route, "RendezvousReaderCount": "0"}, writer=True))
         with tempfile.TemporaryDirectory(prefix="billow-number-") as folder:
             self._engine = self._io.Open(f"{folder}/number", bindings.Mode.Write)
             value = id_in_contact(Path(folder, "number.sst").read_text())
@@ -49,7 +52,9 @@ class ReaderId:
         self._engine.Close()
 
 
-def unique_reader_id(stream: str, writer: str) -> ReaderId:
+def unique_reader_id(
+    stream: str, writer: str, parameters: Mapping[str, str] | None = None
+) -> ReaderId:
     """Acquire an ID that differs from the writer's and the other readers'.
 
     Open the stream before releasing the ID. After `TRIES` collisions, a duplicate is returned with
@@ -58,29 +63,22 @@ def unique_reader_id(stream: str, writer: str) -> ReaderId:
     Args:
         stream: Base path of the stream.
         writer: Text of the writer's contact file.
+        parameters: The reader's engine parameters.
     """
     for _ in range(TRIES):
-        own = ReaderId()
+        own = ReaderId(parameters)
         if own.value != id_in_contact(writer) and claim(stream, own.value):
             return own
         own.let_go()
         time.sleep(1.0 - time.time() % 1.0)
-    own = ReaderId()
+    own = ReaderId(parameters)
     log.warning("%s: another reader also has the SST ID %d", stream, own.value)
     return own
 
 
 def id_in_contact(contact: str, attribute: int = NUMBER) -> int | None:
-    """Return the ID, or another integer attribute, in the text of a contact file, or None.
-
-    See `contact.contact_problem` for the format. An integer entry is a 4-byte attribute name and a
-    4-byte value.
-    """
-    data = base64.b64decode(contact.rpartition(":")[2])
-    for at in range(4, 4 + 8 * data[1], 8) if len(data) > 4 else ():
-        if int.from_bytes(data[at : at + 4], "little") == attribute:
-            return int.from_bytes(data[at + 4 : at + 8], "little")
-    return None
+    """Return the ID, or another integer attribute, in the text of a contact file, or None."""
+    return integer_attributes(contact).get(attribute)
 
 
 def claim(stream: str, number: int) -> bool:
@@ -92,15 +90,20 @@ def claim(stream: str, number: int) -> bool:
         "host": machine_id(),
     }
     try:
-        with Path(stream + NUMBERS).open("a+") as file:
-            fcntl.flock(file, fcntl.LOCK_EX)
+        with (
+            Path(stream + NUMBERS).open("a+") as file,
+            exclusive(file.fileno(), Path(f"{stream}{NUMBERS}.lock")),
+        ):
             file.seek(0)
             others = [facts for line in file if (facts := json.loads(line)) != mine]
             if any(facts["number"] == number and _is_alive(facts) for facts in others):
                 return False
             file.write(json.dumps(mine) + "\n")
+            file.flush()
+    except FileNotFoundError:
+        log.debug("%s: its folder is not shared with this host", stream)
     except (OSError, ValueError, KeyError) as e:
-        log.debug("%s: cannot check which SST IDs are in use: %s", stream, e)
+        log.warning("%s: cannot check which SST IDs are in use: %s", stream, e)
     return True
 
 

@@ -5,17 +5,16 @@ Only writers on this machine are detected. Elsewhere, a crashed writer looks lik
 
 from __future__ import annotations
 
-import fcntl
 import os
-from contextlib import suppress
 from pathlib import Path
 
 from workflow.errors import StreamError
 from workflow.streams.adios.identity import id_in_contact
 from workflow.streams.contact import contact_name, contact_problem, writer_note_path
 from workflow.streams.presence import WriterState
+from workflow.streams.routes import PORT
+from workflow.utils.locks import exclusive
 
-PORT = 0x8DF2C994  # the contact attribute that holds the writer's TCP port
 LISTENING = "0A"  # a socket state in /proc/net/tcp
 
 
@@ -24,16 +23,15 @@ def claim_stream(path: Path) -> None:
     status, contact = writer_note_path(path), Path(contact_name(path) + ".sst")
     folder = os.open(contact.parent, os.O_RDONLY)
     try:
-        with suppress(OSError):  # some file systems have no locks
-            fcntl.flock(folder, fcntl.LOCK_EX)
-        life = status.life()
-        if life in (WriterState.ALIVE, WriterState.STOPPED):
-            owner = f"its process ID is in {status.file.name}"
-        elif life is not WriterState.LOST and (port := _listening_port(contact)):
-            owner = f"{contact.name} names port {port}, which is in use"
-        else:
-            status.write("open")
-            return
+        with exclusive(folder, contact.with_suffix(".lock")):
+            life = status.life()
+            if life in (WriterState.ALIVE, WriterState.STOPPED):
+                owner = f"its process ID is in {status.file.name}"
+            elif life is not WriterState.LOST and (port := _listening_port(contact)):
+                owner = f"{contact.name} names port {port}, which is in use"
+            else:
+                status.write("open")
+                return
     finally:
         os.close(folder)
     raise StreamError(

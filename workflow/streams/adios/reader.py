@@ -66,6 +66,7 @@ from workflow.streams.openpmd.iteration import Iteration
 from workflow.streams.openpmd.schema import GROUPS, RANK_TABLE, parse_rank_table
 from workflow.streams.openpmd.step import StreamStep, StreamWarnings, list_iterations, read_software
 from workflow.streams.presence import ReaderPhase, ReaderStatusFile, WriterState, WriterStatusFile
+from workflow.streams.routes import interface_towards
 from workflow.streams.status import OVER
 from workflow.streams.tuning import NoDelaySockets, keep_freed_memory
 from workflow.types import StreamState
@@ -519,7 +520,6 @@ def open_sst(
         StreamBroken: `contact` was given in place of the file, and its writer is unreachable.
         StreamTimeout: No writer appeared within `deadline_s`.
     """
-    chosen = {**sst_parameters(parameters, writer=False), "OpenTimeoutSecs": "1"}
     ends = time.monotonic() + (deadline_s if contact is None else REFUSED_S)
     hint = explain_hang(deadline_s, adios2.__version__)
     words = f"stream '{name}' ({path}): {hint} Ending this process."
@@ -529,7 +529,7 @@ def open_sst(
             if found is not None:
                 try:
                     with private_contact_file(found) as file:
-                        return _open_with_unique_id(file, chosen, path, found.text)
+                        return _open_with_unique_id(file, parameters, path, found.text)
                 except RuntimeError as e:
                     why = f"cannot connect to its contact address: {error_message(e)}"
             if time.monotonic() > ends:
@@ -552,7 +552,9 @@ def _open_with_unique_id(
     file: str, parameters: Mapping[str, str], path: Path | str, contact: str
 ) -> OpenEngine:
     """Open an SST stream with an ID that no other reader has."""
-    number = unique_reader_id(contact_name(path), contact)
+    chosen = sst_parameters(parameters, writer=False, interface=interface_towards(contact))
+    parameters = {**chosen, "OpenTimeoutSecs": "1"}
+    number = unique_reader_id(contact_name(path), contact, parameters)
     try:
         return replace(_open("SST", file, parameters, writer_note_path(path)), number=number)
     except BaseException:

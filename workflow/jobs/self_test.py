@@ -81,7 +81,12 @@ def read_stream(contact: Contact) -> None:
     """Read the stream of a `ProbeWriter`, and raise unless its values arrive."""
     until, got = time.monotonic() + DEADLINE_S, []
     reader = streams.open_reader(
-        "sst", Path(contact.path), contact=contact, name="doctor", silence_s=10.0, deadline_s=DEADLINE_S
+        "sst",
+        Path(contact.path),
+        contact=contact,
+        name="doctor",
+        silence_s=10.0,
+        deadline_s=DEADLINE_S,
     )
     with closing(reader):
         while reader.state() in (StreamState.RUNNING, StreamState.STALLED):

@@ -6,9 +6,9 @@ import pytest
 
 from tests.support.runs import SMALL, with_numpy_learner
 from workflow.cli.app import main
-from workflow.cluster.settings import load_settings, time_limit_s
-from workflow.cluster.slurm import batch_script
 from workflow.errors import ConfigError
+from workflow.jobs.settings import load_settings, time_limit_s
+from workflow.jobs.slurm import batch_script
 
 
 @pytest.fixture(autouse=True)

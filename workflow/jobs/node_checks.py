@@ -14,9 +14,9 @@ from contextlib import closing
 from pathlib import Path
 from typing import Any, NamedTuple, cast
 
-from workflow.cluster import self_test
 from workflow.config.loader import Config
 from workflow.errors import ConfigError
+from workflow.jobs import self_test
 from workflow.runtime.executor import ActorFuture
 from workflow.runtime.ray_executor import RayExecutor, advertise_node_interface
 from workflow.streams.contact import Contact

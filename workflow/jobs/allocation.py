@@ -21,10 +21,10 @@ from contextlib import suppress
 from pathlib import Path
 from typing import IO
 
-from workflow.cluster import slurm
-from workflow.cluster.settings import SlurmSettings
 from workflow.config.loader import Config
 from workflow.errors import ClusterLost
+from workflow.jobs import slurm
+from workflow.jobs.settings import SlurmSettings
 from workflow.runtime.placement import SHARED, SIMULATION
 from workflow.utils.network import local_addresses
 from workflow.utils.processes import PYTHON

@@ -1,9 +1,9 @@
 """Entry point of a Slurm batch script: run to the end, across failures and time limits.
 
-    SIGUSR1, or a signal to the nodes   checkpoint, then requeue
-    SIGTERM                             checkpoint if Ray lasts; Slurm decides about a requeue
-    job/cancel                          checkpoint, then end
-    the driver or Ray's head dies       start again in the same allocation
+SIGUSR1, or a signal to the nodes   checkpoint, then requeue
+SIGTERM                             checkpoint if Ray lasts; Slurm decides about a requeue
+job/cancel                          checkpoint, then end
+the driver or Ray's head dies       start again in the same allocation
 """
 
 from __future__ import annotations
@@ -18,12 +18,12 @@ import time
 from contextlib import closing, suppress
 from pathlib import Path
 
-from workflow.cluster import slurm
-from workflow.cluster.allocation import SIMULATION_LOG, Allocation
-from workflow.cluster.job import CANCEL, CONFIG, EXIT_CODE
-from workflow.cluster.settings import LISTS, SlurmSettings, flag, load_settings
 from workflow.config.loader import read_config
 from workflow.errors import BillowError, ClusterLost
+from workflow.jobs import slurm
+from workflow.jobs.allocation import SIMULATION_LOG, Allocation
+from workflow.jobs.job import CANCEL, CONFIG, EXIT_CODE
+from workflow.jobs.settings import LISTS, SlurmSettings, flag, load_settings
 from workflow.state.checkpoint import list_checkpoints
 from workflow.state.liveness import read_summary
 from workflow.utils.descendants import owning_descendants

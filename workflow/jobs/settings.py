@@ -30,7 +30,9 @@ def _one_line(text: str) -> str:
 def _long_option(text: str) -> str:
     option = text if text.startswith("-") else f"--{text}"
     if not re.fullmatch(r"--[a-z][a-z0-9-]*(=.+)?", option):
-        raise ValueError(f"must have the form NAME or NAME=VALUE, as in qos=high (got {show(text)})")
+        raise ValueError(
+            f"must have the form NAME or NAME=VALUE, as in qos=high (got {show(text)})"
+        )
     return option
 
 

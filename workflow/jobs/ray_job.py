@@ -8,13 +8,15 @@ import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 
-from workflow.cluster.job import CONFIG, MANIFEST, JobStatus, write_job
 from workflow.config.loader import Config
 from workflow.errors import ConfigError
+from workflow.jobs.job import CONFIG, MANIFEST, JobStatus, write_job
 from workflow.runtime.ray_jobs import RayJobs
 
 STAGED = "billow-submitted"  # holds the config in the uploaded folder
-NOT_SHARED = "The cluster does not see the run folder. Pass --out with a durable path on the cluster."
+NOT_SHARED = (
+    "The cluster does not see the run folder. Pass --out with a durable path on the cluster."
+)
 
 
 def entrypoint(words: Sequence[str], *, python: str, shared: Path | None = None) -> str:
@@ -46,7 +48,9 @@ def submit(
                 raise ConfigError(f"Two files to upload are named {path.name}. Rename one.")
             try:
                 if path.is_dir():
-                    shutil.copytree(path, target, ignore=shutil.ignore_patterns("__pycache__", ".*"))
+                    shutil.copytree(
+                        path, target, ignore=shutil.ignore_patterns("__pycache__", ".*")
+                    )
                 else:
                     shutil.copy(path, target)
             except OSError as e:

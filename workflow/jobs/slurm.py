@@ -10,9 +10,9 @@ import sys
 from contextlib import suppress
 from pathlib import Path
 
-from workflow.cluster.job import CANCEL, EXIT_CODE, LOG, SCRIPT, JobStatus, write_manifest
-from workflow.cluster.settings import LISTS, SlurmSettings, flag
 from workflow.errors import ConfigError
+from workflow.jobs.job import CANCEL, EXIT_CODE, LOG, SCRIPT, JobStatus, write_manifest
+from workflow.jobs.settings import LISTS, SlurmSettings, flag
 
 # The settings that `job_main` needs inside the allocation.
 RUNTIME = (
@@ -68,7 +68,7 @@ def batch_script(settings: SlurmSettings, folder: Path, name: str, *, doctor: bo
     if not settings.cpus and SHARING.isdisjoint(o.partition("=")[0] for o in settings.option):
         options.append("--exclusive")
     python = shlex.quote(os.path.expanduser(settings.python or sys.executable))
-    start = [f"exec {python} -P -m workflow.cluster.job_main", shlex.quote(str(folder))]
+    start = [f"exec {python} -P -m workflow.jobs.job_main", shlex.quote(str(folder))]
     for key in RUNTIME:
         value = getattr(settings, key)
         each = value if key in LISTS else [value]
