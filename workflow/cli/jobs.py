@@ -1,4 +1,4 @@
-"""`billow status`, `logs` and `cancel`: follow and stop a submitted run."""
+"""`billow status`, `logs`, `cancel` and `scale`: follow and control a run from another host."""
 
 from __future__ import annotations
 
@@ -21,6 +21,7 @@ from workflow.jobs.job import Job, JobStatus, read_manifest
 from workflow.jobs.slurm import SlurmJob
 from workflow.state.journal import run_file
 from workflow.state.liveness import RunStatus, run_status
+from workflow.state.scale_request import request_learners
 
 log = logging.getLogger(__name__)
 
@@ -30,7 +31,7 @@ CANCEL_S = 180.0  # time for the last checkpoint
 
 
 def add_commands(add: Callable[..., argparse.ArgumentParser]) -> None:
-    """Add the three commands with `add(name, function, text, examples)`."""
+    """Add the commands with `add(name, function, text, examples)`."""
     for name, function, text, option, meaning in (
         ("status", _status, "show the state of a run and its job", "--json", "print JSON"),
         ("logs", _logs, "print a job's output", "--follow", "continue until the job ends"),
@@ -42,6 +43,10 @@ def add_commands(add: Callable[..., argparse.ArgumentParser]) -> None:
         command.add_argument(
             "--address", metavar="URL", help="Ray job server, if the folder is only on its cluster"
         )
+    example = "example: billow scale runs/first --learners 4"
+    scale = add("scale", _scale, "add or remove learners of a live run", example)
+    scale.add_argument("folder", type=Path, metavar="RUNFOLDER")
+    scale.add_argument("--learners", type=int, required=True, metavar="N", help="the new number")
 
 
 def find_job(folder: Path, address: str | None = None) -> Job | None:
@@ -192,4 +197,12 @@ def _cancel(options: argparse.Namespace) -> int:
     if _wait(job, until=lambda: time.monotonic() > due).active:
         log.warning("The run did not stop within %g s. Ending its job.", CANCEL_S)
         job.cancel(now=True)
+    return 0
+
+
+def _scale(options: argparse.Namespace) -> int:
+    if not run_file(options.folder).exists() or run_status(options.folder, time.time()).over:
+        raise ConfigError(f"{options.folder} has no live run.")
+    request_learners(options.folder, options.learners)
+    print(f"asked for {options.learners} learners; the micro-batches per step stay the same")
     return 0

@@ -23,6 +23,7 @@ from workflow.driver import ensembles, recording, resume, sources, summary
 from workflow.driver.checkpointer import Checkpointer
 from workflow.driver.factory import ActorFactory
 from workflow.driver.plan import Plan
+from workflow.driver.scaling import Scaler
 from workflow.driver.source_restarts import SourceSupervisor
 from workflow.errors import BillowError, DataError
 from workflow.ingest.coordinator import IngestCoordinator
@@ -329,12 +330,13 @@ class Run:
     def _loop(self) -> None:
         assert self.keeper is not None
         self._heartbeat.by_itself = False
+        scaler = Scaler(self.plan, self.folder, self.training)
         while not self._finished():
             # Inline, compiling and opening the stream block this thread before there is any state.
             fresh = not (self.intake.iterations or self.training.steps)
             self._stop.waiting = self.inline and fresh
             self.epochs.produce()
-            if not self.keeper.due():
+            if scaler.turn() and not self.keeper.due():
                 self.feed.turn(self.intake.ready)
                 self.training.turn()
             self.intake.turn()

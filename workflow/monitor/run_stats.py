@@ -306,6 +306,9 @@ class RunStats:
     def _learner_join(self, event: Event) -> None:
         self.learners.add(_actor_name(event))
 
+    def _learner_left(self, event: Event) -> None:
+        self.learners.discard(_actor_name(event))
+
     def _learner_lost(self, event: Event) -> None:
         self.learners.discard(_actor_name(event))
         self.restarts += 1
@@ -403,6 +406,7 @@ _TAKE: dict[str, Callable[[RunStats, Event], None]] = {
     "learner/heldout_loss": RunStats._held_out_loss,
     "forgetting/loss": RunStats._forgetting_loss,
     "learner/join": RunStats._learner_join,
+    "learner/leave": RunStats._learner_left,
     "learner/lost": RunStats._learner_lost,
     "learner/wait_s": RunStats._learner_wait,
     "learner/late": RunStats._learner_late,

@@ -414,6 +414,7 @@ _TAKE: dict[str, Callable[[PageState, Event, float], None]] = {
     "dataset/step": PageState._updated,
     "forgetting/loss": PageState._windows,
     "learner/join": PageState._comes,
+    "learner/leave": PageState._goes,
     "learner/lost": PageState._goes,
     "reduce/update": PageState._updated,
     "vote/fault": PageState._voted,

@@ -70,8 +70,35 @@ class LearnerGroup:
         self._closing = self._asked = False  # _asked: the initial state was requested
         self.steps = 0  # applied so far
         self._held: list[LearnerMember] | None = None  # replacements that wait for `release`
+        self.slots = sorted(names)  # these name a step's gradients, whoever computes them
+        self._starts: dict[str, ActorFuture] = {}
         for name in names:
             self._spawn(name)
+
+    def resize(self, count: int) -> bool:
+        """Start or remove the highest-numbered learners. Call this between steps.
+
+        Returns:
+            False if learners must first finish their calls; start no step, and call this again.
+        """
+        names = dict.fromkeys(f"learner-{i}" for i in range(count))
+        leaving = [member for name, member in self.members.items() if name not in names]
+        if leaving and self.initial_state is not None:
+            source, late = self.source(), any(m.behind for m in self.able())
+            if late or source is None or source.name not in names:
+                return True  # their weights may still be needed, so train on for now
+        if self._inbox.waits_for([member.node for member in leaving if not member.starting]):
+            return False
+        for member in leaving:
+            del self.members[member.name]
+            self._said.pop(member.name, None)
+            self._inbox.forget(self._starts.pop(member.name))
+            self._host.kill(member.node)
+            self._journal.write("learner/leave", learner=member.name, step=self.steps)
+        for name in names:
+            if name not in self.members:
+                self._spawn(name)
+        return True
 
     def able(self) -> list[LearnerMember]:
         """Return the active learners, with those in sync first."""
@@ -294,6 +321,7 @@ class LearnerGroup:
     def _spawn(self, name: str) -> None:
         node, call = self._start(name)
         member = self.members[name] = LearnerMember(name=name, node=node)
+        self._starts[name] = call
         self._inbox.expect(call, partial(self._started, member), partial(self.lose, node))
 
     def _started(self, member: LearnerMember, about: Mapping[str, Any]) -> None:

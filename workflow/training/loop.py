@@ -191,7 +191,7 @@ class TrainingLoop:
     def _deal(self, step: int) -> dict[str, int]:
         if self._past is not None:
             return self._past.dealt(step)
-        names = sorted(self.team.members) if self._stand_in else self.team.in_step()
+        names = self.team.slots if self._stand_in else self.team.in_step()
         if not self._rotate and len(names) == self.feed.pacing.parts:
             return {name: i for i, name in enumerate(sorted(names, key=learner_index))}
         return partition.assign_micro_batches(step, names, self.feed.pacing.parts)

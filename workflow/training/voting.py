@@ -26,6 +26,7 @@ from workflow.training.learner_group import LearnerGroup
 from workflow.types import Array
 from workflow.votes.ballots import Ballot, BallotFault
 from workflow.votes.evidence import Evidence
+from workflow.votes.hosts import across_hosts
 from workflow.votes.manifest import Manifest, MicroBatchSpec, assign_step, step_key
 from workflow.votes.placements import Placement, Redrawn
 from workflow.votes.poll import PollStatus, majority
@@ -323,11 +324,13 @@ class VoteCoordinator:
                 n for n in self.evidence.probation(step) if n in there and not self._busy[n]
             ],
         )
-        placement = self._placement
+        placement, members = self._placement, self._team.members
+        hosts = {name: str(members[name].node.host) if name in members else "" for name in among}
+        hosts = hosts if len(set(hosts.values()) - {""}) > 1 else {}
         try:
-            manifest = deal(placement=placement)
+            manifest = deal(placement=across_hosts(placement, hosts))
         except ConfigError:  # Latin squares do not fit while a learner is missing
-            manifest = deal(placement=(placement := Redrawn()))
+            manifest = deal(placement=across_hosts(placement := Redrawn(), hosts))
         return manifest, {
             "step": step,
             "weights": weights,
@@ -339,6 +342,7 @@ class VoteCoordinator:
             "manifest": manifest.digest,
             "among": among,
             "placement": str(placement),
+            **({"hosts": hosts} if hosts else {}),
         }
 
     def _refuse_unlike(self, vote: StepVote) -> None:

@@ -16,6 +16,7 @@ from typing import Any
 
 from workflow.digests import DIGEST_BYTES
 from workflow.errors import DataError
+from workflow.votes.hosts import across_hosts
 from workflow.votes.placements import Placement
 
 
@@ -95,5 +96,5 @@ def audit(deal: Mapping[str, Any], *, seed: int, placement: Placement) -> bool:
     """Return whether the groups in a `vote/deal` journal event follow from the seed."""
     key = step_key(seed, deal["step"], deal["weights"])
     names = sorted({*deal["among"]} - {*deal["shadows"]})
-    groups = placement.groups(names, deal["copies"], key=key)
+    groups = across_hosts(placement, deal.get("hosts", {})).groups(names, deal["copies"], key=key)
     return bool(key == deal["key"] and [list(group) for group in groups] == deal["groups"])

@@ -15,7 +15,9 @@ VOTES = ("learners.count=4", "reducer.redundancy=3", "replay.micro_batches=2")
 
 @pytest.mark.parametrize("peers", [False, pytest.param(True, marks=pytest.mark.slow)])
 @pytest.mark.parametrize(("settings", "least"), [(MEAN, 1), (VOTES, 3)], ids=["mean", "votes"])
-def test_shrinking_and_growing(run_small, reference_run, monkeypatch, request, peers, settings, least):
+def test_shrinking_and_growing(
+    run_small, reference_run, monkeypatch, request, peers, settings, least
+):
     expected = reference_run(*SHORT, *settings).summary["weights_digest"]
     monkeypatch.setattr(scaling, "POLL_S", 0)
     if peers:

@@ -10,7 +10,9 @@ from workflow.votes.placements import Fixed, Redrawn
 
 
 @pytest.mark.parametrize("placement", [Redrawn(), Fixed()])
-@pytest.mark.parametrize(("machines", "each", "parts"), [(3, 3, 3), (3, 4, 1), (4, 2, 8), (2, 3, 2)])
+@pytest.mark.parametrize(
+    ("machines", "each", "parts"), [(3, 3, 3), (3, 4, 1), (4, 2, 8), (2, 3, 2)]
+)
 def test_groups_use_as_many_hosts_as_possible(placement, machines, each, parts):
     hosts = {f"learner-{i}": f"host-{i // each}" for i in range(machines * each)}
     for step in range(30):
