@@ -1,5 +1,6 @@
 """Members whose values show where they come from: u = 100 * a + step."""
 
+import json
 import os
 import signal
 import sys
@@ -48,7 +49,9 @@ def write_openpmd(path, a):
     """Stand in for a code that knows nothing of Billow, on an (x, z) grid."""
     import openpmd_api as io
 
-    series = io.Series(path, io.Access.create)
+    sst = {"NetworkInterface": "lo", "DataTransport": "WAN", "MarshalMethod": "BP"}
+    options = {"adios2": {"engine": {"parameters": sst}}} if path.endswith(".sst") else {}
+    series = io.Series(path, io.Access.create, json.dumps(options))
     for step in range(3):
         iteration = series.write_iterations()[10 * step]
         mesh, u = iteration.meshes["u"], np.full((2, 3), 100 * a + step)

@@ -153,6 +153,12 @@ class ProcessAttempt:
         if self._reader is None:
             return None
         if (arrival := self._reader.poll()) is not None:
+            stats = self._reader.stats()
+            if stats.get("gaps") or stats.get("missed_before_join"):
+                raise NodeLost(
+                    "its stream skipped outputs; use QueueFullPolicy Block and "
+                    "RendezvousReaderCount 1"
+                )
             layout: Layout = arrival.copy()
             arrival.release()
             return layout

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import logging
 import math
 import os
 import signal
@@ -22,6 +23,8 @@ from workflow.streams.openpmd.layout import build_layout
 from workflow.streams.openpmd.schema import AXES, MESHES, OFF_GRID, PATCHES, Layout, stored_type
 from workflow.streams.openpmd.units import as_unit
 from workflow.types import CHARGE, LENGTH, MASS, MOMENTUM, Array, Box, Frame, Grid, Series, Unit
+
+log = logging.getLogger(__name__)
 
 # Environment variables that an ensemble sets for its members.
 OUTPUT = "BILLOW_OUTPUT"
@@ -177,6 +180,9 @@ class Writer:
         spacing, origin = (np.resize(v, len(shape)) for v in (self._spacing, self._origin))
         units = dict.fromkeys(meshes, Unit(si=1.0))
         units |= {n: PARTICLE_UNITS.get(n.split("/")[1], Unit(si=1.0)) for n in records}
+        known = {*units, *(name.rpartition("/")[0] for name in units)}
+        if self._last is None and (unused := sorted(self._units.keys() - known)):
+            log.warning("Writer has units for %s, which the first step lacks.", ", ".join(unused))
         for name, usual in units.items():
             given = self._units.get(name) or self._units.get(name.rpartition("/")[0], usual)
             if given == Unit(si=given.si, dimension=given.dimension):  # keep the usual weighting

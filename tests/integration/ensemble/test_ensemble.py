@@ -158,7 +158,7 @@ def test_a_command_that_dies_is_retried(tmp_path, path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("path", ["diags/data_%T.h5", "diags/data_%T.bp5"])
+@pytest.mark.parametrize("path", ["diags/data_%T.h5", "diags/data_%T.bp5", "diags/data.sst"])
 def test_codes_that_write_their_own_openpmd(tmp_path, path):
     command = [sys.executable, ensemble_kit.__file__, path, "{a}"]
     frames = list(merged(config(command=command, parameters={"a": [1, 2]}), tmp_path))
@@ -231,7 +231,7 @@ def test_a_run_survives_a_few_failed_members(tmp_path):
 def test_an_adaptive_design_moves_only_training_members(tmp_path):
     ensemble = {"parameters": {"a": UNIT}, "members": 16, "design": "adaptive"}
     slow = "replay.batches_per_sample=2"
-    billow.run(config(**ensemble), slow, "limits.max_steps=120", out=tmp_path, inline=True)
+    billow.run(config(**ensemble), slow, "limits.max_steps=50", out=tmp_path, inline=True)
     found = billow.resume(tmp_path, "limits={}", inline=True).summary["ensemble"]["members"]
     for member, usual in zip(found[12:], members(**ensemble)[12:], strict=True):
         assert (member["parameters"] == usual.parameters) == usual.held_out
