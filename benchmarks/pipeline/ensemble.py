@@ -47,7 +47,7 @@ def network(seed: int) -> nn.Module:
         return nn.Sequential(*hidden, nn.Linear(64, CELLS**2), nn.Unflatten(1, (1, CELLS, CELLS)))
 
 
-def _config(members: int, seed: int, design: str = "sobol") -> dict[str, Any]:
+def _config(members: int, seed: int) -> dict[str, Any]:
     samples = (members - members // EVERY) * OUTPUTS
     ranges = {"alpha": {"min": 0.005, "max": 0.24}, "x": {"min": 3, "max": 13}}
     return {
@@ -55,7 +55,7 @@ def _config(members: int, seed: int, design: str = "sobol") -> dict[str, Any]:
         "seed": seed,
         "source": {
             "producer": {"use": "benchmarks.pipeline.heat:Heat"},
-            "ensemble": {"parameters": ranges, "members": members, "design": design},
+            "ensemble": {"parameters": ranges, "members": members},
         },
         "transforms": {
             "count": 1,
@@ -124,25 +124,36 @@ def faults(members: int) -> list[dict[str, Any]]:
     ]
 
 
-def accuracy(members: int, seeds: int, *overrides: str) -> list[dict[str, Any]]:
+def accuracy(members: int, seeds: int) -> list[dict[str, Any]]:
     """Compare Sobol with offline training, and the adaptive design with Sobol, inline."""
     torch.set_num_threads(1)
     errors = defaultdict(list)
     for seed in range(seeds):
-        for design in ("adaptive", "sobol"):
-            config = _config(members, seed, design)
+        config = _config(members, seed)
+        later = config["learners"]["schedule"]["T_max"] // 2
+        keep_all = f"replay.reservoir={members * OUTPUTS}"
+        cases = {
+            "adaptive": [keep_all, "source.ensemble.design=adaptive"],
+            "half of the samples in replay": [],
+            "half of the steps after the end": [
+                keep_all,
+                f"replay.batches_per_sample={STEPS_PER_SAMPLE / 2}",
+                f"limits.steps_after_end={later}",
+            ],
+            "Sobol": [keep_all],  # last: the offline peer takes its members and steps
+        }
+        for case, overrides in cases.items():
             with tempfile.TemporaryDirectory(prefix="billow-bench-") as folder:
                 _, summary = launch(config, *overrides, out=folder, inline=True)
                 saved = resume.find(Path(folder))
             x, y = _data(summary, held_out=True)
-            errors[design].append(_errors(_predict(config, saved, x), y))
+            errors[case].append(_errors(_predict(config, saved, x), y))
         errors["offline"].append(_errors(_offline(config, summary, x), y))
-        print(f"seed {seed}:", *(f"{name} {e[-1][0]:.2f} %" for name, e in errors.items()))
-    sobol, adaptive, offline = (
-        np.mean(errors[name], axis=0).tolist() for name in ("sobol", "adaptive", "offline")
-    )
+        print(f"seed {seed}:", ", ".join(f"{case} {e[-1][0]:.2f} %" for case, e in errors.items()))
+    means = {case: np.mean(values, axis=0).tolist() for case, values in errors.items()}
+    sobol, adaptive, offline = means["Sobol"], means.pop("adaptive"), means.pop("offline")
     return [
-        row("error, Sobol", "%", sobol[0], "offline", offline[0]),
+        *(row(f"error, {case}", "%", e[0], "offline", offline[0]) for case, e in means.items()),
         row("error, adaptive", "%", adaptive[0], "Sobol", sobol[0]),
         row("worst member, adaptive", "%", adaptive[1], "Sobol", sobol[1]),
     ]

@@ -340,7 +340,7 @@ class InFlight:
         number = answer["iteration"]
         if iteration := self._pending.get(number):
             return iteration.waiting.get(reader, []), iteration.shards, iteration.held_out
-        recalled = number in self._recalled or (self._recalled and answer.get("member"))
+        recalled = number in self._recalled
         if not recalled or self.partnered:  # else replay it for stateful stages
             return [], {}, False
         dealt = self._assignment.deal(answer["boxes"], readers, iteration=number)
