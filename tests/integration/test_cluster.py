@@ -12,7 +12,7 @@ import pytest
 import yaml
 
 import billow
-from tests.support.runs import with_numpy_learner
+from tests.support.runs import SMALL, with_numpy_learner
 from tests.support.slurm_site import ADDRESSES, LOCAL, PATH, Site, wait_for
 from workflow.state.journal import read_journal, run_file
 
@@ -174,6 +174,19 @@ def test_warpx_on_one_node_trains_learners_on_the_other(site):
     assert_nothing_left(site)
 
 
+def test_the_job_starts_a_producer_on_two_hosts_and_the_members_of_an_ensemble(site):
+    (site.cwd / "small.yaml").write_text(with_numpy_learner(SMALL))
+    shared = ("small.yaml", "--nodes", 2, "--cpus", 1, "source.stream.open_timeout_s=200")
+    split, _ = submit(site, *shared, "source.producer.hosts=2", name="split")
+    assert finish(split)["frames_seen"] == 60
+    assert hosts(split, "transform") == ["n1", "n2"]
+    members = "source.ensemble={parameters: {last_step: [30, 40]}, design: grid, concurrency: 2}"
+    ensemble, _ = submit(site, *shared, members, name="ensemble")
+    assert finish(ensemble)["frames_seen"] == 2 * (11 + 16)
+    assert "srun" in (ensemble / "config.yaml").read_text()
+    assert_nothing_left(site)
+
+
 PLUGIN = """
 import os
 from benchmarks.faults.mean_learner import Learner
@@ -218,6 +231,13 @@ def test_an_existing_cluster_with_code_that_only_one_host_has(site):
     assert site.run("n2", "find", f"{out}/replay", code=1).count("\n") == 1
 
 
+WRITER = """
+import sys
+from tests.support.backpressure_kit import main
+from workflow.streams import tuning
+tuning.LOST_HOST_S = 3
+main(*sys.argv[1:])
+"""
 READER = """
 from workflow import streams
 from tests.support.stream_kit import wait_for
@@ -230,7 +250,7 @@ while True:
 
 
 def test_a_writer_waits_when_its_reader_on_another_host_is_killed(site):
-    kit = ("python", "-m", "tests.support.backpressure_kit", "s", 1, '{"spool": "spool"}', "{}")
+    kit = ("python", "-c", WRITER, "s", 1, '{"spool": "spool"}', "{}")
     writer = site.start("n1", "BILLOW_INTERFACE=eth0", *kit)
     print("put 0 1", file=writer.stdin, flush=True)
     first = site.start("n2", "python", "-c", READER)
@@ -240,3 +260,8 @@ def test_a_writer_waits_when_its_reader_on_another_host_is_killed(site):
     print("put 1 3", file=writer.stdin, flush=True)
     second = site.start("n2", "python", "-c", READER)
     assert [second.stdout.readline() for _ in range(3)] == ["1\n", "2\n", "3\n"]
+
+    site.unplug("n2")
+    print("put 4 10", file=writer.stdin, flush=True)
+    third = site.start("login", "python", "-c", READER)
+    assert "13\n" in third.stdout

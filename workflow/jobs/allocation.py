@@ -96,6 +96,9 @@ class Allocation:
             self.environment.setdefault("BILLOW_INTERFACE", interface)
             words = [w.replace("{interface}", interface) for w in shlex.split(settings.simulation)]
             self._simulate(writers, settings.tasks, words)
+        elif source.ensemble is not None:
+            launcher = source.ensemble.launcher or self._launcher(source.ensemble.concurrency)
+            return [f"source.ensemble.launcher={json.dumps(launcher)}"]
         elif source.producer is not None and len(writers) > 1:
             with socket.create_server((self._host, 0)) as free:
                 listen = f"{self._host}:{free.getsockname()[1]}"
@@ -128,6 +131,15 @@ class Allocation:
     @property
     def _host(self) -> str:
         return self.address.rpartition(":")[0]
+
+    def _launcher(self, concurrency: int) -> list[str]:
+        """Return the srun command that gives each ensemble member an equal share of the CPUs."""
+        cpus = self._cpus // math.ceil(concurrency / len(self._writers))
+        step = ["srun", "--nodes=1", "--ntasks=1", "--mem=0", f"--cpus-per-task={cpus or 1}"]
+        step.append("--exact" if cpus else "--overlap")  # a member must never wait for another
+        if others := self.nodes[len(self._writers) :]:
+            step.append(f"--exclude={','.join(others)}")
+        return [*step, *self._settings.simulation_option]
 
     def _simulate(self, nodes: Sequence[str], tasks: int, words: Sequence[str]) -> None:
         cpus = max(1, self._cpus // math.ceil(tasks / len(nodes)))

@@ -90,7 +90,7 @@ class Supervisor:
         if not self._doctor:
             words += ["--continue", "--plain", *allocation.start_simulation()]
         driver = subprocess.Popen(words, stdin=subprocess.DEVNULL, env=allocation.environment)
-        steps = allocation.live_steps()
+        steps, asked = allocation.live_steps(), False
         try:
             while (code := driver.poll()) is None:
                 before, steps = steps, allocation.live_steps()
@@ -101,7 +101,9 @@ class Supervisor:
                 if self._stopping():
                     if steps < before:  # a checkpoint would now lack their replay buffers
                         raise ClusterLost("Slurm ended the nodes before the run had stopped.")
-                    driver.send_signal(signal.SIGUSR1)
+                    if not asked:
+                        driver.send_signal(signal.SIGUSR1)
+                        asked = True
                 time.sleep(POLL_S)
         finally:
             driver.kill()

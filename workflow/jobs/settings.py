@@ -125,7 +125,7 @@ class SlurmSettings(ConfigSection):
             if self.simulation_nodes:
                 raise ConfigError("--simulation-nodes needs --simulation, as the config has none.")
             return 0
-        if source.producer is None:  # an ensemble of commands
+        if source.ensemble is not None or source.producer is None:
             return self.simulation_nodes or self.nodes
         hosts = int(source.producer.get("hosts", 1))
         if hosts > self.nodes or self.simulation_nodes not in (0, hosts):

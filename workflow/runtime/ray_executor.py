@@ -184,7 +184,7 @@ def advertise_node_interface() -> bool:
     Returns:
         Whether the environment was changed.
     """
-    interface = local_addresses().get(ray.util.get_node_ip_address())
+    interface = local_addresses().get(ray.util.get_node_ip_address())  # type: ignore[no-untyped-call]
     if interface is None or INTERFACE in os.environ:
         return False
     os.environ[INTERFACE] = interface
@@ -296,15 +296,17 @@ class RayExecutor:
                     return f"{actor.name} has yet to start with {wanted[actor.kind]:g} {name}s"
         return ""
 
-    def _strategy(self, name: str, kind: str, pinned: ClusterNode | None) -> Any:
+    def _placement(self, name: str, kind: str, pinned: ClusterNode | None) -> dict[str, Any]:
+        """Return the Ray options that put an actor on its node."""
         if self._alone:
-            return None
+            return {}
         if name in self._homes or time.monotonic() - self._listed_at > REFRESH_S:
             self._cluster, self._listed_at = self.cluster_nodes(), time.monotonic()
         home = self._homes[name] = pinned or self._placer.place(name, kind, self._cluster)
         if home is None or len(self._cluster) == 1:
-            return None
-        return ray_start.on_node(home.id, strict=pinned is not None)
+            return {}
+        # Ray places an actor that reserves nothing at random, so reserve a byte.
+        return {"scheduling_strategy": ray_start.on_node(home.id, strict=bool(pinned)), "memory": 1}
 
     def lacks(self, nodes: Mapping[str, int]) -> str:
         """Describe the resources that are short for these actor counts by kind, or return "".
@@ -338,7 +340,7 @@ class RayExecutor:
                 num_gpus=self._gpus.get(kind, 0),
                 max_restarts=0,
                 max_task_retries=0,
-                scheduling_strategy=self._strategy(name, kind, on),
+                **self._placement(name, kind, on),
             )
             .remote(factory, dict(arguments), "" if self._alone else name)
         )

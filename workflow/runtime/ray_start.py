@@ -125,6 +125,8 @@ def start_node(
         no_monitor=True,
         dashboard_agent_listen_port=0,
     )
+    # Ray would look up the route to a public address to find its own.
+    _replace(ray._private.services, "get_node_ip_address", lambda *_, **__: address)
     with without_api_server():
         node = ray._private.node.Node(parameters, head=head is None, shutdown_at_exit=False)
 

@@ -23,8 +23,7 @@ import stat
 from collections.abc import Mapping
 
 M_TRIM_THRESHOLD, M_MMAP_MAX = -1, -4  # of mallopt(3)
-# A host that loses power closes no connection. These probes detect that within 30 s of silence.
-KEEPALIVE = {socket.TCP_KEEPIDLE: 10, socket.TCP_KEEPINTVL: 4, socket.TCP_KEEPCNT: 5}
+LOST_HOST_S = 30  # without an acknowledgement from another host
 EVERY = 16  # steps between socket scans while the number of open files is unchanged
 KEPT_BYTES = 2**31 - 1  # free heap to keep before trimming; the largest C int
 
@@ -74,12 +73,19 @@ class NoDelaySockets:
             try:
                 with socket.socket(fileno=os.dup(descriptor)) as copy:
                     copy.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-                    copy.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-                    for option, value in KEEPALIVE.items():
-                        copy.setsockopt(socket.IPPROTO_TCP, option, value)
+                    _detect_lost_host(copy)
             except OSError:
                 continue  # already closed, or not TCP
         self._known = now
+
+
+def _detect_lost_host(connection: socket.socket) -> None:
+    """Time out a connection to a host that lost power, which would block the stream."""
+    if connection.getpeername()[0] != connection.getsockname()[0]:
+        connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        for option in (socket.TCP_KEEPIDLE, socket.TCP_KEEPINTVL):
+            connection.setsockopt(socket.IPPROTO_TCP, option, max(1, LOST_HOST_S // 6))
+        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 1000 * LOST_HOST_S)
 
 
 def _open_files() -> int:
