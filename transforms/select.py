@@ -65,9 +65,13 @@ class Boxes:
 
     def selects(self, box: Box) -> bool:
         """Return whether to keep a box. Readers call this before transferring its data."""
-        if self.indices is not None and box.index not in self.indices:
+        if self.indices is not None and box.index not in self._indices:
             return False
         return self.region is None or self._holds(self.region, box)
+
+    @cached_property
+    def _indices(self) -> frozenset[int]:
+        return frozenset(self.indices or ())
 
     @cached_property
     def _warnings(self) -> StreamWarnings:

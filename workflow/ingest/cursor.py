@@ -15,6 +15,7 @@ from workflow.ranges import Draw
 from workflow.streams.contact import Contact
 from workflow.streams.openpmd.step import StreamWarnings, take_warnings
 from workflow.types import Box, Dropped, Frame, StreamState
+from workflow.utils.progressions import Progressions
 
 log = logging.getLogger(__name__)
 
@@ -30,7 +31,8 @@ class StreamCursor:
         self._reader: StreamReader | None = None
         self.arrival: Arrival | None = None  # the iteration that is held open
         self._said: StreamState | None = None
-        self._occurrences: Counter[int] = Counter()  # by iteration number
+        self._numbers = Progressions()  # of the iterations seen
+        self._repeats: Counter[int] = Counter()  # by iteration number
         self._boxes = 0  # seen since the stream was opened: the ledger is reconciled with it
         self._has_grid: set[bool] = set()  # over the tiled iterations so far
         self._warnings = StreamWarnings("source.tiles")
@@ -50,7 +52,7 @@ class StreamCursor:
         self.close()
         began = time.monotonic()
         self._reader = self._make_reader(stream, contact)
-        self._said, self._occurrences, self._boxes = None, Counter(), 0
+        self._said, self._numbers, self._repeats, self._boxes = None, Progressions(), Counter(), 0
         return {"name": self._name, "opened_s": time.monotonic() - began}
 
     def look(self) -> dict[str, Any] | None:
@@ -60,7 +62,9 @@ class StreamCursor:
             if self.arrival is not None:
                 self.arrival = tiled(self.arrival, self._tiles)
                 self._check_tiles(self.arrival)
-                self._occurrences[self.arrival.iteration] += 1
+                if self.arrival.iteration in self._numbers:
+                    self._repeats[self.arrival.iteration] += 1
+                self._numbers.add(self.arrival.iteration)
                 self._boxes += len(self.arrival.boxes)
         state = self.reader.state()
         arrival = self.arrival
@@ -79,7 +83,7 @@ class StreamCursor:
         return {
             "state": StreamState.RUNNING.value,
             "boxes_seen": self._boxes,
-            "occurrence": self._occurrences[arrival.iteration],
+            "occurrence": 1 + self._repeats[arrival.iteration],
             "position": int(stats["position"]) if "position" in stats else None,
             "steps": range(max(0, step - int(stats.get("empty_steps", 0))), step + 1),
             "iteration": arrival.iteration,

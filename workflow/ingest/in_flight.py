@@ -27,6 +27,7 @@ from workflow.protocols import Assignment
 from workflow.state.journal import Journal
 from workflow.state.ledger import BoxOutcome, ByteCounts, Ledger
 from workflow.types import EMPTY_SPECIES, Array, Box, Dropped, Key, Member
+from workflow.utils.progressions import Progressions
 from workflow.windows import NO_WINDOW, TimeWindows
 
 log = logging.getLogger(__name__)
@@ -119,7 +120,7 @@ class InFlight:
         self._pending: dict[int, InFlightIteration] = {}
         self._foreign = foreign
         self.order = ArrivalOrder("", ledger, foreign=foreign)
-        self._taken: set[int] = set()  # iteration numbers that were assigned, also before a resume
+        self._taken = Progressions()  # iteration numbers that were assigned, also before a resume
         self.newest = self._highest = -1  # of these: the last, and the highest
         self._skip_until = -1  # a resumed run skips everything up to this iteration
         self._warned: set[tuple[str, str]] = set()
@@ -137,7 +138,7 @@ class InFlight:
         self.stream, self.begun = stream, False
         self.newest = self._highest = self._skip_until = -1
         self._recent.clear()
-        self._taken.clear()
+        self._taken = Progressions()
 
     def arrived(self, answer: Mapping[str, Any]) -> int:
         """Record an iteration that a reader found, and return its position in the stream."""
@@ -189,12 +190,12 @@ class InFlight:
     def go_on(self, position: Mapping[str, Any], *, remembers: int) -> None:
         """Resume after a saved position, replaying `remembers` iterations for stateful stages."""
         keys = self._ledger.entries
-        self._held_out.known = {key.iteration for key in keys}
+        self._held_out.known = Progressions({key.iteration for key in keys})
         self.order.counts_before_join = not keys
         if position["stream"] == self.stream:
             self._highest = self._skip_until = position["after"]
-            self._taken = {key.iteration for key in keys if key.stream == self.stream}
-            self._taken.update(position["recent"])
+            taken = {key.iteration for key in keys if key.stream == self.stream}
+            self._taken = Progressions(taken.union(position["recent"]))
             self._recent.extend(position["recent"])
             self._recalled = frozenset([*self._recent][-remembers:] if remembers else ())
         self.earlier = position["iterations"]

@@ -10,6 +10,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from workflow.types import Box
+from workflow.utils.progressions import Progressions
 
 
 def shard_of(stream: str, iteration: int, place: int, shards: int) -> int:
@@ -53,8 +54,8 @@ class HeldOutSelector:
     def __init__(self, every: int) -> None:
         self._every = every
         self._seen = 0
-        self.known: set[int] = set()  # iteration numbers that have been decided
-        self._chosen: set[int] = set()
+        self.known = Progressions()  # iteration numbers that have been decided
+        self._chosen = Progressions()
 
     def choose(self, iteration: int) -> bool:
         """Count an iteration and return whether it is used for validation."""
@@ -70,4 +71,4 @@ class HeldOutSelector:
 
     def load_state(self, state: Mapping[str, Any]) -> None:
         self._seen = state["seen"]
-        self._chosen = set(state["chosen"])
+        self._chosen = Progressions(state["chosen"])

@@ -14,6 +14,7 @@ from typing import Any
 
 from workflow.state.ledger import PASSED_OVER, BoxOutcome, Ledger
 from workflow.types import Key
+from workflow.utils.progressions import Progressions
 
 log = logging.getLogger(__name__)
 
@@ -32,11 +33,11 @@ class ArrivalOrder:
     def __init__(self, stream: str, ledger: Ledger, *, foreign: bool) -> None:
         self._stream, self._ledger, self._foreign = stream, ledger, foreign
         self.counts_before_join = True  # False if a resumed run has accounted for that time
-        self.first: dict[int, int] = {}  # iteration number -> position of its first occurrence
-        self._in_file: dict[tuple[int, int], int] = {}  # (number, occurrence) -> position
+        self.first = Progressions()  # iteration number -> position of its first occurrence
+        self._in_file: dict[tuple[int, int], int] = {}  # (repeated number, occurrence) -> position
         self._repeats: set[int] = set()  # positions
         self._unassigned: dict[int, list[int]] = {}  # iteration number -> box indices
-        self._steps: set[int] = set()  # of a live stream, as its writer counts them
+        self._steps = Progressions()  # of a live stream, as its writer counts them
         self._first_step = self._last_step = 0
         self._leading = 0  # unreadable steps before the first readable one
         self._boxes = self.unreadable_count = 0
@@ -47,9 +48,13 @@ class ArrivalOrder:
         position: int | None = answer.get("position")
         if position is None:
             key = number, answer.get("occurrence", 1)
-            position = self._in_file.setdefault(key, len(self._in_file))
+            following = len(self.first) + len(self._in_file)
+            if key[1] == 1:
+                position = self.first.get(number, following)
+            else:
+                position = self._in_file.setdefault(key, following)
         if number not in self.first:
-            self.first[number] = position
+            self.first.add(number, position)
             self._unassigned[number] = [box.index for box in boxes]
         elif position != self.first[number] and position not in self._repeats:
             if not self._repeats:

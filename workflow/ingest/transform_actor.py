@@ -166,7 +166,7 @@ class TransformActor:
     ) -> tuple[Any, ...]:
         """Join buffered boxes with their secondary records and transform them, as in `take`."""
         copied = self._copies.pop(iteration)
-        frames = [merge_frames(frame, partners) for frame in copied.frames]
+        frames = merge_iteration(copied.frames, partners)
         told = {"iteration": iteration, "read_s": 0.0, "bytes": 0}
         return self._make(
             iteration, dataclasses.replace(copied, frames=frames), shards, held_out, told
@@ -267,6 +267,16 @@ class TransformActor:
         receipt |= {"compute_s": time.monotonic() - began, "kept": kept}
         receipt["stats"] = dict(self._cursor.reader.stats())
         return (receipt, *packs)
+
+
+def merge_iteration(
+    frames: Sequence[Frame | Dropped], partners: Sequence[Frame | Dropped]
+) -> list[Frame | Dropped]:
+    """Apply `merge_frames` to all boxes of an iteration, in linear time."""
+    by_box: dict[int, list[Frame | Dropped]] = {}
+    for partner in partners:
+        by_box.setdefault(partner.key.box, []).append(partner)
+    return [merge_frames(frame, by_box.get(frame.key.box, ())) for frame in frames]
 
 
 def merge_frames(frame: Frame | Dropped, partners: Sequence[Frame | Dropped]) -> Frame | Dropped:
