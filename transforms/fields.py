@@ -214,7 +214,7 @@ class Crop(_FieldStage):
             for ends, cells in zip(region, grid, strict=True):
                 if any(abs(end or 0) > cells for end in ends) or not range(cells)[slice(*ends)]:
                     raise ConfigError(f"Crop.region {region} is empty or exceeds the grid {grid}.")
-            return array[(..., *(slice(*ends) for ends in region))]
+            return _cells(array, [slice(*ends) for ends in region])
 
         return _map_fields(frame, crop)
 
@@ -245,7 +245,7 @@ class Patch(_FieldStage):
             raise ConfigError(f"Patch needs fields on one grid of at least {size}, got {grids}.")
         corner = rng.integers(np.subtract(grids[0], size) + 1)
         where = [slice(start, start + cells) for start, cells in zip(corner, size, strict=True)]
-        return _map_fields(frame, lambda array: array[(..., *where)])
+        return _map_fields(frame, lambda array: _cells(array, where))
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -276,7 +276,7 @@ class Coarsen(_FieldStage):
                     "factor, or put transforms.fields:Crop first."
                 )
             if self.method == "first":
-                return array[(..., *(slice(None, None, f) for f in factor))]
+                return _cells(array, [slice(None, None, f) for f in factor])
             blocks = [n for cells, f in zip(grid, factor, strict=True) for n in (cells // f, f)]
             within = tuple(range(-1, -len(blocks), -2))
             return np.asarray(array.reshape(*leading, *blocks).mean(axis=within))
@@ -296,6 +296,11 @@ def autoregressive_stage(chain: Sequence[Transform]) -> NextStep | None:
 
 def _with(frame: Frame, arrays: Mapping[str, Array]) -> Frame:
     return replace(frame, arrays={**frame.arrays, **arrays})
+
+
+def _cells(array: Array, where: list[slice]) -> Array:
+    index = [slice(None)] * (array.ndim - len(where)) + where
+    return array[tuple(index)]
 
 
 def _map_fields(frame: Frame, change: Callable[[Array], Array]) -> Frame:

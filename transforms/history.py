@@ -12,6 +12,7 @@ import numpy as np
 from workflow.errors import ConfigError
 from workflow.plugins import MAX_SIZE, at_most
 from workflow.types import Array, Frame
+from workflow.windows import Instant, OutputPeriod
 
 Past = deque[tuple[int, Array]]  # iteration, values; oldest first
 
@@ -28,18 +29,26 @@ class History:
         length: Length of that array.
         steps: Number of iterations, including the current one; at least 2.
         name: Name of the output array, (steps, length).
+        period: Iterations between outputs. By default it is the shortest interval of any box, until
+            another one repeats. A gap right after the stream's first output is then noticed late.
     """
 
     of: str
     length: int
     steps: int
     name: str = "history"
-    _past: dict[tuple[str, int], Past] = field(
+    period: int | None = None
+    _periods: dict[str, tuple[OutputPeriod, int | None]] = field(
+        default_factory=dict, init=False, repr=False, compare=False
+    )
+    _past: dict[tuple[str | int, int], Past] = field(
         default_factory=dict, init=False, repr=False, compare=False
     )
 
     def __post_init__(self) -> None:
         at_most(self, MAX_SIZE, "length", "steps")
+        if self.period is not None and self.period < 1:
+            raise ConfigError(f"History.period must be at least 1, got {self.period}.")
         if self.length < 1 or self.steps < 2:
             raise ConfigError(
                 f"History requires length >= 1 and steps >= 2, got {self.length} and {self.steps}."
@@ -59,17 +68,30 @@ class History:
 
     def apply(self, frame: Frame, rng: np.random.Generator) -> Frame:
         now = frame.arrays[self.of]
-        past = self._past.setdefault((frame.stream, frame.box.index), deque(maxlen=self.steps))
-        if not _is_continuation(past, frame.iteration):
+        source, position, period = self._locate(frame)
+        past = self._past.setdefault((source, frame.box.index), deque(maxlen=self.steps))
+        if past and position - past[-1][0] != period:
             past.clear()
-        past.append((frame.iteration, np.array(now)))
+        past.append((position, np.array(now)))
+        while len(past) > 1 and past[1][0] - past[0][0] != period:
+            past.popleft()  # it was accepted before the period was known
         known = [values for _, values in past]
         history = np.stack([known[0]] * (self.steps - len(known)) + known)
         return dataclasses.replace(frame, arrays={**frame.arrays, self.name: history})
 
-
-def _is_continuation(past: Past, iteration: int) -> bool:
-    """Return whether `iteration` continues the history with the same spacing."""
-    if len(past) < 2:
-        return not past or iteration > past[-1][0]
-    return iteration - past[-1][0] == past[-1][0] - past[-2][0]
+    def _locate(self, frame: Frame) -> tuple[str | int, int, int | None]:
+        """Return the frame's stream or member, its position there and the usual interval."""
+        if (member := frame.member) is not None:
+            if member.running is not None:
+                alive = {member.index, *member.running}
+                for key in [key for key in self._past if key[0] not in alive]:
+                    del self._past[key]
+            return member.index, member.step, 1
+        inferred, period = self._periods.get(frame.stream, (OutputPeriod(), None))
+        inferred = inferred.after(Instant(frame.iteration, 0.0))
+        if inferred.confirmed:
+            period = inferred.confirmed.iteration
+        elif inferred.interval:
+            period = min(inferred.interval.iteration, period or inferred.interval.iteration)
+        self._periods[frame.stream] = inferred, period
+        return frame.stream, frame.iteration, self.period or period

@@ -48,6 +48,13 @@ class Instant(NamedTuple):
         same_time = math.isclose(self.time_s, other.time_s, rel_tol=TIME_TOLERANCE)
         return self.iteration == other.iteration or (self.time_s > 0 and same_time)
 
+    def multiple_of(self, period: Instant) -> int:
+        """Return how many periods this interval spans, or 0 if that is no whole number."""
+        by_time = self.time_s / period.time_s if period.time_s > 0 else 0.0
+        if by_time > 0.5 and abs(by_time - round(by_time)) <= TIME_TOLERANCE:
+            return round(by_time)
+        return 0 if self.iteration % period.iteration else self.iteration // period.iteration
+
 
 @dataclass(frozen=True)
 class OutputPeriod:
@@ -92,7 +99,7 @@ class TimeWindows:
     """Collects windows of `length` outputs, `stride` outputs apart, for each member and box.
 
     Args:
-        period: Iterations between outputs; inferred if None. Outputs in between are skipped.
+        period: Iterations between outputs; inferred if None.
 
     Attributes:
         held_out: Whether the frames now being added are for validation. Such frames appear only in
@@ -118,8 +125,6 @@ class TimeWindows:
         track, reason = self._tracks.get(key, ()), FILLING
         if track:
             interval = at.since(track[-1].at)
-            if frame.member is None and 0 < interval.iteration < (self._given or 0):
-                return f"{NO_WINDOW}: it lies between two periods"
             if track[-1].place != now.place or track[-1].values.shape != values.shape:
                 track, reason = (), "the box has changed its place or size"
             elif not interval.matches(period):

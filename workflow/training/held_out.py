@@ -4,6 +4,9 @@ A window is one held-out iteration. The length of a simulation is unknown, so wh
 many windows, every other one is discarded and the admission rate is halved. Windows stay evenly
 spaced and the first is always kept. Their contents never change, so losses are comparable
 throughout a run.
+
+In an ensemble, a window is one held-out member. It fills while the member runs, and its outputs are
+thinned in the same way.
 """
 
 from __future__ import annotations
@@ -18,12 +21,12 @@ import numpy as np
 from workflow.errors import CheckpointError
 from workflow.protocols import Normaliser
 from workflow.runtime.executor import Executor, object_exists
-from workflow.types import Array, Box, Sample
+from workflow.types import Array, Box, Member, Sample
 
 
 @dataclass(frozen=True)
 class HeldOutWindow:
-    """The samples of one iteration, ordered by box."""
+    """The samples of one iteration or ensemble member, ordered by iteration and box."""
 
     samples: tuple[Sample, ...]
 
@@ -40,6 +43,7 @@ class HeldOutWindows:
         self._limit, self._keep, self._normaliser = windows, keep, normaliser
         self._windows: list[HeldOutWindow] = []  # oldest first
         self._stride, self._offered = 1, 0
+        self._members: dict[int, int] = {}  # running member -> steps between its kept outputs
 
     def __len__(self) -> int:
         return len(self._windows)
@@ -48,6 +52,13 @@ class HeldOutWindows:
         """Add a held-out iteration, subsampling its boxes evenly if there are too many."""
         if not samples:
             return  # all of its boxes were dropped or lost
+        if (member := samples[0].member) is not None:
+            if member.index in self._members:
+                self._extend(member, samples)
+                return
+            alive = self._members if member.running is None else member.running
+            self._members = {i: n for i, n in self._members.items() if i in alive}
+            self._members[member.index] = 1
         if self._offered % self._stride == 0:
             ordered = sorted(samples, key=lambda s: s.key)
             kept = _spread(ordered, self._keep // self._limit)
@@ -56,6 +67,27 @@ class HeldOutWindows:
         if len(self._windows) > self._limit:
             self._windows = self._windows[::2]
             self._stride *= 2
+
+    def _extend(self, member: Member, samples: Sequence[Sample]) -> None:
+        """Add an output to its member's window, if that is kept."""
+        for i, window in enumerate(self._windows):
+            first = window.samples[0].member
+            if first is None or first.index != member.index:
+                continue
+            boxes = {sample.box.index for sample in window.samples}
+            new = sorted((s for s in samples if s.box.index in boxes), key=lambda s: s.key)
+            kept = [*window.samples, *map(_copy_sample, new if member.step > first.step else ())]
+            while True:
+                stride = self._members[member.index]
+                kept = [s for s in kept if s.member and (s.member.step - first.step) % stride == 0]
+                if len(kept) <= max(len(boxes), self._keep // self._limit):
+                    break
+                self._members[member.index] *= 2
+            self._windows[i] = HeldOutWindow(tuple(kept))
+
+    def samples(self) -> list[Sample]:
+        """Return the samples of all windows, oldest window first."""
+        return [sample for window in self._windows for sample in window.samples]
 
     def collect(self, host: Executor, iterations: list[list[Any]]) -> None:
         """Fetch the samples of new held-out iterations to the driver, emptying `iterations`."""
@@ -89,7 +121,7 @@ class HeldOutWindows:
 
     def state(self) -> dict[str, Array]:
         """Return the arrays "data/<name>" (samples, ...), "about" (JSON bytes) and "counts"."""
-        samples = [sample for window in self._windows for sample in window.samples]
+        samples = self.samples()
         names = list(samples[0].arrays) if samples else []
         sizes = [len(window.samples) for window in self._windows]
         about = json.dumps(
@@ -98,6 +130,7 @@ class HeldOutWindows:
         return {
             **{f"data/{name}": np.stack([s.arrays[name] for s in samples]) for name in names},
             "about": np.frombuffer(about, dtype=np.uint8),
+            **({"members": np.array([*self._members.items()], np.int64)} if self._members else {}),
             "counts": np.array([self._stride, self._offered], dtype=np.int64),
         }
 
@@ -119,6 +152,7 @@ class HeldOutWindows:
             for size, end in zip(sizes, ends, strict=True)
         ]
         self._stride, self._offered = stride, offered
+        self._members = {int(i): int(n) for i, n in state.get("members", ())}
 
 
 def _spread(samples: Sequence[Sample], most: int) -> tuple[Sample, ...]:
@@ -137,13 +171,17 @@ def _sample_metadata(sample: Sample) -> list[Any]:
     """Return a sample's fields, except its arrays, as JSON-compatible values."""
     box = sample.box
     where = [box.index, box.offset, box.extent, box.host, box.particles]
-    return [sample.stream, sample.iteration, sample.time_s, where]
+    member = [sample.member.index, sample.member.step] if sample.member else []
+    return [sample.stream, sample.iteration, sample.time_s, where, *member]
 
 
 def _sample(about: Sequence[Any], data: Mapping[str, Array], i: int) -> Sample:
-    stream, iteration, time_s, (index, offset, extent, host, particles) = about
+    stream, iteration, time_s, (index, offset, extent, host, particles), *of = about
+    member = Member(index=of[0], step=of[1], held_out=True) if of else None
     box = Box(
         index=index, offset=tuple(offset), extent=tuple(extent), host=host, particles=particles
     )
     arrays = {name: rows[i] for name, rows in data.items()}
-    return Sample(stream=stream, iteration=iteration, time_s=time_s, box=box, arrays=arrays)
+    return Sample(
+        stream=stream, iteration=iteration, time_s=time_s, box=box, arrays=arrays, member=member
+    )

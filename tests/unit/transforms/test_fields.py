@@ -1,5 +1,7 @@
 """Field transforms against plain NumPy, and which frames form a time window."""
 
+from pathlib import Path
+
 import numpy as np
 import pytest
 
@@ -7,6 +9,7 @@ from transforms.channel_normaliser import ChannelNormaliser
 from transforms.fields import Channels, Coarsen, Crop, NextStep, Parameters, Patch
 from workflow.errors import ConfigError, DataError
 from workflow.ingest import chain as chains
+from workflow.training.held_out import HeldOutWindows
 from workflow.types import Box, Frame, Member, Sample, Unit
 
 GRIDS = [(8,), (4, 8), (6, 4, 8)]
@@ -68,7 +71,7 @@ def test_patches_cover_every_place_and_agree_in_input_and_target():
         ({}, [0, 20, 30, 40, 50], [(30, 40), (40, 50)]),
         ({}, [0, 10, 20, 40, 60, 80, 90, 95], [(10, 20), (80, 90)]),
         ({}, [5, 6, 2, 3], [(5, 6), (2, 3)]),
-        ({"period": 10}, [0, 5, 10, 30, 40], [(0, 10), (30, 40)]),
+        ({"period": 10}, [0, 10, 30, 40, 45], [(0, 10), (30, 40)]),
         ({"history": 2}, [0, 1, 2, 4, 5, 6], [(0, 1, 2), (4, 5, 6)]),
         ({"history": 2, "stride": 2}, range(6), [(0, 2, 4), (1, 3, 5)]),
     ],
@@ -94,6 +97,27 @@ def test_interleaved_members_are_paired_with_themselves():
     order = [(0, 0), (1, 0), (1, 1), (0, 1), (1, 3), (0, 2)]
     frames = [frame(i, member=Member(index=m, step=s)) for i, (m, s) in enumerate(order)]
     assert windows(NextStep(records=("u",)), frames) == [(1, 2), (0, 3), (3, 5)]
+
+
+def test_many_members_leave_few_windows_and_evenly_spread_validation_samples():
+    stage, held = NextStep(records=("u",)), HeldOutWindows(windows=4, keep=12, normaliser=None)
+    for i, (pair, step, odd) in enumerate(np.ndindex(50, 10, 2)):
+        member = Member(index=2 * pair + odd, step=step, running=(2 * pair, 2 * pair + 1))
+        held.add(samples([stage], [frame(i, member=member)]))
+        if i == 650:
+            state, held = held.state(), HeldOutWindows(windows=4, keep=12, normaliser=None)
+            held.load_state(state)
+    assert sorted(stage.windows.state()) == ["about", "data/0", "data/1"]
+    kept = [(s.member.index, s.member.step) for s in held.samples()]
+    assert kept == [(m, step) for m in (0, 32, 64, 96) for step in (1, 5, 9)]
+
+
+def test_windows_of_format_1_continue():
+    """The fixture has seen iterations 0, 10 and 20, of which 10 was held out."""
+    stage = NextStep(records=("u",), history=2)
+    with np.load(Path(__file__).parents[2] / "released/time-windows-format-1/state.npz") as state:
+        stage.windows.load_state(state)
+    assert windows(stage, [frame(30), frame(40)]) == [(20, 30, 40)]
 
 
 def test_parameters_time_and_given_fields_reach_the_input():

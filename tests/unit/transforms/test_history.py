@@ -50,6 +50,14 @@ def test_boxes_have_histories_of_their_own_and_a_gap_starts_one_anew():
     ]
 
 
+def test_a_gap_at_the_start_of_a_history_is_not_taken_for_the_period():
+    stage = History(of="x", length=2, steps=2)
+    seen(stage, frame(0, 0), frame(0, 0, box=1), frame(10, 1, box=1))
+    assert seen(stage, frame(20, 2), frame(50, 5), frame(60, 6)) == [[2, 2], [5, 5], [5, 6]]
+    stage = History(of="x", length=2, steps=2, period=10)
+    assert seen(stage, frame(0, 0), frame(20, 2), frame(30, 3)) == [[0, 0], [2, 2], [2, 3]]
+
+
 def test_a_stage_that_lacks_what_it_works_on_is_refused_before_the_start():
     spectrum = LogSpectrum(frequencies=8)
     chain.check([spectrum, History(of="spectrum", length=8, steps=3)], None)
