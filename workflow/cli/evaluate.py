@@ -11,6 +11,7 @@ run that recorded its stream. It passes through the run's transforms. If radiati
 series, list it second: --on simData.bp5 radiation.bp5.
 
 examples:
+  billow evaluate runs/khi-fields-20260101-120000
   billow simulate configs/khi-inversion.yaml --out unseen.bp5 seed=1001
   billow evaluate runs/khi-inversion-20260101-120000 --on unseen.bp5 --plot
   billow evaluate runs/a/checkpoints/step-000400 --on unseen.bp5 --trained-on seen.bp5 --draws 100
@@ -20,7 +21,20 @@ examples:
 def add_options(command: argparse.ArgumentParser) -> None:
     """Add the command's arguments to its parser."""
     command.add_argument("source", type=Path, metavar="RUNFOLDER|CHECKPOINT")
-    command.add_argument("--on", type=Path, nargs="+", required=True, metavar="DATA")
+    command.add_argument(
+        "--on",
+        type=Path,
+        nargs="+",
+        default=[],
+        metavar="DATA",
+        help="test data (default for field surrogates: the run's validation samples)",
+    )
+    command.add_argument(
+        "--rollout",
+        type=int,
+        metavar="N",
+        help="steps per rollout of a field surrogate (default: 30)",
+    )
     command.add_argument(
         "--trained-on",
         type=Path,
@@ -49,5 +63,6 @@ def run(options: argparse.Namespace) -> int:
         draws=options.draws,
         plot=options.plot,
         plain=options.plain,
+        rollout=options.rollout,
     )
     return 0

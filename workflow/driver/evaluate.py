@@ -19,10 +19,11 @@ from typing import Any
 
 from workflow import plugins, streams
 from workflow.config.loader import Config, read_config
+from workflow.driver.evaluate_fields import evaluate_fields, predicts_fields
 from workflow.errors import ConfigError, DataError, IterationSkipped
 from workflow.ingest import chain as chains
 from workflow.ingest.tiles import Tiles, tiled
-from workflow.ingest.transform_actor import merge_frames
+from workflow.ingest.transform_actor import merge_iteration
 from workflow.protocols import Transform
 from workflow.state.checkpoint import read_checkpoint, read_newest_valid
 from workflow.streams.copier import POLL_S
@@ -101,7 +102,7 @@ def read_frames(
                     if more[0] in needed:
                         kept[more[0]] = more[1]
             there = [frame for kept in ahead for frame in kept.pop(main[0], ())]
-            yield from (merge_frames(frame, there) for frame in main[1])
+            yield from merge_iteration(main[1], there)
     finally:
         for reader in readers:
             reader.close()
@@ -171,17 +172,20 @@ def evaluate(
     draws: int,
     plot: bool,
     plain: bool,
+    rollout: int | None = None,
 ) -> None:
     """Evaluate a checkpoint, then print and save the result tables.
 
     Args:
         source: A run folder or one of its checkpoints.
-        data: The test series or a recorded run, followed by any secondary streams.
+        data: The test series or a recorded run, followed by any secondary streams. If empty, a
+            field surrogate is evaluated on the run's validation samples.
         trained_on: Training data for the baselines. If empty, the run's recording is used.
         out: A new output folder. The default is evaluation-<time> in the run folder.
         draws: Number of draws from the model per sample.
         plot: Also save figures, which requires matplotlib.
         plain: Print progress as plain lines.
+        rollout: Steps per rollout of a field surrogate.
 
     Raises:
         CheckpointError: There is no complete checkpoint.
@@ -190,6 +194,8 @@ def evaluate(
     """
     if draws < 1:
         raise ConfigError(f"--draws must be at least 1, got {draws}.")
+    if rollout is not None and rollout < 1:
+        raise ConfigError(f"--rollout must be at least 1, got {rollout}.")
     if plot and importlib.util.find_spec("matplotlib") is None:
         raise ConfigError(f"--plot: matplotlib is not installed. Run: {install_command('plot')}")
     trained = find_trained_run(source)
@@ -197,7 +203,31 @@ def evaluate(
     folder = check_new_path(out or run / f"evaluation-{time.strftime('%Y%m%d-%H%M%S')}")
     config, screen = trained.config, Progress(plain=plain)
     state, moments, facts = read_checkpoint(trained.checkpoint)
-    screen.say(f"{trained.checkpoint}: training step {facts['step']}, on {data[0]}")
+    model, chain = plugins.build(config.learners.model, "learners.model"), trained.chain
+    fields = predicts_fields(model, chain)
+    if fields and trained_on:
+        raise ConfigError("--trained-on is for the baselines of point-cloud models. Remove it.")
+    if not fields and (rollout or not data):
+        raise ConfigError(
+            f"{type(model).__name__} is not a field surrogate (it does not predict an array "
+            "'target'), so it needs --on DATA and takes no --rollout."
+        )
+    on = data[0] if data else "its validation samples"
+    screen.say(f"{trained.checkpoint}: training step {facts['step']}, on {on}")
+    if fields:
+        series = [[*one, *data[1:]] for one in find_recordings(data[0])] if data else []
+        frames = (f for paths in series for f in read_frames(paths, chain, config.source.tiles))
+        evaluate_fields(
+            trained.checkpoint,
+            config,
+            chain,
+            frames if data else None,
+            folder=folder,
+            horizon=rollout,
+            plot=plot,
+            screen=screen,
+        )
+        return
     if not trained_on and sorted((run / "recording").glob("*.zarr")):
         trained_on = [run]
     with screen:
@@ -208,7 +238,7 @@ def evaluate(
         normaliser = config.transforms.normaliser
         evaluation = plugins.load(JUDGEMENT, "evaluate")(
             samples,
-            model=plugins.build(config.learners.model, "learners.model"),
+            model=model,
             state=state,
             normaliser=normaliser and plugins.build(normaliser, "transforms.normaliser"),
             moments=moments,

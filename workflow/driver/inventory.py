@@ -77,13 +77,14 @@ def take_inventory(source: Path) -> Inventory:
     # `describe` goes first: it survives a file that crashes the engine.
     found = Inventory(path=path, engine=engine, recording=streams.describe(path, engine))
     with closing(streams.open_reader(engine, path, name=path.name, follow=False)) as reader:
-        for iteration in _iterations(reader, found.unreadable):
+        for iteration in readable_iterations(reader, found.unreadable):
             _add(found, iteration)
             iteration.release()
     return found
 
 
-def _iterations(reader: StreamReader, errors: list[str]) -> Iterator[Iteration]:
+def readable_iterations(reader: StreamReader, errors: list[str]) -> Iterator[Iteration]:
+    """Yield the iterations of a file, and append to `errors` why others cannot be read."""
     while True:
         try:
             iteration = reader.poll()

@@ -7,6 +7,7 @@ import math
 from collections.abc import Mapping
 
 from workflow.driver.inventory import Inventory
+from workflow.driver.suggest_fields import suggest_field_config
 from workflow.errors import ConfigError
 from workflow.types import Unit
 
@@ -45,14 +46,18 @@ learners:
 def suggest_config(source: Inventory, species: str | None = None) -> str:
     """Return YAML that trains an autoencoder on one species, by default the most numerous.
 
+    A source without particles gets a config for its meshes.
+
     Raises:
         ConfigError: The source has no such particles.
     """
     totals = {name: sum(info.counts) for name, info in source.species.items() if any(info.counts)}
+    if not totals and species is None:
+        return suggest_field_config(source)
     if not totals:
         raise ConfigError(
             f"{source.path} has no particles (meshes: {', '.join(source.meshes) or 'none'}). "
-            "Training on meshes needs a transform and a model of your own; see docs/plugins.md."
+            "Remove --species to train on the meshes."
         )
     species = species or max(sorted(totals), key=totals.__getitem__)
     if species not in totals:

@@ -1,0 +1,199 @@
+"""One-step and rollout errors of a field surrogate, beside those of persistence."""
+
+from __future__ import annotations
+
+import csv
+import json
+import math
+from collections.abc import Callable, Hashable, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from learners.networks import build_network, on_available_device
+from learners.snapshots import with_weights
+from learners.surrogate import Surrogate
+from workflow.errors import DataError
+from workflow.types import Array
+
+Arrays = Mapping[str, Array]
+ROUNDING = 2.0**-22  # a relative spread of this size is rounding of float32
+SHOWN_STEPS = 8
+
+
+def vrmse(prediction: Array, truth: Array) -> Array:
+    """Return the RMS error over the spatial standard deviation of the truth, per channel.
+
+    Both arrays are (channels, *grid); a vector counts as one channel. The result is NaN where the
+    truth is uniform, and infinite where the prediction is not finite.
+    """
+    exact = truth.reshape(len(truth) if truth.ndim > 1 else 1, -1).astype(np.float64)
+    spread = exact.std(axis=1)
+    spread[spread <= ROUNDING * np.abs(exact.mean(axis=1))] = np.nan
+    error = np.sqrt(np.square(prediction.reshape(exact.shape) - exact).mean(axis=1))
+    return np.asarray(np.where(np.isfinite(error), error, np.inf) / spread)
+
+
+def make_predictor(
+    model: Any, state: Arrays, normaliser: Any, moments: Arrays, *, seed: int, target: str
+) -> Callable[[Arrays], Array]:
+    """Return a function from the inputs of one sample to its predicted target, in their units."""
+    model = on_available_device(model)
+    network = with_weights(build_network(model, seed), state).eval()
+    surrogate = Surrogate(
+        model=model, network=network, about={}, examples={}, normaliser=normaliser, moments=moments
+    )
+    inputs = [name for name in model.needs() if name != target]
+    return lambda arrays: surrogate.predict({n: arrays[n][None] for n in inputs})[target][0]
+
+
+@dataclass
+class _Rollout:
+    inputs: Arrays  # from which `prediction` was made
+    prediction: Array
+    start: Array  # the last true frame, which persistence keeps predicting
+    position: int
+    steps: int = 1
+
+
+class FieldEvaluation:
+    """Accumulates errors over samples, holding one rollout per trajectory in memory.
+
+    Args:
+        predict: See `make_predictor`.
+        target: Name of the predicted array.
+        history: Frames of the target at the start of "input"; 0 if it has none.
+        horizon: Steps after which a rollout restarts from the truth.
+    """
+
+    def __init__(
+        self, predict: Callable[[Arrays], Array], *, target: str, history: int, horizon: int
+    ) -> None:
+        self._predict, self._target = predict, target
+        self._history, self._horizon = history, horizon
+        self._rollouts: dict[Hashable, _Rollout] = {}
+        self._errors: dict[int, list[Array]] = {}  # steps -> (model and persistence, channels)
+        self._example: tuple[Array, Array] | None = None
+
+    @np.errstate(all="ignore")  # a rollout may diverge
+    def add(self, arrays: Arrays, trajectory: Hashable, position: int) -> None:
+        """Score a sample. `position` counts model steps along its trajectory and may skip some."""
+        truth = arrays[self._target]
+        inputs = {name: array for name, array in arrays.items() if name != self._target}
+        prediction = self._predict(inputs)
+        if prediction.shape != truth.shape:
+            raise DataError(
+                f"The model predicts shape {prediction.shape}, but the target has {truth.shape}."
+            )
+        self._example = truth, prediction
+        if not self._history:
+            self._score(1, truth, prediction)
+            return
+        frames = self._history * len(truth)
+        latest = inputs["input"][frames - len(truth) : frames]
+        self._score(1, truth, prediction, latest)
+        rollout = self._rollouts.get(trajectory)
+        if rollout is not None and self._advance(rollout, inputs, position):
+            self._score(rollout.steps, truth, rollout.prediction, rollout.start)
+        else:
+            self._rollouts[trajectory] = _Rollout(inputs, prediction, latest, position)
+
+    def _advance(self, rollout: _Rollout, inputs: Arrays, position: int) -> bool:
+        """Feed the model its own output up to `position`; return False if the rollout must end."""
+        steps, channels = position - rollout.position, len(rollout.prediction)
+        frames = self._history * channels
+        old, new = ({**a, "input": a["input"][frames:]} for a in (rollout.inputs, inputs))
+        if not 0 < steps <= self._horizon - rollout.steps:
+            return False
+        if steps > 1 and not all(_is_uniform(new[name] - old[name]) for name in new):
+            return False  # parameters and time can be interpolated, but a forcing field cannot
+        for left in reversed(range(steps)):
+            given = {name: new[name] + (old[name] - new[name]) * (left / steps) for name in new}
+            parts = [rollout.inputs["input"][channels:frames], rollout.prediction, given["input"]]
+            rollout.inputs = {**given, "input": np.concatenate(parts)}
+            if np.isfinite(rollout.prediction).all():
+                rollout.prediction = self._predict(rollout.inputs)
+        rollout.position, rollout.steps = position, rollout.steps + steps
+        return True
+
+    def _score(self, steps: int, truth: Array, *predictions: Array) -> None:
+        self._errors.setdefault(steps, []).append(np.stack([vrmse(p, truth) for p in predictions]))
+
+    def results(self, channels: Sequence[str]) -> dict[str, Any]:
+        """Return the mean VRMSE of one step, of rollouts, by channel and by number of steps."""
+        first = np.stack(self._errors[1])
+        if np.isnan(first).all():
+            raise DataError("VRMSE is undefined, because every target is uniform in space.")
+        if len(channels) != first.shape[2]:
+            channels = [f"channel {i}" for i in range(first.shape[2])]
+        later = [errors for steps, some in self._errors.items() if steps > 1 for errors in some]
+        return {
+            "format": 1,
+            "one_step": _means(first),
+            "rollout": _means(np.stack(later)) if later else None,
+            "channels": {name: _means(first[..., i : i + 1]) for i, name in enumerate(channels)},
+            "steps": {n: _means(np.stack(self._errors[n])) for n in sorted(self._errors)},
+        }
+
+    def text(self, results: Mapping[str, Any]) -> str:
+        """Format `results` as a table."""
+        rows = [("one-step" if self._history else "all channels", results["one_step"])]
+        rows += [(f"  {name}", means) for name, means in results["channels"].items()]
+        if results["rollout"]:
+            steps = [*results["steps"]][1:]
+            shown = np.unique(np.geomspace(1, len(steps), SHOWN_STEPS).round().astype(int)) - 1
+            rows += [("rollout", results["rollout"])]
+            rows += [(f"  {steps[i]} steps", results["steps"][steps[i]]) for i in shown]
+        lines = [f"{'VRMSE':20}" + "".join(f"{column:>13}" for column in results["one_step"])]
+        for name, means in rows:
+            cells = (f"{v:.4g}" if isinstance(v, float) else str(v) for v in means.values())
+            lines.append(f"{name:20}" + "".join(f"{c.replace('nan', '-'):>13}" for c in cells))
+        return "\n".join(lines)
+
+    def write(self, folder: Path, results: Mapping[str, Any]) -> None:
+        """Save vrmse.json, with null for values that are not finite, and vrmse.csv."""
+        valid = json.loads(json.dumps(results), parse_constant=lambda _: None)
+        (folder / "vrmse.json").write_text(json.dumps(valid, indent=1))
+        with (folder / "vrmse.csv").open("w", newline="") as file:
+            table = csv.DictWriter(file, ["steps", *results["one_step"]])
+            table.writeheader()
+            table.writerows({"steps": n, **means} for n, means in results["steps"].items())
+
+    def draw(self, folder: Path, results: Mapping[str, Any]) -> None:
+        """Save vrmse.png: the error by step, and the first channel of the last sample."""
+        from matplotlib.figure import Figure
+
+        assert self._example is not None
+        figure = Figure(figsize=(14, 3.5), layout="constrained")
+        curves, *panels = (figure.add_subplot(1, 4, i + 1) for i in range(4))
+        steps = results["steps"]
+        for name in ("model", "persistence") if self._history else ("model",):
+            curves.plot([*steps], [means[name] for means in steps.values()], ".-", label=name)
+        curves.set(xlabel="steps", ylabel="VRMSE")
+        curves.legend()
+        truth, prediction = (np.atleast_2d(array)[0] for array in self._example)
+        shown = {"truth": truth, "prediction": prediction, "error": prediction - truth}
+        limit = float(np.abs(truth).max()) or 1.0
+        for axes, (title, values) in zip(panels, shown.items(), strict=True):
+            axes.set_title(title)
+            if values.ndim == 1:
+                axes.plot(values)
+                continue
+            plane = values[len(values) // 2] if values.ndim == 3 else values
+            image = axes.imshow(plane, origin="lower", cmap="RdBu_r", vmin=-limit, vmax=limit)
+            figure.colorbar(image)
+        figure.savefig(folder / "vrmse.png")
+
+
+def _is_uniform(array: Array) -> bool:
+    return not np.ptp(array, axis=tuple(range(1, array.ndim))).any()
+
+
+def _means(errors: Array) -> dict[str, float]:
+    """Average errors (samples, predictors, channels) where they are defined."""
+    defined = ~np.isnan(errors[:, 0])
+    means = [float(e[defined].mean()) if defined.any() else math.nan for e in errors.swapaxes(0, 1)]
+    named = dict(zip(("model", "persistence"), means, strict=False))
+    return {**named, "samples": int(defined.any(axis=1).sum())}

@@ -1,0 +1,40 @@
+"""VRMSE and rollouts against closed forms, and the U-Net's shapes."""
+
+import numpy as np
+import pytest
+import torch
+
+from learners.evaluation.fields import FieldEvaluation, vrmse
+from learners.unet import UNet
+
+WAVE = np.sin(np.linspace(0, 2 * np.pi, 16, endpoint=False))
+
+
+def test_vrmse_does_not_depend_on_units_and_hides_no_divergence():
+    truth = np.stack([1e-20 * WAVE, 1e20 * WAVE, 0 * WAVE + 3, WAVE])
+    prediction = truth * np.array([[0.5], [0.5], [2], [np.nan]])
+    np.testing.assert_allclose(vrmse(prediction, truth), [0.5, 0.5, np.nan, np.inf])
+
+
+@pytest.mark.parametrize("every", [1, 3])
+def test_a_rollout_feeds_the_model_its_own_output_and_the_right_time(every):
+    def predict(arrays):  # 10% too large; the truth is multiplied by the time in each step
+        _, latest, time = arrays["input"]
+        return 1.1 * (time * latest)[None]
+
+    amplitude = np.cumprod([1.0, *range(1, 9)])
+    evaluation = FieldEvaluation(predict, target="target", history=2, horizon=7)
+    for t in range(2, 9, every):
+        frames = np.outer(amplitude[t - 2 : t + 1], WAVE)
+        evaluation.add({"input": np.vstack([frames[:2], 0 * WAVE + t]), "target": frames[2:]}, 0, t)
+    steps = evaluation.results(["u"])["steps"]
+    for n in (4, 7):
+        assert steps[n]["model"] == pytest.approx(1.1**n - 1)
+        assert steps[n]["persistence"] == pytest.approx(1 - 1 / amplitude[n + 1])
+
+
+@pytest.mark.parametrize("grid", [(7,), (5, 8), (1, 6, 3)])
+def test_a_new_unet_is_persistence_on_any_grid(grid):
+    fields = torch.rand(2, 5, *grid)
+    network = UNet(2, history=2, extra_channels=1, dimensions=len(grid), width=2)
+    assert torch.equal(network(fields), fields[:, 2:4])
