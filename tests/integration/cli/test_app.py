@@ -96,8 +96,8 @@ def test_every_config_of_the_project_checks(capsys, config):
     said = capsys.readouterr().out
     assert "nothing was started" in said
     chain = yaml.safe_load(config.read_text())["transforms"]["chain"]
-    particles = next(stage["particles"] for stage in chain if "particles" in stage)
-    assert f"particles ({particles}, " in said
+    particles = next((stage["particles"] for stage in chain if "particles" in stage), None)
+    assert (f"particles ({particles}, " if particles else "target (") in said
 
 
 def test_the_template_checks_and_the_schema_is_json(capsys, tmp_path):
