@@ -41,7 +41,7 @@ class History:
     _periods: dict[str, tuple[OutputPeriod, int | None]] = field(
         default_factory=dict, init=False, repr=False, compare=False
     )
-    _past: dict[tuple[str | int, int], Past] = field(
+    _past: dict[tuple[str, int], Past] = field(
         default_factory=dict, init=False, repr=False, compare=False
     )
 
@@ -68,25 +68,18 @@ class History:
 
     def apply(self, frame: Frame, rng: np.random.Generator) -> Frame:
         now = frame.arrays[self.of]
-        source, position, period = self._locate(frame)
-        past = self._past.setdefault((source, frame.box.index), deque(maxlen=self.steps))
-        if past and position - past[-1][0] != period:
+        period = self.period or self._infer_period(frame)
+        past = self._past.setdefault((frame.stream, frame.box.index), deque(maxlen=self.steps))
+        if past and frame.iteration - past[-1][0] != period:
             past.clear()
-        past.append((position, np.array(now)))
+        past.append((frame.iteration, np.array(now)))
         while len(past) > 1 and past[1][0] - past[0][0] != period:
             past.popleft()  # it was accepted before the period was known
         known = [values for _, values in past]
         history = np.stack([known[0]] * (self.steps - len(known)) + known)
         return dataclasses.replace(frame, arrays={**frame.arrays, self.name: history})
 
-    def _locate(self, frame: Frame) -> tuple[str | int, int, int | None]:
-        """Return the frame's stream or member, its position there and the usual interval."""
-        if (member := frame.member) is not None:
-            if member.running is not None:
-                alive = {member.index, *member.running}
-                for key in [key for key in self._past if key[0] not in alive]:
-                    del self._past[key]
-            return member.index, member.step, 1
+    def _infer_period(self, frame: Frame) -> int | None:
         inferred, period = self._periods.get(frame.stream, (OutputPeriod(), None))
         inferred = inferred.after(Instant(frame.iteration, 0.0))
         if inferred.confirmed:
@@ -94,4 +87,4 @@ class History:
         elif inferred.interval:
             period = min(inferred.interval.iteration, period or inferred.interval.iteration)
         self._periods[frame.stream] = inferred, period
-        return frame.stream, frame.iteration, self.period or period
+        return period

@@ -175,14 +175,17 @@ class FieldEvaluation:
         curves.legend()
         truth, prediction = (np.atleast_2d(array)[0] for array in self._example)
         shown = {"truth": truth, "prediction": prediction, "error": prediction - truth}
-        limit = float(np.abs(truth).max()) or 1.0
+        limit = float(np.ptp(truth)) / 2 or 1.0
         for axes, (title, values) in zip(panels, shown.items(), strict=True):
             axes.set_title(title)
             if values.ndim == 1:
                 axes.plot(values)
                 continue
             plane = values[len(values) // 2] if values.ndim == 3 else values
-            image = axes.imshow(plane, origin="lower", cmap="RdBu_r", vmin=-limit, vmax=limit)
+            low = -limit if title == "error" else float(truth.min())
+            image = axes.imshow(
+                plane, origin="lower", cmap="RdBu_r", vmin=low, vmax=low + 2 * limit
+            )
             figure.colorbar(image)
         figure.savefig(folder / "vrmse.png")
 

@@ -152,7 +152,7 @@ def test_init_writes_a_config_for_a_source_without_particles(grid, capsys):
 def test_a_live_stream_on_ray_gives_the_weights_of_the_file_inline(tmp_path, ray_session):
     script = f"from {__name__} import write; write('live.sst')"
     with started(tmp_path, script, command=(sys.executable, "-c")):
-        live = train("source.contact=live.sst", out="live", inline=False)
+        live = train(f"source.contact={tmp_path}/live.sst", out="live", inline=False)
     assert live.summary["weights_digest"] == train().summary["weights_digest"]
 
 
