@@ -52,7 +52,8 @@ def add_commands(add: Callable[..., argparse.ArgumentParser]) -> None:
 def find_job(folder: Path, address: str | None = None) -> Job | None:
     """Return the latest job of a run folder, if it has one."""
     manifest = read_manifest(folder)
-    if address or manifest.get("scheduler") == "ray":
+    # The token must not go to a server named by a folder that was copied from someone else.
+    if address or (manifest.get("scheduler") == "ray" and manifest.get("path") == str(folder)):
         from workflow.jobs import ray_job
 
         return ray_job.find(address or manifest["address"], folder)

@@ -121,7 +121,9 @@ def _to_ray(options: argparse.Namespace, config: Config, folder: Path) -> Job | 
     with _job_folder(folder, config, continued=options.continued) if local else nullcontext():
         job = ray_job.submit(options.address, line, config=config, files=files, folder=folder)
     if local:
-        write_manifest(folder, scheduler="ray", id=job.id, address=options.address)
+        write_manifest(
+            folder, scheduler="ray", id=job.id, address=options.address, path=str(folder)
+        )
     return job
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -31,6 +32,8 @@ class RayJobs:
             raise ConfigError(f"Ray Jobs needs an extra. Run: {install_command('jobs')}") from e
         for name in ("ray", "ray.dashboard.modules.dashboard_sdk"):
             logging.getLogger(name).setLevel(logging.WARNING)
+        for name in ("RAY_ADDRESS", "RAY_API_SERVER_ADDRESS"):  # they would override `address`
+            os.environ.pop(name, None)
         with self._request():
             self._client: Any = JobSubmissionClient(address)
 

@@ -16,6 +16,7 @@ from learners.learner import TorchLearner
 from tests.support.command_line import started, wait_for_event, wait_until
 from tests.support.foreign_series import config_for, write_series
 from workflow.cli.app import main
+from workflow.state.liveness import run_status
 from workflow.utils.processes import is_alive
 from workflow.utils.signals import STOPS
 
@@ -85,6 +86,8 @@ def test_while_waiting_for_resources(config, tmp_path, ray_session):
     options = ("--address", address, "cluster.gpus={learner: 64}", "--out", tmp_path / "run")
     with started(tmp_path, "run", config, *ENDLESS, *options) as run:
         wait_for_event("shard/join", tmp_path / "run", run)
+        wait_until(lambda: run_status(tmp_path / "run", time.time()).state == "waiting", run)
+        assert "128 GPUs (0 available)" in run_status(tmp_path / "run", time.time()).why
         run.send_signal(signal.SIGUSR1)
         assert run.wait() == 130, run.output()
     assert "by SIGUSR1, before training began" in run.output()

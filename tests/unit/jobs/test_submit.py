@@ -1,6 +1,7 @@
 """Settings and scripts of `billow submit`, without a scheduler."""
 
 import subprocess
+from pathlib import Path
 
 import pytest
 
@@ -71,3 +72,9 @@ def test_bad_input_is_named(options, message, capsys, monkeypatch):
     monkeypatch.setenv("PATH", "")
     assert main(["submit", "my.yaml", "--slurm", *options]) == 2
     assert message in capsys.readouterr().err
+
+
+def test_a_stored_job_is_not_confused_with_another_that_has_its_id(monkeypatch, capsys):
+    monkeypatch.setattr("workflow.jobs.slurm.command", lambda *_: "RUNNING|n1|1:00|/other.sbatch")
+    assert main(["status", str(Path(__file__).parents[2] / "released/job-format-1")]) == 0
+    assert "job 17: FINISHED (exit code 3)" in capsys.readouterr().out
