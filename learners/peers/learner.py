@@ -76,6 +76,7 @@ class PeerLearner(TorchLearner):
         self._compression, self._shard_attack = compression, shard_attack
         self._transport: Transport | None = None
         self._reduction: DirectAllReduce | ScheduledAllReduce | None = None
+        self._copier: GradientCopier | None = None
         self._outgoing: list[Tensor] = []
         self._before: tuple[int, Mapping[str, Array]] | None = None  # block number and state
         if not isinstance(rule, Mean) or self.size >= MANY:  # compile before peers have to wait
@@ -110,7 +111,8 @@ class PeerLearner(TorchLearner):
     def _connect(self, endpoints: Sequence[Any], plan: AllReducePlan | None) -> None:
         assert self._transport is not None
         self._transport.connect(endpoints)
-        self._copier = GradientCopier([*self._parameters.values()])
+        overlap = self._copier is None or self._copier.overlap
+        self._copier = GradientCopier([*self._parameters.values()], overlap=overlap)
         if plan is not None:
             self._reduction = ScheduledAllReduce(
                 self._transport, plan, size=self.size, compression=self._compression
@@ -225,6 +227,7 @@ class PeerLearner(TorchLearner):
         """Compute this learner's gradients of a step, and return the update."""
         reduction = self._reduction
         assert reduction is not None
+        assert self._copier is not None
         names = [one.name for one in inputs if transport.group.rank in one.ranks]
         while len(self._outgoing) < len(names):
             self._outgoing.append(transport.allocate(self.size))

@@ -23,13 +23,13 @@ Backward = Callable[[Tensor | None], tuple[dict[str, float], Tensor]]
 class GradientCopier:
     """Fills flat buffers with the gradients of the given parameters."""
 
-    def __init__(self, parameters: Sequence[nn.Parameter]) -> None:
+    def __init__(self, parameters: Sequence[nn.Parameter], *, overlap: bool = True) -> None:
         self._parameters, self._device = parameters, parameters[0].device
         self._offsets = [0, *accumulate(as_real(p).numel() for p in parameters)]
         self._side = None
         if self._device.type == "cuda":
             self._side = torch.cuda.Stream(self._device)  # type: ignore[no-untyped-call]
-        self._usable = True  # until a parameter has received two gradients in one pass
+        self.overlap = overlap  # until a parameter has received two gradients in one pass
 
     def fill(
         self, out: Tensor, backward: Backward, ready: Callable[[int, int], None] | None
@@ -44,7 +44,7 @@ class GradientCopier:
         self._seen = [not p.requires_grad for p in self._parameters]
         self._first = len(self._parameters)  # the parameters from here on are in `out`
         with ExitStack() as hooks:
-            for i, parameter in enumerate(self._parameters if ready and self._usable else ()):
+            for i, parameter in enumerate(self._parameters if ready and self.overlap else ()):
                 if parameter.requires_grad:
                     hook = partial(self._arrived, out, ready, i)
                     hooks.enter_context(parameter.register_post_accumulate_grad_hook(hook))  # type: ignore[no-untyped-call]
@@ -59,7 +59,7 @@ class GradientCopier:
     ) -> None:
         assert ready is not None
         if self._seen[index]:  # as with reentrant checkpointing of shared weights
-            self._usable = False
+            self.overlap = False
             raise ExchangeFailed("a gradient was accumulated twice; overlap is now disabled")
         self._seen[index] = True
         while self._first and self._seen[self._first - 1]:

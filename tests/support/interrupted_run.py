@@ -10,6 +10,7 @@ import os
 import signal
 import sys
 from pathlib import Path
+from unittest import mock
 
 from workflow.config.loader import read_config
 from workflow.driver import resume
@@ -17,6 +18,7 @@ from workflow.driver.folder import describe_run, make_run_folder
 from workflow.driver.plan import plan
 from workflow.driver.run import make_run
 from workflow.state.checkpoint import list_checkpoints
+from workflow.training import peer_loop
 
 
 def strike(config, folder, number, *, step, inline):
@@ -37,7 +39,8 @@ def strike(config, folder, number, *, step, inline):
     before = {n: signal.getsignal(n) for n in (signal.SIGINT, signal.SIGTERM)}
     run = make_run(built, folder, inline=inline, on_turn=turn, saved=saved)
     try:
-        run.go()
+        with mock.patch.object(peer_loop, "MAX_STEPS", 1):  # a longer block could pass `step`
+            run.go()
     finally:
         for name, handler in before.items():
             signal.signal(name, handler)

@@ -233,7 +233,9 @@ class Run:
             lag=plan.lag,
             on_loss=ensembles.loss_listener(config, self.journal),
             bulk=nodes.peers and hasattr(plan.shard, "batches"),
-            capacity=0 if self.inline else config.replay.now + config.replay.reservoir,
+            capacity=0
+            if self.inline or config.replay.memory_mb
+            else config.replay.now + config.replay.reservoir,
             checkpointed=partial(resume.newest_replay_state, self.folder),
         )
         self._build_training(driver, nodes)

@@ -303,6 +303,12 @@ class Ledger:
             if not self.entries.edit(key).fates:
                 self.end(key, BoxOutcome.UNTRAINED, by=by, why=why)
 
+    def readmit(self, keys: Iterable[Key]) -> None:
+        """Withdraw the outcome UNTRAINED of samples that a checkpoint returned to replay."""
+        for key in keys:
+            fates = self.entries.edit(key).fates
+            fates[:] = [fate for fate in fates if fate[0] is not BoxOutcome.UNTRAINED]
+
     def without_end(self) -> list[Key]:
         """Return the boxes that have no outcome yet."""
         return [key for key, entry in self.entries.scan() if not entry.fates]

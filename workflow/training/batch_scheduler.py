@@ -76,6 +76,7 @@ class BatchScheduler:
             )
             for part in range(pacing.parts)
         ]
+        self._checked = self.shards
 
     @property
     def shards(self) -> list[ActorHandle]:
@@ -111,6 +112,23 @@ class BatchScheduler:
         parts = self.pacing.parts
         return [*takewhile(lambda p: len(p.manifests) == parts, islice(self._prepared, count))]
 
+    def redraw_lost(self, *, suspected: bool = False) -> None:
+        """Draw again the prefetched micro-batches that were lost with their machine.
+
+        They are checked after a shard was replaced, or if a loss is `suspected`.
+        """
+        before, self._checked = self._checked, self.shards
+        for part, node in enumerate(self._checked):
+            for one in self._prepared if suspected or node is not before[part] else ():
+                if part in one.batches and not object_exists(self._host, one.batches[part]):
+                    del one.batches[part], one.manifests[part]
+                    self._request([one], part, [()])
+
+    @property
+    def rewound(self) -> bool:
+        """Whether a shard went back to a checkpoint, and so may hold samples that it evicted."""
+        return any(shard.rewound for shard in self._shards)
+
     def take(self) -> PreparedStep | None:
         """Pop the next step if all its micro-batches are ready."""
         return self._prepared.popleft() if self.peek(1) else None
@@ -137,6 +155,7 @@ class BatchScheduler:
         return {
             "pacing": self.pacing.state(),
             "made": self._batches_made,
+            "rewound": self.rewound,
             "prepared": [{"step": p.step, "manifests": {**p.manifests}} for p in self._prepared],
             "losses": [(step, [*told.items()]) for step, told in self.losses.items()],
         }
@@ -161,23 +180,26 @@ class BatchScheduler:
             self._prepared.append(prepared)
         for part, held in enumerate(shards):
             self._shards[part].load_state(held)
+            self._shards[part].rewound = state.get("rewound", False)
 
     # ------------------------------------------------------------ internals
 
     def _draw(self, due: Sequence[PreparedStep]) -> None:
         for steps in [due] if self._bulk and due else [[one] for one in due]:
             losses = [self.losses.pop(one.step - self._lag, {}) for one in steps]
-            for part, shard in enumerate(self._shards):
-                told = [some.get(part, ()) for some in losses]
-                more = [told] if self._bulk else filter(None, told)
-                shard.call(
-                    ShardCall(
-                        method="batches" if self._bulk else "batch",
-                        arguments=[steps[0].step, self.moments, *more],
-                        payloads=len(steps),
-                        take=partial(self._drawn, steps, part),
-                    )
-                )
+            for part in range(self.pacing.parts):
+                self._request(steps, part, [some.get(part, ()) for some in losses])
+
+    def _request(self, steps: Sequence[PreparedStep], part: int, losses: Sequence[Any]) -> None:
+        more = [losses] if self._bulk else filter(None, losses)
+        self._shards[part].call(
+            ShardCall(
+                method="batches" if self._bulk else "batch",
+                arguments=[steps[0].step, self.moments, *more],
+                payloads=len(steps),
+                take=partial(self._drawn, steps, part),
+            )
+        )
 
     def _drawn(
         self, steps: Sequence[PreparedStep], part: int, result: Any, batches: Sequence[Any]

@@ -306,11 +306,13 @@ class TrainingLoop:
         if receipt["reason"]:
             self._skip(step, receipt["reason"])
         else:
-            self._skipped_in_row = 0
+            self._skipped_in_row, rewound = 0, self.feed.rewound
             for name in receipt["used"]:
                 part = step.parts[name]
                 manifest = step.prepared.manifests[part]
                 rows = [Key(*row) for row in manifest["rows"]]
+                if rewound:
+                    self._ledger.readmit(rows)
                 self._ledger.trained(rows[: manifest["from_now"]], rows[manifest["from_now"] :])
                 self.feed.tell(step.number, part, rows, step.losses[name])
         self.steps += 1

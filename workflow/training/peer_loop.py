@@ -37,6 +37,7 @@ BLOCK_S = 0.3  # a failure wastes at most one block
 OVERHEAD = 0.02  # blocks are longer if saving the state would exceed this share of their time
 MAX_STEPS = 64  # per block
 MAX_BACKOFF = 256  # single steps after repeated rollbacks
+BARRED_STEPS = 1000  # after a learner's shard of an update was disputed
 STORE_SHARE = 1 / 8  # of Ray's object store that prefetched batches may fill
 
 
@@ -78,7 +79,7 @@ class PeerTrainingLoop(TrainingLoop):
         self._length, self._step_s = 1, math.inf  # steps per block; duration of a step
         self._attempted = self._single_until = 0  # steps
         self._rollbacks = 0  # since the last commit
-        self._barred: set[str] = set()  # learners whose chunk of an update was disputed
+        self._barred: dict[str, int] = {}  # the step from which a learner may aggregate again
         self._digest = ""  # of the weights after the last block
 
     def between_steps(self) -> bool:
@@ -95,6 +96,7 @@ class PeerTrainingLoop(TrainingLoop):
         """Start a block, or a single step if the learners cannot run one."""
         if not self.between_steps() or not self.team.begin():
             return
+        self.feed.redraw_lost()
         self._prefetch()
         names = sorted(self.team.in_step(), key=learner_index)
         if not self._can_run_block(names):
@@ -116,7 +118,9 @@ class PeerTrainingLoop(TrainingLoop):
         return self.reducers.initialised() and len(self._aggregators(names)) >= self._replicas()
 
     def _aggregators(self, names: Sequence[str]) -> tuple[int, ...]:
-        distrusted = self._barred | self._excluded()
+        distrusted = {
+            n for n, until in self._barred.items() if self.steps < until
+        } | self._excluded()
         return tuple(rank for rank, name in enumerate(names) if name not in distrusted)
 
     def _excluded(self) -> set[str]:
@@ -194,7 +198,8 @@ class PeerTrainingLoop(TrainingLoop):
         steps, deals = self._assign(names, prepared)
         if not steps:
             return False
-        straggler_s = max(LEAST_S, 10 * self._step_s) if self._voting else math.inf
+        prompt = self._voting and not self._inbox.waits_for(self._group.nodes)  # none is validating
+        straggler_s = max(LEAST_S, 10 * self._step_s) if prompt else math.inf
         block = Block(
             number=self._group.attempt + 1,
             steps=steps,
@@ -251,7 +256,7 @@ class PeerTrainingLoop(TrainingLoop):
         against = [names[r] for r, digest in digests.items() if digest != digests.get(claim.sender)]
         why = f"its shard of the update was contradicted by {', '.join(against)}"
         # The accusers may be the ones that lie, so its gradients are still used.
-        self._barred.add(sender)
+        self._barred[sender] = self.steps + BARRED_STEPS
         self.suspects[sender] = why
         self._journal.write("reduce/disputed", step=claim.step, learner=sender, by=against)
         return f"{sender}: {why}"
@@ -259,6 +264,7 @@ class PeerTrainingLoop(TrainingLoop):
     def _rolled_back(self, why: str, died: bool) -> None:
         self._journal.write("reduce/rolled_back", step=self.steps, why=why)
         if self._rollbacks or not died:
+            self.feed.redraw_lost(suspected=True)
             backoff = min(MAX_BACKOFF, 2**self._rollbacks)
             self._single_until = max(self._attempted, self.steps + backoff)
         self._rollbacks += 1

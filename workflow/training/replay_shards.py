@@ -1,7 +1,8 @@
 """Keep a replay shard running, and give a replacement the contents of the one that died.
 
 A shard is deterministic, so a snapshot and the calls made since then reproduce it exactly. Both are
-object references, which outlive the actor but not its machine.
+object references, which outlive the actor but not its machine. Without them, the shard goes back to
+the newest checkpoint.
 """
 
 from __future__ import annotations
@@ -16,7 +17,9 @@ from workflow.runtime.dispatcher import DriverContext, on_actor_lost
 from workflow.runtime.executor import ActorFuture, ActorHandle
 from workflow.types import Array
 
-MAX_LOG = 500  # calls between two snapshots
+MAX_LOG = 2000  # insertions and batches between two snapshots
+
+REPEAT_S = 0.2  # allowed for each of them when a replacement repeats them
 
 
 @dataclass(eq=False, kw_only=True)
@@ -38,7 +41,7 @@ class ShardSupervisor:
     Args:
         driver: The run's shared services.
         start: Starts the actor.
-        capacity: Samples between two snapshots. With 0, a replacement starts empty.
+        capacity: Samples between two snapshots. With 0, none are taken.
         checkpointed: Returns the shard's state in the newest checkpoint, or an empty mapping.
     """
 
@@ -55,7 +58,9 @@ class ShardSupervisor:
         self._snapshot: Any = None
         self._log: list[ShardCall] = []
         self._samples = self._calls = 0  # since the last snapshot was requested
+        self._backlog = 0  # repeated work that precedes new calls
         self._generation = 0  # results from earlier generations are ignored
+        self.rewound = False  # whether it ever went back to a checkpoint
         self.node = self._spawn()
 
     def call(self, call: ShardCall) -> None:
@@ -64,7 +69,7 @@ class ShardSupervisor:
             call.snapshot = self._driver.host.call(self.node, "state").receipt
             self._samples = self._calls = 0
         self._samples += call.samples
-        self._calls += 1
+        self._calls += max(1, call.payloads)
         self._log.append(call)
         self._send(call)
 
@@ -83,7 +88,8 @@ class ShardSupervisor:
         self._driver.journal.write("shard/lost", node=node.name, why=str(error))
         self._driver.restarts.note(node.name, str(error))
         self.node = self._spawn()
-        self._restore()
+        if self._capacity or not self._rewind():
+            self._restore()
 
     def _spawn(self) -> ActorHandle:
         node, call = self._start()
@@ -111,14 +117,22 @@ class ShardSupervisor:
         """Use the newest checkpoint instead of a snapshot that was lost with its machine."""
         self._driver.journal.write("sample/lost", node=self.node.name, why=str(error))
         self._snapshot = None
+        self._rewind()
+
+    def _rewind(self) -> bool:
+        """Load the newest checkpoint and repeat only the pending calls. False if there is none."""
         if state := self._checkpointed():
+            self.rewound, self._log = True, [call for call in self._log if call.take is not None]
             self.load_state(state)
+        return bool(state)
 
     def _send(self, call: ShardCall) -> None:
         host = self._driver.host
         future = host.call(self.node, call.method, *call.arguments, payloads=call.payloads)
         answered = partial(self._answered, self._generation, call, future)
-        self._driver.inbox.expect(future, answered, answered, within_s=self._driver.patience_s)
+        self._backlog += call.take is None and max(1, call.payloads)
+        allowed_s = self._driver.patience_s + REPEAT_S * self._backlog
+        self._driver.inbox.expect(future, answered, answered, within_s=allowed_s)
 
     def _answered(self, generation: int, call: ShardCall, future: ActorFuture, result: Any) -> None:
         if generation != self._generation:
@@ -131,6 +145,8 @@ class ShardSupervisor:
             self._log.remove(call)
         if gone and call.lost is not None:
             call.lost(result)
+            if call.samples and call.take is None and self._snapshot is None:
+                self._rewind()  # the log alone cannot restore it
             return
         if isinstance(result, BillowError):
             raise result
@@ -139,4 +155,5 @@ class ShardSupervisor:
             del self._log[: self._log.index(call)]
         take, call.take = call.take, None
         if take is not None:
+            self._backlog = 0
             take(result, future.payloads)

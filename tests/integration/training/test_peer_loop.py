@@ -1,6 +1,7 @@
 """Learners that all-reduce among themselves end with the bits of a run through one reducer."""
 
 import threading
+from concurrent.futures import Future
 
 import pytest
 import torch
@@ -12,7 +13,7 @@ from learners.peers.shared_memory import SharedMemoryTransport
 from tests.support.threaded_executor import Killed, use_threads
 from workflow.averaging.mesh import mesh
 from workflow.cli.app import main
-from workflow.errors import ConfigError
+from workflow.errors import ConfigError, PayloadLost
 from workflow.training import peer_loop
 
 STEPS = 14
@@ -173,6 +174,38 @@ def test_a_gradient_that_is_not_finite_is_left_out(peers, rule):
     attack = "learners.attacks={1: {use: 'learners.attacks:NotANumber'}}"
     finished = peers([FOUR, f"reducer.rule={rule}", attack])
     assert set(finished.summary["suspects"]) == {"learner-1"}
+
+
+def test_prefetched_batches_that_are_lost_are_drawn_again(run_small, monkeypatch):
+    lost = Future()
+    lost.set_exception(PayloadLost("its machine is gone"))
+
+    def lose_batches(run):
+        if run.training.steps >= 10 and run.training.between_steps() and not struck:
+            struck.extend(step.batches.update({0: lost}) for step in run.feed.peek(99))
+
+    struck = []
+    use_threads(monkeypatch)
+    finished = run_small(inline=True, on_turn=lose_batches)
+    assert struck
+    assert {len(e["used"]) for e in finished.events("reduce/update")} == {2}
+    assert finished.summary["ledger_closed"]
+
+
+def test_without_snapshots_a_replay_shard_returns_to_the_checkpoint(run_light):
+    def kill_shard(run):
+        run.keeper.wait()
+        if run.training.steps == 9 and not struck:
+            struck.append(run.host.kill(run.feed.shards[0]))
+
+    struck = []
+    sparse = "replay={now: 4, reservoir: 4, rows: 2, batches_per_sample: 0.5}"
+    longer = "source.producer.last_step=128", "learners.checkpoint_every=5"
+    finished = run_light(sparse, *longer, inline=True, on_turn=kill_shard)
+    fills = [e["value"] for e in finished.events("replay/fill") if e["part"] == 0]
+    assert finished.summary["restarts"] == 1
+    assert fills == sorted(fills)
+    assert finished.summary["ledger_closed"], finished.summary["ledger"]["open"]
 
 
 def test_compression_shrinks_the_traffic_between_learners(peers):
