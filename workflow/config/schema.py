@@ -598,6 +598,12 @@ class ReplayConfig(ConfigSection):
         description="Micro-batches that a shard serves per inserted sample. A range such as "
         "`{min: 1, max: 16}` adapts to the speed of the simulation.",
     )
+    stall_budget: Annotated[float, Field(ge=0, lt=1)] | None = Field(
+        None,
+        description="Fraction of the time for which training may hold the simulation up, such as "
+        "0.05. Fewer batches per sample are then trained if necessary, which depends on timing. "
+        "Ignored if `source.contact` names files.",
+    )
     memory_mb: Annotated[float, Field(gt=0, le=MAX_COUNT)] | None = Field(
         None,
         description="MiB of samples that a shard holds in memory; the rest is stored in the run "

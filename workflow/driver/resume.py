@@ -43,7 +43,7 @@ from workflow.state.liveness import SUMMARY, confirmed_status
 from workflow.types import Array, Batch, Key
 
 FREE = (  # keys of `replay` that may change
-    "rows", "replayed", "draw", "batches_per_sample", "memory_mb", "prepare",
+    "rows", "replayed", "draw", "batches_per_sample", "stall_budget", "memory_mb", "prepare",
 )  # fmt: skip
 FORGOTTEN = "arrived after the last checkpoint of the interrupted run"
 WENT_BY = "sent while no run was reading the stream"

@@ -85,6 +85,10 @@ class BatchScheduler:
 
     def turn(self, ready: deque[InFlightIteration]) -> None:
         """Insert iterations and draw batches until nothing is due or the queue is full."""
+        if self.pacing.budget is not None:  # it decides on insertions, even if the queue is full
+            if not self.pacing.holds(len(ready)):
+                self._insert(ready)
+            ready = deque()
         due: list[PreparedStep] = []
         while len(self._prepared) < self._prepare or self._batches_made < self._horizon:
             if self.pacing.owed > self._batches_made or (not ready and self._optional_step()):

@@ -9,6 +9,9 @@ independent of timing.
 If `most` exceeds `batches_per_sample`, timing does matter: while no new sample is waiting, extra
 batches are drawn, up to `most` for each of the latest samples. Learners then train more on a slow
 simulation, and hold up a fast one less.
+
+With a stall budget, new samples wait for those extra batches too, but only while the budget lasts.
+A fixed rate then counts as `most`, and no batch is owed.
 """
 
 from __future__ import annotations
@@ -20,6 +23,7 @@ from typing import Any
 from workflow.config.loader import Config
 from workflow.config.schema import ReplayRatioRange
 from workflow.errors import ConfigError
+from workflow.training.stall_budget import StallBudget
 
 
 @dataclass
@@ -30,6 +34,7 @@ class Pacing:
     batches_per_sample: float
     first_samples: int  # required in every shard before the first training step
     most: float = 0.0  # batches per sample while no sample is waiting; 0 disables this
+    budget: StallBudget | None = None
     per_shard: list[int] = field(init=False)
     samples: int = 0
     extra: int = 0  # additional steps granted while the stream was lost
@@ -39,7 +44,7 @@ class Pacing:
     _start: float | None = None  # sample count when the first step became possible
 
     def __post_init__(self) -> None:
-        if self.batches_per_sample <= 0 or self.parts < 1:
+        if max(self.batches_per_sample, self.most) <= 0 or self.parts < 1:
             raise ConfigError(
                 f"replay.batches_per_sample must be greater than 0 (got {self.batches_per_sample})."
             )
@@ -54,7 +59,14 @@ class Pacing:
             self._start = self.samples - 1
         if self.warm:
             further = max(0.0, self.most - self.batches_per_sample)
-            self._spare = self._spare % 1 + len(shards) * further / self.parts
+            new = len(shards) * further / self.parts
+            # Under a budget, a whole queue of iterations may be inserted at once.
+            kept = 2 * self.budget.queue * new if self.budget else 0.0
+            self._spare = min(self._spare, self._spare % 1 + kept) + new
+
+    def holds(self, waiting: int) -> bool:
+        """Return whether the stall budget lets `waiting` iterations wait for extra steps."""
+        return self.budget is not None and self.budget.holds(waiting, wanted=self._spare >= 1)
 
     def go_on(self) -> bool:
         """Grant one extra step while no new sample is waiting; return False if none is left."""
@@ -77,8 +89,11 @@ class Pacing:
         self.after_end = state.get("after_end", 0)  # not in older checkpoints
         self._more, self._spare = state["more"], state["spare"]
         if self._start is not None and state["batches_per_sample"] != self.batches_per_sample:
-            ratio = state["batches_per_sample"] / self.batches_per_sample
-            self._start = self.samples - (self.samples - self._start) * ratio
+            earlier = (self.samples - self._start) * state["batches_per_sample"]
+            if self.batches_per_sample:
+                self._start = self.samples - earlier / self.batches_per_sample
+            else:
+                self._more += int(earlier / self.parts)
 
     @property
     def warm(self) -> bool:
@@ -102,11 +117,17 @@ def make_pacing(config: Config) -> Pacing:
     """Create the pacing for a config."""
     replay, asked = config.replay, config.replay.batches_per_sample
     least, most = (asked.least, asked.most) if isinstance(asked, ReplayRatioRange) else (asked, 0.0)
+    source, budget = config.source, None
+    from_files = source.contact is not None and source.stream.engine != "sst"  # no writer waits
+    if replay.stall_budget is not None and not from_files:
+        budget = StallBudget(replay.stall_budget, queue=config.transforms.ahead)
+        least, most = (least, most) if most else (0.0, least)
     return Pacing(
         parts=config.parts,
         batches_per_sample=least,
         first_samples=min(replay.rows // 2, replay.now),
         most=most,
+        budget=budget,
     )
 
 
@@ -115,13 +136,14 @@ def check_pacing(config: Config, samples: int) -> None:
     pacing = make_pacing(config)
     # With samples spread evenly, this one is the first after which every shard has enough.
     first = config.parts * pacing.first_samples
-    steps = (samples - first + 1) * pacing.batches_per_sample / config.parts
+    rate = pacing.batches_per_sample or pacing.most
+    steps = (samples - first + 1) * rate / config.parts
     if samples >= first and (steps >= 1 or config.limits.steps_after_end):
         return
     raise ConfigError(
         f"replay: the run would take no training step. The source provides at most {samples} "
         f"training samples; each of the {config.parts} shards needs {pacing.first_samples} to "
-        f"start, and then serves {pacing.batches_per_sample:g} batches per sample. Stream more "
+        f"start, and then serves {rate:g} batches per sample. Stream more "
         "iterations, lower replay.micro_batches or replay.batch_size, or raise "
         "replay.batches_per_sample."
     )

@@ -1,0 +1,45 @@
+"""Limit the share of time for which training holds a simulation up.
+
+An external writer does not report how long it waits. It can wait for training only while the queue
+of transformed iterations is full, so that time is charged instead, to a token bucket:
+
+    time with a full queue <= share * time since the first iteration
+
+The stream's own queue hides some of that time, so the simulation usually waits less.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+
+WINDOW_S = 60.0  # budget that was not used for this long expires
+
+
+class StallBudget:
+    """Decides whether iterations may keep waiting for the learners.
+
+    Args:
+        share: Fraction of the time for which the queue may be full.
+        queue: Iterations that the queue holds, including one that is being read.
+        clock: Returns monotonic time in seconds.
+    """
+
+    def __init__(
+        self, share: float, *, queue: int, clock: Callable[[], float] = time.monotonic
+    ) -> None:
+        self.queue, self._share, self._clock = queue, share, clock
+        self._left_s, self._full = 0.0, False
+        self._asked_at: float | None = None
+
+    def holds(self, waiting: int, *, wanted: bool) -> bool:
+        """Return whether `waiting` iterations stay queued until the next call, if `wanted`."""
+        now = self._clock()
+        if self._asked_at is not None:
+            earned_s = (self._share - self._full) * (now - self._asked_at)
+            self._left_s = min(self._left_s + earned_s, self._share * WINDOW_S)
+        elif not waiting:
+            return False
+        held = wanted and self._left_s > 0
+        self._asked_at, self._full = now, held and waiting >= max(1, self.queue - 1)
+        return held
