@@ -24,6 +24,7 @@ from workflow.ingest import chain as chains
 from workflow.monitor import tensorboard
 from workflow.monitor.run_stats import sanitise
 from workflow.monitor.watch import LiveView
+from workflow.scores import verdict
 from workflow.state.checkpoint import list_checkpoints
 from workflow.state.journal import Event
 from workflow.state.journal_reader import tail
@@ -124,6 +125,7 @@ def print_summary(summary: Mapping[str, Any], folder: Path) -> None:
     rows = {
         "status": summary["status"] + (f" ({summary['reason']})" if summary["reason"] else ""),
         "held-out loss": _arrow(summary["loss_first"], summary["loss_last"]),
+        **_baselines(summary.get("baselines")),
         "training": f"{summary['training_steps']} steps on {summary['samples']} samples; "
         f"first step after {_number(summary['first_step_s'])} s, {summary['wall_s']:.1f} s total",
         "ledger": ("closed: " if summary["ledger_closed"] else "OPEN: ")
@@ -150,6 +152,12 @@ def print_summary(summary: Mapping[str, Any], folder: Path) -> None:
     for name, text in rows.items():  # not a table, which would cut long paths short
         line = f"[bold]{escape(name):{width}}[/bold]  {escape(sanitise(text, 2000))}"
         console.print(line, soft_wrap=True, highlight=False, emoji=False)
+
+
+def _baselines(found: Mapping[str, Any] | None) -> dict[str, str]:
+    if not found:
+        return {}
+    return {"baselines": verdict(*(found[k] for k in ("metric", "value", "baselines", "floor")))}
 
 
 def _reasons(ledger: Mapping[str, Any], fate: str) -> str:

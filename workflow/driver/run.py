@@ -92,6 +92,7 @@ class Run:
             normaliser=plan.normaliser,
             journal=self.journal,
             fields=predicted_fields(plan.chain, plan.model),
+            model=plan.model,
         )
         self._signals, self._stop = signals, StopRequests()
         self.status, self.reason = "failed", ""

@@ -107,6 +107,7 @@ def summarise(run: RunContext) -> dict[str, Any]:
         "loss_first": losses.get("first", {}).get("total"),
         "loss_last": losses.get("last", {}).get("total"),
         "losses": losses,
+        "baselines": run.exam.baselines.latest,
         "forgetting": {
             **run.exam.matrix.as_dict(),
             "busy_fraction": run.exam.busy_s / training_s if training_s else None,

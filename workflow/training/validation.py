@@ -17,6 +17,7 @@ from workflow.protocols import Normaliser
 from workflow.runtime.executor import ActorHandle, Executor, gather_results
 from workflow.state.forgetting import ForgettingMatrix
 from workflow.state.journal import Journal
+from workflow.training.baselines import BaselineMonitor
 from workflow.training.held_out import HeldOutWindows
 from workflow.training.learner_group import LearnerGroup
 from workflow.training.previews import Previews
@@ -35,6 +36,7 @@ class Validator:
         *,
         normaliser: Normaliser | None,
         journal: Journal,
+        model: object = None,
         fields: Mapping[str, Sequence[str]] | None = None,
     ) -> None:
         self._config, self._journal, self._normaliser = config, journal, normaliser
@@ -44,6 +46,7 @@ class Validator:
         self.windows = HeldOutWindows(
             windows=config.windows, keep=config.keep, normaliser=normaliser
         )
+        self.baselines = BaselineMonitor(model, learner, self.windows, normaliser, journal)
         self.matrix = ForgettingMatrix()
         self.busy_s = 0.0  # learner time spent on validation
         self._held = self._taken = 0  # index of the last pass requested; of the last completed
@@ -57,6 +60,7 @@ class Validator:
             self._held = due
             questions = host.keep(self.windows.arrays(moments, rows=self._config.evaluate_rows))
             team.evaluate(questions, partial(self._take, step))
+            self.baselines.watch(host, team, step, moments)
             if self._previews.due():
                 ready, take = self._previews.request(step, self.windows, moments)
                 team.evaluate(host.keep(ready), take, method=self._previews.method)
@@ -78,6 +82,7 @@ class Validator:
             ready, show = self._previews.request(step, self.windows, moments)
             calls["preview"] = host.call(node, self._previews.method, host.keep(ready))
         told = gather_results(host, calls)
+        self.baselines.conclude(host, node, step, moments)
         if "preview" in told:
             show(told.pop("preview"))
         if "exam" in told:

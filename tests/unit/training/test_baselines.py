@@ -1,0 +1,71 @@
+"""Baselines in validation, on data whose errors are known."""
+
+import math
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+
+from transforms.normalise import RunningNormaliser
+from workflow.scores import crps
+from workflow.training.baselines import make_comparison
+from workflow.types import Box, Sample
+
+
+def compare(model, **arrays):
+    box, normaliser, moments = Box(index=0, offset=(0,), extent=(1,)), RunningNormaliser(), {}
+    rows = [dict(zip(arrays, row, strict=True)) for row in zip(*arrays.values(), strict=True)]
+    samples = [Sample(stream="s", iteration=0, time_s=0.0, box=box, arrays=row) for row in rows]
+    for sample in samples:
+        moments = normaliser.merge(moments, normaliser.measure(sample))
+    return make_comparison(SimpleNamespace(**model), samples, normaliser, moments)
+
+
+def normal(*shape, seed=0):
+    return np.random.default_rng(seed).normal(size=shape)
+
+
+def test_crps_of_few_draws_is_unbiased():
+    expected = (math.sqrt(2) - 1) / math.sqrt(math.pi)  # of N(0, 1) at its mean
+    assert crps(normal(3, 50_000), np.zeros(50_000)).mean() == pytest.approx(expected, rel=0.02)
+
+
+def test_copying_the_input_scores_the_floor_in_physical_units():
+    beams = np.sort(5 * np.sign(normal(8, 2048, 1)), axis=1)  # the order must not matter
+    found = compare({"cloud": "u", "reconstruct": True}, u=beams)
+    result = found.score({"clouds": found.arrays["u"]})
+    assert 0 < result["value"] == pytest.approx(result["floor"], rel=1e-3)
+    assert result["baselines"] == pytest.approx({"box mean": 5, "one Gaussian": 2.68}, rel=0.02)
+    assert result["beaten_by"] == []
+    assert found.score({"clouds": found.arrays["u"] * 0.2})["beaten_by"] == ["one Gaussian"]
+    assert found.score({"way": "failed"}) is None
+
+
+def test_a_perfect_posterior_scores_the_floor():
+    centres = normal(64, 1, 1, seed=1)
+    clouds = centres + normal(64, 256, 1)
+    found = compare({"cloud": "u", "draw": True}, u=clouds)
+    drawn = np.concatenate([centres] * 4) + normal(256, 256, 1, seed=2)
+    result = found.score({"clouds": (drawn - clouds.mean()) / clouds.std()})
+    assert result["value"] == pytest.approx(result["floor"], rel=0.2)
+    blind = centres.std() / math.sqrt(math.pi)
+    assert result["baselines"]["random box"] == pytest.approx(blind, rel=0.1)
+
+
+def test_persistence_is_not_helped_by_the_normalisation_of_the_input():
+    model, field = {"inputs": ("input",), "target": "target"}, normal(4, 1, 8, 8)
+    found = compare(model, input=field + 0.1, target=field)
+    result = found.score({"target": found.arrays["target"] + 0.5})
+    assert result["baselines"] == pytest.approx({"persistence": 0.1 / field.std(), "mean": 1})
+    assert (result["value"], result["beaten_by"]) == (pytest.approx(0.5), ["persistence"])
+    other = compare(model, input=normal(4, 2), target=field)
+    assert list(other.score(other.arrays)["baselines"]) == ["mean"]
+
+
+def test_a_run_reports_that_an_untrained_model_loses(run_small, capsys):
+    from workflow.cli.console import print_summary
+
+    run = run_small("learners.optimizer.lr=1.0e-9", "replay.batches_per_sample=0.5", inline=True)
+    assert "one Gaussian" in run.summary["baselines"]["beaten_by"]
+    print_summary(run.summary, run.folder)
+    assert "The model LOSES to" in capsys.readouterr().out

@@ -1,0 +1,217 @@
+"""Compare the model with trivial baselines on held-out samples, as part of validation.
+
+A falling loss does not show that a model is useful. Each comparison asks one learner for its output
+and scores it, in the driver, beside predictions that need no training. Lower is better.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from functools import partial
+from statistics import NormalDist
+from typing import Any
+
+import numpy as np
+
+from workflow.protocols import Normaliser
+from workflow.runtime.executor import ActorHandle, Executor, gather_results
+from workflow.scores import crps, quantiles, split_cloud
+from workflow.state.journal import Journal
+from workflow.training.held_out import HeldOutWindows
+from workflow.training.learner_group import LearnerGroup
+from workflow.types import Array, Sample
+
+EVENT = "validation/baselines"
+MAX_ROWS, MAX_BYTES = 64, 2**21  # of the samples in one comparison
+INTERVAL_S = 1.0  # minimum time between comparisons
+DRAWS = 4  # posterior draws per sample
+
+Result = dict[str, Any]  # metric, value, baselines, floor and beaten_by
+
+
+@dataclass(frozen=True)
+class Comparison:
+    """A call of a learner's method with normalised arrays, and the scoring of its answer."""
+
+    method: str
+    arrays: Mapping[str, Array]
+    score: Callable[[Mapping[str, Any]], Result | None]
+
+
+class BaselineMonitor:
+    """Runs the comparisons of one run, journals them, and keeps the `latest` result."""
+
+    def __init__(
+        self,
+        model: object,
+        learner: object,
+        windows: HeldOutWindows,
+        normaliser: Normaliser | None,
+        journal: Journal,
+    ) -> None:
+        self._model, self._learner, self._windows = model, learner, windows
+        self._normaliser, self._journal = normaliser, journal
+        self._due_at = 0.0  # time.monotonic()
+        self.latest: Result | None = None
+
+    def watch(
+        self, host: Executor, team: LearnerGroup, step: int, moments: Mapping[str, Array]
+    ) -> None:
+        """Start a comparison, unless the last one was recent."""
+        if time.monotonic() >= self._due_at and (one := self._comparison(moments)):
+            self._due_at = time.monotonic() + INTERVAL_S
+            team.evaluate(host.keep(one.arrays), partial(self._take, step, one), method=one.method)
+
+    def conclude(
+        self, host: Executor, node: ActorHandle, step: int, moments: Mapping[str, Array]
+    ) -> None:
+        """Compare the final weights, and wait for the result."""
+        self.latest = None
+        if one := self._comparison(moments):
+            call = host.call(node, one.method, host.keep(one.arrays))
+            for answer in gather_results(host, {EVENT: call}).values():
+                self._take(step, one, answer)
+
+    def _comparison(self, moments: Mapping[str, Array]) -> Comparison | None:
+        one = make_comparison(self._model, self._windows.samples(), self._normaliser, moments)
+        return one if one and hasattr(self._learner, one.method) else None
+
+    def _take(self, step: int, comparison: Comparison, answer: Mapping[str, Any]) -> None:
+        self.latest = comparison.score(answer)
+        if self.latest:
+            self._journal.write(EVENT, step=step, **self.latest)
+
+
+def make_comparison(
+    model: Any,
+    samples: Sequence[Sample],
+    normaliser: Normaliser | None,
+    moments: Mapping[str, Array],
+) -> Comparison | None:
+    """Return the comparison that suits a model, or None if there is none."""
+    cloud, target = getattr(model, "cloud", None), getattr(model, "target", None)
+    if cloud is None and target is None:
+        return None
+    held_out = _HeldOut(samples, normaliser, dict(moments))
+    if isinstance(cloud, str) and cloud in held_out.raw:
+        if held_out.raw[cloud].ndim != 3 or held_out.raw[cloud].shape[1] < 2:
+            return None
+        if hasattr(model, "draw"):
+            return _posterior(held_out, cloud)
+        if hasattr(model, "reconstruct"):
+            return _reconstruction(held_out, cloud)
+    if isinstance(target, str) and target in held_out.raw:
+        return _regression(held_out, getattr(model, "inputs", ()), target)
+    return None
+
+
+class _HeldOut:
+    """A bounded selection of samples, stacked, and their normalisation."""
+
+    def __init__(
+        self, samples: Sequence[Sample], normaliser: Normaliser | None, moments: Mapping[str, Array]
+    ) -> None:
+        size = sum(array.nbytes for array in samples[0].arrays.values())
+        rows = min(MAX_ROWS, max(3, MAX_BYTES // max(1, size)))
+        chosen = np.sort(np.random.default_rng(0).permutation(len(samples))[:rows])
+        self.raw = {n: np.stack([samples[i].arrays[n] for i in chosen]) for n in samples[0].arrays}
+        self._normaliser, self._moments = normaliser, moments
+
+    def normalise(self, arrays: Mapping[str, Array]) -> dict[str, Array]:
+        if self._normaliser is None:
+            return dict(arrays)
+        return {n: self._normaliser.normalise(n, a, self._moments) for n, a in arrays.items()}
+
+    def generated(self, name: str, answer: Mapping[str, Any]) -> Array | None:
+        """Return the quantiles of the first column of a learner's clouds, in physical units."""
+        clouds = answer.get("clouds")
+        if clouds is None or clouds.shape[2:] != self.raw[name].shape[2:]:
+            return None
+        if self._normaliser is not None:
+            clouds = self._normaliser.denormalise(name, clouds, self._moments)
+        return quantiles(clouds[..., 0])
+
+
+def _reconstruction(held_out: _HeldOut, cloud: str) -> Comparison:
+    """Show the model half of each cloud, and score it against the other half."""
+    shown, hidden = split_cloud(held_out.raw[cloud], np.random.default_rng(0))
+
+    def score(answer: Mapping[str, Any]) -> Result | None:
+        found = held_out.generated(cloud, answer)
+        if found is None or len(found) != len(hidden):
+            return None
+        seen, truth = quantiles(shown[..., 0]), quantiles(hidden[..., 0])
+        mean, std, levels = seen.mean(axis=1)[:, None], seen.std(axis=1)[:, None], seen.shape[1]
+        normal = np.array([NormalDist().inv_cdf((i + 0.5) / levels) for i in range(levels)])
+        value, point, gaussian, floor = (
+            float(np.abs(guess - truth).mean())
+            for guess in (found, mean, mean + std * normal, seen)
+        )
+        baselines = {"box mean": point, "one Gaussian": gaussian}
+        return _result(f"W1 of {cloud}[0]", value, baselines, floor)
+
+    return Comparison("imagine", held_out.normalise({**held_out.raw, cloud: shown}), score)
+
+
+def _posterior(held_out: _HeldOut, cloud: str) -> Comparison | None:
+    """Score the model's draws beside those of a forecast that picks another box at random."""
+    clouds = held_out.raw[cloud]
+    if len(clouds) < 2:
+        return None
+
+    def score(answer: Mapping[str, Any]) -> Result | None:
+        found = held_out.generated(cloud, answer)
+        if found is None or len(found) != DRAWS * len(clouds):
+            return None
+        truth = quantiles(clouds[..., 0])
+        value = crps(found.reshape(DRAWS, *truth.shape), truth).mean()
+        # A forecast from the right distribution scores half the distance between two of its draws.
+        blind = np.abs(truth[:, None] - truth).mean() * len(truth) / (len(truth) - 1) / 2
+        one, other = (quantiles(h[..., 0]) for h in split_cloud(clouds, np.random.default_rng(0)))
+        floor = np.abs(one - other).mean() / math.sqrt(2) / 2  # halves are sqrt(2) further apart
+        baselines = {"random box": float(blind)}
+        return _result(f"CRPS of {cloud}[0]", float(value), baselines, float(floor))
+
+    arrays = held_out.normalise(held_out.raw)
+    return Comparison("imagine", {n: np.concatenate([a] * DRAWS) for n, a in arrays.items()}, score)
+
+
+def _regression(held_out: _HeldOut, inputs: Sequence[str], target: str) -> Comparison:
+    """Score a prediction in normalised units, in which the channels are comparable."""
+    arrays = held_out.normalise(held_out.raw)
+    truth = arrays[target].astype(np.float64)
+
+    def rmse(guess: Array) -> float:
+        return float(np.sqrt(np.square(guess - truth).mean()))
+
+    def score(answer: Mapping[str, Any]) -> Result | None:
+        if target not in answer or answer[target].shape != truth.shape:
+            return None
+        alike = [n for n in inputs if n != target and held_out.raw[n].shape == truth.shape]
+        baselines = {}
+        if alike:  # the input has moments of its own
+            unchanged = held_out.normalise({target: held_out.raw[alike[0]]})[target]
+            baselines["persistence"] = rmse(unchanged)
+        mean = truth.mean(axis=(0, *range(2, truth.ndim)), keepdims=True)
+        if mean.size < truth.size:
+            baselines["mean"] = rmse(mean)
+        return _result(f"RMSE of normalised {target}", rmse(answer[target]), baselines, None)
+
+    return Comparison("predict", arrays, score)
+
+
+def _result(
+    metric: str, value: float, baselines: Mapping[str, float], floor: float | None
+) -> Result | None:
+    if not baselines or not math.isfinite(value):
+        return None
+    return {
+        "metric": metric,
+        "value": value,
+        "baselines": dict(baselines),
+        "floor": floor,
+        "beaten_by": [name for name, other in baselines.items() if other < value],
+    }
