@@ -1,6 +1,6 @@
 """Simple baselines that a trained model should beat.
 
-All are fitted to the model's training samples. They represent clouds by their quantiles and use
+Most are fitted to the model's training samples. They represent clouds by their quantiles and use
 normalised spectra, as the model does.
 """
 
@@ -10,6 +10,7 @@ from collections import defaultdict
 from collections.abc import Mapping, Sequence
 
 import numpy as np
+import torch
 
 from learners.evaluation.predictors import Prediction, Predictor, Scaler
 from workflow.types import Array, Key, Sample
@@ -34,6 +35,21 @@ def baselines(
         return [mean]
     known = TrainingSet(training, scale, cloud=cloud, spectra=spectra)
     return [NearestSampleBaseline(known), mean, RidgeBaseline(known, seed=seed)]
+
+
+class MomentBaseline:
+    """Replace a box by its mean or, with `spread`, by one Gaussian; see `AutoencoderPredictor`."""
+
+    def __init__(self, again: Sequence[Sample], cloud: str, *, spread: bool) -> None:
+        self.name = "one Gaussian" if spread else "box mean"
+        self._again, self._cloud = {sample.key: sample for sample in again}, cloud
+        points = 256 if spread else 1
+        self._normal = torch.special.ndtri((torch.arange(points) + 0.5) / points).numpy()
+
+    def guess(self, sample: Sample, region: str) -> Prediction:
+        cloud = self._again.get(sample.key, sample).arrays[self._cloud].astype(np.float64)
+        points = cloud.mean(axis=0) + cloud.std(axis=0) * self._normal[:, None]
+        return Prediction(clouds=np.random.default_rng(0).permuted(points, axis=0)[None])
 
 
 class TrainingSet:

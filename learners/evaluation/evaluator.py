@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import csv
+import dataclasses
+import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -10,7 +12,13 @@ from typing import Any
 import numpy as np
 
 from learners.evaluation import metrics
-from learners.evaluation.baselines import baselines
+from learners.evaluation.baselines import (
+    MomentBaseline,
+    NearestSampleBaseline,
+    RidgeBaseline,
+    TrainingSet,
+    baselines,
+)
 from learners.evaluation.predictors import (
     AutoencoderPredictor,
     ModelPredictor,
@@ -22,6 +30,7 @@ from learners.evaluation.predictors import (
 from learners.evaluation.regions import region_sort_key, regions
 from learners.evaluation.results import COLUMNS, BoxResult, Row
 from workflow.protocols import Normaliser
+from workflow.scores import crps, quantiles, split_cloud, verdict
 from workflow.types import Array, Key, Sample
 
 WINDOWS = 5  # number of simulation-time windows
@@ -33,20 +42,29 @@ the true sign (boxes without net flow are excluded). Chamfer, W1, W2: distances 
 momenta, as clouds and per component [m_e c]. spectrum: root mean square error of the predicted
 spectra [ln]. covered: how often the true mean and spread of the momenta lie in the draws' central
 interval (nominal coverage: {nominal:.0%}). width: size of that interval for the mean u_x [m_e c].
+CRPS: W1 minus half the W1 between draws, which does not reward overconfidence. The autoencoder, the
+box mean and the Gaussian are computed from other electrons than they are compared with.
 """
+HALVED = """\
+There is only one draw of each box, so these three and the sampling floor use its two halves. This
+raises the floor by a factor of about 1.4.
+"""
+PER_QUANTITY = [f"{score} {name}" for score in ("crps", "covered") for name in metrics.QUANTITIES]
 
 
 def compute_errors(guess: Prediction, sample: Sample, cloud: str) -> Row:
     """Return all error metrics of one prediction, with NaN for those that do not apply."""
-    found: Row = dict.fromkeys(COLUMNS, float("nan"))
+    found: Row = dict.fromkeys([*COLUMNS, *PER_QUANTITY], float("nan"))
     if guess.clouds is not None:
         drawn, truth = guess.clouds[..., :3], sample.arrays[cloud][:, :3]
         found["direction"] = metrics.direction_accuracy(drawn, truth)
         found["chamfer"] = float(metrics.chamfer(drawn, truth).mean())
         for power in (1, 2):
-            for i, axis in enumerate(metrics.AXES):
+            for i, axis in enumerate(metrics.AXES[: truth.shape[1]]):
                 off = metrics.wasserstein(drawn[..., i], truth[:, i], power)
                 found[f"w{power}_{axis}"] = float(off.mean())
+        found["crps_x"] = float(crps(quantiles(drawn[..., 0]), quantiles(truth[:, 0])).mean())
+        found |= metrics.quantity_scores(drawn, truth)
         found["covered"], found["width"] = (
             metrics.coverage(drawn, truth),
             metrics.interval_width(drawn),
@@ -88,7 +106,7 @@ def mean(rows: Sequence[Row]) -> Row:
     """Average the finite values of each metric over boxes; squared errors become RMS."""
     found: Row = {}
     for name in COLUMNS:
-        values = [row[name] for row in rows if np.isfinite(row[name])]
+        values = [row[name] for row in rows if np.isfinite(row.get(name, np.nan))]
         value = float(np.mean(values)) if values else float("nan")
         found[name] = value**0.5 if name.endswith("_square") else value
     return found
@@ -99,7 +117,7 @@ def by_region(rows: Sequence[Row]) -> list[Row]:
     names = sorted({row["region"] for row in rows}, key=region_sort_key)
     return [
         {"region": region, "boxes": len(part), "of": who, **mean(part)}
-        for region in [*names, ALL]
+        for region in dict.fromkeys([*names, ALL])
         for who, part in _by_predictor([r for r in rows if region in (ALL, r["region"])])
     ]
 
@@ -114,6 +132,20 @@ def by_time(rows: Sequence[Row], windows: int = WINDOWS) -> list[Row]:
     ]
 
 
+def by_quantity(rows: Sequence[Row]) -> list[Row]:
+    """Return each predictor's CRPS and coverage of the means and spreads, formatted as text."""
+    found = []
+    for score, form in (("crps", ".2g"), ("covered", ".0%")):
+        for who, part in _by_predictor(rows):
+            means = {n: np.mean([row[f"{score} {n}"] for row in part]) for n in metrics.QUANTITIES}
+            cells = {
+                n: f"{value:{form}}" if np.isfinite(value) else "" for n, value in means.items()
+            }
+            if any(cells.values()):
+                found.append({"score": score, "of": who, **cells})
+    return found
+
+
 def _by_predictor(rows: Sequence[Row]) -> Iterator[tuple[str, list[Row]]]:
     for who in dict.fromkeys(row["of"] for row in rows):
         yield who, [row for row in rows if row["of"] == who]
@@ -121,7 +153,7 @@ def _by_predictor(rows: Sequence[Row]) -> Iterator[tuple[str, list[Row]]]:
 
 def markdown(rows: Sequence[Row]) -> str:
     """Format rows as a Markdown table, omitting metrics without finite values."""
-    there = [n for n in COLUMNS if any(np.isfinite(row[n]) for row in rows)]
+    there = [n for n in COLUMNS if any(np.isfinite(row.get(n, np.nan)) for row in rows)]
     plain = [name for name in rows[0] if name not in COLUMNS]
     cells = [[*plain, *(COLUMNS[n][0] for n in there)]]
     for row in rows:
@@ -145,6 +177,16 @@ def write_csv(path: Path, rows: Sequence[Row]) -> None:
 # ---------------------------------------------------------------- checkpoint evaluation
 
 
+def halves(samples: Sequence[Sample], cloud: str) -> tuple[list[Sample], list[Sample]]:
+    """Return the samples twice, with disjoint random halves of their electrons."""
+    rng = np.random.default_rng(0)
+    found: tuple[list[Sample], list[Sample]] = ([], [])
+    for sample in samples:
+        for into, half in zip(found, split_cloud(sample.arrays[cloud], rng), strict=True):
+            into.append(dataclasses.replace(sample, arrays={**sample.arrays, cloud: half}))
+    return found
+
+
 class Evaluation:
     """Evaluate a checkpoint on unseen samples. `billow evaluate` loads this class by name.
 
@@ -156,8 +198,11 @@ class Evaluation:
         moments: The normaliser's statistics.
         draws: Clouds to sample per box.
         seed: Seed for building the network and for sampling.
-        again: The same boxes with resampled electrons, to measure the noise floor.
-        training: Training samples for the baselines. If empty, baselines are omitted.
+        again: The same boxes with resampled electrons, to measure the noise floor. If empty, each
+            box is split in two.
+        training: Training samples for the baselines that are fitted.
+        replayed: Used if `training` is empty: training samples whose boxes' places are unknown.
+        mirrored: The samples are augmented, so their flow does not identify regions.
 
     Raises:
         ConfigError: The model does not support evaluation.
@@ -175,22 +220,32 @@ class Evaluation:
         seed: int,
         again: Sequence[Sample] = (),
         training: Sequence[Sample] = (),
+        replayed: Sequence[Sample] = (),
+        mirrored: bool = False,
     ) -> None:
         scale = Scaler(normaliser=normaliser, moments=moments)
         self._trained = ModelPredictor(model, state, scale, draws=draws, seed=seed)
         self._samples, self._draws = samples, draws
         self._cloud, spectra = self._trained.cloud, self._trained.spectra
         self.regions = regions(samples, self._cloud)
+        if mirrored:
+            self.regions = dict.fromkeys(self.regions, ALL)
         self._predictors: list[Predictor] = [self._trained]
-        if hasattr(model, "reconstruct"):
-            self._predictors.append(AutoencoderPredictor(self._trained))
         if training:
             known = regions(training, self._cloud)
             self._predictors += baselines(
                 training, known, scale, cloud=self._cloud, spectra=spectra, seed=seed
             )
-        if again:
-            self._predictors.append(ResamplingPredictor(again, self._cloud))
+        elif replayed and spectra:
+            fitted = TrainingSet(replayed, scale, cloud=self._cloud, spectra=spectra)
+            self._predictors += [NearestSampleBaseline(fitted), RidgeBaseline(fitted, seed=seed)]
+        self._halved = not again
+        self._hidden, again = (samples, again) if again else halves(samples, self._cloud)
+        self._informed: list[Predictor] = []  # these see electrons of the box
+        if hasattr(model, "reconstruct"):
+            self._informed.append(AutoencoderPredictor(self._trained, again))
+            self._informed += [MomentBaseline(again, self._cloud, spread=s) for s in (False, True)]
+        self._informed.append(ResamplingPredictor(again, self._cloud))
         self.rows: list[Row] = []
         self.seen: list[BoxResult] = []
 
@@ -198,14 +253,18 @@ class Evaluation:
         """Evaluate all samples, calling `on_box` with the number completed after each."""
         rng = np.random.default_rng(0)
         judged = evaluate_predictors(self._samples, self.regions, self._predictors, self._cloud)
+        informed = evaluate_predictors(self._hidden, self.regions, self._informed, self._cloud)
         for i, (sample, guess, rows) in enumerate(judged):
-            self.rows += rows
+            _, decoded, more = next(informed)
+            self.rows += rows + more
+            if guess.clouds is None and hasattr(self._trained.model, "reconstruct"):
+                guess = dataclasses.replace(guess, clouds=decoded.clouds)
             self.seen.append(self._kept(sample, guess, rng))
             on_box(i + 1)
 
     def _kept(self, sample: Sample, guess: Prediction, rng: np.random.Generator) -> BoxResult:
         truth = sample.arrays[self._cloud][:, :3]
-        drawn = np.empty((0, 3)) if guess.clouds is None else guess.clouds[..., :3].reshape(-1, 3)
+        drawn = truth[:0] if guess.clouds is None else np.concatenate(guess.clouds[..., :3])
         return BoxResult(
             sample=sample,
             region=self.regions[sample.key],
@@ -215,11 +274,34 @@ class Evaluation:
             latent=self._trained.latent(sample) if hasattr(self._trained.model, "encode") else None,
         )
 
+    def verdicts(self) -> list[str]:
+        """Return one sentence per task of the model, which compares it with the baselines."""
+        means = {who: mean(part) for who, part in _by_predictor(self.rows)}
+        floor = means[ResamplingPredictor.name]["w1_x"]
+        best_crps = floor / 2 / (math.sqrt(2) if self._halved else 1)
+        found = []
+        for title, column, predictors, least in (
+            ("Reconstruction, W1 of u_x", "w1_x", self._informed[:-1], floor),
+            ("Inversion, CRPS of u_x", "crps_x", self._predictors, best_crps),
+            ("Spectrum, rms error", "spectrum_square", self._predictors, None),
+        ):
+            errors = {p.name: means[p.name][column] for p in predictors if p.name in means}
+            if predictors and np.isfinite(own := errors.pop(predictors[0].name, np.nan)):
+                found.append(verdict(title, own, errors, least))
+        return found
+
     def text(self) -> str:
-        """Return both tables and a description of their columns as Markdown."""
+        """Return the tables, a description of their columns and the verdicts as Markdown."""
         said = EXPLAINED.format(draws=self._draws, nominal=metrics.nominal_coverage(self._draws))
-        tables = (markdown(by_region(self.rows)), markdown(by_time(self.rows)))
-        return "\n\n".join(["By region:", tables[0], "By simulation time:", tables[1], said])
+        parts = ["By region:", markdown(by_region(self.rows))]
+        parts += ["By simulation time:", markdown(by_time(self.rows))]
+        if hasattr(self._trained.model, "draw"):
+            names = {predictor.name for predictor in self._predictors}
+            if table := by_quantity([row for row in self.rows if row["of"] in names]):
+                parts += ["By quantity:", markdown(table)]
+        return (
+            "\n\n".join([*parts, (said + HALVED * self._halved).strip(), *self.verdicts()]) + "\n"
+        )
 
     def write(self, folder: Path) -> None:
         """Write evaluation.md, boxes.csv, regions.csv and times.csv."""

@@ -10,11 +10,13 @@ import numpy as np
 import torch
 
 from learners.distances import Chamfer, shared_quantiles
+from workflow.scores import crps
 from workflow.types import Array
 
 CENTRAL = 0.8  # probability mass of the central interval used for coverage and width
 STILL = 0.1  # a mean flow below this fraction of the RMS momentum has no direction
 AXES = "xyz"
+QUANTITIES = tuple(f"{kind} u_{axis}" for kind in ("mean", "std") for axis in AXES)
 MOST = 1024  # maximum points per cloud for Chamfer, whose cost is quadratic
 
 
@@ -87,6 +89,21 @@ def coverage(clouds: Array, truth: Array) -> float:
     low, high = interval(summary(clouds))
     of_truth = summary(truth)
     return float(np.mean((low <= of_truth) & (of_truth <= high)))
+
+
+def quantity_scores(clouds: Array, truth: Array) -> dict[str, float]:
+    """Return "crps <name>" and, given enough draws, "covered <name>" for each of QUANTITIES."""
+    drawn, true = summary(clouds), summary(truth)
+    scores = {"crps": crps(drawn, true)}
+    if nominal_coverage(len(clouds)) > 0:
+        low, high = interval(drawn)
+        scores["covered"] = (low <= true) & (true <= high)
+    names = [name for name in QUANTITIES if name[-1] in AXES[: truth.shape[1]]]
+    return {
+        f"{score} {name}": float(value)
+        for score, values in scores.items()
+        for name, value in zip(names, values, strict=True)
+    }
 
 
 def interval_width(clouds: Array) -> float:

@@ -23,9 +23,15 @@ def draw_clouds(seen: Sequence[BoxResult], path: Path, title: str) -> None:
     times = np.array([s.sample.iteration for s in seen])
     late = [s for s in seen if s.sample.iteration >= np.quantile(times, LATE)]
     names = sorted({s.region for s in late}, key=region_sort_key)
-    edges = _edges([s.truth for s in late])
+    edges = _edges([cloud for s in late for cloud in (s.truth, s.drawn)])
+    planes = [w for w in ("truth", "drawn") if len(edges) > 1 and len(getattr(late[0], w))]
+    rows = 1 + len(planes) + bool(late[0].spectra)
     figure, grid = pyplot.subplots(
-        4, len(names), figsize=(3.4 * len(names) + 0.6, 11), layout="constrained", squeeze=False
+        rows,
+        len(names),
+        figsize=(3.4 * len(names) + 0.6, 2.75 * rows),
+        layout="constrained",
+        squeeze=False,
     )
     for column, name in zip(grid.T, names, strict=True):
         here = [s for s in late if s.region == name]
@@ -34,9 +40,10 @@ def draw_clouds(seen: Sequence[BoxResult], path: Path, title: str) -> None:
         if len(drawn):
             column[0].hist(drawn[:, 0], edges[0], density=True, histtype="step", label="drawn")
         column[0].set(title=name, xlabel="$u_x$ [$m_e c$]", yscale="log")
-        for axes, cloud, said in ((column[1], truth, "truth"), (column[2], drawn, "drawn")):
+        for axes, cloud, said in zip(column[1:], (truth, drawn), planes, strict=False):
             _phase_space(axes, cloud, edges, said)
-        _spectra(column[3], here)
+        if late[0].spectra:
+            _spectra(column[-1], here)
     grid[0, 0].legend(fontsize=8)
     figure.suptitle(f"{title}: iterations {late[0].sample.iteration} to {times.max()}")
     figure.savefig(path, dpi=100)
@@ -46,8 +53,10 @@ def draw_clouds(seen: Sequence[BoxResult], path: Path, title: str) -> None:
 def draw_errors(rows: Sequence[Row], path: Path, title: str) -> None:
     """Plot each predictor's errors over simulation time."""
     pyplot = _pyplot()
-    figure, all_axes = pyplot.subplots(1, len(ERRORS), figsize=(14, 4), layout="constrained")
-    for axes, measure in zip(all_axes, ERRORS, strict=True):
+    measures = [m for m in ERRORS if any(np.isfinite(row[m]) for row in rows)]
+    figure = pyplot.figure(figsize=(4.7 * len(measures), 4), layout="constrained")
+    all_axes = figure.subplots(1, len(measures), squeeze=False)[0]
+    for axes, measure in zip(all_axes, measures, strict=True):
         for who in dict.fromkeys(row["of"] for row in rows):
             mine = [r for r in rows if r["of"] == who and np.isfinite(r[measure])]
             first = [int(row["iterations"].split()[0]) for row in mine]
@@ -66,6 +75,9 @@ def draw_latents(seen: Sequence[BoxResult], path: Path, title: str) -> None:
     centred = latents - latents.mean(axis=0)
     _, _, directions = np.linalg.svd(centred, full_matrices=False)
     flat = centred @ directions[:2].T  # (boxes, 2)
+    second = "latent, second component"
+    if flat.shape[1] == 1:
+        flat, second = np.column_stack([flat, [s.sample.iteration for s in seen]]), "iteration"
     figure, (left, right) = pyplot.subplots(1, 2, figsize=(11, 4.6), layout="constrained")
     names = np.array([s.region for s in seen])
     for name in sorted(set(names), key=region_sort_key):
@@ -74,7 +86,7 @@ def draw_latents(seen: Sequence[BoxResult], path: Path, title: str) -> None:
     colours = right.scatter(*flat.T, s=8, c=[s.sample.iteration for s in seen], cmap="viridis")
     figure.colorbar(colours, ax=right, label="iteration")
     for axes in (left, right):
-        axes.set(xlabel="latent, first component", ylabel="latent, second component")
+        axes.set(xlabel="latent, first component", ylabel=second)
     figure.suptitle(title)
     figure.savefig(path, dpi=100)
     pyplot.close(figure)
@@ -94,14 +106,13 @@ def _edges(clouds: Sequence[Array]) -> list[Array]:
     u = np.concatenate(clouds)
     low, high = np.quantile(u, (0.0005, 0.9995), axis=0)
     beyond = 0.15 * (high - low) + 1e-9
-    return [np.linspace(low[i] - beyond[i], high[i] + beyond[i], BINS) for i in (0, 1)]
+    return [np.linspace(low[i] - beyond[i], high[i] + beyond[i], BINS) for i in range(len(low))][:2]
 
 
 def _phase_space(axes: Any, cloud: Array, edges: list[Array], said: str) -> None:
     from matplotlib.colors import LogNorm
 
-    if len(cloud):
-        axes.hist2d(cloud[:, 0], cloud[:, 1], edges, norm=LogNorm(), cmap="magma")
+    axes.hist2d(cloud[:, 0], cloud[:, 1], edges, norm=LogNorm(), cmap="magma")
     axes.set(xlabel="$u_x$", ylabel=f"$u_y$, {said}")
 
 
@@ -112,5 +123,4 @@ def _spectra(axes: Any, seen: Sequence[BoxResult]) -> None:
         axes.plot(truth, f"C{i}", lw=1, label=name)
         axes.plot(np.mean([s.spectra[name] for s in seen], axis=0), f"C{i}--", lw=1)
     axes.set(xlabel="frequency index", ylabel="ln |A|$^2$; dashed: predicted")
-    if seen[0].spectra:
-        axes.legend(fontsize=7)
+    axes.legend(fontsize=7)

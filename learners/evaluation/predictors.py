@@ -125,15 +125,15 @@ class ModelPredictor:
 
 
 class AutoencoderPredictor:
-    """Reconstruct the true cloud, to isolate the error caused by the autoencoder."""
+    """Reconstruct a box, from its other electrons in `again` if it is there."""
 
     name = DECODED
 
-    def __init__(self, trained: ModelPredictor) -> None:
-        self._trained = trained
+    def __init__(self, trained: ModelPredictor, again: Sequence[Sample] = ()) -> None:
+        self._trained, self._again = trained, {sample.key: sample for sample in again}
 
     def guess(self, sample: Sample, region: str) -> Prediction:
-        return Prediction(clouds=self._trained.decoded(sample))
+        return Prediction(clouds=self._trained.decoded(self._again.get(sample.key, sample)))
 
 
 class ResamplingPredictor:

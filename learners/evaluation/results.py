@@ -15,6 +15,7 @@ COLUMNS = {  # metric -> (heading, format); squared errors are shown as RMS
     "chamfer": ("Chamfer", "{:.4f}"),
     **{f"w1_{axis}": (f"W1 u_{axis}", "{:.4f}") for axis in metrics.AXES},
     **{f"w2_{axis}": (f"W2 u_{axis}", "{:.4f}") for axis in metrics.AXES},
+    "crps_x": ("CRPS u_x", "{:.4f}"),
     "spectrum_square": ("spectrum", "{:.2f}"),
     "covered": ("covered", "{:.0%}"),
     "width": ("width", "{:.4f}"),

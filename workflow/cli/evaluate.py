@@ -27,7 +27,7 @@ def add_options(command: argparse.ArgumentParser) -> None:
         nargs="+",
         default=[],
         metavar="DATA",
-        help="test data (default for field surrogates: the run's validation samples)",
+        help="test data (default: the run's validation samples)",
     )
     command.add_argument(
         "--rollout",
@@ -41,7 +41,7 @@ def add_options(command: argparse.ArgumentParser) -> None:
         nargs="+",
         default=[],
         metavar="DATA",
-        help="training data, for the baselines (default: the run's recording)",
+        help="training data, for the baselines (default: the run's recording or replay buffer)",
     )
     command.add_argument("--out", type=Path, help="a new folder (default: in the run folder)")
     command.add_argument(

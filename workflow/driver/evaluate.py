@@ -19,6 +19,7 @@ from typing import Any
 
 from workflow import plugins, streams
 from workflow.config.loader import Config, read_config
+from workflow.driver.checkpoint_samples import held_out_samples, replay_samples
 from workflow.driver.evaluate_fields import evaluate_fields, predicts_fields
 from workflow.errors import ConfigError, DataError, IterationSkipped
 from workflow.ingest import chain as chains
@@ -45,9 +46,14 @@ class TrainedRun:
     config: Config
 
     @property
-    def chain(self) -> tuple[Transform, ...]:
+    def stages(self) -> tuple[Transform, ...]:
         specs = enumerate(self.config.transforms.chain)
         return tuple(plugins.build(spec, f"transforms.chain.{i}") for i, spec in specs)
+
+    @property
+    def chain(self) -> tuple[Transform, ...]:
+        """The transforms, without data augmentation."""
+        return tuple(stage for stage in self.stages if not getattr(stage, "augments", False))
 
 
 def find_trained_run(path: Path) -> TrainedRun:
@@ -178,8 +184,8 @@ def evaluate(
 
     Args:
         source: A run folder or one of its checkpoints.
-        data: The test series or a recorded run, followed by any secondary streams. If empty, a
-            field surrogate is evaluated on the run's validation samples.
+        data: The test series or a recorded run, followed by any secondary streams. If empty, the
+            model is evaluated on the run's validation samples.
         trained_on: Training data for the baselines. If empty, the run's recording is used.
         out: A new output folder. The default is evaluation-<time> in the run folder.
         draws: Number of draws from the model per sample.
@@ -207,10 +213,10 @@ def evaluate(
     fields = predicts_fields(model, chain)
     if fields and trained_on:
         raise ConfigError("--trained-on is for the baselines of point-cloud models. Remove it.")
-    if not fields and (rollout or not data):
+    if not fields and rollout:
         raise ConfigError(
             f"{type(model).__name__} is not a field surrogate (it does not predict an array "
-            "'target'), so it needs --on DATA and takes no --rollout."
+            "'target'), so it takes no --rollout."
         )
     on = data[0] if data else "its validation samples"
     screen.say(f"{trained.checkpoint}: training step {facts['step']}, on {on}")
@@ -228,13 +234,20 @@ def evaluate(
             screen=screen,
         )
         return
-    if not trained_on and sorted((run / "recording").glob("*.zarr")):
+    if data and not trained_on and sorted((run / "recording").glob("*.zarr")):
         trained_on = [run]
     with screen:
-        samples, again = make_samples(data, trained, screen, seeds=(config.seed, config.seed + 1))
+        if data:
+            seeds = (config.seed, config.seed + 1)
+            samples, again = make_samples(data, trained, screen, seeds=seeds)
+        else:
+            samples, again = held_out_samples(trained.checkpoint), []
         training: Sequence[Sample] = ()
         if trained_on:
             training = make_samples(trained_on, trained, screen, seeds=[config.seed])[0]
+        if not data:  # a recording of the run contains its validation iterations
+            held_out = {sample.iteration for sample in samples}
+            training = [sample for sample in training if sample.iteration not in held_out]
         normaliser = config.transforms.normaliser
         evaluation = plugins.load(JUDGEMENT, "evaluate")(
             samples,
@@ -246,16 +259,13 @@ def evaluate(
             seed=config.seed,
             again=again,
             training=training,
+            replayed=() if training else replay_samples(trained.checkpoint),
+            mirrored=not data and len(trained.chain) < len(trained.stages),
         )
         evaluation.go(lambda done: screen.turn(lambda: f"{done} of {len(samples)} boxes evaluated"))
     screen.say(evaluation.text())
     folder.mkdir(parents=True)
     evaluation.write(folder)
-    if not training:
-        screen.say(
-            "No baselines: the run did not record its training data. Pass it with --trained-on, "
-            "or run with source.record=true."
-        )
     if plot:
         evaluation.draw(folder, config.name)
     screen.say(f"written: {', '.join(str(file) for file in sorted(folder.iterdir()))}")

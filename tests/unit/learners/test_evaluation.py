@@ -196,19 +196,39 @@ def test_every_guess_is_judged_on_every_box_and_the_box_itself_is_the_best():
     )
     model = SpectrumInversion(spectra={"light": 2}, autoencoder=SMALL)
     found = judged(model, samples, again=again, training=training())
-    assert len(found.rows) == 40 * 6
+    assert len(found.rows) == 40 * 8
     whole = {row["of"]: row for row in by_region(found.rows) if row["region"] == "all"}
-    assert min(whole, key=lambda who: whole[who]["w1_x"]) == "the box itself, drawn again"
+    best = sorted(whole, key=lambda who: whole[who]["w1_x"])[:2]
+    assert best == ["one Gaussian", "the box itself, drawn again"]  # the clouds are Gaussian
+    assert ["LOSES" in line for line in found.verdicts()] == [True] * 3
     assert whole["linear model"]["spectrum_square"] < 0.1 < whole["model"]["spectrum_square"]
     times = by_time(found.rows)
-    assert [row["iterations"] for row in times[::6]] == [f"{i} to {i}" for i in range(5)]
+    assert [row["iterations"] for row in times[::8]] == [f"{i} to {i}" for i in range(5)]
     assert "| nearest training sample" in markdown(times)
 
 
 def test_an_autoencoder_alone_is_judged_by_what_it_decodes():
     found = judged(SMALL, training(16), training=training())
-    assert {row["of"] for row in found.rows} == {"its autoencoder", "mean of the region"}
+    assert {row["of"] for row in found.rows} == {
+        "its autoencoder",
+        "mean of the region",
+        "box mean",
+        "one Gaussian",
+        "the box itself, drawn again",
+    }
     assert all(np.isfinite(row["w1_x"]) for row in found.rows)
+
+
+@pytest.mark.parametrize(("features", "panels"), [(1, 1), (3, 3)])
+def test_plots_of_an_autoencoder_have_no_empty_panel(features, panels, tmp_path, monkeypatch):
+    figures = []
+    monkeypatch.setattr("matplotlib.figure.Figure.savefig", lambda f, *_, **__: figures.append(f))
+    model = PointCloudVAE(features=features, latent=1, points=16, device="cpu")
+    samples = [sample(cloud_at(0.2, seed=i)[:, :features], row=0, iteration=i) for i in range(4)]
+    judged(model, samples).draw(tmp_path, "title")
+    assert [len(figure.axes) for figure in figures] == [panels, 2, 3]
+    for axes in (axes for figure in figures for axes in figure.axes):
+        assert axes.patches or axes.collections or any(len(n.get_xdata()) for n in axes.lines)
 
 
 def test_a_model_that_answers_nothing_is_refused():

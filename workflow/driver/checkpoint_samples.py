@@ -1,0 +1,50 @@
+"""Read the validation and replay samples that a checkpoint contains."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from pathlib import Path
+
+from workflow.errors import CheckpointError, ConfigError
+from workflow.state.checkpoint import read_resume_state
+from workflow.training.held_out import HeldOutWindows
+from workflow.types import Array, Box, Sample
+
+
+def held_out_samples(checkpoint: Path) -> list[Sample]:
+    """Return the validation samples, oldest first; raise ConfigError if there are none."""
+    windows = HeldOutWindows(windows=1, keep=1, normaliser=None)
+    windows.load_state(_under("held_out/", read_resume_state(checkpoint).arrays))
+    if not len(windows):
+        raise ConfigError(
+            f"{checkpoint} contains no validation samples. Pass data with --on, or run for longer "
+            "or with a lower validation.every."
+        )
+    return windows.samples()
+
+
+def replay_samples(checkpoint: Path) -> list[Sample]:
+    """Return the samples of the built-in replay shards, without their times and places."""
+    try:
+        arrays = _under("replay/", read_resume_state(checkpoint).arrays)
+    except CheckpointError:  # a weights-only checkpoint
+        return []
+    found = []
+    for name in sorted(name for name in arrays if name.partition("/")[2] == "keys"):
+        data = _under(name.replace("/keys", "/data/"), arrays)
+        for row, (stream, iteration, index) in enumerate(json.loads(arrays[name].tobytes())):
+            found.append(
+                Sample(
+                    stream=stream,
+                    iteration=iteration,
+                    time_s=0.0,
+                    box=Box(index=index, offset=(0,), extent=(1,)),
+                    arrays={array: rows[row] for array, rows in data.items()},
+                )
+            )
+    return found
+
+
+def _under(prefix: str, arrays: Mapping[str, Array]) -> dict[str, Array]:
+    return {n.removeprefix(prefix): a for n, a in arrays.items() if n.startswith(prefix)}
