@@ -86,6 +86,27 @@ class Surrogate:
         outputs = self._call(self._of_model("predict"), arrays)
         return {name: self.array(name, output) for name, output in outputs.items()}
 
+    def encode(self, arrays: Mapping[str, Array]) -> Array:
+        """Encode clouds (rows, particles, features), given by name, into vectors (rows, size).
+
+        Raises:
+            DataError: The model has no `encode`, or an array is missing or has the wrong shape.
+        """
+        return np.asarray(self._on_clouds("encode", arrays).cpu().numpy())
+
+    def reconstruct(self, arrays: Mapping[str, Array]) -> Array:
+        """Encode and decode clouds, returning (rows, points, features); see `encode`."""
+        cloud = getattr(self.model, "cloud", "particles")
+        return self.array(cloud, self._on_clouds("reconstruct", arrays))
+
+    def _on_clouds(self, name: str, arrays: Mapping[str, Array]) -> Tensor:
+        method, cloud = self._of_model(name), getattr(self.model, "cloud", "particles")
+        if not isinstance(arrays, Mapping) or cloud not in arrays:
+            raise DataError(f"surrogate: {name} needs the clouds by name: {{'{cloud}': array}}.")
+        with torch.no_grad():
+            found: Tensor = method(self.network, self.tensors(arrays))
+        return found
+
     def draw(self, arrays: Mapping[str, Array], *, clouds: int, seed: int) -> Array:
         """Sample particle clouds that are consistent with the given spectra.
 

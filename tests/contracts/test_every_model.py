@@ -12,6 +12,8 @@ from learners.decoders import Deconvolution
 from learners.distances import Chamfer, Power, Sinkhorn, Sliced
 from learners.flows import Joint
 from learners.inversion import SpectrumInversion
+from learners.mixture import CloudMixture
+from learners.posterior import CalibratedInversion
 from learners.temporal import CloudFromHistory
 
 SMALL = {"encoder": (8, 16), "latent": 4, "points": 16, "device": "cpu"}
@@ -33,6 +35,9 @@ MODELS = [
         reverse_mmd_weight=1.0,
         cycle_weight=0.3,
     ),
+    CloudMixture(device="cpu"),
+    CloudMixture(**SMALL, array="cloud", features=1),
+    CalibratedInversion(spectra={"there": 3, "back": 2}, autoencoder=CloudMixture(**SMALL)),
     CloudFromHistory(steps=6, values=5, order=3, points=16, device="cpu"),
 ]
 

@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 import yaml
 
+import billow
 from learners.evaluation.regions import regions
 from workflow import plugins, streams
 from workflow.cli.app import main
@@ -64,16 +65,36 @@ def test_a_run_is_judged_on_a_simulation_that_it_has_not_seen(run_small, light, 
     assert "| nearest training sample" in said
     assert (out / "evaluation.md").read_text() in said
     boxes = table(out / "boxes.csv")
-    assert len(boxes) == 16 * 4 * 6  # iterations, boxes, guesses
+    assert len(boxes) == 16 * 4 * 8  # iterations, boxes, guesses
     assert {row["region"] for row in boxes} == {"vortex layer 1", "vortex layer 2"}
     best = min(table(out / "regions.csv"), key=lambda row: float(row["w1_x"] or "inf"))
-    assert best["of"] == "the box itself, drawn again"
+    assert best["of"] in ("the box itself, drawn again", "one Gaussian")
     assert all(
         (out / f"{name}.png").stat().st_size > 9000 for name in ("clouds", "latents", "errors")
     )
     checkpoint = max((folder / "checkpoints").glob("step-*"))
     assert main(["evaluate", str(checkpoint), "--on", str(unseen), "--draws", "1", "--plain"]) == 0
-    assert "No baselines" in capsys.readouterr().out
+    assert "| linear model" in capsys.readouterr().out  # fitted to the replay buffer
+
+
+def test_a_posterior_is_evaluated_and_exported_from_its_checkpoint(run_small, light, capsys):
+    config = yaml.safe_load(light)
+    config["learners"]["model"] = INVERSION | {"use": "learners.posterior:CalibratedInversion"}
+    mirror = {"use": "transforms.symmetry:Mirror", "columns": [2, 5]}
+    config["transforms"]["chain"] += [mirror, {"use": "transforms.folds:Fold"}]
+    run = run_small(inline=True, text=yaml.safe_dump(config))
+    assert list(run.summary["baselines"]["baselines"]) == ["random box"]
+    assert main(["evaluate", str(run.folder), "--plain"]) == 0
+    said = capsys.readouterr().out
+    assert all(text in said for text in ("By quantity", "linear model", "sampling floor"))
+
+    assert main(["export", str(run.folder), "--out", str(run.folder / "m.safetensors")]) == 0
+    model = billow.load_model(run.folder / "m.safetensors")
+    clouds = model.examples["particles"]
+    assert model.encode({"particles": clouds}).shape == (len(clouds), 2 * 6 + 4)
+    decoded = model.reconstruct({"particles": clouds})
+    assert decoded.mean(axis=1) == pytest.approx(clouds.mean(axis=1), abs=1e-6)
+    assert model.predict({"particles": clouds})["ahead"].shape == (len(clouds), 8)
 
 
 def test_regions_are_found_in_what_picongpu_wrote():

@@ -1,0 +1,77 @@
+"""Augment samples with the mirror symmetries of a simulation."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import ClassVar
+
+import numpy as np
+
+from workflow.errors import ConfigError
+from workflow.types import Array, Frame
+
+
+@dataclass(frozen=True, kw_only=True)
+class Mirror:
+    """Reflect half of the samples, chosen at random. Use one stage per mirror plane.
+
+    The mirror image must be as likely as the original, and all arrays must be reflected together.
+    A spectrum observed within the mirror plane is unchanged; any other must be swapped with that
+    of the mirrored direction. `billow evaluate` leaves this stage out.
+
+    Attributes:
+        columns: Columns of `array` that change sign, such as [0, 3] for u_x and its change.
+        swap: Pairs of arrays that change places, such as {ahead: behind}.
+        array: Name of a cloud (points, features) from an earlier stage.
+    """
+
+    augments: ClassVar[bool] = True
+
+    columns: tuple[int, ...]
+    swap: Mapping[str, str] = field(default_factory=dict)
+    array: str = "particles"
+
+    def __post_init__(self) -> None:
+        if min(self.columns, default=-1) < 0 or len(set(self.columns)) < len(self.columns):
+            raise ConfigError(
+                f"Mirror.columns must be distinct column indices >= 0, got {list(self.columns)}."
+            )
+        if len(self.takes()) != 1 + 2 * len(self.swap):
+            raise ConfigError(
+                f"Mirror.swap must name each array once, and not '{self.array}', got "
+                f"{dict(self.swap)}."
+            )
+
+    def needs(self) -> tuple[str, ...]:
+        return ()
+
+    def takes(self) -> Mapping[str, tuple[int, ...]]:
+        return {self.array: (-1, -1), **dict.fromkeys([*self.swap, *self.swap.values()], (-1,))}
+
+    def makes(self) -> Mapping[str, tuple[int, ...]]:
+        return {}
+
+    def apply(self, frame: Frame, rng: np.random.Generator) -> Frame:
+        image = self.reflect(frame.arrays)  # always, so that the first sample shows a mistake
+        return dataclasses.replace(frame, arrays=image) if rng.random() < 0.5 else frame
+
+    def reflect(self, arrays: Mapping[str, Array]) -> dict[str, Array]:
+        """Return the mirror image of a sample's arrays; raise ConfigError if they do not fit."""
+        cloud = arrays[self.array].copy()
+        if max(self.columns) >= cloud.shape[-1]:
+            raise ConfigError(
+                f"Mirror.columns names column {max(self.columns)}, but '{self.array}' has columns "
+                f"0 to {cloud.shape[-1] - 1}."
+            )
+        cloud[..., list(self.columns)] *= -1
+        image = {**arrays, self.array: cloud}
+        for one, other in self.swap.items():
+            if arrays[one].shape != arrays[other].shape:
+                raise ConfigError(
+                    f"Mirror.swap needs arrays of one shape, but '{one}' has {arrays[one].shape} "
+                    f"and '{other}' has {arrays[other].shape}."
+                )
+            image[one], image[other] = arrays[other], arrays[one]
+        return image
