@@ -267,7 +267,7 @@ def on_pairs(size: Size, data: Path | None, folder: Path) -> list[Row]:
         trial.recipe, now=len(early), phases=((steps // 4, 5e-4), (steps // 3, 1e-4))
     )
     state, _ = scale_of(recipe, last)
-    streamed = trial.learn("streamed", recipe, early, known=trial.seen, start=state)
+    streamed = trial.learn("fine-tuned", recipe, early, known=trial.seen, start=state)
     both = (
         ("own simulation alone", last, trial.seen),
         ("early pairs streamed", checkpoints(streamed)[recipe.steps], [*trial.seen, *early]),

@@ -249,6 +249,11 @@ class Published:
     spectrum: Array | None  # (512,)
 
 
+def shuffled(particles: Array) -> Array:
+    """Return electrons in random order. They are stored by cell, so a slice would be biased."""
+    return np.random.default_rng(0).permutation(particles)
+
+
 def published(folder: Path) -> list[Published]:
     """The boxes of a folder: box_NN.npz with particles (n, 6) and spectrum (512,), step 950.
 
@@ -261,7 +266,9 @@ def published(folder: Path) -> list[Published]:
         column, row = divmod(rank, 8)
         box = Box(index=rank, offset=(48 * column, 32 * row, 0), extent=(48, 32, 12))
         clouds, spectrum = (data.get(f"published_{n}") for n in ("particles_inn", "spectrum"))
-        sample = BOXES.sample("published", 950, box, data["particles"], data["spectrum"][None])
+        sample = BOXES.sample(
+            "published", 950, box, shuffled(data["particles"]), data["spectrum"][None]
+        )
         found.append(
             Published(
                 sample=sample, clouds=None if clouds is None else clouds[None], spectrum=spectrum
@@ -276,7 +283,7 @@ def recorded(file: Path) -> list[Sample]:
     """The recorded pairs, by time; without the first window, which is half as long."""
     data = np.load(file)
     power = np.square(np.abs(data["amplitude"].astype(np.complex128))).sum(axis=-1)
-    found = []
+    found, particles = [], data["particles"]
     for i, step in enumerate(data["steps"]):
         for n, index in enumerate(data["box"]):
             box = Box(
@@ -287,7 +294,7 @@ def recorded(file: Path) -> list[Sample]:
             if i or int(step) != 700:
                 spectra = np.log(power[i, n] + FLOOR)
                 found.append(
-                    PAIRS.sample("recorded", int(step), box, data["particles"][i, n], spectra)
+                    PAIRS.sample("recorded", int(step), box, shuffled(particles[i, n]), spectra)
                 )
     return found
 

@@ -85,6 +85,20 @@ def test_recorded_pairs_are_logarithms_of_power_without_the_short_window(tmp_pat
     assert found.arrays["light_60"][6] == found.arrays["light_0"][5] == pytest.approx(np.log(1e-9))
 
 
+def test_the_first_electrons_of_a_recorded_box_are_a_random_sample(tmp_path):
+    np.savez(
+        tmp_path / "pairs.npz",
+        amplitude=np.ones((1, 1, 4, 64, 3)),
+        steps=[720],
+        box=[3],
+        particles=np.linspace(0, 1, 4096 * 6).reshape(1, 1, 4096, 6),
+        offset=[[0, 72, 0]],
+        extent=[[24, 24, 12]],
+    )
+    (found,) = cases.recorded(tmp_path / "pairs.npz")
+    assert found.arrays["particles"][:512].mean() == pytest.approx(0.5, abs=0.05)
+
+
 def test_boxes_seen_in_a_mirror_are_turned_back_and_lie_where_such_boxes_lie(tmp_path):
     """Of 2 x 4 boxes each second column is mirrored: its streams change sides, and so its rows."""
     case = dataclasses.replace(cases.THERMAL, shifts=(0,))
