@@ -57,7 +57,8 @@ def test_the_live_stream_trains_the_same_weights_as_the_files(config, tmp_path, 
     options = {"command": [WARPX], "cwd": tmp_path, "env": ENVIRONMENT}
     with started(tmp_path, DECK, "diagnostics.diags_names=stream", **options) as warpx:
         contact = f"source.contact={tmp_path}/diags/stream/openpmd.sst"
-        live = billow.run(config, short, contact, out=tmp_path / "live").summary
+        fixed = "replay.stall_budget=null"
+        live = billow.run(config, short, fixed, contact, out=tmp_path / "live").summary
         assert warpx.wait(60) == 0, warpx.output()
     assert (live["iterations"], live["frames_seen"], live["frames_lost"]) == (12, 48, 0)
     assert live["weights_digest"] == from_files["weights_digest"]

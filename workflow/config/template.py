@@ -48,11 +48,12 @@ replay:                      # one shard per micro-batch
   batch_size: 8              # samples per learner and step: half recent, half replayed
   # keep, draw, evict: admission, sampling and eviction policies; see docs/replay.md
   batches_per_sample: 4      # micro-batches trained per new sample
+  # stall_budget: 0.05       # train less, so that the simulation waits at most 5% of the time
 
 learners:
   count: 2
-  model: {use: "learners.autoencoder:PointCloudVAE"}
-  optimizer: {use: "learners.optimizers:Adam", lr: 0.003}
+  model: {use: "learners.mixture:CloudMixture"}
+  optimizer: {use: "learners.optimizers:Adam", lr: 0.005}
 
 reducer:
   rule: mean                 # or median, trimmed_mean, ...: docs/reducers.md

@@ -34,12 +34,15 @@ transforms:                 # species in this source: {all_species}
 
 validation: {{every: {every}}}
 
-replay: {{batch_size: {batch_size}, batches_per_sample: {batches}}}
+replay:
+  batch_size: {batch_size}
+  batches_per_sample: {batches}
+  stall_budget: 0.05        # on a live stream, train less rather than hold the simulation up
 
 learners:
   count: {learners}
-  model: {{use: "learners.autoencoder:PointCloudVAE", points: 256, features: {columns}}}
-  optimizer: {{use: "learners.optimizers:Adam", lr: 0.003}}
+  model: {{use: "learners.mixture:CloudMixture", points: 256, features: {columns}}}
+  optimizer: {{use: "learners.optimizers:Adam", lr: 0.005}}
 """
 
 

@@ -34,7 +34,10 @@ transforms:                 # meshes in this source: {meshes}
 
 validation: {{every: 6}}
 
-replay: {{batch_size: {batch_size}, batches_per_sample: 4}}
+replay:
+  batch_size: {batch_size}
+  batches_per_sample: 4
+  stall_budget: 0.05        # on a live stream, train less rather than hold the simulation up
 
 learners:
   count: 1
