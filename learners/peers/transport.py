@@ -73,5 +73,5 @@ class Transport(ABC):
         return torch.empty(size, dtype=torch.float32, device=self.device, pin_memory=pinned)
 
     def events(self) -> list[tuple[str, dict[str, Any]]]:
-        """Return the journal events since the last call, as (name, fields)."""
+        """Return the journal events since the last call, as (name, fields); "peer" is a rank."""
         return []

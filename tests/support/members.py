@@ -21,6 +21,7 @@ import psutil
 import torch
 
 from learners.peers.distributed import GlooTransport, NcclTransport
+from learners.peers.multi_link import MultiLinkTransport
 from learners.peers.shared_memory import SharedMemoryTransport
 from workflow.averaging.schemes import GroupSpec
 
@@ -29,6 +30,7 @@ NEVER_S = 3600  # a test that depends on this timeout fails
 TRANSPORTS = {
     "gloo": GlooTransport,
     "nccl": NcclTransport,
+    "multi_link": MultiLinkTransport,
     "shared_memory": lambda group: SharedMemoryTransport(group, 2**27),
 }
 
