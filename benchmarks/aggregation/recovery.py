@@ -1,84 +1,98 @@
-"""Cost of a killed process during averaging, compared with hivemind and torchft.
+"""The cost of a learner that is killed during training, beside torchft and hivemind.
 
     billow bench recovery --peer-python P/bin/python
 
-Reports the median round, the slowest round from the kill onwards and the number of failed rounds,
-for 1,000,000 values. See benchmarks.peers for installation. The three set-ups differ:
+Three one-thread workers train the small model of `billow bench step`, and one receives SIGKILL at
+a random time. The pause is the longest gap between two updates from then on. A step is lost if its
+batch gives no update; for Billow, also if the update lacks any of the three micro-batches.
 
-- Billow loses one of four reducers. The gradients survive and are included, and every mean is
-  verified. The others lose a process together with its gradient, and their means are not verified.
-- hivemind averages in pairs (2 x 2), so one of three survivors is unmatched and hits our 8 s
-  timeout. With one group of four, it lost only 0 and 2 of 24 rounds in two trials. Rounds are
-  counted per survivor and include matchmaking.
-- torchft has three replicas, and steps are counted per survivor. The slowest step includes our 0.5
-  s timeout for the dead replica.
-- Only Billow restarts the killed process.
+Only Billow replaces the worker. Its run is longer, so that the pause also covers the replacement
+joining. See benchmarks.peers for installation.
 """
 
 from __future__ import annotations
 
 import json
+import os
+import random
 import signal
+import sys
 import tempfile
+import time
+from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
+from itertools import pairwise
 from pathlib import Path
+from statistics import median
 from typing import Any
 
-import numpy as np
-from rich.console import Console
-
-from benchmarks.aggregation.averaging import Rounds
-from benchmarks.common.processes import PEERS_FOLDER, call, installed, peer_python
+from benchmarks.common.processes import call
 from benchmarks.common.rows import row, show
-from workflow.averaging import Grid
-from workflow.runtime.ray_executor import RayExecutor
-from workflow.state.journal import Journal
+from benchmarks.training.other_libraries import MODULES, Trial, available, train
+from benchmarks.training.step import BATCH_SIZE, SMALL, config
+from workflow.state.journal import journal_files, read_journal
 
-PEERS = {"hivemind": "hivemind_rounds", "torchft": "torchft_steps"}
-VALUES = 1_000_000
+WORKERS, VICTIM = 3, "learner-2"
+KILL_AT, STEPS, PEER_STEPS = 20, 400, 30
+JITTER_S = 0.6  # makes the kill independent of the boundaries of Billow's blocks
 
 
 def run(*, quick: bool) -> list[dict[str, Any]]:
-    """Measure all that are installed, and print the table."""
-    console, rounds = Console(), 4 if quick else 8
-    peers = [name for name, script in PEERS.items() if installed(name, console, module=script)]
-    mine, rows = ours(VALUES, rounds), []
-    for name in peers:
-        its = theirs(PEERS[name], VALUES, rounds)
-        peer, lost = f"{name} {its['version']}", f"{its['lost']} of {its['of']} lost"
+    """Print and return the results of 5 trials, or of one."""
+    libraries = list(filter(available, MODULES))
+    trials = [[ours(), *map(theirs, libraries)] for _ in range(1 if quick else 5)]
+    mine, *others = zip(*trials, strict=True)
+    rows = []
+    for case, unit, measure in (
+        ("median pause", "ms", lambda some: median(map(pause_ms, some))),
+        ("shortest pause", "ms", lambda some: min(map(pause_ms, some))),
+        ("longest pause", "ms", lambda some: max(map(pause_ms, some))),
+        (f"lost in {len(mine)} trials", "steps", lambda some: sum(one.lost for one in some)),
+    ):
+        alone = row(case, unit, value := measure(mine))
         rows += [
-            row("clean round", "ms", mine["clean_ms"], peer, 1e3 * its["clean_s"]),
-            row(
-                f"slowest after a kill, {lost}",
-                "ms",
-                mine["slowest_ms"],
-                peer,
-                1e3 * its["slowest_s"],
-            ),
-        ]
-    if not peers:
-        rows.append(row("clean round", "ms", mine["clean_ms"]))
-        rows.append(row("slowest after a kill", "ms", mine["slowest_ms"]))
-    show("averaging with one process killed (Billow loses no round)", rows, 0)
+            alone
+            | {"peer": its[0].name, "peer_value": measure(its)}
+            | {"ratio": measure(its) / value if value else None}
+            for its in others
+        ] or [alone]
+    show(f"one of {WORKERS} learners killed", rows, 0)
     return rows
 
 
-def ours(values: int, rounds: int) -> dict[str, float]:
-    """AssertionError if a mean is wrong, so that none can be lost."""
-    host = RayExecutor(address=None, object_store_mb=512, cpus={}, gpus={})
-    try:
-        with tempfile.TemporaryDirectory() as folder:
-            journal = Journal(Path(folder) / "run.jsonl", source="run")
-            reducers = Rounds(host, Grid(), journal=journal, values=values)
-            reducers.take()  # the first one is slower
-            clean = [reducers.take()["took_s"] for _ in range(rounds)]
-            struck = [reducers.take(strike=(3, signal.SIGKILL))["took_s"]]
-            struck += [reducers.take()["took_s"] for _ in range(rounds - 1)]
-    finally:
-        host.close()
-    return {"clean_ms": 1e3 * float(np.median(clean)), "slowest_ms": 1e3 * max(struck)}
+def pause_ms(trial: Trial) -> float:
+    return 1e3 * max(b - a for a, b in pairwise(trial.times) if b > trial.killed_at)
 
 
-def theirs(script: str, values: int, rounds: int) -> dict[str, Any]:
-    said = call([peer_python(), PEERS_FOLDER / f"{script}.py", str(values), str(rounds)])
-    found: dict[str, Any] = json.loads(said.strip().splitlines()[-1])
-    return found
+def theirs(library: str) -> Trial:
+    sizes = {"workers": WORKERS, "steps": PEER_STEPS, "batch_size": BATCH_SIZE}
+    return train(library, SMALL.model, kill_at=KILL_AT, **sizes)
+
+
+def ours() -> Trial:
+    with tempfile.TemporaryDirectory() as place, ThreadPoolExecutor(1) as thread:
+        file, out = Path(place, "recovery.yaml"), Path(place, "run")
+        file.write_text(json.dumps(config(SMALL._replace(steps=STEPS), WORKERS)))
+
+        def events(name: str) -> list[dict[str, Any]]:
+            return [e for e in journal_files(out) and read_journal(out) if e["event"] == name]
+
+        def pids() -> list[int]:
+            return [e["pid"] for e in events("learner/join") if e["learner"] == VICTIM]
+
+        running = thread.submit(call, [sys.executable, "-m", "billow", "run", file, "--out", out])
+        while len(events("reduce/update")) < KILL_AT or not pids():
+            if running.done():
+                raise RuntimeError(f"The run ended before the kill: {running.result()}")
+            time.sleep(0.1)
+        victim = pids()[-1]
+        time.sleep(random.uniform(0, JITTER_S))
+        killed_at = time.time()
+        os.kill(victim, signal.SIGKILL)
+        running.result()
+        if pids()[-1] == victim:
+            print("The run ended before the replacement joined.")
+        updates = events("reduce/update")
+        parts = Counter(s for s, _ in {(e["step"], e["part"]) for e in events("learner/loss")})
+    whole = {e["step"] for e in updates if parts[e["step"]] == WORKERS}
+    return Trial("Billow", [e["t"] for e in updates], STEPS - len(whole), killed_at)

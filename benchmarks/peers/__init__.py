@@ -16,9 +16,10 @@ Robust rules, for `billow bench reduce`:
 
 A plain `pip install byzfl` pulls in torchvision and a CUDA build of torch, 5 GB in total.
 
-For `billow bench recovery`, install torch as above, then the following. torchft 0.2.0 cannot be
+For `billow bench recovery` and `step`, install torch as above, then the following. The peers train
+Billow's model, in a network namespace that needs `unshare` and `ip`. torchft 0.2.0 cannot be
 imported without the second line; pip warns about it, but both peers run:
 
-    P/bin/pip install hivemind torchft
+    P/bin/pip install . hivemind torchft
     P/bin/pip install 'opentelemetry-exporter-otlp-proto-http<1.40'
 """
