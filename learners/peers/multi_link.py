@@ -161,7 +161,7 @@ class MultiLinkTransport(Transport):
         """Send to a peer over one link, and reconnect whenever it fails."""
         address = self.group.addresses[index]
         fields = {"peer": peer.rank, "address": address, "peer_address": host}
-        retry_s, down = FIRST_RETRY_S, False
+        retry_s, down, resent = FIRST_RETRY_S, False, 0
         while True:
             queue: asyncio.Queue[Chunk] = asyncio.Queue()
             link = Link(queue.put_nowait)
@@ -173,15 +173,16 @@ class MultiLinkTransport(Transport):
                     await wire.introduce(peer.rank)
                     if down:
                         self._events.append(("link/up", fields.copy()))
-                    retry_s, down = FIRST_RETRY_S, False
+                    retry_s, down, resent = FIRST_RETRY_S, False, 0
                     await self._send(peer.sender, link, wire, queue)
             except OSError as e:
                 peer.failed_at_s.setdefault(index, time.monotonic())
                 self._raise_if_gone(peer, e)
+                resent += link.unacknowledged_bytes
                 # A reset usually means that the peer has left, which the next attempt will show.
                 if not down and (retry_s == LAST_RETRY_S or not isinstance(e, ConnectionError)):
-                    down, resent = True, {"resent_bytes": link.unacknowledged_bytes}
-                    self._events.append(("link/down", fields | resent))
+                    down = True
+                    self._events.append(("link/down", fields | {"resent_bytes": resent}))
             await asyncio.sleep(retry_s)
             retry_s = min(2 * retry_s, LAST_RETRY_S)
 
@@ -223,7 +224,8 @@ async def _until_error(*coroutines: Coroutine[Any, Any, None]) -> None:
     tasks = [asyncio.create_task(one) for one in coroutines]
     try:
         done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-        done.pop().result()
+        # Only one call gets a socket's error. The other just finds the connection closed.
+        min(done, key=lambda task: isinstance(task.exception(), ConnectionError)).result()
     finally:
         for task in tasks:
             task.cancel()

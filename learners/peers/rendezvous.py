@@ -15,7 +15,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any
 
-from torch.distributed import Store
+from torch._C._distributed_c10d import Store
 
 from learners.peers.transport import ExchangeFailed, ExchangeTimeout
 from workflow.averaging.schemes import GroupSpec

@@ -3,18 +3,27 @@
 from __future__ import annotations
 
 import ctypes
+import os
 import shutil
 import socket
 import subprocess
 from contextlib import closing
 
+import numpy as np
 import psutil
 import pytest
 
+from learners.autoencoder import PointCloudVAE
+from learners.optimizers import Adam
 from learners.peers import multi_link
+from learners.peers.learner import PeerLearner
 from learners.peers.transport import ExchangeFailed
+from learners.reducers.rules import Mean
 from tests.support import members as m
 from tests.support.members import on_all, until
+from workflow.averaging.blocks import Block, Contribution
+from workflow.averaging.schemes import GroupSpec, choose_scheme, obstacles
+from workflow.types import Batch
 
 pytestmark = pytest.mark.slow
 
@@ -29,8 +38,17 @@ def isolate(state):
     assert ctypes.CDLL(None).unshare(CLONE_NEWNET) == 0
 
 
+def enter(state, pid):
+    with open(f"/proc/{pid}/ns/net") as namespace:
+        assert ctypes.CDLL(None).setns(namespace.fileno(), CLONE_NEWNET) == 0
+
+
 def shell(state, command):
     subprocess.run(command, shell=True, check=True)
+
+
+def links_are_up(state):
+    return all(psutil.net_if_stats()[f"link{i}"].isup for i in (0, 1))
 
 
 def transmitted(state):
@@ -64,6 +82,8 @@ def hosts(server):
         a(shell, f"ip link add name link{i} type veth peer name link{i} netns {b.process.pid}")
         for n, host in enumerate(hosts, 1):
             host(shell, f"ip addr add 10.0.{i}.{n}/24 dev link{i} && ip link set link{i} up")
+    for host in hosts:
+        until(lambda host=host: host(links_are_up))
     yield hosts
     assert server.clear() == ""
 
@@ -91,7 +111,7 @@ def test_a_cut_during_a_transfer_changes_no_value_and_the_link_is_used_again(hos
     a, b = hosts
     form(hosts)
     for i in (0, 1):  # the transfer cannot finish before the cut
-        a(shell, LIMIT.format(i, "2mbit"))
+        a(shell, LIMIT.format(i, "1mbit"))
     on_all(hosts, m.start, [SIZE])
     until(lambda: min(a(transmitted)) > MB / 3)
     b(shell, "ip link set link0 down")
@@ -99,12 +119,13 @@ def test_a_cut_during_a_transfer_changes_no_value_and_the_link_is_used_again(hos
     assert on_all(hosts, m.finish) == [SIZE, SIZE]
     name, fields = next(one for one in a(events) if one[1]["address"] == "10.0.0.1")
     assert (name, fields["peer"], fields["peer_address"]) == ("link/down", 1, "10.0.0.2")
-    assert 0 < fields["resent_bytes"] <= MB
+    assert 0 < fields["resent_bytes"] <= 2 * MB  # of 8
     await_event(b, "link/down", "10.0.0.2")
 
-    b(shell, "ip link set link0 up && ip link set link1 down")
-    assert exchange(hosts)[0] > 4 * SIZE
+    b(shell, "ip link set link0 up")
     await_event(a, "link/up", "10.0.0.1")
+    b(shell, "ip link set link1 down")
+    assert exchange(hosts)[0] > 4 * SIZE
 
 
 def test_a_link_that_is_down_from_the_start_joins_later(hosts):
@@ -131,6 +152,7 @@ def give_up_early(state):
 
 def test_the_exchange_fails_if_all_links_stay_down(hosts):
     form(hosts)
+    exchange(hosts)
     on_all(hosts, give_up_early)
     hosts[0](shell, "ip link set link0 down && ip link set link1 down")
     for host in [one.begin(m.exchange, [10]) for one in hosts]:
@@ -150,3 +172,57 @@ def test_a_caller_without_the_secret_is_disconnected(hosts):
     assert len(answer) == 64
     assert secret not in answer
     exchange(hosts, 10)
+
+
+def make_learner(state, rank, secret):
+    model = PointCloudVAE(points=64, features=3, heads=(512, 512), device="cpu")
+    state.learner = PeerLearner(
+        name=f"learner-{rank}", model=model, optimizer=Adam(lr=1e-3), seed=1, rule=Mean(), gradients=2
+    )
+    state.place = {"rank": rank, "size": 2, "timeout_s": m.NEVER_S, "secret": secret}
+    state.offered, _ = state.learner.describe("unused", ["link0", "link1"])
+    return state.offered
+
+
+def learner_listens(state, scheme):
+    group = GroupSpec(scheme=scheme, addresses=state.offered.addresses, **state.place)
+    return state.learner.listen(group)
+
+
+def learner_trains(state, endpoints):
+    assert state.learner.connect(endpoints, None) is None
+    rank, inputs = state.place["rank"], [Contribution(str(r), r, (r,)) for r in (0, 1)]
+    steps = dict.fromkeys(range(3), inputs)
+    clouds = np.random.default_rng(rank).standard_normal((3, 4, 64, 3), np.float32)
+    batches = [
+        Batch(step=s, part=rank, arrays={"particles": clouds[s]}, rows=(), from_now=0, seed=s)
+        for s in steps
+    ]
+    block = Block(number=1, steps=steps, aggregators=(0, 1), replicas=1, timeout_s=m.NEVER_S)
+    return state.learner.train(block, batches)
+
+
+def test_learners_lose_no_step_and_no_bit_when_a_link_is_cut(server, hosts):
+    def begin(scheme):
+        secret = os.urandom(32)
+        offered = [host(make_learner, rank, secret) for rank, host in enumerate(hosts)]
+        assert choose_scheme(obstacles(offered, mean=True, direct=True)) == "multi_link"
+        endpoints = on_all(hosts, learner_listens, scheme)
+        return [host.begin(learner_trains, endpoints) for host in hosts]
+
+    expected = {host.result().weights for host in begin("gloo")}
+    assert len(expected) == 1
+    (a,) = server.fork(1)  # operates the first host's links while its learner is busy
+    a(enter, hosts[0].process.pid)
+    before = np.array(a(transmitted))
+    for i in (0, 1):
+        a(shell, LIMIT.format(i, "1mbit"))
+    begin("multi_link")
+    until(lambda: max(a(transmitted) - before) > MB / 16)
+    cut = np.argmax(a(transmitted) - before)
+    a(shell, f"ip link set link{cut} down")
+    a(shell, "tc qdisc del dev link0 root && tc qdisc del dev link1 root")
+    reports = [host.result() for host in hosts]
+    assert [len(report.steps) for report in reports] == [3, 3]
+    assert any(fields.get("resent_bytes") for report in reports for _, fields in report.events)
+    assert {report.weights for report in reports} == expected
