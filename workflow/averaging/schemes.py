@@ -47,12 +47,14 @@ def obstacles(learners: Sequence[Capabilities], *, mean: bool, direct: bool) -> 
     """
     gpus = {one.gpu for one in learners}
     one_host = len({one.machine for one in learners}) == 1
+    several_links = all(len(one.addresses) > 1 for one in learners)
     requirements = {
         NCCL: {
             "not every learner has a GPU": "" not in gpus,
             "learners share a GPU": len(gpus) == len(learners),
             "PyTorch was built without NCCL": all(one.nccl for one in learners),
             "the configured aggregation runs on the CPU": mean and direct,
+            "it would not survive the loss of a link": one_host or not several_links,
         },
         SHARED_MEMORY: {
             "the learners are on several hosts": one_host,
@@ -60,7 +62,7 @@ def obstacles(learners: Sequence[Capabilities], *, mean: bool, direct: bool) -> 
         },
         MULTI_LINK: {
             "the learners are on one host": not one_host,
-            "cluster.interfaces lists fewer than two": all(len(x.addresses) > 1 for x in learners),
+            "cluster.interfaces lists fewer than two": several_links,
         },
         GLOO: {},
     }
