@@ -38,9 +38,9 @@ JITTER_S = 0.6  # makes the kill independent of the boundaries of Billow's block
 
 
 def run(*, quick: bool) -> list[dict[str, Any]]:
-    """Print and return the results of 5 trials, or of one."""
+    """Print and return the results of 3 trials, or of one."""
     libraries = list(filter(available, MODULES))
-    trials = [[ours(), *map(theirs, libraries)] for _ in range(1 if quick else 5)]
+    trials = [[ours(), *map(theirs, libraries)] for _ in range(1 if quick else 3)]
     mine, *others = zip(*trials, strict=True)
     rows = []
     for case, unit, measure in (

@@ -19,6 +19,7 @@ from typing import Any, NamedTuple
 
 from benchmarks.common.processes import call
 from benchmarks.common.rows import row, show
+from benchmarks.training.other_libraries import available, train
 from workflow.config.examples import EXAMPLES_FOLDER
 from workflow.state.journal import read_journal
 
@@ -52,15 +53,23 @@ def run(*, quick: bool) -> list[dict[str, Any]]:
 
 
 def measure(*, quick: bool) -> list[dict[str, Any]]:
-    rows = [against_ddp(case, n) for n in ((2,) if quick else (2, 4)) for case in (SMALL, LARGE)]
+    counts = (2,) if quick else (2, 4)
+    rows = [one for n in counts for case in (SMALL, LARGE) for one in against_ddp(case, n)]
     if not quick:
         rows += [compare(case) for compare in (median_rule, votes) for case in (SMALL, LARGE)]
     return [*rows, first_step()]
 
 
-def against_ddp(case: Case, learners: int) -> dict[str, Any]:
+def against_ddp(case: Case, learners: int) -> list[dict[str, Any]]:
+    """Compare with plain DDP and, if `--peer-python` has it, with that of torchft."""
     ours, theirs = billow(case, learners).step_ms, ddp(case, learners)
-    return row(f"mean, {case.name}, {learners} learners", "ms", ours, "DDP", theirs)
+    name = f"mean, {case.name}, {learners} learners"
+    rows = [row(name, "ms", ours, "DDP", theirs)]
+    if available("torchft"):
+        sizes = {"workers": learners, "steps": case.steps, "batch_size": BATCH_SIZE}
+        trial = train("torchft", case.model, **sizes)
+        rows.append(row(name, "ms", ours, trial.name, step_ms(trial.times)))
+    return rows
 
 
 def median_rule(case: Case) -> dict[str, Any]:

@@ -177,7 +177,12 @@ def test_a_caller_without_the_secret_is_disconnected(hosts):
 def make_learner(state, rank, secret):
     model = PointCloudVAE(points=64, features=3, heads=(512, 512), device="cpu")
     state.learner = PeerLearner(
-        name=f"learner-{rank}", model=model, optimizer=Adam(lr=1e-3), seed=1, rule=Mean(), gradients=2
+        name=f"learner-{rank}",
+        model=model,
+        optimizer=Adam(lr=1e-3),
+        seed=1,
+        rule=Mean(),
+        gradients=2,
     )
     state.place = {"rank": rank, "size": 2, "timeout_s": m.NEVER_S, "secret": secret}
     state.offered, _ = state.learner.describe("unused", ["link0", "link1"])

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from workflow import plugins
+from workflow.cli.communication import communication
 from workflow.cli.jobs import follow
 from workflow.config.loader import Config, read_config
 from workflow.driver.folder import PACKAGES, _version
@@ -100,6 +101,7 @@ def report() -> int:
         ("SST self-stream", _self_stream, True),
         ("ray", _ray, True),
         ("torch", _torch, True),
+        ("communication", communication, False),
         ("tensorboard", _tensorboard, False),
     ]
     good = True
