@@ -267,7 +267,7 @@ class RayExecutor:
                 gpus=node["Resources"].get("GPU", 0),
                 role=node.get("Labels", {}).get(ROLE, TRAINING),
             )
-            for node in ray.nodes()
+            for node in ray.nodes()  # type: ignore[no-untyped-call]
             if node["Alive"]
         ]
         if self._local_writer and all(node.role == TRAINING for node in nodes):

@@ -41,6 +41,7 @@ from workflow.utils.signals import STOPS
 
 log = logging.getLogger(__name__)
 
+METRICS = "RAY_enable_metrics_collection"  # with ray[default], this costs CPU time and a port
 CONNECT_S = 10  # time for a head or a local node that is still starting
 # A silent node counts as dead after about 30 s, which is below the run's timeouts.
 HEALTH_CHECKS = {"period_ms": 2000, "timeout_ms": 6000, "failure_threshold": 4}
@@ -63,6 +64,7 @@ def start_ray(address: str | None, object_store_mb: int) -> None:
     options: dict[str, Any] = {"log_to_driver": False, "logging_level": logging.ERROR}
     if address is None:
         _require_token()
+        os.environ.setdefault(METRICS, "0")
         os.environ |= python_environment()
         options |= {
             "job_config": _DriverSearchPath(),
@@ -110,6 +112,7 @@ def start_node(
     """
     os.environ.update(reader_environment(os.environ), RAY_USAGE_STATS_ENABLED="0")
     os.environ.setdefault("RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO", "0")
+    os.environ.setdefault(METRICS, "0")
     for name, value in HEALTH_CHECKS.items():
         os.environ.setdefault(f"RAY_health_check_{name}", str(value))
     cpus = len(os.sched_getaffinity(0))
@@ -121,7 +124,7 @@ def start_node(
         temp_dir=folder,
         labels=labels,
         include_dashboard=False,
-        include_log_monitor=False,
+        include_log_monitor=False,  # type: ignore[arg-type]
         no_monitor=True,
         dashboard_agent_listen_port=0,
     )
