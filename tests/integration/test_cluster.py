@@ -145,6 +145,7 @@ def test_a_job_outlives_its_driver_its_head_and_a_neighbour(site):
 
 
 def test_a_run_finishes_when_a_worker_host_loses_power(site):
+    site.environment["RAY_health_check_failure_threshold"] = "2"
     folder, _ = submit(site, SHIPPED, "--nodes", 2, "--no-check", "source.producer.rate_hz=2")
     wait_for_event(folder, "reduce/update")
     site.unplug("n2")  # its connections are never closed
@@ -178,10 +179,10 @@ def test_the_job_starts_a_producer_on_two_hosts_and_the_members_of_an_ensemble(s
     (site.cwd / "small.yaml").write_text(with_numpy_learner(SMALL))
     shared = ("small.yaml", "--nodes", 2, "--cpus", 1, "source.stream.open_timeout_s=200")
     split, _ = submit(site, *shared, "source.producer.hosts=2", name="split")
-    assert finish(split)["frames_seen"] == 60
-    assert hosts(split, "transform") == ["n1", "n2"]
     members = "source.ensemble={parameters: {last_step: [30, 40]}, design: grid, concurrency: 2}"
     ensemble, _ = submit(site, *shared, members, name="ensemble")
+    assert finish(split)["frames_seen"] == 60
+    assert hosts(split, "transform") == ["n1", "n2"]
     assert finish(ensemble)["frames_seen"] == 2 * (11 + 16)
     assert "srun" in (ensemble / "config.yaml").read_text()
     assert_nothing_left(site)

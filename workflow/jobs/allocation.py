@@ -32,7 +32,7 @@ from workflow.utils.processes import PYTHON
 log = logging.getLogger(__name__)
 
 START_S = 600.0  # imports from a busy parallel file system can take minutes
-STOP_S = 10.0  # per stage of a shutdown
+STOP_S = 10.0  # srun never ends by itself if one of its nodes has failed
 SIMULATION_LOG = "job/simulation.log"
 # srun would apply the batch script's task layout and CPU mask to every step.
 LAYOUT = ("SLURM_NTASKS", "SLURM_NPROCS", "SLURM_CPU_BIND", "SLURM_TRES_PER_TASK", "SLURM_CPUS_PER")
@@ -123,9 +123,9 @@ class Allocation:
             assert process.stdin is not None
             process.stdin.close()
         for process in filter(None, [*self._ray, self.simulation]):
-            for escalate in (process.terminate, process.kill):
+            for wait_s, escalate in ((STOP_S, process.terminate), (STOP_S / 5, process.kill)):
                 with suppress(subprocess.TimeoutExpired):
-                    process.wait(STOP_S)
+                    process.wait(wait_s)
                 escalate()
 
     @property

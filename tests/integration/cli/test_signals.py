@@ -87,7 +87,7 @@ def test_while_waiting_for_resources(config, tmp_path, ray_session):
     with started(tmp_path, "run", config, *ENDLESS, *options) as run:
         wait_for_event("shard/join", tmp_path / "run", run)
         wait_until(lambda: run_status(tmp_path / "run", time.time()).state == "waiting", run)
-        assert "128 GPUs (0 available)" in run_status(tmp_path / "run", time.time()).why
+        assert "64 GPUs (0 available)" in run_status(tmp_path / "run", time.time()).why
         run.send_signal(signal.SIGUSR1)
         assert run.wait() == 130, run.output()
     assert "by SIGUSR1, before training began" in run.output()
