@@ -254,10 +254,11 @@ class TorchLearner:
     ) -> None:
         """Raise ConfigError if a forward pass had effects that the flat gradient does not carry."""
         for (name, parameter), version in zip(self._parameters.items(), versions, strict=True):
-            if parameter._version != version:
-                raise ConfigError(
-                    f"learners.model: forward changes the parameter '{name}' in place, so learners "
-                    "would diverge. Use a buffer or torch.nn.utils.parametrize."
+            if parameter._version != version and self.last_step < 0:
+                log.warning(
+                    "learners.model: forward changes the parameter '%s' in place. If the change "
+                    "depends on the data, the learners will diverge and the run will fail.",
+                    name,
                 )
         if changed and not self._has_tail:
             setting = self._gradients_only or "The model's gradients_only"

@@ -35,7 +35,8 @@ class _FieldStage:
     def defaults(self, chain: Sequence[Transform]) -> dict[str, Any]:
         if not self.makes():
             return {}
-        arrays = [name for s in chain if isinstance(s, _FieldStage) for name in s.makes()]
+        made = {name: isinstance(s, _FieldStage) for s in chain for name in s.makes()}
+        arrays = [name for name, is_field in made.items() if is_field or name in (INPUT, TARGET)]
         step = autoregressive_stage(chain)
         normaliser = {
             "use": "transforms.channel_normaliser:ChannelNormaliser",
@@ -88,7 +89,7 @@ class NextStep(_FieldStage):
         history: Number of input frames. Their channels are concatenated, oldest first.
         stride: Number of outputs from one frame of a window to the next.
         period: Iterations between outputs. By default it is inferred, which costs the first pair
-            unless it is 1. It does not apply to ensembles, whose outputs are numbered.
+            unless it is 1. In an ensemble it is always inferred, for each member.
         given: Fields that are not predicted, such as coefficients or forcing. Their values at the
             target's time are appended to the input.
     """

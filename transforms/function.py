@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import logging
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from typing import Any
 
 import numpy as np
 
 from workflow.errors import ConfigError
 from workflow.plugins import Call, parameters_of
 from workflow.types import Dropped, Frame
+
+log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -40,6 +44,15 @@ class Function:
 
     def makes(self) -> Mapping[str, tuple[int | None, ...] | None]:
         return self.outputs
+
+    def check_place(self, chain: Sequence[Any]) -> None:
+        random = "rng" in (parameters_of(self.function.target) or ())
+        if random and any(hasattr(stage, "windows") for stage in chain[chain.index(self) :]):
+            log.warning(
+                "'%s' draws other random numbers for each frame of a time window. If it flips or "
+                "crops, move it after NextStep, so that input and target match.",
+                self.function.use,
+            )
 
     def apply(self, frame: Frame, rng: np.random.Generator) -> Frame | Dropped:
         names = list(parameters_of(self.function.target) or ())

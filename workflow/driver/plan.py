@@ -353,7 +353,7 @@ def _choice(config: Config, key: str) -> Any:
 
 def _check_training(config: Config, coming: SourceSchema) -> None:
     """Check that a source of known length is long enough for one training step."""
-    if coming.iterations is None or coming.boxes is None:
+    if coming.iterations is None or coming.boxes is None or config.source.ensemble is not None:
         return
     every = config.held_out.every
     held_out = len(range(every // 2, coming.iterations, every))  # as in partition.is_held_out

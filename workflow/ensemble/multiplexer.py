@@ -31,6 +31,7 @@ from workflow.streams.openpmd.iteration import BASE
 from workflow.streams.openpmd.labels import LABEL, decode_label, encode_label
 from workflow.streams.openpmd.schema import PATCHES, SNAPSHOT, Layout, stored_type
 from workflow.types import Member
+from workflow.windows import Instant
 
 log = logging.getLogger(__name__)
 
@@ -139,7 +140,9 @@ class Multiplexer:
         """Journal an output, and label it as the next iteration of the merged stream."""
         spec, number = member.spec, len(self._history.owners)
         running = self._running[spec.index]
-        step, running.diverged = member.step + running.diverged, False
+        own_time = float(layout.attributes.get(BASE + "time", layout.iteration))
+        gap = running.diverged or member.is_irregular(Instant(layout.iteration, own_time))
+        step, running.diverged = member.step + gap, False  # time windows do not span a gap
         label = Member(
             index=spec.index,
             step=step,
@@ -152,6 +155,7 @@ class Multiplexer:
             member=spec.index,
             iteration=number,
             own_iteration=layout.iteration,
+            own_time=own_time,
             position=step,
             digest=_digest(layout),
         )

@@ -66,7 +66,7 @@ class Writer:
             stream is reachable only from this machine.
 
     Attributes:
-        parameters: The given parameters and, in an ensemble, those of this member.
+        parameters: The given parameters, overridden in an ensemble by those of this member.
 
     Raises:
         ConfigError: An argument is invalid.
@@ -96,8 +96,8 @@ class Writer:
         self._origin = _numbers("origin", origin)
         self._dt = float(_numbers("dt", [dt], above=0.0)[0])
         self._units = {name: as_unit(unit) for name, unit in (units or {}).items()}
-        self.parameters: dict[str, Any] = json.loads(os.environ.get(PARAMETERS, "{}"))
-        self.parameters |= check_parameters(parameters or {})
+        self.parameters: dict[str, Any] = dict(check_parameters(parameters or {}))
+        self.parameters |= json.loads(os.environ.get(PARAMETERS, "{}"))
         self._live = place.suffix == ".sst"
         inherited = json.loads(os.environ.get(ENGINE_PARAMETERS, "{}")) if self._live else {}
         self._last: Layout | None = None

@@ -119,6 +119,7 @@ class _HeldOut:
         chosen = np.sort(np.random.default_rng(0).permutation(len(samples))[:rows])
         self.raw = {n: np.stack([samples[i].arrays[n] for i in chosen]) for n in samples[0].arrays}
         self._normaliser, self._moments = normaliser, moments
+        self.history: int = getattr(normaliser, "history", 0)  # input frames of a time window
 
     def normalise(self, arrays: Mapping[str, Array]) -> dict[str, Array]:
         if self._normaliser is None:
@@ -190,10 +191,14 @@ def _regression(held_out: _HeldOut, inputs: Sequence[str], target: str) -> Compa
     def score(answer: Mapping[str, Any]) -> Result | None:
         if target not in answer or answer[target].shape != truth.shape:
             return None
-        alike = [n for n in inputs if n != target and held_out.raw[n].shape == truth.shape]
+        alike = [held_out.raw[n] for n in inputs if n != target]
+        if held_out.history and truth.ndim > 1:  # the latest of the stacked frames
+            last = held_out.history * truth.shape[1]
+            alike = [a[:, last - truth.shape[1] : last] for a in alike if a.ndim > 1]
+        alike = [a for a in alike if a.shape == truth.shape]
         baselines = {}
         if alike:  # the input has moments of its own
-            unchanged = held_out.normalise({target: held_out.raw[alike[0]]})[target]
+            unchanged = held_out.normalise({target: alike[0]})[target]
             baselines["persistence"] = rmse(unchanged)
         mean = truth.mean(axis=(0, *range(2, truth.ndim)), keepdims=True)
         if mean.size < truth.size:

@@ -69,3 +69,11 @@ def test_a_run_reports_that_an_untrained_model_loses(run_small, capsys):
     assert "one Gaussian" in run.summary["baselines"]["beaten_by"]
     print_summary(run.summary, run.folder)
     assert "The model LOSES to" in capsys.readouterr().out
+
+
+def test_persistence_uses_the_latest_frame_of_a_history(monkeypatch):
+    monkeypatch.setattr(RunningNormaliser, "history", 2, raising=False)
+    field = normal(4, 1, 8)
+    stacked = np.concatenate([field + 5, field + 0.1, 0 * field], axis=1)
+    found = compare({"inputs": ("input",), "target": "target"}, input=stacked, target=field)
+    assert found.score(found.arrays)["baselines"]["persistence"] == pytest.approx(0.1 / field.std())
