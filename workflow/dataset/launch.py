@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import secrets
 import socket
 import subprocess
@@ -11,6 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NoReturn
 
+from workflow import plugins
 from workflow.config.loader import Config, load_config
 from workflow.driver.folder import describe_run, make_run_folder
 from workflow.driver.launch import ConfigLike, PathLike
@@ -61,12 +63,26 @@ def dataset_config(config: ConfigLike, *overrides: str, ranks: int, ray: bool) -
             "billow.dataset runs plug-ins in another process, which cannot import '__main__'. "
             "Move them to a module, and name that in 'use'."
         )
+    _check_outputs(loaded)
     if ray:
         return loaded
     # In one thread, several readers of a live stream would wait for each other.
     boxes = loaded.transforms.boxes_per_actor
     limit = [f"transforms.boxes_per_actor={boxes * loaded.transforms.count}"] if boxes else []
     return load_config(loaded, "transforms.count=1", *limit)
+
+
+def _check_outputs(config: Config) -> None:
+    """Require a final function to list its outputs, which a run infers from its model."""
+    *earlier, last = config.transforms.chain
+    where, use = f"transforms.chain.{len(earlier)}", last.get("use")
+    if "outputs" in last or not isinstance(use, str):
+        return
+    if inspect.isfunction(plugins.load(use, f"{where}.use")):
+        raise ConfigError(
+            f"{where}: list the arrays that '{use}' adds to a batch, as in outputs: [input, "
+            "target], or write outputs: [] if it only changes existing ones."
+        )
 
 
 def start_server(
@@ -88,6 +104,11 @@ def start_server(
         raise ConfigError(
             "replay: policies such as ByLoss need the training loss, which billow.dataset does "
             "not see. Use Uniform, Oldest or TimeBalanced."
+        )
+    if config.source.ensemble is not None and config.source.ensemble.design == "adaptive":
+        raise ConfigError(
+            "source.ensemble.design: adaptive needs the training loss, which billow.dataset does "
+            "not see. Use sobol or latin."
         )
     name = f"{config.name}-{secrets.token_hex(2)}"  # a script may open several in one second
     folder = make_run_folder(None if out is None else Path(out).expanduser(), name)

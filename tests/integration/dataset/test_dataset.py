@@ -134,6 +134,18 @@ def test_a_new_loop_continues_and_closing_settles_the_ledger(files, whole):
         iter(data)
 
 
+def test_a_function_names_its_outputs(files, tmp_path, monkeypatch):
+    Path("own_stage.py").write_text("def minus(arrays):\n    return {'v': -arrays['u']}\n")
+    monkeypatch.syspath_prepend(tmp_path)
+    config = {**files, "transforms": {"chain": [{"use": "own_stage:minus"}]}}
+    with pytest.raises(billow.ConfigError, match="as in outputs"):
+        billow.dataset(config)
+    with billow.dataset(config, "transforms.chain.0.outputs=[v]") as data:
+        batch = next(iter(data))
+    expected = [-300 - key.iteration - PATTERN for key in batch.rows]
+    np.testing.assert_allclose(batch.denormalise("v"), expected, atol=1e-3)
+
+
 def test_unusable_settings_are_refused(files, monkeypatch):
     with pytest.raises(billow.ConfigError, match="need the training loss"):
         billow.dataset(files, "replay.draw=ByLoss")
@@ -153,6 +165,24 @@ def test_a_crashed_simulation_is_an_error_not_an_end():
         pytest.raises(billow.RunFailed, match="producer was lost"),
     ):
         list(data)
+
+
+@pytest.mark.slow
+def test_an_ensemble_feeds_the_dataset_and_the_page(files):
+    member = Path("member.py").absolute()
+    member.write_text(LIVE_WRITER.replace('"live.sst"', ""))
+    ensemble = {
+        "command": [sys.executable, str(member)],
+        "parameters": {"alpha": {"min": 0, "max": 1}},
+        "members": 4,
+    }
+    config = {**files, "source": {"ensemble": ensemble}}
+    with pytest.raises(billow.ConfigError, match="needs the training loss"):
+        billow.dataset(config, "source.ensemble.design=adaptive")
+    with billow.dataset(config) as data:
+        rows = {key for batch in data for key in batch.rows}
+    assert (len(rows), data.summary["held_out_samples"]) == (90, 30)
+    assert billow.load_run(data.folder).tally.ensemble.words() == "4 of 4 members done"
 
 
 @pytest.mark.slow
