@@ -195,7 +195,7 @@ function hideEmptySections() {
   for (const section of document.querySelectorAll("section")) {
     section.hidden = !ALWAYS.includes(section.id) && !section.querySelector("figure:not([hidden]), table");
   }
-  const omitted = [...new Set([...drawn.values()].map((chart) => chart.omitted).filter(Boolean))].join(" ");
+  const omitted = [...drawn.values()].map((chart) => chart.omitted).filter(Boolean).join(" ");
   if (byId("omitted").textContent !== omitted) byId("omitted").textContent = omitted;
 }
 
@@ -252,7 +252,7 @@ function draw(chart, told, width) {
   Object.assign(chart, { bars: told.bars, lanes: told.lanes, latest: told.curves.map((curve) => curve.latest) });
   chart.figure.hidden = !(points || odd || told.picture || chart.name === LOSS);
   chart.figure.classList.toggle("image", Boolean(told.picture));
-  chart.omitted = chart.figure.hidden && told.nothing.startsWith("Not shown") ? told.nothing : "";
+  chart.omitted = chart.figure.hidden && told.nothing.startsWith("Not shown") ? told.nothing.replace("Not", `“${told.title}” is not`) : "";
   chart.figure.dataset.points = told.picture ? told.picture.pixels[0] * told.picture.pixels[1] : points;
   chart.title.textContent = told.title;
   chart.meaning.textContent = told.meaning;

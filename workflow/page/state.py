@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter, deque
 from collections.abc import Callable, Iterable
+from dataclasses import replace
 from itertools import islice
 from pathlib import Path
 from typing import Any
@@ -361,6 +362,13 @@ class PageState:
         for who, angle in degrees(numbers(event.get("cosines"))).items():
             self._add("reducer/angles", who, step, angle)
 
+    def _served(self, event: Event, t: float) -> None:
+        if step_of(event) == 0:
+            loss = self.charts["learning/total"]
+            why = "This run feeds your own training loop, so Billow does not see the loss."
+            loss.about, loss.changed = replace(loss.about, nothing=why), self.events
+        self._updated(event, t)
+
     def _voted(self, event: Event, t: float) -> None:
         """Count rejected votes by learner and reason."""
         self._add("events/times", "verdicts", t, 0.0)
@@ -411,7 +419,7 @@ _TAKE: dict[str, Callable[[PageState, Event, float], None]] = {
     "validation/baselines": PageState._baselines,
     "ensemble/member": PageState._member,
     "memory/resident_bytes": PageState._memory,
-    "dataset/step": PageState._updated,
+    "dataset/step": PageState._served,
     "forgetting/loss": PageState._windows,
     "learner/join": PageState._comes,
     "learner/leave": PageState._goes,

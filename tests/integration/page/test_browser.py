@@ -7,11 +7,14 @@ import sys
 import time
 from itertools import combinations
 
+import numpy as np
 import pytest
 from playwright.sync_api import sync_playwright
 
+import billow
 from tests.support.pages import page
 from tests.support.runs import run_in
+from workflow.monitor.thumbnails import decode_thumbnail
 from workflow.state.journal import Journal, read_journal
 
 pytestmark = pytest.mark.slow
@@ -19,7 +22,6 @@ pytestmark = pytest.mark.slow
 CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser")
 MARKUP = "<img src=x onerror=alert(1)>"
 PANELS = ("learning", "physics", "forgetting", "stream", "replay", "learners", "reducer", "events")
-EMPTY = {"Queue"}  # charts of what the small run does without
 
 
 @pytest.fixture(scope="module")
@@ -69,12 +71,57 @@ def test_every_panel_has_data_and_nothing_leaves_this_machine(finished, tab):
         tab.goto(url)
         for panel in PANELS:
             tab.wait_for_selector(f"#{panel} figure[data-points]:not([data-points='0'])")
-        empty = tab.locator("figure[data-points='0'] h3")
-        until(lambda: set(empty.all_inner_texts()) == EMPTY)
+        until(lambda: tab.locator("#physics figure:visible canvas").count() == 6)
+        assert tab.locator("figure[data-points='0']:visible, #fields:visible").count() == 0
         assert MARKUP in tab.inner_text("#notes")
         assert tab.locator("img").count() == 0
     assert url + "page.js" in tab.asked
     assert [address for address in tab.asked if not address.startswith((url, "data:"))] == []
+    assert tab.said == []
+
+
+def test_a_field_run_shows_its_own_panels(tab, tmp_path):
+    field = 300 + np.random.default_rng(0).normal(size=(8, 12))
+    with billow.Writer(tmp_path / "u.bp5") as writer:
+        for step in range(30):
+            writer.write(step, {"u": field + step})
+    network = {"use": "torch.nn:Conv2d", "in_channels": 1, "out_channels": 1, "kernel_size": 1}
+    config = {
+        "name": "fields",
+        "seed": 0,
+        "source": {"contact": str(tmp_path / "u.bp5")},
+        "transforms": {"chain": [{"use": "transforms.fields:NextStep", "records": ["u"]}]},
+        "replay": {"batches_per_sample": 20},
+        "learners": {
+            "count": 1,
+            "model": {"use": "learners.supervised:Supervised", "network": network},
+            "optimizer": {"use": "torch.optim:Adam", "lr": 0.03},
+        },
+    }
+    run = billow.run(config, out=tmp_path / "run", inline=True)
+    preview = [e for e in read_journal(run.folder) if e["event"] == "learner/field"][-1]
+    truth, prediction, _ = map(decode_thumbnail, preview["images"])
+    np.testing.assert_allclose(truth, field + int(preview["window"].split("/")[1]), atol=0.02)
+    np.testing.assert_allclose(prediction, truth, atol=3)
+    with page(run.folder) as url:
+        tab.goto(url)
+        until(lambda: tab.locator("#fields canvas:visible").count() == 3)
+        tab.wait_for_selector("#run canvas")
+        tab.wait_for_selector("#physics", state="hidden")
+        tab.locator("#learning .u-series", has_text="learning rate").get_by_text("0.03").wait_for()
+        assert tab.locator("figure h3").first.inner_text() == "Loss"
+        assert "torch.nn:Conv2d" in tab.inner_text("#config")
+    assert tab.said == []
+
+
+def test_the_legend_follows_the_latest_value(tab, tmp_path):
+    with Journal(tmp_path / "journal" / "run.jsonl", "run") as journal, page(tmp_path) as url:
+        tab.goto(url)
+        for step, value in enumerate((0.75, 0.25, 0.125)):
+            journal.write("learner/heldout_loss", step=step, value=value)
+            tab.locator("#learning .u-legend").get_by_text(str(value)).wait_for()
+        tab.locator("#learning .u-over").hover()
+        tab.locator("#learning .u-legend").get_by_text("0.25").wait_for()
     assert tab.said == []
 
 
