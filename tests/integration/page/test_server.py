@@ -77,6 +77,7 @@ def test_every_route_of_a_finished_run_answers_with_its_journal(finished):
             "replay",
             "learners",
             "reducer",
+            "run",
             "events",
             "physics",
         }
