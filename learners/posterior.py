@@ -5,7 +5,7 @@
 A network that learns its uncertainty from its training errors is overconfident. Here each member of
 the ensemble never trains on one fold of the boxes, and the widths of the posterior are fitted only
 to the members' errors on those folds. The widths are ordinary weights, so every checkpoint and
-export is calibrated.
+export contains them.
 """
 
 from __future__ import annotations
