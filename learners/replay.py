@@ -184,7 +184,7 @@ class Shard:
                 raise DataError(
                     f"{_describe_key(sample.key)}: '{name}' must have shape {wanted} like earlier "
                     f"samples, got {got}. Use Subsample to draw a fixed number of particles from "
-                    "each box."
+                    "each box. For fields, use transforms.fields:Assemble or Patch."
                 )
 
     def _refusal(self, sample: Sample) -> str:

@@ -12,6 +12,7 @@ class StreamEndpoint:
     """Tracks a stream's contact information across producer restarts."""
 
     def __init__(self, path: str, engine: str) -> None:
+        path = str(Path(path).absolute())  # actors have other working directories
         self.path, self.engine = str(resolve_stream(path)) if engine == "sst" else path, engine
         self.live = engine == "sst"
         self.found: Contact | None = None  # in the current restart generation
