@@ -256,3 +256,21 @@ def test_the_example_learns(tmp_path):
     summary = billow.load_run(next(tmp_path.glob("runs/heat-*"))).summary
     assert (summary["ensemble"]["done"], summary["frames_seen"]) == (16, 256)
     assert summary["loss_last"] < 0.05 * summary["loss_first"]
+
+
+@pytest.mark.slow
+def test_members_end_with_a_killed_run(tmp_path):
+    script = f"""
+import os, pathlib
+from {__name__} import Multiplexer, config
+members = Multiplexer(config(command="sleep 1000", members=1), pathlib.Path(), inline=True)
+members.poll()
+os._exit(0)
+"""
+    command = [sys.executable, "-c", script]
+    subprocess.run(command, cwd=tmp_path, env=python_environment(), check=True)
+    (started,) = read_journal(journal_path(tmp_path))
+    deadline = time.monotonic() + 120
+    while is_alive(started["process"]):
+        assert time.monotonic() < deadline
+        time.sleep(0.05)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 import re
-from numbers import Real
 
 import numpy as np
 
@@ -30,7 +29,7 @@ def as_unit(given: Unit | str | float) -> Unit:
         return given
     if isinstance(given, str):
         return Unit(si=1.0, dimension=_dimension(given))
-    if not isinstance(given, Real) or not 0 < float(given) < math.inf:
+    if not isinstance(given, int | float | np.number) or not 0 < float(given) < math.inf:
         raise ConfigError(f"A unit must be text, a positive factor or a Unit, got {given!r}.")
     return Unit(si=float(given))
 
