@@ -32,8 +32,8 @@ KILL_EVERY = 20  # members
 
 
 def run(*, quick: bool) -> list[dict[str, Any]]:
-    """Use 200 members and five seeds, or 40 members and one seed."""
-    members, seeds = (40, 1) if quick else (200, 5)
+    """Use 200 members and four seeds, or 40 members and one seed."""
+    members, seeds = (40, 1) if quick else (200, 4)
     rows = [*faults(members), *accuracy(members, seeds)]
     show(f"Ensemble of {members} heat equations", rows, 2)
     return rows
@@ -130,7 +130,7 @@ def accuracy(members: int, seeds: int) -> list[dict[str, Any]]:
     errors = defaultdict(list)
     for seed in range(seeds):
         config = _config(members, seed)
-        later = config["learners"]["schedule"]["T_max"] // 2
+        steps = config["learners"]["schedule"]["T_max"]
         keep_all = f"replay.reservoir={members * OUTPUTS}"
         cases = {
             "adaptive": [keep_all, "source.ensemble.design=adaptive"],
@@ -138,7 +138,13 @@ def accuracy(members: int, seeds: int) -> list[dict[str, Any]]:
             "half of the steps after the end": [
                 keep_all,
                 f"replay.batches_per_sample={STEPS_PER_SAMPLE / 2}",
-                f"limits.steps_after_end={later}",
+                f"limits.steps_after_end={steps // 2}",
+            ],
+            "90 % of the steps after the end": [
+                keep_all,
+                "replay.replay_fraction=1",
+                f"replay.batches_per_sample={STEPS_PER_SAMPLE / 10}",
+                f"limits.steps_after_end={steps * 9 // 10}",
             ],
             "Sobol": [keep_all],  # last: the offline peer takes its members and steps
         }
