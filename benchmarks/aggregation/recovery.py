@@ -41,19 +41,21 @@ def run(*, quick: bool) -> list[dict[str, Any]]:
     """Print and return the results of 3 trials, or of one."""
     libraries = list(filter(available, MODULES))
     trials = [[ours(), *map(theirs, libraries)] for _ in range(1 if quick else 3)]
-    mine, *others = zip(*trials, strict=True)
+    finished = [list(filter(None, some)) for some in zip(*trials, strict=True)]
+    mine, *others = filter(None, finished)
     rows = []
     for case, unit, measure in (
         ("median pause", "ms", lambda some: median(map(pause_ms, some))),
         ("shortest pause", "ms", lambda some: min(map(pause_ms, some))),
         ("longest pause", "ms", lambda some: max(map(pause_ms, some))),
-        (f"lost in {len(mine)} trials", "steps", lambda some: sum(one.lost for one in some)),
+        ("finished", "trials", len),
+        ("lost in total", "steps", lambda some: sum(one.lost for one in some)),
     ):
         alone = row(case, unit, value := measure(mine))
         rows += [
             alone
             | {"peer": its[0].name, "peer_value": measure(its)}
-            | {"ratio": measure(its) / value if value else None}
+            | {"ratio": measure(its) / value if unit == "ms" else None}
             for its in others
         ] or [alone]
     show(f"one of {WORKERS} learners killed", rows, 0)
@@ -64,9 +66,14 @@ def pause_ms(trial: Trial) -> float:
     return 1e3 * max(b - a for a, b in pairwise(trial.times) if b > trial.killed_at)
 
 
-def theirs(library: str) -> Trial:
+def theirs(library: str) -> Trial | None:
+    """Return None if the library fails; hivemind sometimes stops forming groups."""
     sizes = {"workers": WORKERS, "steps": PEER_STEPS, "batch_size": BATCH_SIZE}
-    return train(library, SMALL.model, kill_at=KILL_AT, **sizes)
+    try:
+        return train(library, SMALL.model, kill_at=KILL_AT, **sizes)
+    except RuntimeError as e:
+        print(f"A trial of {library} failed: {str(e).strip().splitlines()[-1]}")
+        return None
 
 
 def ours() -> Trial:

@@ -22,7 +22,7 @@ import torch
 
 from learners.autoencoder import PointCloudVAE
 
-HANGS_S = 60.0
+HANGS_S = 30.0
 Step = Callable[[torch.Tensor], bool]  # trains on a batch; returns whether it made an update
 
 
@@ -70,7 +70,7 @@ def main(library: str, prepare: Callable[[Worker], Step]) -> None:
     try:
         while len(times) < steps:
             if not reports.poll(HANGS_S) or time.time() - (times or [began])[-1] > HANGS_S:
-                raise TimeoutError(f"{library} made no update for {HANGS_S:g} s.")
+                raise TimeoutError(f"{library} stalled for {HANGS_S:g} s after {len(times)} steps.")
             updated, at = reports.recv()
             times += [at] * updated
             lost += not updated and killed_at is not None
