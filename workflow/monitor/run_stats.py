@@ -266,7 +266,7 @@ class RunStats:
         if step != self._loss_step:
             self._close_loss()
             self._loss_step = step
-        self._losses[_actor_name(event)] = value
+        self._losses[f"{_actor_name(event)}/{event.get('part')}"] = value
 
     def _close_loss(self) -> None:
         """Append the finished step's mean loss over learners to the curve."""

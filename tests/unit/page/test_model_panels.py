@@ -109,6 +109,14 @@ def test_the_latest_value_survives_downsampling(page):
     assert drawn(page, "learning/learning rate")["curves"][0]["latest"] == 4.0
 
 
+def test_text_and_legend_agree_when_a_learner_computes_two_batches(page):
+    for part, value in enumerate((1.0, 3.0)):
+        feed(page, "learner/loss", learner="learner-0", part=part, value=value)
+    feed(page, "reduce/update")
+    assert words(page, "loss") == "2 -> 2"
+    assert drawn(page, "learning/total")["curves"][0]["latest"] == 2
+
+
 def test_the_config_is_sent_once_and_never_through_a_link(page, tmp_path):
     config = tmp_path / "config.yaml"
     config.write_text("seed: 1\n")
