@@ -21,6 +21,8 @@ spec:
                 - {name: RAY_USAGE_STATS_ENABLED, value: "0"}
                 - {name: RAY_USAGE_STATS_REPORT_URL, value: disabled}
                 - {name: GLIBC_TUNABLES, value: glibc.malloc.tcache_count=2000}
+              # KubeRay runs this before `ray start`. It keeps Ray from querying cloud metadata.
+              args: ["echo {} > $HOME/ray_bootstrap_config.yaml"]
               resources:
                 limits: {cpu: 4, memory: 8Gi}
               volumeMounts:

@@ -72,6 +72,7 @@ class Site(ExitStack):
         self.folder = self.cwd = folder
         self._inits = {}
         self.environment = {
+            **{name: value for name, value in os.environ.items() if name.startswith("OPENBLAS_")},
             "PATH": PATH,
             "HOME": str(folder / "home"),
             "USER": "root",

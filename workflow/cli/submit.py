@@ -114,6 +114,12 @@ def _to_ray(options: argparse.Namespace, config: Config, folder: Path) -> Job | 
         words.append("--continue")
     python = options.python or "python"
     line = ray_job.entrypoint(words, python=python, shared=folder if shared else None)
+    if local and not (
+        shared or options.continued or options.doctor
+    ):  # it may differ on the cluster
+        taken = shlex.quote(f"--out {folder} holds a run. Pass --continue, or choose a new folder.")
+        journal = shlex.quote(str(run_file(folder)))
+        line = f"if [ -e {journal} ]; then echo {taken}; exit 2; fi; {line}"
     files = [*user_code(config), *(path.resolve() for path in options.include)]
     if options.dry_run:
         print(*(f"# uploads {str(path)!r}" for path in files), line, sep="\n")
@@ -172,7 +178,7 @@ def _job_folder(folder: Path, config: Config, *, continued: bool) -> Iterator[No
         if job is not None and job.status().active:
             raise ConfigError(f"{folder} already has job {job.id}. Cancel it first.")
     new = not folder.exists()
-    with run_lock(folder):
+    with run_lock(folder, keep_lease=True):
         write_job(folder, config)
     try:
         yield

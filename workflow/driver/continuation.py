@@ -40,13 +40,15 @@ def check_folder(folder: Path) -> None:
 def finished_summary(folder: Path, config: Config) -> dict[str, Any] | None:
     """Return the run's summary if it has already finished with this config."""
     summary = read_summary(folder)
-    if summary is None or summary.get("status") == "failed" or summary.get("signal"):
+    if summary is None or summary.get("status") == "failed":
+        return None
+    if summary.get("signal") and summary.get("status") != "ended":
         return None
     before, now = (
         dump_config(each.model_copy(update={"cluster": ClusterConfig()}))
         for each in (load_config(folder / "config.yaml"), config)
     )
-    return {"signal": None, **summary} if before == now else None
+    return {**summary, "signal": None} if before == now else None
 
 
 def prepare(folder: Path, plan: Plan, *, driver_dead: bool) -> resume.LoadedCheckpoint | None:

@@ -17,6 +17,7 @@ from workflow.driver.resume import LoadedCheckpoint, check_compatible, find, pre
 from workflow.driver.run import make_run
 from workflow.errors import ConfigError, RunFailed
 from workflow.monitor.run_data import RunData, load_run
+from workflow.state.checkpoint import list_checkpoints
 from workflow.state.run_lock import run_lock
 
 PathLike = str | os.PathLike[str]
@@ -93,6 +94,7 @@ def launch(
     observer: Observer = lambda folder: nullcontext(lambda: None),
 ) -> tuple[Path, dict[str, Any]]:
     """Execute a run, from the checkpoint `saved` if given, and return its folder and summary."""
+    known = set(list_checkpoints(saved.home)) if saved else set()
     built = load_plan(config, *overrides)
     place = None if out is None else Path(out).expanduser()
     if saved is None:
@@ -102,6 +104,8 @@ def launch(
         folder = saved.home if place is None else prepare_folder(saved, place)
     with run_lock(folder) as driver_dead:
         if saved is not None and place is None:
+            if set(list_checkpoints(folder)) - known:  # the previous driver was still stopping
+                check_compatible(built, saved := find(folder))
             prepare_folder(saved, None, driver_dead=driver_dead)
         return _execute(built, folder, saved, inline=inline, observer=observer)
 

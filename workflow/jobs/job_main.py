@@ -55,7 +55,12 @@ class Supervisor:
             with (self._folder / STARTS).open("a") as starts:
                 starts.write(f"{self._position()}\n")
             code = self._attempt()
-            if code in (DONE, BAD_INPUT) or (code is not None and not self._stopping()):
+            ended = (read_summary(self._folder) or {}).get("status") == "ended"
+            if (
+                code in (DONE, BAD_INPUT)
+                or (ended and code == FAILED)
+                or (code is not None and not self._stopping())
+            ):
                 return code
             if not self._stopping():
                 self._require_progress("See the errors above.")
@@ -81,6 +86,8 @@ class Supervisor:
             except ClusterLost as e:
                 log.error("%s", e)
                 return None
+            if code == INTERRUPTED and (read_summary(self._folder) or {}).get("status") == "ended":
+                code = DONE  # the signal came during the final validation
             return code if self._simulation_succeeded(allocation, code) else FAILED
 
     def _drive(self, allocation: Allocation) -> int:
@@ -118,7 +125,10 @@ class Supervisor:
         ended = code == DONE and (read_summary(self._folder) or {}).get("status") == "ended"
         if simulation is None or not (ended or code == FAILED):
             return True
-        while ended and simulation.poll() is None and not self._stopping():
+        while ended and simulation.poll() is None:
+            if self._signals - {signal.SIGUSR1} or self._cancelled():
+                log.error("The job was stopped before the simulation had exited.")
+                return False
             time.sleep(POLL_S)
         if not simulation.poll():
             return True

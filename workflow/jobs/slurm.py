@@ -29,7 +29,7 @@ OVERRIDING = {
 }  # fmt: skip
 
 
-def command(*words: str, unset: frozenset[str] = frozenset()) -> str:
+def command(*words: str, unset: frozenset[str] = frozenset(), retries: int = 3) -> str:
     """Run a Slurm command and return its output. Raise ConfigError with its reason if it fails."""
     environment = {
         k: v for k, v in os.environ.items() if k not in unset and not k.startswith("SQUEUE_")
@@ -40,6 +40,8 @@ def command(*words: str, unset: frozenset[str] = frozenset()) -> str:
         )
     except OSError as e:
         raise ConfigError(f"Cannot run {words[0]}: {e.strerror}. Use a Slurm login node.") from e
+    if done.returncode and retries and "timed out" in done.stderr and words[0] != "sbatch":
+        return command(*words, unset=unset, retries=retries - 1)  # the controller is busy
     if done.returncode:
         raise ConfigError(done.stderr.strip() or f"{words[0]} exited with code {done.returncode}.")
     return done.stdout.strip()

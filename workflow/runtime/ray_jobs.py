@@ -39,6 +39,8 @@ class RayJobs:
 
     def submit(self, command: str, *, files: Path, folder: Path) -> str:
         """Run a shell command in an uploaded copy of `files`, and return the job's ID."""
+        if (job := self.find(folder)) and self.status(job)[0] in ("PENDING", "RUNNING"):
+            raise ConfigError(f"{folder} already has job {job}. Cancel it first.")
         variables = reader_environment({"RAY_JOB_STOP_WAIT_TIME_S": str(STOP_S)})
         with self._request():
             return str(

@@ -31,8 +31,10 @@ RELEASE_S = 2.0  # time for the kernel to release the lock of a process that was
 
 
 @contextmanager
-def run_lock(folder: Path) -> Iterator[bool]:
+def run_lock(folder: Path, *, keep_lease: bool = False) -> Iterator[bool]:
     """Own a run folder while the body runs. Yields whether its last driver was found dead.
+
+    With `keep_lease`, a dead driver's lease stays, so that the next driver also finds it dead.
 
     Raises:
         ConfigError: Another driver owns the folder, or it cannot be written.
@@ -47,6 +49,9 @@ def run_lock(folder: Path) -> Iterator[bool]:
         previous = _read_lease(folder)
         if previous and _is_held(folder, previous):
             raise _in_use(folder)
+        if previous and keep_lease:
+            yield True
+            return
         lease = _Lease(folder)
         if not locked:
             time.sleep(RENEW_S)  # of simultaneous starters, the last to write wins

@@ -17,7 +17,9 @@ RECORDING = ROOT / "configs" / "data" / "picongpu_khi2d_growth.bp5"
 @pytest.fixture
 def mine(tmp_path, monkeypatch):
     """The config of the page, with a stream of the test's own."""
-    (text,) = re.findall(r"```yaml\n(.*?)```", (ROOT / "docs/your-simulation.md").read_text(), re.S)
+    (text,) = re.findall(
+        r"```yaml\n(# mine.*?)```", (ROOT / "docs/your-simulation.md").read_text(), re.S
+    )
     contact = tmp_path / "simData.sst"
     (tmp_path / "mine.yaml").write_text(text.replace("simData.sst", str(contact)))
     monkeypatch.chdir(tmp_path)

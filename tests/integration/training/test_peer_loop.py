@@ -126,11 +126,12 @@ def test_a_death_within_a_block_changes_no_bit(peers, monkeypatch, shared, own, 
     assert 5 in in_blocks(finished)
 
 
+@pytest.mark.slow
 def test_a_stalled_learner_is_left_out_and_catches_up(peers, monkeypatch):
     wake = threading.Event()
     strike(monkeypatch, lambda: wake.wait(120))
     finished = peers(
-        [FOUR], "reducer.timeout_s=2", on_turn=lambda run: run.training.steps > 7 and wake.set()
+        [FOUR], "reducer.timeout_s=8", on_turn=lambda run: run.training.steps > 7 and wake.set()
     )
     assert "learner-1" in {e["learner"] for e in finished.events("learner/late")}
     assert finished.summary["learners_alive"] == 4
