@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import cache
 from pathlib import Path
+from typing import Any
 
 import torch
 
@@ -48,9 +49,13 @@ def deterministic_torch(threads: int) -> Iterator[None]:
     # Digests catch any remaining nondeterminism. `use_deterministic_algorithms` is avoided because
     # it imports torch's compiler.
     torch.set_deterministic_debug_mode("warn")
+    # That mode would also fill every new tensor with NaN, which costs a pass over its memory.
+    options: Any = torch.utils.deterministic
+    fills, options.fill_uninitialized_memory = options.fill_uninitialized_memory, False
     try:
         yield
     finally:
+        options.fill_uninitialized_memory = fills
         torch.set_deterministic_debug_mode(mode)
         if before != threads:
             torch.set_num_threads(before)

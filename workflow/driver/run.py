@@ -340,6 +340,8 @@ class Run:
             self._stop.waiting = self.inline and fresh
             self.epochs.produce()
             if scaler.turn() and not self.keeper.due():
+                if isinstance(self.training, PeerTrainingLoop):
+                    self.training.turn()  # the learners need not wait while batches are requested
                 self.feed.turn(self.intake.ready)
                 self.training.turn()
             self.intake.turn()

@@ -84,8 +84,9 @@ class _Heap:
     def tidy(self) -> None:
         now = time.monotonic()
         if self._trim is not None and now - self._trimmed > TRIM_S:
-            self._trimmed = now
             self._trim(0)
+            # A long trim released pages in regular use, such as a learner's, so wait longer.
+            self._trimmed = now + min(10 * TRIM_S, 2000 * (time.monotonic() - now))
 
 
 class _Actor:
