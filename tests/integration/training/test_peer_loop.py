@@ -110,6 +110,7 @@ def test_gradient_statistics_equal_those_of_one_reducer(peers, reference_run):
         (VOTES, [], False),
     ],
 )
+@pytest.mark.slow
 def test_a_death_within_a_block_changes_no_bit(peers, monkeypatch, shared, own, after_exchange):
     strike(monkeypatch, die, after_exchange=after_exchange)
 
@@ -146,6 +147,7 @@ def test_a_corrupt_shard_is_rejected_and_its_learner_stops_aggregating(peers, sh
 
 
 @pytest.mark.parametrize("shared", [[FIVE], MEDIAN, VOTES])
+@pytest.mark.slow
 def test_different_results_for_different_peers_are_rejected(peers, monkeypatch, shared):
     gather = DirectAllReduce._gather
 
@@ -171,6 +173,7 @@ def test_an_outvoted_learner_is_excluded_and_blocks_resume(peers):
 
 
 @pytest.mark.parametrize("rule", ["mean", "median"])
+@pytest.mark.slow
 def test_a_gradient_that_is_not_finite_is_left_out(peers, rule):
     attack = "learners.attacks={1: {use: 'learners.attacks:NotANumber'}}"
     finished = peers([FOUR, f"reducer.rule={rule}", attack])
@@ -209,6 +212,7 @@ def test_without_snapshots_a_replay_shard_returns_to_the_checkpoint(run_light):
     assert finished.summary["ledger_closed"], finished.summary["ledger"]["open"]
 
 
+@pytest.mark.slow
 def test_compression_shrinks_the_traffic_between_learners(peers):
     dense, sparse = peers([FOUR], name="dense"), peers([FOUR, SPARSE], name="sparse")
     sent = [sum(e["sent_bytes"] for e in run.events("reduce/block")) for run in (dense, sparse)]
@@ -218,6 +222,7 @@ def test_compression_shrinks_the_traffic_between_learners(peers):
 
 
 @pytest.mark.parametrize("shared", [[FOUR, SPARSE, SHARDED], VOTES])
+@pytest.mark.slow
 def test_blocks_can_be_resumed_and_replayed(peers, tmp_path, shared):
     finished = peers(shared, "learners.checkpoint_every=6")
     first = min((finished.folder / "checkpoints").iterdir())

@@ -1,5 +1,7 @@
 """Partners in a config, and which of a partner's boxes belongs to which of the main stream."""
 
+import os
+
 import pytest
 import yaml
 
@@ -35,8 +37,8 @@ def test_a_partner_is_a_path_or_says_how_it_is_read(read):
     config = read({"radiation": "rad.sst", "fields": {"contact": "f_%T.h5", "engine": "hdf5"}})
     ways = {name: secondary_reader(config.source, name)[0] for name in config.source.partners}
     assert {name: (way.path, way.engine) for name, way in ways.items()} == {
-        "radiation": ("rad.sst", "sst"),
-        "fields": ("f_%T.h5", "hdf5"),
+        "radiation": (os.path.abspath("rad.sst"), "sst"),
+        "fields": (os.path.abspath("f_%T.h5"), "hdf5"),
     }
 
 
