@@ -41,7 +41,8 @@ FRAGMENTS = [
 
 def follow(page, folder):
     """Save the files of a page and execute its other blocks, in order."""
-    environment = {**os.environ, "PYTHONPATH": str(ROOT)}
+    activated = os.pathsep.join([os.path.dirname(sys.executable), os.environ["PATH"]])
+    environment = {**os.environ, "PYTHONPATH": str(ROOT), "PATH": activated}
     for language, code in blocks(page):
         if file := file_name(code):
             (folder / file).write_text(code)
