@@ -26,7 +26,13 @@ from workflow.ingest.stream_join import SecondaryStream
 from workflow.ingest.transform_actor import TransformActor
 from workflow.protocols import Weighing
 from workflow.runtime.dispatcher import DriverContext
-from workflow.runtime.executor import ActorFuture, ActorHandle, Executor, InlineExecutor
+from workflow.runtime.executor import (
+    ActorFuture,
+    ActorHandle,
+    Executor,
+    InlineExecutor,
+    actor_index,
+)
 from workflow.training.learner_group import LearnerGroup
 from workflow.training.sharded_optimizer import ShardedOptimizer
 
@@ -58,7 +64,7 @@ class ActorFactory:
             "shards": self._config.parts,
             "tiles": self._config.source.tiles,
         }
-        if self._config.transforms.look_at_plasma and _index(name) == 0:
+        if self._config.transforms.look_at_plasma and actor_index(name) == 0:
             species = [
                 r.split("/")[0] for r in chains.required_records(self._plan.chain) if "/" in r
             ]
@@ -85,7 +91,7 @@ class ActorFactory:
     def shard(self, name: str) -> tuple[ActorHandle, ActorFuture]:
         replay = self._config.replay
         arguments = {
-            "part": _index(name),
+            "part": actor_index(name),
             "seed": self._config.seed,
             "now": replay.now,
             "reservoir": replay.reservoir,
@@ -109,7 +115,7 @@ class ActorFactory:
             "model": self._plan.model,
             "optimizer": self._plan.optimizer,
             "seed": self._config.seed,
-            "attack": self._plan.attacks.get(_index(name)),
+            "attack": self._plan.attacks.get(actor_index(name)),
             "threads": self._config.learners.threads,
             **learner_options(self._config, self._plan.learner),
         }
@@ -120,7 +126,7 @@ class ActorFactory:
             "gradients": self._config.offers,
             "voting": self._config.reducer.votes,
             "compression": self._plan.compression,
-            "shard_attack": self._plan.reducer_attacks.get(_index(name)),
+            "shard_attack": self._plan.reducer_attacks.get(actor_index(name)),
         }
         return self._host.start(name, "learner", plugins.load(PEER, "learners.use"), arguments)
 
@@ -164,14 +170,10 @@ class ActorFactory:
             arguments["compression"] = plan.compression
             return plugins.load(COMPRESSING, "reducer.compression"), arguments
         if wanted.copies > 1:
-            attack = plan.reducer_attacks.get(_index(name))
+            attack = plan.reducer_attacks.get(actor_index(name))
             arguments |= {"use": plan.reducer, "attack": attack}
             return plugins.load(CHECKED, "reducer.replicas"), arguments
         return plan.reducer, arguments
-
-
-def _index(name: str) -> int:
-    return int(name.rpartition("-")[2])
 
 
 def make_aggregator(

@@ -89,6 +89,11 @@ def flatten(arguments: Sequence[Any]) -> tuple[list[Any], list[tuple[int, bool] 
     return flat, spans
 
 
+def actor_index(name: str) -> int:
+    """Return the number in an actor's name, such as "learner-2"."""
+    return int(name.rpartition("-")[2])
+
+
 def process_info() -> dict[str, Any]:
     """Return this process's pid, host name and peak memory in bytes."""
     peak_kib = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss

@@ -24,11 +24,6 @@ from workflow.runtime.executor import ActorFuture, ActorHandle
 log = logging.getLogger(__name__)
 
 
-def learner_index(name: str) -> int:
-    """Return the number in a name such as "learner-2"."""
-    return int(name.rpartition("-")[2])
-
-
 @dataclass
 class LearnerMember:
     """The driver's record of one learner."""

@@ -20,10 +20,10 @@ from workflow.aggregation.base import Aggregator, StepGradients
 from workflow.errors import BillowError, PayloadLost, QuorumError
 from workflow.ingest import partition
 from workflow.runtime.dispatcher import DriverContext
-from workflow.runtime.executor import ActorFuture
+from workflow.runtime.executor import ActorFuture, actor_index
 from workflow.state.step_log import StepLog
 from workflow.training.batch_scheduler import BatchScheduler, PreparedStep
-from workflow.training.learner_group import LearnerGroup, learner_index
+from workflow.training.learner_group import LearnerGroup
 from workflow.training.voting import VoteCoordinator, VoteResult
 from workflow.types import Key
 
@@ -193,7 +193,7 @@ class TrainingLoop:
             return self._past.dealt(step)
         names = self.team.slots if self._stand_in else self.team.in_step()
         if not self._rotate and len(names) == self.feed.pacing.parts:
-            return {name: i for i, name in enumerate(sorted(names, key=learner_index))}
+            return {name: i for i, name in enumerate(sorted(names, key=actor_index))}
         return partition.assign_micro_batches(step, names, self.feed.pacing.parts)
 
     def _go_on(self, step: TrainingStep) -> None:

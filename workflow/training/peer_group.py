@@ -16,8 +16,8 @@ from workflow.averaging.strategies import Averaging, Cheapest, Grid
 from workflow.config.loader import Config
 from workflow.errors import BillowError, ConfigError, NodeLost, PayloadLost
 from workflow.runtime.dispatcher import DriverContext
-from workflow.runtime.executor import ActorFuture, ActorHandle
-from workflow.training.learner_group import LearnerGroup, learner_index
+from workflow.runtime.executor import ActorFuture, ActorHandle, actor_index
+from workflow.training.learner_group import LearnerGroup
 
 GRACE_S = 1.0  # for the other learners to give up, after one has timed out
 ALL_TO_ALL = 64  # learners up to which the default schedule is the direct one
@@ -113,7 +113,7 @@ class PeerGroup:
 
     def _plan(self, size: int) -> AllReducePlan | None:
         """Return a schedule of partial sums, or None for the direct all-reduce of gradients."""
-        cells = [learner_index(node.name) for node in self.nodes]
+        cells = [actor_index(node.name) for node in self.nodes]
         few = isinstance(self._averaging, Cheapest) and len(cells) <= ALL_TO_ALL
         if self._averaging is not None and not few and len(cells) > 1:
             how = Grid() if isinstance(self._averaging, Cheapest) else self._averaging

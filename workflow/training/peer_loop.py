@@ -24,9 +24,8 @@ from workflow.averaging.strategies import Averaging
 from workflow.config.loader import Config
 from workflow.protocols import Rule
 from workflow.runtime.dispatcher import DriverContext
-from workflow.runtime.executor import ActorFuture, RefList
+from workflow.runtime.executor import ActorFuture, RefList, actor_index
 from workflow.training.batch_scheduler import PreparedStep
-from workflow.training.learner_group import learner_index
 from workflow.training.loop import TrainingLoop, TrainingStep
 from workflow.training.peer_group import PeerGroup
 from workflow.training.voting import LEAST_S, micro_batch_name
@@ -98,7 +97,7 @@ class PeerTrainingLoop(TrainingLoop):
             return
         self.feed.redraw_lost()
         self._prefetch()
-        names = sorted(self.team.in_step(), key=learner_index)
+        names = sorted(self.team.in_step(), key=actor_index)
         if not self._can_run_block(names):
             super().turn()
         elif prepared := self.feed.peek(self._block_length()):
