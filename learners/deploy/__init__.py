@@ -1,0 +1,1 @@
+"""Making a trained model cheap to run: ONNX export, quantization and compression."""
