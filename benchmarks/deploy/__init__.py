@@ -1,0 +1,1 @@
+"""Benchmarks of large models in pipeline stages and of deployed models."""
