@@ -118,6 +118,10 @@ class TimeWindows:
         """The interval between outputs, if it is known. Its time is NaN if it was given."""
         return Instant(self._given, math.nan) if self._given else self._inferred.period
 
+    def expect(self, period: Instant) -> None:
+        """Start from a known interval between outputs, instead of inferring it first."""
+        self._inferred = OutputPeriod(period, period)
+
     def add(self, frame: Frame, values: Array) -> list[Array] | str:
         """Keep `values`; return the window ending with them, oldest first, or why there is none."""
         key, at, period = self._locate(frame)
