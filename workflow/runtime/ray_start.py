@@ -42,6 +42,8 @@ from workflow.utils.signals import STOPS
 log = logging.getLogger(__name__)
 
 METRICS = "RAY_enable_metrics_collection"  # with ray[default], this costs CPU time and a port
+# At Ray's default of 15, readers that share cores with a simulation run only while it waits.
+NICENESS = "RAY_worker_niceness"
 CONNECT_S = 10  # time for a head or a local node that is still starting
 # A silent node counts as dead after about 30 s, which is below the run's timeouts.
 HEALTH_CHECKS = {"period_ms": 2000, "timeout_ms": 6000, "failure_threshold": 4}
@@ -65,6 +67,7 @@ def start_ray(address: str | None, object_store_mb: int) -> None:
     if address is None:
         _require_token()
         os.environ.setdefault(METRICS, "0")
+        os.environ.setdefault(NICENESS, "0")
         os.environ |= python_environment()
         options |= {
             "job_config": _DriverSearchPath(),
@@ -113,6 +116,7 @@ def start_node(
     os.environ.update(reader_environment(os.environ), RAY_USAGE_STATS_ENABLED="0")
     os.environ.setdefault("RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO", "0")
     os.environ.setdefault(METRICS, "0")
+    os.environ.setdefault(NICENESS, "0")
     for name, value in HEALTH_CHECKS.items():
         os.environ.setdefault(f"RAY_health_check_{name}", str(value))
     cpus = len(os.sched_getaffinity(0))

@@ -25,11 +25,12 @@ def record(self, method, url, **options):
 requests.Session.request = record
 """
 START = """
-import psutil, ray, signal
+import os, psutil, ray, signal
 from workflow.runtime.ray_start import start_ray
 
 start_ray(None, 80)
 assert ray.get(ray.remote(lambda: requests.Session.request.__name__).remote()) == "record"
+assert ray.get(ray.remote(lambda: os.nice(0)).remote()) == os.nice(0)
 assert signal.getsignal(signal.SIGTERM) is signal.SIG_DFL
 assert ray._raylet.get_authentication_mode() == ray._raylet.AuthenticationMode.TOKEN
 assert not [c for c in psutil.Process().children() if "dashboard.py" in " ".join(c.cmdline())]
