@@ -5,7 +5,8 @@ of transformed iterations is full, so that time is charged instead, to a token b
 
     time with a full queue <= share * time since the first iteration
 
-The stream's own queue hides some of that time, so the simulation usually waits less.
+The stream's own queue hides some of that time, so the simulation usually waits less. The budget is
+spent in bursts. Between them the queue stays empty, and absorbs the jitter of the transforms.
 """
 
 from __future__ import annotations
@@ -14,6 +15,8 @@ import time
 from collections.abc import Callable
 
 WINDOW_S = 60.0  # budget that was not used for this long expires
+BURST_S = 1.0  # budget that is saved before any is spent
+RESERVE_S = 0.25  # covers the time until the driver asks again
 
 
 class StallBudget:
@@ -29,7 +32,7 @@ class StallBudget:
         self, share: float, *, queue: int, clock: Callable[[], float] = time.monotonic
     ) -> None:
         self.queue, self._share, self._clock = queue, share, clock
-        self._left_s, self._full = 0.0, False
+        self._left_s, self._full, self._spending = 0.0, False, False
         self._asked_at: float | None = None
 
     def holds(self, waiting: int, *, wanted: bool) -> bool:
@@ -37,9 +40,10 @@ class StallBudget:
         now = self._clock()
         if self._asked_at is not None:
             earned_s = (self._share - self._full) * (now - self._asked_at)
-            self._left_s = min(self._left_s + earned_s, self._share * WINDOW_S)
+            self._left_s = min(self._left_s + earned_s, max(BURST_S, self._share * WINDOW_S))
         elif not waiting:
             return False
-        held = wanted and self._left_s > 0
+        self._spending = self._left_s >= (RESERVE_S if self._spending else BURST_S)
+        held = wanted and self._spending
         self._asked_at, self._full = now, held and waiting >= max(1, self.queue - 1)
         return held

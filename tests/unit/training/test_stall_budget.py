@@ -2,6 +2,7 @@
 
 import pytest
 
+from workflow.driver.run import TURN_S
 from workflow.training.pacing import Pacing
 from workflow.training.stall_budget import StallBudget
 
@@ -30,6 +31,16 @@ def simulate(share, *, period, step):
 @pytest.mark.parametrize("share", [0.0, 0.05, 0.5])
 def test_the_budget_is_kept_however_slow_the_learners_are(share, step):
     assert simulate(share, period=5, step=step)[0] <= share + 0.001
+
+
+@pytest.mark.parametrize("share", [0.01, 0.05, 0.5])
+def test_the_budget_is_never_overdrawn_between_the_driver_s_turns(share):
+    turn = held = 0
+    budget = StallBudget(share, queue=4, clock=lambda: turn * TURN_S)
+    for turn in range(5000):
+        held += budget.holds(4, wanted=True)
+        assert held <= share * (turn + 1)
+    assert held > 0.8 * share * turn
 
 
 def test_a_larger_budget_buys_more_training():
