@@ -216,7 +216,9 @@ def print_estimate(config: Config, plan: Plan) -> None:
         *([_describe_recording(recorded)] if recorded else []),
         "samples: "
         + ", ".join(f"{name} {'(any shape)' if s is None else s}" for name, s in shapes.items()),
-        f"{config.learners.count} learners, quorum {config.reducer.wanted(config.learners.count)}",
+        f"{config.learners.count} learners"
+        + (f" of {config.learners.stages.count} stages" if config.learners.stages else "")
+        + f", quorum {config.reducer.wanted(config.offers)}",
         "memory, excluding process overhead, for iterations of "
         + ("unknown size:" if size is None else f"{size / MIB:.2f} MiB:"),
         *map(str, estimate(plan, size=size)),

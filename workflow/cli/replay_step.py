@@ -43,6 +43,8 @@ def run(options: argparse.Namespace) -> int:
     """Return 0 if the weights and assignments match the journal, otherwise 3."""
     folder, step = options.folder.resolve(), options.step
     past = read_step_log(folder)
+    if past.updates and read_config(folder / "config.yaml").learners.stages:
+        raise ConfigError("A run with learners.stages logs no weight digests to compare with.")
     last = max(past.digests, default=None)
     if last is None or step > last or step not in past.updates:
         known = "none" if last is None else f"{min(past.updates, default=last)} to {last}"

@@ -80,17 +80,18 @@ class Config(ConfigSection):
 
     @property
     def offers(self) -> int:
-        """Gradients per step: one per learner, or one per micro-batch with voting."""
-        return self.parts if self.reducer.votes else self.learners.count
+        """Gradients per step: one per learner, or one per micro-batch with voting or stages."""
+        return self.parts if self.reducer.votes or self.learners.stages else self.learners.count
 
     @property
     def nodes(self) -> dict[Kind, int]:
         """The number of actors of each kind."""
+        stages = self.learners.stages
         return {
             "transform": self.transforms.count,
             "partner": len(self.source.partners),
             "shard": self.parts,
-            "learner": self.learners.count,
+            "learner": self.learners.count * (stages.count if stages else 1),
             "reducer": self.reducer.count * self.reducer.copies,
         }
 
@@ -103,7 +104,8 @@ class Config(ConfigSection):
                 f"{self.learners.count}, numbered from 0"
             )
         if self.reducer.quorum > self.offers:
-            of = "replay.micro_batches" if self.reducer.votes else "learners.count"
+            by_part = self.reducer.votes or self.learners.stages
+            of = "replay.micro_batches" if by_part else "learners.count"
             raise ValueError(
                 f"reducer.quorum {self.reducer.quorum:g} is more than {of} {self.offers}: no step "
                 "could ever be taken"

@@ -614,6 +614,46 @@ class ReplayConfig(ConfigSection):
     )
 
 
+class StagesConfig(ConfigSection):
+    """Pipeline parallelism: each learner becomes a pipeline of actors that share the model."""
+
+    count: Annotated[int, Field(ge=2, le=MAX_REPEATS)] = Field(
+        2, description="Number of stages. The run has this many actors per learner."
+    )
+    split_at: list[Text] = Field(
+        [],
+        description="Name of the first layer of each stage after the first: `[blocks.4]`. By "
+        "default, parameters and work are balanced.",
+    )
+    schedule: Literal["sync", "stale", "hybrid", "greedy"] = Field(
+        "sync",
+        description="`sync` equals unsplit training; `stale` does not wait for updates; `hybrid` "
+        "is `stale`, then `sync`; `greedy` trains each stage on a loss of its own.",
+    )
+    sync_after: Steps | None = Field(None, description="With `hybrid`: number of `stale` steps.")
+    activation_density: Annotated[float, Field(gt=0, le=1)] = Field(
+        1.0, description="Fraction of each sample's activations that is sent, largest first."
+    )
+
+    @model_validator(mode="after")
+    def _consistent(self) -> StagesConfig:
+        if self.split_at and len(self.split_at) != self.count - 1:
+            raise ValueError(
+                f"'split_at' gives {len(self.split_at) + 1} stages, but 'count' is {self.count}"
+            )
+        if self.schedule == "hybrid" and self.sync_after is None:
+            raise ValueError("'schedule: hybrid' needs 'sync_after', the number of stale steps")
+        if self.schedule != "hybrid" and self.sync_after is not None:
+            raise ValueError("'sync_after' needs 'schedule: hybrid'")
+        return self
+
+    def schedule_at(self, step: int) -> str:
+        """Return the schedule of a training step: "sync", "stale" or "greedy"."""
+        if self.sync_after is None:
+            return self.schedule
+        return "stale" if step < self.sync_after else "sync"
+
+
 class LearnersConfig(ConfigSection):
     """The actors that compute gradients."""
 
@@ -627,6 +667,9 @@ class LearnersConfig(ConfigSection):
     optimizer: PlugIn = Field(description="Optimizer plug-in, or a `torch.optim` class.")
     schedule: PlugIn | None = Field(
         None, description="A `torch.optim.lr_scheduler` class, advanced once per training step."
+    )
+    stages: StagesConfig | None = Field(
+        None, description="Split the model into [pipeline stages](pipeline-stages.md)."
     )
     attacks: dict[int, PlugIn] = Field(
         {}, description="Attack plug-ins by learner index, for experiments with Byzantine workers."

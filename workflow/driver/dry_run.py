@@ -16,6 +16,7 @@ import numpy as np
 from workflow import plugins, streams
 from workflow.driver.adapters import learner_options
 from workflow.driver.plan import Plan
+from workflow.driver.stages import describe_split
 from workflow.errors import ConfigError, DataError
 from workflow.ingest import chain as chains
 from workflow.ingest.tiles import tiled
@@ -44,8 +45,9 @@ def dry_run(plan: Plan) -> str:
         sample, scope, note = random, "", f" with random values, because {sample}"
     shapes = ", ".join(f"{name} {array.shape}" for name, array in sample.arrays.items())
     with _hidden_gpus():
-        _train(plan, sample)
-    return f"dry run passed: {scope}gradient, step and validation on {shapes}{note}."
+        batch = _train(plan, sample)
+        split = f" {describe_split(plan, batch)}" if plan.config.learners.stages else ""
+    return f"dry run passed: {scope}gradient, step and validation on {shapes}{note}.{split}"
 
 
 def _known_shapes(plan: Plan) -> dict[str, Any]:
@@ -193,7 +195,7 @@ def _normalised(plan: Plan, sample: Sample) -> Mapping[str, Array]:
         return {name: normaliser.normalise(name, a, moments) for name, a in arrays.items()}
 
 
-def _train(plan: Plan, sample: Sample) -> None:
+def _train(plan: Plan, sample: Sample) -> Batch:
     arrays, options = _normalised(plan, sample), learner_options(plan.config, plan.learner)
     if "device" in (plugins.parameters_of(plan.learner) or ()):
         options["device"] = "cpu"
@@ -221,3 +223,4 @@ def _train(plan: Plan, sample: Sample) -> None:
         state = learner.state()
     with _stage("validation"):
         learner.evaluate_windows({"check": arrays}, state)
+    return batch

@@ -21,7 +21,7 @@ from workflow.config.schema import MAX_REDUCERS, PlugIn
 from workflow.driver.adapters import build_chain, build_optimizer, learner_options
 from workflow.driver.chain_defaults import with_chain_defaults
 from workflow.driver.source_schema import SourceSchema, infer_source_schema
-from workflow.driver.topology import check_topology, why_reducer_actors
+from workflow.driver.topology import check_stages, check_topology, why_reducer_actors
 from workflow.ensemble.checks import first_member
 from workflow.errors import ConfigError, DataError
 from workflow.ingest import chain as chains
@@ -143,6 +143,7 @@ def _plan(config: Config) -> Plan:
     if hasattr(learner, "check"):
         learner.check(model, optimizer, **learner_options(config, learner.check))
     rule = _rule(config.reducer.rule)
+    check_stages(config, rule, learner, model, optimizer)
     _check_rule(rule, config.offers)
     averaging = _averaging(config, rule)
     check_topology(config, rule, learner, averaging)

@@ -25,6 +25,7 @@ from workflow.driver.factory import ActorFactory
 from workflow.driver.plan import Plan
 from workflow.driver.scaling import Scaler
 from workflow.driver.source_restarts import SourceSupervisor
+from workflow.driver.stages import build_stage_loop
 from workflow.errors import BillowError, DataError
 from workflow.ingest.coordinator import IngestCoordinator
 from workflow.ingest.ordered import ordered_stages
@@ -42,6 +43,7 @@ from workflow.training.loop import TrainingLoop
 from workflow.training.pacing import make_pacing
 from workflow.training.peer_loop import PeerTrainingLoop
 from workflow.training.previews import predicted_fields
+from workflow.training.stage_loop import StageTrainingLoop
 from workflow.training.validation import Validator
 from workflow.training.voting import VoteCoordinator
 from workflow.types import StreamState
@@ -244,6 +246,10 @@ class Run:
 
     def _build_training(self, driver: DriverContext, nodes: ActorFactory) -> None:
         config, plan = self.config, self.plan
+        if config.learners.stages is not None:
+            self.training: TrainingLoop = build_stage_loop(driver, plan, self.feed)
+            self.team: LearnerGroup = self.training.team
+            return
         self.team = LearnerGroup(
             driver,
             start=nodes.learner,
@@ -469,6 +475,9 @@ class Run:
         if not self.team.prepared():
             return
         self.digests = summary.collect_digests(self.host, learners)
+        if self.digests and isinstance(self.training, StageTrainingLoop):
+            names = self.training.learners.in_step() or [*self.digests]
+            self.digests = dict.fromkeys(names, *self.digests.values())  # of the joined stages
         if self.team.initial_state is None:
             return
         assert self.keeper is not None

@@ -18,7 +18,10 @@ def learner_range(plan: Plan) -> LearnerRange:
     """Return the numbers of learners with which a plan keeps its updates and guarantees."""
     count, reducer = plan.config.learners.count, plan.config.reducer
     least, most, why = 1, MAX_REPEATS, ""
-    if reducer.votes:
+    if plan.config.learners.stages:
+        least = most = count
+        why = "With learners.stages, stop the run and resume it with another learners.count."
+    elif reducer.votes:
         copies = reducer.redundancy if isinstance(reducer.redundancy, int) else 1
         least = min(count, max(copies, plan.redundancy.least(), 2 * reducer.most_liars(count) + 1))
         why = "Fewer would not meet reducer.redundancy and reducer.max_byzantine."

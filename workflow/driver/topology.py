@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from typing import Any
+
+from workflow import plugins
 from workflow.averaging import Averaging, Cheapest, Direct
 from workflow.config.loader import Config
 from workflow.errors import ConfigError
@@ -26,6 +29,35 @@ def why_reducer_actors(config: Config, rule: Rule, learner: object) -> str:
         "a fault that targets the reducer": any(f.node == "reducer" for f in config.faults),
     }
     return next((setting for setting, given in settings.items() if given), "")
+
+
+def check_stages(config: Config, rule: Rule, learner: object, model: Any, optimizer: Any) -> None:
+    """Raise ConfigError if pipeline stages cannot honour a setting, the model or the optimizer."""
+    if (stages := config.learners.stages) is None:
+        return
+    asked = config.reducer
+    settings = {
+        "a reducer.rule other than mean": not getattr(rule, "of_sums", False),
+        "reducer.redundancy": asked.votes,
+        "reducer.sends": asked.sends != "update",
+        "reducer.compression": asked.compression is not None,
+        "reducer.averaging": asked.averaging not in ("Cheapest", "Direct"),
+        "reducer.attacks": bool(asked.attacks),
+        "learners.attacks": bool(config.learners.attacks),
+        "cluster.interfaces": bool(config.cluster.interfaces),
+    }
+    given = (setting for setting, is_set in settings.items() if is_set)
+    if setting := next(given, why_reducer_actors(config, rule, learner)):
+        raise ConfigError(
+            f"learners.stages cannot be combined with {setting}: stages trust each other, and "
+            "average their gradients over their own connections. Remove one of the two."
+        )
+    if config.parts < config.learners.count:
+        raise ConfigError(
+            f"replay.micro_batches is {config.parts}, but each of the {config.learners.count} "
+            "pipelines (learners.count) needs at least one."
+        )
+    plugins.load("learners.stages.checks:check_model", "learners.stages")(model, optimizer, stages)
 
 
 def check_topology(config: Config, rule: Rule, learner: object, averaging: Averaging) -> None:

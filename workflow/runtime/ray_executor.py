@@ -247,7 +247,7 @@ class RayExecutor:
     def configure(self, config: Config, folder: Path) -> None:
         """Adapt placement, default GPU shares and clean-up to a run, before starting actors."""
         self._counts = {str(kind): n for kind, n in config.nodes.items()}
-        learners = config.learners.count
+        learners = config.nodes["learner"]
         if "learner" not in self._gpus and config.learners.model.get("device") != "cpu":
             taken = sum(required_gpus(self._gpus.get(k, 0), n) for k, n in self._counts.items())
             free = ray.cluster_resources().get("GPU", 0) - taken

@@ -1,0 +1,1 @@
+"""Train a model that is split into pipeline stages. See docs/pipeline-stages.md."""

@@ -1,0 +1,86 @@
+"""The actor that sees the whole model: it chooses the split, validates and joins checkpoints."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+
+from torch import Tensor
+
+from learners.environment import deterministic_torch
+from learners.layout import as_real
+from learners.learner import TorchLearner
+from learners.snapshots import load_weights, view_weights
+from learners.stages import partition
+from learners.stages.checks import compare_gradients
+from learners.stages.heads import head_shape
+from learners.stages.links import copy_message
+from learners.stages.stage import Message, Stage, head_inputs, trace_model
+from workflow.averaging.pipeline import Split
+from workflow.config.schema import StagesConfig
+from workflow.errors import BillowError, ConfigError
+from workflow.types import Array, Batch
+from workflow.utils.tracebacks import describe_error
+
+ROWS = 2  # the fewest that batch normalisation accepts
+
+
+class Evaluator(TorchLearner):
+    """A learner on the CPU that receives the stages' weights and holds no optimizer state."""
+
+    def split(self, config: StagesConfig, batch: Batch) -> Split:
+        """Split the model, and check on a batch that this leaves its gradient unchanged.
+
+        Raises:
+            ConfigError: The model cannot be split. The message names the layer.
+        """
+        batch = replace(batch, arrays={name: a[:ROWS] for name, a in batch.arrays.items()})
+        try:
+            with deterministic_torch(self._threads):
+                return self._split(config, batch)
+        except BillowError:
+            raise
+        except Exception as e:  # users' code can raise anything
+            raise ConfigError(f"learners.stages: the model failed: {describe_error(e)}") from e
+
+    def _split(self, config: StagesConfig, batch: Batch) -> Split:
+        _, flat = self.backward(batch)
+        trace = trace_model(self._model, self._network, self._tensors(batch.arrays, where="split"))
+        layers = config.split_at or partition.balance(trace, config.count)
+        owners, sizes = partition.owners(trace, layers), [0] * config.count
+        for name, parameter in self._parameters.items():
+            sizes[owners[name]] += parameter.numel()
+        split = Split(layers=layers, owners=owners, parameters=sizes)
+        lengths = [as_real(p).numel() for p in self._parameters.values()]
+        whole = zip(self._parameters, flat[: sum(lengths)].split_with_sizes(lengths), strict=True)
+        compare_gradients(self._split_gradients(split, batch), dict(whole))
+        if config.schedule != "greedy":
+            return split
+        (output,) = trace.outputs.values()
+        sent = [partition.crossing(trace, cut) for cut in partition.bounds(trace, layers)[1:-1]]
+        heads = [[head_shape(v.shape, output.shape) for v in head_inputs(some)] for some in sent]
+        return replace(split, heads=dict(enumerate(heads)))
+
+    def _split_gradients(self, split: Split, batch: Batch) -> dict[str, Tensor]:
+        message: Message = {}
+        gradients: Message = {}
+        passes = []
+        for index in range(len(split.parameters)):
+            network = self._build()
+            load_weights(network, view_weights(self._network))
+            stage = Stage(self._model, network, split, index, device=self.device)
+            passes.append((stage, stage.forward(batch, message)))
+            message = copy_message(passes[-1][1].sent)
+        for stage, one in reversed(passes):
+            message = stage.backward(one, message)
+            gradients |= {n: p.grad for n, p in stage.parameters.items() if p.grad is not None}
+        return {name: as_real(g.to_dense()).reshape(-1) for name, g in gradients.items()}
+
+    def state(self, shares: Sequence[Mapping[str, Array]] = ()) -> Mapping[str, Array]:
+        """Join the states of the stages. Without any, return the initial state."""
+        return {name: a for share in shares for name, a in share.items()} or super().state()
+
+    def load_stages(self, shares: Sequence[Mapping[str, Array]]) -> str:
+        """Load the weights of all stages, and return their digest."""
+        load_weights(self._network, self.state(shares))
+        return self.digest()

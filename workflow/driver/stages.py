@@ -1,0 +1,65 @@
+"""Build the actors and the training loop of a run with pipeline stages."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from workflow import plugins
+from workflow.driver.plan import Plan
+from workflow.runtime.dispatcher import DriverContext
+from workflow.runtime.executor import ActorFuture, ActorHandle, actor_index
+from workflow.training.batch_scheduler import BatchScheduler
+from workflow.training.learner_group import LearnerGroup
+from workflow.training.stage_group import EVALUATOR, EvaluatorGroup, StageStates
+from workflow.training.stage_loop import StageTrainingLoop
+from workflow.types import Batch
+
+WHERE = "learners.stages"
+
+
+def build_stage_loop(driver: DriverContext, plan: Plan, feed: BatchScheduler) -> StageTrainingLoop:
+    """Start the stages and the evaluator, and return their training loop."""
+    config, stages = plan.config, plan.config.learners.stages
+    assert stages is not None
+    learner = plugins.load("learners.stages.learner:StageLearner", WHERE)
+
+    def start(name: str) -> tuple[ActorHandle, ActorFuture]:
+        if name == EVALUATOR:
+            return driver.host.start(name, EVALUATOR, *_evaluator(plan))
+        own = {"index": actor_index(name) % stages.count, "density": stages.activation_density}
+        return driver.host.start(name, "learner", learner, _arguments(plan) | own)
+
+    names = [f"learner-{i}" for i in range(config.nodes["learner"])]
+    learners = LearnerGroup(driver, start=start, names=names, silent_s=config.learners.silent_s)
+    states = StageStates(driver, learners, stages.count)
+    return StageTrainingLoop(
+        driver,
+        config=config,
+        rule=plan.rule,
+        averaging=plan.averaging,
+        feed=feed,
+        team=EvaluatorGroup(driver, states, start=start, silent_s=config.learners.silent_s),
+        reducers=states,
+        quorum=plan.quorum,
+        deadline_s=config.reducer.deadline_s,
+        max_skipped=config.reducer.max_skipped,
+        stand_in=True,
+    )
+
+
+def describe_split(plan: Plan, batch: Batch) -> str:
+    """Split the model in this process and describe the result; ConfigError if it cannot be."""
+    kind, arguments = _evaluator(plan)
+    split = kind(**arguments).split(plan.config.learners.stages, batch)
+    sizes = " + ".join(f"{size:,}" for size in split.parameters)
+    return f"Split at {', '.join(split.layers)} into {sizes} parameters."
+
+
+def _arguments(plan: Plan) -> dict[str, Any]:
+    seed, threads = plan.config.seed, plan.config.learners.threads
+    return {"model": plan.model, "optimizer": plan.optimizer, "seed": seed, "threads": threads}
+
+
+def _evaluator(plan: Plan) -> tuple[Any, dict[str, Any]]:
+    kind = plugins.load("learners.stages.evaluator:Evaluator", WHERE)
+    return kind, _arguments(plan) | {"name": EVALUATOR, "device": "cpu"}
