@@ -22,12 +22,14 @@ from workflow.averaging.pipeline import Split
 from workflow.types import Batch
 
 Message = dict[str, Tensor]
+MAX_TRACES = 64  # input shapes that a stage remembers
 HEAD = "billow_head."  # prefix of the parameters of local losses
 
 
 def has_separate_loss(model: Any, network: nn.Module) -> bool:
     """Return whether the loss depends only on the network's output. It then needs no tracing."""
-    return type(model).losses is Supervised.losses and LOSS in vars(network)
+    methods = [getattr(type(model), name, None) for name in ("losses", "predict")]
+    return methods == [Supervised.losses, Supervised.predict] and LOSS in vars(network)
 
 
 def trace_model(model: Any, network: nn.Module, inputs: Mapping[str, Tensor]) -> Trace:
@@ -104,6 +106,8 @@ class Stage:
         inputs = to_tensors(batch.arrays, self._model.needs(), where=where, device=self.device)
         shapes = tuple(tuple(tensor.shape) for tensor in inputs.values())
         if shapes not in self._traces:
+            if len(self._traces) == MAX_TRACES:
+                del self._traces[next(iter(self._traces))]
             trace, layers = trace_model(self._model, self.skeleton, inputs), self.split.layers
             used = {value.name for value in trace.values if value.calls}
             for name, stage in partition.owners(trace, layers).items():

@@ -20,6 +20,7 @@ from workflow.driver.stages import describe_split
 from workflow.errors import ConfigError, DataError
 from workflow.ingest import chain as chains
 from workflow.ingest.tiles import tiled
+from workflow.protocols import Arrival
 from workflow.types import Array, Batch, Box, Dropped, Frame, Hosting, Sample, Update
 from workflow.utils.tracebacks import describe_error
 
@@ -112,8 +113,6 @@ def _obstacle(plan: Plan) -> str:
         return "a sample needs several streams or ensemble members"
     if producer is None:
         return "" if plan.offers else "the source is live, and reading would consume its data"
-    if source.tiles:
-        return "a producer's frames are tiled only in a run"
     if _is_solver(producer) and len(producer.outputs):
         *_, steps = itertools.islice(producer.outputs, 1 + chains.history_length(plan.chain))
         if producer.iteration_bytes() * (1 + steps) > MAX_SOLVER_BYTES:
@@ -126,6 +125,12 @@ def _iterations(plan: Plan) -> Generator[Sequence[Frame | Dropped]]:
     if plan.producer is not None:
         read = tuple(f"{record}/" for record in chains.offered_records(chain, plan.offers or ()))
         for frames in plan.producer.iterations(plan.config.seed, hosting=Hosting.INLINE):
+            if source.tiles:  # a reader cuts the tiles
+                stream = streams.MemoryStream(name=source.name, series=plan.producer.series())
+                stream.put(frames)
+                if (arrival := stream.reader().poll()) is not None:
+                    yield _read(plan, arrival)
+                continue
             yield [
                 replace(
                     f, arrays={n: a.copy() for n, a in f.arrays.items() if f"{n}/".startswith(read)}
@@ -140,14 +145,18 @@ def _iterations(plan: Plan) -> Generator[Sequence[Frame | Dropped]]:
     with closing(reader):
         try:
             while (found := reader.poll()) is not None:
-                arrival = tiled(found, source.tiles)
-                boxes = [box for box in arrival.boxes if chains.selects_box(chain, box)]
-                records = chains.offered_records(chain, arrival.offers())
-                draw = chains.draw_ranges(chain, seed=plan.config.seed)
-                yield arrival.read(boxes[:ITERATIONS], records, draw)
-                arrival.release()
+                yield _read(plan, found)
+                found.release()
         except DataError:  # a run skips unreadable iterations
             return
+
+
+def _read(plan: Plan, found: Arrival) -> Sequence[Frame | Dropped]:
+    arrival, chain = tiled(found, plan.config.source.tiles), plan.chain
+    boxes = [box for box in arrival.boxes if chains.selects_box(chain, box)]
+    records = chains.offered_records(chain, arrival.offers())
+    draw = chains.draw_ranges(chain, seed=plan.config.seed)
+    return arrival.read(boxes[:ITERATIONS], records, draw)
 
 
 def _first_sample(plan: Plan) -> Sample | str:

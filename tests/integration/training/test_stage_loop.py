@@ -10,11 +10,13 @@ import pytest
 import billow
 from learners.replay import Shard
 from tests.support.runs import run_in, small_config
+from workflow.config.examples import EXAMPLES_FOLDER
 from workflow.driver import resume
 from workflow.driver.dry_run import dry_run
 from workflow.driver.plan import plan
 from workflow.driver.run import Run
-from workflow.errors import ConfigError
+from workflow.errors import ConfigError, PayloadLost
+from workflow.runtime.executor import _Raised
 
 
 def model(network):
@@ -77,6 +79,7 @@ def test_sync_gives_the_checkpoint_and_validation_of_the_unsplit_run(tmp_path, u
 
 
 @pytest.mark.parametrize("schedule", SCHEDULES)
+@pytest.mark.slow
 def test_kills_and_a_resume_leave_the_weights_unchanged(tmp_path, schedule):
     settings = (*STAGED, *SCHEDULES[schedule], "learners.checkpoint_every=5")
     calm = run_in(tmp_path, *settings, inline=True, name="calm")
@@ -90,10 +93,31 @@ def test_kills_and_a_resume_leave_the_weights_unchanged(tmp_path, schedule):
             assert event["step"] + event["value"] <= 19 if stale else event["step"] >= 19
 
 
+@pytest.mark.slow
 def test_a_run_may_be_split_and_joined_on_resume(tmp_path, unsplit):
     done = run_in(tmp_path, *BASE, "limits.max_steps=7", inline=True)
     resumed(done, *STAGED, "learners.stages.count=3", "limits.max_steps=15")
     assert digest(resumed(done, *BASE)) == digest(unsplit.summary)
+
+
+@pytest.mark.slow
+def test_training_returns_to_the_checkpoint_if_a_stages_state_is_lost(tmp_path):
+    def lose_machine(run):
+        if run.training.steps == 10 and not run.restarts.count:
+            run.training.reducers.copies[1] = [(_Raised(PayloadLost("gone")), {})]
+            run.host.kill(run.training.learners.members["learner-1"].node)
+
+    done = run_in(tmp_path, *STAGED, "learners.count=1", inline=True, on_turn=lose_machine)
+    assert digest(done.summary)
+    assert [(e["step"], e["was"]) for e in done.events("learner/rewound")] == [(0, 10)]
+    state = resume.find(done.folder).state
+    assert state["optimizer/first.weight/step"] == state["optimizer/last.weight/step"] == 14
+
+
+@pytest.mark.slow
+def test_check_prints_the_split_of_the_example():
+    built = plan(billow.load_config(EXAMPLES_FOLDER / "khi-pipeline.yaml"))
+    assert "Split at up" in dry_run(built)
 
 
 class Spoilt(Shard):
@@ -106,6 +130,7 @@ class Spoilt(Shard):
         return manifest, batch
 
 
+@pytest.mark.slow
 def test_non_finite_micro_batches_are_left_out_as_in_an_unsplit_run(tmp_path):
     spoil = f"replay.use={__name__}:Spoilt"
     whole = run_in(tmp_path, *BASE, spoil, inline=True, name="whole")

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import numpy as np
 import pytest
 import torch
+from safetensors.numpy import load_file
 
 from learners.autoencoder import PointCloudVAE
 from learners.learner import TorchLearner
@@ -18,6 +21,7 @@ from workflow.config.schema import StagesConfig
 from workflow.errors import ConfigError
 from workflow.plugins import Call
 
+RELEASED = Path(__file__).parents[2] / "released" / "stages-format-1"
 MODELS = {
     **{name: supervised(name) for name in ("Residual", "Tied", "Sequence", "Spectral")},
     "autocast": supervised("linear", {"autocast": "bf16"}),
@@ -91,6 +95,16 @@ def test_neither_blocks_nor_routes_change_the_result(schedule, parts):
         pieces.train(steps, dead=dead)
     assert_same(state := pieces.train(1), whole.train(6))
     assert state["weights/blocks.0.1.num_batches_tracked"] == 6
+
+
+@pytest.mark.parametrize("schedule", ["stale", "greedy"])
+def test_training_continues_from_the_released_format(schedule):
+    fresh, resumed = (Pipelines(supervised("linear"), schedule=schedule) for _ in range(2))
+    state, extras = (
+        load_file(RELEASED / f"{schedule}-{n}.safetensors") for n in ("state", "extras")
+    )
+    resumed.states, resumed.steps = [(state, extras), (state, {})], 3
+    assert_same(resumed.train(2), fresh.train(5), 1e-6)
 
 
 def test_only_the_overloaded_peer_defers_weight_gradients_into_its_bubbles():
