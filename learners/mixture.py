@@ -129,7 +129,7 @@ class Gaussians(NamedTuple):
         top = log.detach().amax(dim=1)
         return (log - top[:, None]).clamp(min=-NEGLIGIBLE).exp().sum(dim=1).log() + top
 
-    def distance(self, points: Tensor, shift: float) -> Tensor:
+    def distance(self, points: Tensor, shift: Tensor | float) -> Tensor:
         """Return W1 (rows, features) from points (rows, features, n), as the area between CDFs.
 
         Unlike a distance between samples, this has a gradient with respect to the weights. `shift`
@@ -201,7 +201,7 @@ class MixtureNetwork(nn.Module):
         density = self.density(code.latent)
         excess = -density.log_density(standard).mean(dim=1) / cloud.shape[2] - GAUSSIAN
         likelihood = functional.softplus(excess).mean() / math.log(2)
-        shift = 0.5 if generator is None else float(torch.rand((), generator=generator))
+        shift = 0.5 if generator is None else torch.rand((), generator=generator)
         distance = density.distance(standard, shift).mean()
         total = likelihood + DISTANCE_WEIGHT * distance
         return {"total": total, "likelihood": likelihood, "distance": distance}, code
