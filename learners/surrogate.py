@@ -9,36 +9,42 @@ The file is in safetensors format and holds the exact weights, the normalisation
 validation samples and a JSON header. It can be read from any language and contains no code; the
 model plug-in rebuilds the network.
 
-torch.export and ONNX each capture one fixed computation, whereas a model has several (predict,
-draw, losses) with random noise and variable particle counts. Pickle can run arbitrary code.
+`load` also reads the compressed and ONNX files that `learners.deploy` writes.
 """
 
 from __future__ import annotations
 
+import importlib.util
 import json
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
+from pkgutil import resolve_name
 from typing import Any
 
 import numpy as np
 import torch
 from safetensors import SafetensorError, safe_open
+from safetensors.numpy import save
 from torch import Tensor, nn
 
 from learners import trust as trusted
 from learners.inputs import to_tensors
-from learners.networks import build_network, infer, loss_terms, on_available_device
+from learners.networks import build_network, infer, loss_terms, on_available_device, on_cpu
 from learners.snapshots import WEIGHTS, with_weights
 from workflow import plugins
 from workflow._compat import canonical_specs
 from workflow.errors import CheckpointError, ConfigError, DataError
 from workflow.state.checkpoint import read_checkpoint, read_newest_valid, read_resume_state
+from workflow.state.source_facts import source_facts
 from workflow.types import Array
-from workflow.utils.files import check_new_path, save_arrays
+from workflow.utils.files import check_new_path
+from workflow.utils.install import install_command
 
 FORMAT = "billow surrogate 1"
+FORMAT_2 = "billow surrogate 2"  # adds "encoded", "skipped" and "onnx" to the header
+DEPLOY = "learners.deploy"  # builds on this module, so it is loaded by name where a file needs it
 OURS = trusted.OURS  # packages whose plug-ins a file may name
 EXAMPLES = 4  # validation samples exported with the weights
 HELD_OUT = "held_out/data/"  # key prefix in a checkpoint
@@ -131,6 +137,27 @@ class Surrogate:
     def tensors(self, arrays: Mapping[str, Array]) -> dict[str, Tensor]:
         """Normalise arrays (rows, ...) and move them to the network's device."""
         needs = self.model.needs()
+        ready = self._as_float32(arrays, needs)
+        for name, example in self.examples.items():
+            if name in ready and needs[name] is None and ready[name].ndim != example.ndim:
+                raise DataError(
+                    f"surrogate: '{name}' must have a leading axis of rows, as in "
+                    f"{(1, *example.shape[1:])}, got {ready[name].shape}."
+                )
+        ready = {name: self.normalised(name, array) for name, array in ready.items()}
+        device = next(self.network.parameters()).device
+        given = {name: needs[name] for name in arrays}
+        return to_tensors(ready, given, where="surrogate", device=device)
+
+    def normalised(self, name: str, array: Array) -> Array:
+        """Return values of array `name` in the network's units; the name "" has no units."""
+        if self.normaliser is None or not name:
+            return array
+        normal: Array = self.normaliser.normalise(name, array, self.moments)
+        return normal
+
+    @staticmethod
+    def _as_float32(arrays: Mapping[str, Array], needs: Mapping[str, Any]) -> dict[str, Array]:
         if not hasattr(arrays, "keys"):
             raise DataError(
                 f"The surrogate takes a dict of the arrays {sorted(needs)}, got "
@@ -141,18 +168,7 @@ class Surrogate:
                 f"The surrogate accepts the arrays {sorted(needs)}, got '{unknown[0]}'. See "
                 "about['arrays'] for their shapes and units."
             )
-        ready = {name: np.asarray(array, dtype=np.float32) for name, array in arrays.items()}
-        for name, example in self.examples.items():
-            if name in ready and needs[name] is None and ready[name].ndim != example.ndim:
-                raise DataError(
-                    f"surrogate: '{name}' must have a leading axis of rows, as in "
-                    f"{(1, *example.shape[1:])}, got {ready[name].shape}."
-                )
-        if self.normaliser is not None:
-            ready = {n: self.normaliser.normalise(n, a, self.moments) for n, a in ready.items()}
-        device = next(self.network.parameters()).device
-        given = {name: needs[name] for name in arrays}
-        return to_tensors(ready, given, where="surrogate", device=device)
+        return {name: np.asarray(array, dtype=np.float32) for name, array in arrays.items()}
 
     def array(self, name: str, tensor: Tensor) -> Array:
         """Convert a network output for array `name` back to the units of the samples."""
@@ -201,57 +217,103 @@ def export(place: Path, out: Path) -> dict[str, Any]:
         ConfigError: `out` cannot be written.
     """
     check_new_path(out)
+    _, arrays, about = contents(place)
+    write_file(out, serialise(arrays, about))
+    return about
+
+
+def contents(place: Path) -> tuple[Path, dict[str, Array], dict[str, Any]]:
+    """Return the checkpoint that `export` uses, and the arrays and header that it writes."""
     path, (state, moments, facts) = read_newest_valid(place, lambda p: (p, read_checkpoint(p)))
     weights = {name: array for name, array in state.items() if name.startswith(WEIGHTS)}
-    about = _build_header(facts, weights, moments)
+    about = _build_header(facts, weights, moments) | source_facts(path)
     arrays = {
         **weights,
         **{MOMENTS + name: array for name, array in moments.items()},
         **{EXAMPLE + name: array for name, array in _examples(path, about["arrays"]).items()},
     }
+    return path, arrays, about
+
+
+def serialise(arrays: Mapping[str, Array], about: Mapping[str, Any]) -> bytes:
+    """Return the content of a safetensors export, in the oldest format that can hold it."""
+    version = FORMAT_2 if about.keys() & {"encoded", "skipped"} else FORMAT
     ready = {name: np.asarray(array, order="C") for name, array in arrays.items()}
+    return save(ready, metadata={"format": version, "about": json.dumps(about)})
+
+
+def write_file(out: Path, content: bytes) -> None:
+    """Write a file atomically; raise ConfigError if that fails."""
     torn = out.with_name(f".{out.name}.torn")
     try:
         out.parent.mkdir(parents=True, exist_ok=True)
-        save_arrays(ready, torn, metadata={"format": FORMAT, "about": json.dumps(about)})
+        torn.write_bytes(content)
         torn.replace(out)
-    except (OSError, SafetensorError) as e:
+    except OSError as e:
         torn.unlink(missing_ok=True)
         raise ConfigError(f"--out {out}: cannot write it: {e}.") from e
-    return about
+
+
+def require_onnx(*more: str) -> None:
+    """Raise ConfigError unless onnx, onnxruntime and any further packages are installed."""
+    for package in ("onnx", "onnxruntime", *more):
+        if importlib.util.find_spec(package) is None:
+            raise ConfigError(f"ONNX files require {package}. Run: {install_command('onnx')}")
 
 
 def load(path: str | Path, *, trust: str | tuple[str, ...] = ()) -> Surrogate:
     """Load a file written by `billow export`.
 
     Args:
-        path: The safetensors file.
+        path: The safetensors or ONNX file.
         trust: Top-level packages, besides Billow's own, whose plug-ins the file may name. Loading
             runs their code, so list only packages that you trust.
 
     Raises:
         CheckpointError: The file is not a valid export or names an untrusted plug-in.
     """
-    arrays, about = _read(Path(path))
+    arrays, about, graph = _read(Path(path))
     packages = (trust,) if isinstance(trust, str) else tuple(trust)
-    with plugins.guarded(partial(trusted.load_trusted, str(path), packages)):
-        model = plugins.build(about["model"], f"{path}: model")
-        if not callable(getattr(model, "build", None)):
-            raise CheckpointError(
-                f"{path}: {about['model']} is not a model (it has no build method)."
-            )
-        model = on_available_device(model)
-        normaliser = about["normaliser"] and plugins.build(
-            about["normaliser"], f"{path}: normaliser"
-        )
-        network = with_weights(build_network(model, int(about.get("seed", 0))), arrays).eval()
+
+    def build() -> Surrogate:
+        with plugins.guarded(partial(trusted.load_trusted, str(path), packages)):
+            return assemble(arrays, about, where=str(path))
+
+    if graph is None:
+        return build()
+    runs: Surrogate = resolve_name(f"{DEPLOY}.onnx_file:OnnxSurrogate")(graph, arrays, about, build)
+    return runs
+
+
+def assemble(
+    arrays: Mapping[str, Array],
+    about: Mapping[str, Any],
+    *,
+    where: str = "export",
+    cpu: bool = False,
+) -> Surrogate:
+    """Build the model of an export's arrays and header. This trusts all plug-ins that they name."""
+    model = plugins.build(about["model"], f"{where}: model")
+    if not callable(getattr(model, "build", None)):
+        raise CheckpointError(f"{where}: {about['model']} is not a model (it has no build method).")
+    model = on_cpu(model) if cpu else on_available_device(model)
+    normaliser = about["normaliser"] and plugins.build(about["normaliser"], f"{where}: normaliser")
+    network, state = build_network(model, int(about.get("seed", 0))), dict(arrays)
+    try:
+        if "skipped" in about:
+            resolve_name(f"{DEPLOY}.skipping:remove_blocks")(network, about["skipped"])
+        if "encoded" in about:
+            state |= resolve_name(f"{DEPLOY}.encodings:decode_weights")(arrays, about["encoded"])
+    except (AttributeError, LookupError, RuntimeError, TypeError, ValueError) as e:
+        raise CheckpointError(f"{where}: its compressed layers are damaged: {e!r}.") from e
+    network = with_weights(network.cpu() if cpu else network, state).eval()
     return Surrogate(
         model=model,
         network=network,
         about=about,
-        examples=_under(EXAMPLE, arrays),
+        examples=under(EXAMPLE, arrays),
         normaliser=normaliser,
-        moments=_under(MOMENTS, arrays),
+        moments=under(MOMENTS, arrays),
     )
 
 
@@ -283,7 +345,7 @@ def _build_header(
 def _examples(path: Path, names: Mapping[str, Any]) -> dict[str, Array]:
     """Return a few evenly spaced validation samples, if the checkpoint has any."""
     try:
-        held = _under(HELD_OUT, read_resume_state(path).arrays)
+        held = under(HELD_OUT, read_resume_state(path).arrays)
     except CheckpointError:  # a weights-only checkpoint can still be exported
         return {}
     rows = len(next(iter(held.values()), ()))
@@ -291,24 +353,35 @@ def _examples(path: Path, names: Mapping[str, Any]) -> dict[str, Array]:
     return {name: held[name][picked] for name in names if name in held}
 
 
-def _read(path: Path) -> tuple[dict[str, Array], dict[str, Any]]:
+def _read(path: Path) -> tuple[dict[str, Array], dict[str, Any], bytes | None]:
+    """Return the arrays, the header and, of an ONNX file, the whole content."""
+    graph = None
     try:
-        with safe_open(path, framework="numpy") as file:
-            header = file.metadata() or {}
-            arrays = {name: file.get_tensor(name) for name in file.keys()}  # noqa: SIM118
+        with path.open("rb") as raw:
+            start = raw.read(9)
+        if start[:1] == b"\x08" and start[8:] != b"{":  # ONNX's version field, not a JSON length
+            require_onnx()
+            graph = path.read_bytes()
+            arrays, header = resolve_name(f"{DEPLOY}.onnx_file:parse")(path, graph)
+        else:
+            with safe_open(path, framework="numpy") as file:
+                header = file.metadata() or {}
+                arrays = {name: file.get_tensor(name) for name in file.keys()}  # noqa: SIM118
     except (OSError, SafetensorError) as e:
         raise CheckpointError(f"{path} cannot be read as a `billow export` file: {e}.") from e
-    if header.get("format") != FORMAT:
+    if header.get("format") not in (FORMAT, FORMAT_2):
         raise CheckpointError(
-            f"{path} is not a `billow export` file: its format must be '{FORMAT}', got "
-            f"'{header.get('format')}'."
+            f"{path} is not a `billow export` file: its format must be '{FORMAT}' or "
+            f"'{FORMAT_2}', got '{header.get('format')}'."
         )
     try:
         about = canonical_specs(json.loads(header["about"]))
-        return arrays, {**about, **{name: about[name] for name in ("model", "normaliser")}}
+        required = ("model", "normaliser", *(("onnx", "arrays") if graph else ()))
+        return arrays, {**about, **{name: about[name] for name in required}}, graph
     except (ValueError, LookupError, TypeError, RecursionError) as e:
         raise CheckpointError(f"{path}: its header is damaged: {e!r}.") from e
 
 
-def _under(prefix: str, arrays: Mapping[str, Array]) -> dict[str, Array]:
+def under(prefix: str, arrays: Mapping[str, Array]) -> dict[str, Array]:
+    """Return the arrays whose keys start with `prefix`, without it."""
     return {n.removeprefix(prefix): a for n, a in arrays.items() if n.startswith(prefix)}

@@ -122,3 +122,39 @@ def test_a_file_has_only_plug_ins_built_that_its_user_trusts(trained, tmp_path):
     with pytest.raises(CheckpointError, match=r"'antigravity:fly'.*trust=\('antigravity',\)"):
         load(strange)
     assert "antigravity" not in sys.modules
+
+
+WITHOUT_BILLOW = """
+import sys
+sys.modules.update(dict.fromkeys(["billow", "learners", "workflow", "transforms", "torch", "onnx"]))
+import numpy as np, onnxruntime
+session = onnxruntime.InferenceSession("m.onnx")
+np.save("out.npy", session.run(["spectrum"], {"particles": np.load("in.npy")})[0])
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("flags", "tolerance"),
+    [("--format onnx", 1e-3), ("--quantize int8 --inline --calibration-steps 8", 0.1)],
+)
+def test_onnx_runs_without_billow(trained, tmp_path, capsys, flags, tolerance):
+    finished, file = trained
+    out = str(tmp_path / "m.onnx")
+    assert main(["export", str(finished.folder), "--out", out, *flags.split()]) == 0
+    assert re.search("original.*exported.*size.*latency.*held-out", capsys.readouterr().out, re.S)
+    surrogate = load(file)
+    np.save(tmp_path / "in.npy", surrogate.examples["particles"])
+    command = [sys.executable, "-I", "-c", WITHOUT_BILLOW]
+    subprocess.run(
+        command, cwd=tmp_path, env=os.environ | {"ORT_DISABLE_TELEMETRY": "1"}, check=True
+    )
+    expected = surrogate.predict(surrogate.examples)["spectrum"]
+    assert np.load(tmp_path / "out.npy") == pytest.approx(expected, abs=tolerance * expected.std())
+
+
+def test_a_plain_export_prints_the_validation_loss_of_the_run(trained, tmp_path, capsys):
+    finished, _ = trained
+    assert main(["export", str(finished.folder), "--out", str(tmp_path / "m")]) == 0
+    printed = re.search(r"held-out loss in torch +(\S+) +(\S+)", capsys.readouterr().out).groups()
+    assert [*map(float, printed)] == pytest.approx([finished.summary["loss_last"]] * 2, rel=1e-3)

@@ -1,0 +1,267 @@
+"""The steps of an export: check the request, describe the calibration, then measure and write."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+
+from learners import surrogate as files
+from learners.deploy.encodings import Encoded, Encoding, with_encoded
+from learners.deploy.measurement import ERROR, LOSS, SIZE, Batch, Version, compare, run_torch
+from learners.deploy.methods import NOISE, choose_methods, noise_size
+from learners.deploy.reconstruction import ROUNDS, Part, Reconstructor, one_thread, partition
+from learners.deploy.skipping import every_kth, find_blocks, remove_blocks
+from learners.snapshots import WEIGHTS, copy_weights
+from workflow.errors import ConfigError
+from workflow.types import Array
+
+if TYPE_CHECKING:  # ONNX is an extra
+    from learners.deploy.onnx_graph import Graph
+
+MAX_ROWS, MAX_VALUES = 1024, 2**22  # of the calibration samples, and of the held-out ones
+BATCH_ROWS, BATCH_VALUES = 32, 2**17
+MAX_ONNX_BYTES = 2**31 - 2**24  # protobuf's limit, less room for the graph
+KERNEL_TOLERANCE = 0.25  # integer kernels also round activations; the table shows the effect
+NOTED_RISE = 0.02  # a larger relative rise of an error is pointed out
+
+
+class Exporter:
+    """One export. The constructor refuses what cannot be done, before any calibration.
+
+    Args:
+        arrays: The arrays of a plain export; see `learners.surrogate.contents`.
+        about: Its header.
+        replayed: The arrays of each calibration sample.
+        held_out: The arrays of each validation sample.
+        options: A `workflow.driver.export.ExportOptions` with its format set.
+
+    Attributes:
+        initial: The encoded weights before calibration.
+        notes: Remarks for the user.
+
+    Raises:
+        ConfigError: The model cannot be exported or compressed as requested.
+    """
+
+    worker, rounds = Reconstructor, ROUNDS
+
+    def __init__(
+        self,
+        arrays: Mapping[str, Array],
+        about: Mapping[str, Any],
+        *,
+        replayed: Sequence[Batch],
+        held_out: Sequence[Batch],
+        options: Any,
+    ) -> None:
+        self._options, self._original = options, (arrays, about)
+        self._arrays, self._about = dict(arrays), dict(about)
+        self._replayed, self._held_out = (_stack(s, about["arrays"]) for s in (replayed, held_out))
+        self._encoding = Encoding(options.quantize or "tensor-train", options.tensor_train or 0)
+        self._graphs: list[Graph] = []  # the original, and the one without skipped blocks
+        self._parts: list[Part] = []
+        self.initial: dict[str, Encoded] = {}
+        self.notes: list[str] = []
+        self._plain = options.format != "onnx" and not (options.encodes or options.skip_blocks)
+        if not self._plain:
+            with one_thread():
+                self._prepare()
+
+    def _prepare(self) -> None:
+        options, samples = self._options, self._held_out or self._replayed
+        if not samples or (options.encodes and options.steps and not self._replayed):
+            raise ConfigError(
+                "The checkpoint contains no replay samples, which this export needs for tracing "
+                "and calibration. Use a complete checkpoint of a run with the built-in replay."
+            )
+        surrogate, batch = self._assemble(*self._original), _batches(samples)[0]
+        model, network = surrogate.model, surrogate.network
+        if options.skip_blocks:
+            blocks = find_blocks(network, partial(surrogate.losses, batch))
+            skipped = self._about["skipped"] = every_kth(blocks, options.skip_blocks)
+            remove_blocks(network, skipped)
+            weights = copy_weights(network)
+            self._arrays = {k: a for k, a in self._arrays.items() if not k.startswith(WEIGHTS)}
+            self._arrays |= weights
+            self._about["parameters"] = sum(array.size for array in weights.values())
+            self.notes.append(f"Skipped blocks: {', '.join(skipped)} (of {len(blocks)}).")
+        if options.encodes:
+            for name in self._encoding.choose(network):
+                self.initial[name] = self._encoding.start(network.get_parameter(name)).encoded()
+            if options.steps:
+                first = _batches(self._replayed)[0]
+                self._parts = partition(surrogate, first, list(self.initial), options.parts)
+            self._note_coverage(surrogate)
+        if options.format == "onnx":
+            files.require_onnx("onnxscript")
+            from learners.deploy.onnx_graph import capture
+
+            methods = choose_methods(model, options.method)
+            if not methods:
+                raise ConfigError(
+                    f"Cannot export {type(model).__name__} to ONNX: it defines only a loss. Add a "
+                    "method predict(network, arrays) that returns its outputs by array name."
+                )
+            if sum(array.nbytes for array in self._original[0].values()) > MAX_ONNX_BYTES:
+                raise ConfigError("An ONNX file holds at most 2 GiB. Use --format safetensors.")
+            whole = [self._assemble(*self._original)] if options.skip_blocks else []
+            samples = self._with_noise(surrogate, samples)
+            self._graphs = [capture(one, methods, samples) for one in (*whole, surrogate)]
+
+    def _note_coverage(self, surrogate: files.Surrogate) -> None:
+        sizes = {name: weight.numel() for name, weight in surrogate.network.named_parameters()}
+        total, kind = sum(sizes.values()), self._encoding.kind
+        fitted = sum(sizes[name] for part in self._parts for name in part.weights)
+        share = sum(sizes.pop(name) for name in self.initial) / total
+        self.notes.append(
+            f"{share:.1%} of the parameters are stored as {kind}, and {fitted / total:.1%} were "
+            f"calibrated in {len(self._parts)} module(s)."
+        )
+        largest = max(sizes, key=sizes.__getitem__, default="")
+        if share < 0.9 and (why := self._encoding.obstacle(surrogate.network, largest)):
+            self.notes.append(f"The largest of the rest, {why}.")
+
+    def jobs(self, workers: int) -> list[dict[str, Any]]:
+        """Return the arguments of up to `workers` calibration actors of the class `worker`."""
+        return [
+            {
+                "arrays": self._arrays,
+                "about": self._about,
+                "batches": _batches(self._replayed),
+                "parts": self._parts[i::workers],
+                "encoding": self._encoding,
+                "steps": self._options.steps,
+            }
+            for i in range(min(workers, len(self._parts)))
+        ]
+
+    def write(
+        self, out: Path, encoded: Mapping[str, Encoded]
+    ) -> tuple[dict[str, Any], dict[str, dict[str, float]]]:
+        """Write the file; return its header and the table {quantity: {version: value}}."""
+        graph, first = (self._graphs[-1], self._graphs[0]) if self._graphs else (None, None)
+        made = {"original": _File(*self._original, first, {})}
+        if self._parts:
+            label = "plain rounding" if self._options.quantize else "TT-SVD"
+            made[label] = _File(self._arrays, self._about, graph, self.initial)
+        made["exported"] = file = _File(self._arrays, self._about, graph, encoded)
+        table = {SIZE: {name: float(len(one.content)) for name, one in made.items()}}
+        try:
+            if self._held_out or self._replayed:
+                with one_thread():
+                    table = self._measure(made)
+        except Exception as e:  # the user's code; a copy of the weights is valid without it
+            if not self._plain:
+                raise
+            self.notes.append(f"Latency and error were not measured: {type(e).__name__}: {e}")
+        if not self._held_out:
+            self.notes.append("The held-out error is unknown: there are no validation samples.")
+        if not self._plain:
+            self._note_costs(table)
+        files.write_file(out, file.content)
+        return file.about, table
+
+    def _measure(self, made: Mapping[str, _File]) -> dict[str, dict[str, float]]:
+        versions = {}
+        for name, file in made.items():
+            surrogate = self._assemble(file.arrays, file.about)
+            methods = choose_methods(surrogate.model, self._options.method)
+            in_torch = partial(run_torch, surrogate, methods)
+            run = file.graph.runner(file.content) if file.graph else in_torch
+            versions[name] = Version(surrogate, run, len(file.content))
+        exported = versions["exported"]
+        samples = self._with_noise(exported.surrogate, self._held_out or self._replayed)
+        if self._graphs and self.initial:
+            from learners.deploy.onnx_graph import check
+
+            check(self._graphs[-1], exported.run, exported.surrogate, samples, KERNEL_TOLERANCE)
+        batches = _batches(samples)
+        return compare(versions, batches[0], batches if self._held_out else [])
+
+    def _note_costs(self, table: Mapping[str, Mapping[str, float]]) -> None:
+        compressed = self._options.encodes or self._options.skip_blocks
+        for label, row in table.items():
+            before, after = row["original"], row["exported"]
+            if label.startswith((ERROR, LOSS)) and not after - before <= NOTED_RISE * abs(before):
+                self.notes.append(f"Warning: {label} rose by more than {NOTED_RISE:.0%}.")
+            elif compressed and label.startswith((SIZE, "latency")) and after > 0.95 * before:
+                self.notes.append(f"No gain in {label.partition(' [')[0]}.")
+        if self.initial and not self._graphs:
+            self.notes.append("safetensors files run in float32. For speed, use --format onnx.")
+
+    def _assemble(self, arrays: Mapping[str, Array], about: Mapping[str, Any]) -> files.Surrogate:
+        surrogate = files.assemble(arrays, about, cpu=True)
+        if self._options.format != "onnx":
+            return surrogate
+        return dataclasses.replace(surrogate, model=_without_autocast(surrogate.model))
+
+    def _with_noise(self, surrogate: files.Surrogate, samples: Batch) -> Batch:
+        if self._options.format != "onnx" or NOISE in samples:
+            return samples
+        if choose_methods(surrogate.model, self._options.method) != ["draw"]:
+            return samples
+        tensors = surrogate.tensors(_batches(samples)[0])
+        size = noise_size(surrogate.model, surrogate.network, tensors)
+        shape = (len(next(iter(samples.values()))), size)
+        return {**samples, NOISE: np.random.default_rng(0).standard_normal(shape, np.float32)}
+
+
+class _File:
+    """The arrays, header and bytes of one version of the model."""
+
+    def __init__(
+        self,
+        arrays: Mapping[str, Array],
+        about: Mapping[str, Any],
+        graph: Graph | None,
+        encoded: Mapping[str, Encoded],
+    ) -> None:
+        self.arrays, self.about, self.graph = with_encoded(arrays, encoded), dict(about), graph
+        if encoded:
+            listed = {name: {"kind": w.kind, "shape": list(w.shape)} for name, w in encoded.items()}
+            self.about["encoded"] = listed
+        if graph is None:
+            self.content = files.serialise(self.arrays, self.about)
+            return
+        from learners.deploy import onnx_file, onnx_kernels
+
+        self.about["onnx"] = {"inputs": graph.inputs, "outputs": graph.outputs}
+        examples = {k: a for k, a in arrays.items() if k.startswith(files.EXAMPLE)}
+        if sum(array.size for array in examples.values()) > 2**13:  # they would outweigh weights
+            self.arrays |= {key: array[-1:] for key, array in examples.items()}
+        model = onnx_kernels.with_kernels(graph.model, encoded)
+        self.content = onnx_file.serialise(model, self.arrays, self.about)
+
+
+def _without_autocast(model: Any) -> Any:
+    """Return the model in float32, because onnxruntime has few bfloat16 kernels for CPUs."""
+    if not dataclasses.is_dataclass(model) or not getattr(model, "autocast", None):
+        return model
+    wraps = "autocast" not in vars(model) and "model" in vars(model)
+    changed = {"model": _without_autocast(vars(model)["model"])} if wraps else {"autocast": None}
+    return dataclasses.replace(model, **changed)  # type: ignore[type-var]
+
+
+def _stack(samples: Sequence[Batch], names: Mapping[str, Any]) -> dict[str, Array]:
+    """Stack a shuffled selection of the samples that have the most common shapes."""
+    samples = [sample for sample in samples if names and names.keys() <= sample.keys()]
+    if not samples:
+        return {}
+    shapes = [tuple(sample[name].shape for name in names) for sample in samples]
+    usual = Counter(shapes).most_common(1)[0][0]
+    alike = [sample for sample, shape in zip(samples, shapes, strict=True) if shape == usual]
+    rows = np.clip(MAX_VALUES // sum(alike[0][name].size for name in names), 16, MAX_ROWS)
+    picked = np.random.default_rng(0).permutation(len(alike))[:rows]
+    return {name: np.stack([alike[i][name] for i in picked], dtype=np.float32) for name in names}
+
+
+def _batches(samples: Batch) -> list[Batch]:
+    rows = int(np.clip(BATCH_VALUES // sum(a[0].size for a in samples.values()), 2, BATCH_ROWS))
+    starts = range(0, len(next(iter(samples.values()))), rows)
+    return [{name: array[i : i + rows] for name, array in samples.items()} for i in starts]

@@ -1,0 +1,119 @@
+"""Measure the size, latency and held-out error of versions of a model, side by side."""
+
+from __future__ import annotations
+
+import statistics
+import time
+from collections import defaultdict
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from functools import partial
+
+import numpy as np
+import torch
+
+from learners.deploy.methods import NOISE, Output, call_methods
+from learners.distances import Sliced
+from learners.networks import infer
+from learners.surrogate import Surrogate
+from workflow.types import Array
+
+Batch = Mapping[str, Array]  # (rows, ...) in the units of the samples
+Runner = Callable[[Batch], dict[Output, Array]]
+TIMING_S, REPEATS = 1.0, (3, 30)  # per batch size: the time budget, and the fewest and most calls
+SIZE, LOSS, ERROR = "size [bytes]", "held-out loss in torch", "held-out error"
+DEVIATION = "rms deviation from the original"
+
+
+@dataclass(frozen=True)
+class Version:
+    """A model in torch, the function that runs its file, and the size of that file."""
+
+    surrogate: Surrogate
+    run: Runner
+    size_bytes: int
+
+
+def run_torch(surrogate: Surrogate, methods: Sequence[str], batch: Batch) -> dict[Output, Array]:
+    """Return the results of some methods in the units of the samples; with none, run the loss."""
+    if not methods:
+        surrogate.losses(batch)
+        return {}
+    tensors = surrogate.tensors(_needed(surrogate, batch))
+    if NOISE in batch:
+        tensors.setdefault(NOISE, torch.tensor(batch[NOISE]))
+    results = infer(partial(call_methods, surrogate.model, surrogate.network, tensors, methods))
+    return {
+        key: surrogate.array(key[1], y) if key[1] else y.detach().numpy()
+        for key, y in results.items()
+    }
+
+
+def compare(
+    versions: Mapping[str, Version], timed: Batch, held_out: Sequence[Batch]
+) -> dict[str, dict[str, float]]:
+    """Return {quantity: {version: value}}. The first version is the original.
+
+    Errors are in normalised units: the mean squared error of predictions, and the sliced
+    Wasserstein distance of clouds.
+    """
+    table: dict[str, dict[str, float]] = defaultdict(lambda: dict.fromkeys(versions, 0.0))
+    table[SIZE] = {name: version.size_bytes for name, version in versions.items()}
+    for rows in sorted({1, _rows(timed)}):
+        first = {name: array[:rows] for name, array in timed.items()}
+        table[f"latency, batch of {rows} [ms]"] = _latencies_ms(versions, first)
+    total = sum(map(_rows, held_out))
+    for batch in held_out:
+        results = {name: version.run(batch) for name, version in versions.items()}
+        original = next(iter(results.values()))
+        for name, version in versions.items():
+            for label, value in _errors(version.surrogate, batch, results[name], original).items():
+                table[label][name] += value * _rows(batch) / total
+    if DEVIATION in table:
+        table[DEVIATION] = {name: square**0.5 for name, square in table[DEVIATION].items()}
+    return dict(table)
+
+
+def _errors(
+    surrogate: Surrogate,
+    batch: Batch,
+    results: Mapping[Output, Array],
+    original: Mapping[Output, Array],
+) -> dict[str, float]:
+    errors, squares = {}, []
+    for (method, name), result in results.items():
+        found = surrogate.normalised(name, result).astype(np.float64)
+        squares.append(np.square(found - surrogate.normalised(name, original[method, name])).mean())
+        if name not in batch:
+            continue
+        true = surrogate.normalised(name, batch[name])
+        if method != "predict" or not hasattr(surrogate.model, method):
+            distance = Sliced()(torch.tensor(found).float(), torch.tensor(true).float())
+            errors[f"{ERROR}, {name} (W1)"] = float(distance.mean())
+        elif found.shape == true.shape:
+            errors[f"{ERROR}, {name} (MSE)"] = float(np.square(found - true).mean())
+    errors[LOSS] = surrogate.losses(_needed(surrogate, batch))["total"]
+    return errors | ({DEVIATION: float(np.mean(squares))} if squares else {})
+
+
+def _latencies_ms(versions: Mapping[str, Version], batch: Batch) -> dict[str, float]:
+    """Return median times. The versions take turns, so that other load affects them alike."""
+    times: dict[str, list[float]] = {name: [] for name in versions}
+    until = time.perf_counter() + TIMING_S
+    for repeat in range(REPEATS[1]):
+        if repeat >= REPEATS[0] and time.perf_counter() > until:
+            break
+        for name, version in versions.items():
+            version.run(batch)  # refills the caches
+            began = time.perf_counter()
+            version.run(batch)
+            times[name].append(time.perf_counter() - began)
+    return {name: 1e3 * statistics.median(seconds) for name, seconds in times.items()}
+
+
+def _needed(surrogate: Surrogate, batch: Batch) -> Batch:
+    return {name: batch[name] for name in surrogate.model.needs() if name in batch}
+
+
+def _rows(batch: Batch) -> int:
+    return len(next(iter(batch.values())))

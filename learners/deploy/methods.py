@@ -1,0 +1,87 @@
+"""The inference methods of a model as one deterministic function of named tensors."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.overrides import TorchFunctionMode
+
+from learners.networks import infer
+from learners.temporal import CloudFromHistory
+from workflow.errors import ConfigError
+
+METHODS = ("predict", "reconstruct", "encode", "draw")
+NOISE = "noise"  # the input (rows, n) of standard normal values that `draw` uses
+Output = tuple[str, str]  # a method, and the sample array whose units its result has, or ""
+
+
+def offered(model: Any) -> list[str]:
+    """Return the inference methods that a model has."""
+    found = [method for method in METHODS if hasattr(model, method)]
+    return found or (["predict"] if isinstance(model, CloudFromHistory) else [])
+
+
+def choose_methods(model: Any, method: str | None) -> list[str]:
+    """Return the given method or, by default, all that need no noise, or else `draw`."""
+    there = offered(model)
+    if method and method not in there:
+        raise ConfigError(
+            f"--method {method}: {type(model).__name__} has {', '.join(there) or 'no methods'}."
+        )
+    return [method] if method else [name for name in there if name != "draw"] or there
+
+
+def call_methods(
+    model: Any, network: nn.Module, tensors: Mapping[str, Tensor], methods: Sequence[str]
+) -> dict[Output, Tensor]:
+    """Return the normalised results (rows, ...). `draw` gives one cloud per row."""
+    cloud, results = getattr(model, "cloud", "particles"), {}
+    for method in methods:
+        # Copy, because a network may change its input in place.
+        arrays = {name: tensor.clone() for name, tensor in tensors.items() if name != NOISE}
+        if NOISE in model.needs() and NOISE in tensors:
+            arrays[NOISE] = tensors[NOISE].clone()
+        if method == "predict" and not hasattr(model, method):  # CloudFromHistory
+            results[method, model.array] = network(arrays[model.history])
+        elif method == "predict":
+            results |= {(method, n): t for n, t in model.predict(network, arrays).items()}
+        elif method == "draw":
+            with _GivenNoise(None if NOISE in arrays else tensors.get(NOISE)):
+                results[method, cloud] = _draw(model, network, arrays)
+        else:
+            units = "" if method == "encode" else cloud
+            results[method, units] = getattr(model, method)(network, arrays)
+    return results
+
+
+def noise_size(model: Any, network: nn.Module, tensors: Mapping[str, Tensor]) -> int:
+    """Return the number of random values that `draw` uses per row."""
+    with _GivenNoise(None) as counter:
+        infer(lambda: _draw(model, network, tensors))
+    return counter.used
+
+
+def _draw(model: Any, network: nn.Module, arrays: Mapping[str, Tensor]) -> Tensor:
+    generator = torch.Generator().manual_seed(0)
+    drawn: Tensor = model.draw(network, arrays, clouds=1, generator=generator)
+    return drawn[:, 0]
+
+
+class _GivenNoise(TorchFunctionMode):
+    """Answers `torch.randn` and `torch.rand` from successive columns of `noise`, if it is given."""
+
+    def __init__(self, noise: Tensor | None) -> None:
+        self.noise, self.used = noise, 0
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if func in (torch.randn, torch.rand) and args:
+            shape = args[0] if isinstance(args[0], Sequence) else args
+            first, self.used = self.used, self.used + math.prod(shape[1:])
+            if self.noise is not None:
+                normal = self.noise[:, first : self.used].reshape(shape)
+                return normal if func is torch.randn else torch.special.ndtr(normal)
+        return func(*args, **(kwargs or {}))

@@ -1,0 +1,68 @@
+"""A run's normaliser as torch operations, for use inside an exported graph."""
+
+from __future__ import annotations
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from learners.surrogate import Surrogate
+from workflow.errors import ConfigError
+from workflow.types import Array
+
+CLIP_ROWS = 16  # RunningNormaliser clips outliers only in samples of at least this many rows
+PROBE = 2.0**20  # a normalised value so large that the mean does not round away the slope
+
+
+class Scaling:
+    """The map (x - mean) / std of one array, in float64 like `RunningNormaliser`.
+
+    The mean and std of a normaliser that has no `scale` method are found by probing it.
+
+    Args:
+        surrogate: A model with a normaliser.
+        name: Name of the array.
+        example: Values (rows, ...) of the array, in the units of the samples.
+
+    Raises:
+        ConfigError: The normaliser is not such a map.
+    """
+
+    def __init__(self, surrogate: Surrogate, name: str, example: Array) -> None:
+        normaliser, moments = surrogate.normaliser, surrogate.moments
+        self._limit = getattr(normaliser, "outlier", None)
+        if callable(getattr(normaliser, "scale", None)):
+            mean, std = normaliser.scale(name, example, moments)
+        else:
+            with np.errstate(all="ignore"):
+                probes = (np.full_like(example[:1], value) for value in (0, PROBE))
+                mean, far = (normaliser.denormalise(name, probe, moments) for probe in probes)
+                std = (far.astype(np.float64) - mean) / PROBE
+        self._mean, self._std = (torch.tensor(_squeezed(a)).double() for a in (mean, std))
+        expected = normaliser.normalise(name, example.copy(), moments)
+        if not np.allclose(self.normalise(torch.tensor(example)).numpy(), expected, 1e-3, 1e-3):
+            raise ConfigError(
+                f"Cannot export the normaliser {type(normaliser).__name__} to ONNX: it does not "
+                f"compute (x - mean) / std for '{name}'. Move its nonlinear part into a transform "
+                "or the network, or use --format safetensors."
+            )
+
+    def normalise(self, x: Tensor) -> Tensor:
+        x = ((x.double() - self._mean) / self._std).float()
+        if self._limit is None or x.ndim != 3:
+            return x
+        rows = torch.ones_like(x[:1, :, :1]).sum()  # as a tensor, since the number can vary
+        beyond = (x.abs() > self._limit).float().sum(dim=1, keepdim=True)
+        rare = (100 * beyond <= rows.clamp(min=100)) & (rows >= CLIP_ROWS)
+        return torch.where(rare, x.clamp(-self._limit, self._limit), x)
+
+    def denormalise(self, x: Tensor) -> Tensor:
+        return (x.double() * self._std + self._mean).float()
+
+
+def _squeezed(array: Array) -> Array:
+    """Shorten the axes along which an array is constant to length 1."""
+    for axis in range(array.ndim):
+        if (array == (first := array.take([0], axis))).all():
+            array = first
+    return array

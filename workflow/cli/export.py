@@ -1,0 +1,84 @@
+"""Options and output of `billow export`, which is implemented in `workflow.driver.export`."""
+
+from __future__ import annotations
+
+import argparse
+import dataclasses
+from collections.abc import Mapping
+from pathlib import Path
+
+WHAT = "export the trained model as one file"
+EXAMPLES = """The file contains the weights, the normalisation, a few example samples and a header
+that describes them. billow.load_model(FILE) loads it without the run folder, and an ONNX file also
+runs without Billow. Size, latency and held-out error are printed beside the original's.
+
+examples:
+  billow export runs/khi-inversion-20260101-120000 --out khi.safetensors
+  billow export runs/a/checkpoints/step-000400 --format onnx --out a-400.onnx
+  billow export runs/a --quantize int8 --out a-int8.onnx
+  billow export runs/a --tensor-train 32 --skip-blocks 2 --out a-small.onnx
+"""
+
+
+def add_options(command: argparse.ArgumentParser) -> None:
+    """Add the command's arguments to its parser."""
+    add = command.add_argument
+    add("place", type=Path, metavar="RUNFOLDER", help="run folder or checkpoint")
+    add("--out", type=Path, required=True, metavar="FILE", help="a new file")
+    add("--format", choices=("safetensors", "onnx"), help="default: the suffix of FILE")
+    add(
+        "--method",
+        choices=("predict", "reconstruct", "encode", "draw"),
+        help="what the ONNX graph computes (default: all but draw)",
+    )
+    add("--quantize", choices=("int8", "int4"), help="store weights as calibrated integers")
+    add("--tensor-train", type=int, metavar="RANK", help="factorise linear and recurrent layers")
+    add("--skip-blocks", type=int, metavar="K", help="remove every K-th residual block")
+    add(
+        "--modules",
+        type=int,
+        metavar="N",
+        help="modules to calibrate in parallel (default: 4; 1 for a tensor train)",
+    )
+    add(
+        "--calibration-steps",
+        type=int,
+        metavar="N",
+        help="steps per module (default: 200; 600 for a tensor train); 0 is plain rounding",
+    )
+    add("--inline", action="store_true", help="calibrate in this process, without Ray")
+
+
+def run(options: argparse.Namespace) -> int:
+    """Export, print the comparison and return exit code 0. Errors propagate to `main`."""
+    from workflow.driver.export import ExportOptions, export
+
+    given = {f.name: getattr(options, f.name) for f in dataclasses.fields(ExportOptions)}
+    report = export(options.place, options.out, ExportOptions(**given))
+    about = report.about
+    print(
+        f"{options.out}: {about['model']['use']}, {about['parameters']:,} parameters, "
+        f"after {about['step']} training steps"
+    )
+    if graph := about.get("onnx"):
+        inputs = (
+            f"{name} ({', '.join(str(size or 'any') for size in ['rows', *shape])})"
+            for name, shape in graph["inputs"].items()
+        )
+        print(f"Checked against torch: {', '.join(inputs)} -> {', '.join(graph['outputs'])}")
+    print(format_table(report.table), *report.notes, sep="\n")
+    return 0
+
+
+def format_table(table: Mapping[str, Mapping[str, float]]) -> str:
+    """Lay out {quantity: {version: value}}, with the ratio of the export to the original."""
+    lines = [["", *next(iter(table.values())), "ratio"]]
+    for label, row in table.items():
+        values = (f"{v:,.0f}" if "[bytes]" in label else f"{v:.4g}" for v in row.values())
+        ratio = f"{row['exported'] / row['original']:.3f}" if row["original"] else ""
+        lines.append([label, *values, ratio])
+    first, *widths = (max(map(len, column)) for column in zip(*lines, strict=True))
+    return "\n".join(
+        "   ".join([label.ljust(first), *map(str.rjust, cells, widths)]).rstrip()
+        for label, *cells in lines
+    )

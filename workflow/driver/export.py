@@ -1,0 +1,151 @@
+"""`billow export`: read a checkpoint, calibrate a compressed model on actors, and write the file.
+
+The work on the network is done by `learners.deploy`, which is loaded by dotted path like a plug-in.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping, Sequence
+from contextlib import closing
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any
+
+from workflow import plugins
+from workflow.driver.checkpoint_samples import held_out_samples, replay_samples
+from workflow.errors import CheckpointError, ConfigError
+from workflow.runtime.executor import ActorFuture, Executor, InlineExecutor
+from workflow.types import Array
+from workflow.utils.files import check_new_path
+from workflow.utils.progress import Progress
+
+CONTENTS = "learners.surrogate:contents"
+EXPORTER = "learners.deploy.exporter:Exporter"
+FORMATS = ("safetensors", "onnx")
+
+
+@dataclass(frozen=True, kw_only=True)
+class ExportOptions:
+    """The flags of `billow export`, under the same names; see docs/deployment.md."""
+
+    format: str | None = None
+    method: str | None = None
+    quantize: str | None = None
+    tensor_train: int | None = None
+    skip_blocks: int | None = None
+    modules: int | None = None
+    calibration_steps: int | None = None
+    inline: bool = False
+
+    def __post_init__(self) -> None:
+        least = {"tensor_train": 1, "skip_blocks": 2, "modules": 1, "calibration_steps": 0}
+        for name, limit in least.items():
+            flag, value = "--" + name.replace("_", "-"), getattr(self, name)
+            if value is not None and value < limit:
+                raise ConfigError(f"{flag} must be at least {limit}, got {value}.")
+            if value is not None and name in ("modules", "calibration_steps") and not self.encodes:
+                raise ConfigError(f"{flag} requires --quantize or --tensor-train.")
+        if self.quantize and self.tensor_train:
+            raise ConfigError("--quantize and --tensor-train replace the same weights. Choose one.")
+
+    @property
+    def encodes(self) -> bool:
+        return bool(self.quantize or self.tensor_train)
+
+    @property
+    def parts(self) -> int:
+        """Modules to fit. A tensor train cannot keep hidden activations, so it is fitted whole."""
+        return self.modules or (4 if self.quantize else 1)
+
+    @property
+    def steps(self) -> int:
+        default = 200 if self.quantize else 600
+        return default if self.calibration_steps is None else self.calibration_steps
+
+    def for_file(self, out: Path) -> ExportOptions:
+        """Return the options with their format set; raise ConfigError if `out` contradicts it."""
+        named = next((name for name in FORMATS if out.suffix.lower() == f".{name}"), None)
+        chosen = self.format or named or ("onnx" if self.quantize or self.method else FORMATS[0])
+        if named not in (None, chosen):
+            raise ConfigError(f"--format {chosen} contradicts the suffix of --out {out}.")
+        if self.method and chosen != "onnx":
+            raise ConfigError("--method requires --format onnx. Other exports have all methods.")
+        return replace(self, format=chosen)
+
+
+@dataclass(frozen=True)
+class ExportReport:
+    """The file's header, the measurements as {quantity: {version: value}}, and remarks."""
+
+    about: dict[str, Any]
+    table: dict[str, dict[str, float]]
+    notes: list[str]
+
+
+def export(place: Path, out: Path, options: ExportOptions) -> ExportReport:
+    """Export a checkpoint, or the newest valid one of a run folder, to the new file `out`.
+
+    Raises:
+        CheckpointError: There is no valid checkpoint.
+        ConfigError: The model cannot be exported as requested, or `out` cannot be written.
+    """
+    options = options.for_file(check_new_path(out))
+    checkpoint, arrays, about = plugins.load(CONTENTS, "export")(place)
+    try:
+        held_out = [sample.arrays for sample in held_out_samples(checkpoint)]
+    except (CheckpointError, ConfigError):  # a weights-only checkpoint, or no validation
+        held_out = []
+    needed = options.encodes or not held_out
+    replayed = [sample.arrays for sample in replay_samples(checkpoint)] if needed else []
+    return export_contents(arrays, about, out, options, replayed=replayed, held_out=held_out)
+
+
+def export_contents(
+    arrays: Mapping[str, Array],
+    about: Mapping[str, Any],
+    out: Path,
+    options: ExportOptions,
+    *,
+    replayed: Sequence[Mapping[str, Array]],
+    held_out: Sequence[Mapping[str, Array]],
+) -> ExportReport:
+    """Export the arrays and header of a model, given its calibration and validation samples."""
+    exporter = plugins.load(EXPORTER, "export")(
+        arrays, about, replayed=replayed, held_out=held_out, options=options.for_file(out)
+    )
+    encoded = dict(exporter.initial)
+    workers = 1 if options.inline else min(options.parts, len(os.sched_getaffinity(0)))
+    if jobs := exporter.jobs(workers):
+        size_bytes = sum(array.nbytes for array in arrays.values())
+        with closing(_executor(len(jobs), size_bytes)) as host, Progress(plain=False) as screen:
+            started = [
+                host.start(f"calibration-{i}", "calibration", exporter.worker, job)
+                for i, job in enumerate(jobs)
+            ]
+            _results(host, [call for _, call in started], screen, "starting the calibration")
+            for index in range(exporter.rounds):
+                shared = host.keep(dict(encoded))
+                calls = [host.call(actor, "fit", index, shared) for actor, _ in started]
+                text = f"calibrating on {len(jobs)} core(s): round {index + 1} of {exporter.rounds}"
+                for fitted in _results(host, calls, screen, text):
+                    encoded |= fitted
+    header, table = exporter.write(out, encoded)
+    return ExportReport(header, table, exporter.notes)
+
+
+def _executor(workers: int, model_bytes: int) -> Executor:
+    if workers == 1:
+        return InlineExecutor()
+    from workflow.runtime.ray_executor import RayExecutor
+
+    store_mb = 128 + (workers + 1) * (32 + model_bytes // 2**20)
+    return RayExecutor(address=None, object_store_mb=store_mb, cpus={}, gpus={})
+
+
+def _results(host: Executor, calls: list[ActorFuture], screen: Progress, text: str) -> list[Any]:
+    for call in calls:
+        screen.turn(lambda: text)
+        while not host.wait([call], 0.5):
+            screen.turn(lambda: text)
+    return [host.result(call) for call in calls]
