@@ -95,8 +95,10 @@ class Quantized(nn.Module):
         matrix = weight.detach().flatten(1)
         self.inputs = inputs = matrix.shape[1]
         block = inputs if kind == "int8" else BLOCK if inputs >= BLOCK else MIN_INPUTS
-        blocks = functional.pad(matrix, (0, -inputs % block)).unflatten(1, (-1, block))
-        self.step = blocks.abs().amax(dim=2, keepdim=True).clamp(min=1e-30) / LEVELS[kind][1]
+        blocks = functional.pad(matrix, (0, -inputs % block)).reshape(len(matrix), -1, block)
+        self.step: Tensor = (
+            blocks.abs().amax(dim=2, keepdim=True).clamp(min=1e-30) / LEVELS[kind][1]
+        )
         self.levels = nn.Parameter(blocks / self.step)
         self.gain = nn.Parameter(torch.zeros_like(self.step))
 

@@ -111,8 +111,8 @@ class Exporter:
             if sum(array.nbytes for array in self._original[0].values()) > MAX_ONNX_BYTES:
                 raise ConfigError("An ONNX file holds at most 2 GiB. Use --format safetensors.")
             whole = [self._assemble(*self._original)] if options.skip_blocks else []
-            samples = self._with_noise(surrogate, samples)
-            self._graphs = [capture(one, methods, samples) for one in (*whole, surrogate)]
+            inputs = self._with_noise(surrogate, samples)
+            self._graphs = [capture(one, methods, inputs) for one in (*whole, surrogate)]
 
     def _note_coverage(self, surrogate: files.Surrogate) -> None:
         sizes = {name: weight.numel() for name, weight in surrogate.network.named_parameters()}

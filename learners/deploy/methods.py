@@ -62,7 +62,7 @@ def noise_size(model: Any, network: nn.Module, tensors: Mapping[str, Tensor]) ->
     """Return the number of random values that `draw` uses per row."""
     with _GivenNoise(None) as counter:
         infer(lambda: _draw(model, network, tensors))
-    return counter.used
+    return int(counter.used)
 
 
 def _draw(model: Any, network: nn.Module, arrays: Mapping[str, Tensor]) -> Tensor:

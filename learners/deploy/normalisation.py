@@ -38,6 +38,8 @@ class Scaling:
                 probes = (np.full_like(example[:1], value) for value in (0, PROBE))
                 mean, far = (normaliser.denormalise(name, probe, moments) for probe in probes)
                 std = (far.astype(np.float64) - mean) / PROBE
+                distant = (mean + 1e4 * (example - mean)).astype(np.float32)  # reveals clipping
+            example = np.concatenate([example, distant])
         self._mean, self._std = (torch.tensor(_squeezed(a)).double() for a in (mean, std))
         expected = normaliser.normalise(name, example.copy(), moments)
         if not np.allclose(self.normalise(torch.tensor(example)).numpy(), expected, 1e-3, 1e-3):

@@ -35,7 +35,7 @@ from workflow.types import Array
 
 OPSET = 20
 TOLERANCE = 1e-3  # rms difference of a row from torch, relative to the normalised outputs
-CHECKED_ROWS = 11
+CHECKED_ROWS, MAX_BOUND = 11, 1024
 NAMES = {"reconstruct": "reconstruction", "encode": "latent"}
 op: Any = opset18
 
@@ -96,7 +96,10 @@ def capture(surrogate: Surrogate, methods: Sequence[str], samples: Mapping[str, 
             for value in model.graph.input
         }
         graph = Graph(model, shapes, outputs)
-        check(graph, graph.runner(), surrogate, samples, TOLERANCE)
+        # A branch on the number of rows leaves an upper bound, beyond which the graph may be wrong.
+        bounds = [int(r.upper) for r in program.range_constraints.values() if r.upper <= MAX_BOUND]
+        most = max([CHECKED_ROWS, *(bound + 1 for bound in bounds)])
+        check(graph, graph.runner(), surrogate, samples, TOLERANCE, most_rows=most)
     except ConfigError:
         raise
     except Exception as e:  # tracing runs the user's code, and each exporter stage has own types
@@ -105,12 +108,18 @@ def capture(surrogate: Surrogate, methods: Sequence[str], samples: Mapping[str, 
 
 
 def check(
-    graph: Graph, run: Runner, surrogate: Surrogate, samples: Mapping[str, Array], tolerance: float
+    graph: Graph,
+    run: Runner,
+    surrogate: Surrogate,
+    samples: Mapping[str, Array],
+    tolerance: float,
+    *,
+    most_rows: int = CHECKED_ROWS,
 ) -> None:
     """Raise ConfigError unless `run` agrees with torch, also at sizes that were not traced."""
     methods = list(dict.fromkeys(method for method, _ in graph.outputs.values()))
     count = len(next(iter(samples.values())))
-    spread = np.linspace(0, count - 1, CHECKED_ROWS).astype(int)
+    spread = np.linspace(0, count - 1, most_rows).astype(int)
     units: dict[Output, float] = {}
     wrong: set[int] = set()
     for rows in (spread, spread[:1], spread[-1:], spread[[3, 7]]):

@@ -122,6 +122,8 @@ class Awkward(nn.Module):
                 return torch.special.bessel_j0(x)
             case "random":
                 return nn.functional.dropout(x)
+            case "many rows":
+                return 2 * x if x.shape[0] > 40 else x
             case "numpy":
                 return torch.from_numpy(np.tanh(x.detach().numpy()))
         return 2 * x if x.shape[0] == 1 else x

@@ -150,7 +150,9 @@ def test_onnx_runs_without_billow(trained, tmp_path, capsys, flags, tolerance):
         command, cwd=tmp_path, env=os.environ | {"ORT_DISABLE_TELEMETRY": "1"}, check=True
     )
     expected = surrogate.predict(surrogate.examples)["spectrum"]
-    assert np.load(tmp_path / "out.npy") == pytest.approx(expected, abs=tolerance * expected.std())
+    assert np.load(tmp_path / "out.npy") == pytest.approx(
+        expected, abs=tolerance * float(expected.std())
+    )
 
 
 def test_a_plain_export_prints_the_validation_loss_of_the_run(trained, tmp_path, capsys):

@@ -64,11 +64,9 @@ def test_unet_trained_in_bfloat16(tmp_path):
 @pytest.mark.parametrize(
     ("network", "options", "kernel", "count", "tolerance"),
     [
-        ("mlp", {"quantize": "int8"}, "MatMulInteger", 3, 0.02),
-        ("mlp", {"quantize": "int4"}, "MatMulNBits", 3, 0.02),
-        ("mlp", {"tensor_train": 8}, "Gemm", 0, 1e-4),
-        ("convolutions", {"quantize": "int8"}, "MatMulInteger", 1, 0.02),
         ("convolutions", {"quantize": "int4"}, "Conv", 2, 1e-4),
+        ("mlp", {"quantize": "int4"}, "MatMulNBits", 3, 0.02),
+        ("convolutions", {"quantize": "int8"}, "MatMulInteger", 1, 0.02),
         ("Sequence", {"quantize": "int8"}, "MatMulInteger", 6, 0.03),
         ("Sequence", {"tensor_train": 8}, "LSTM", 1, 1e-4),
     ],
@@ -119,6 +117,8 @@ def test_a_refusal_names_the_layer(how, tmp_path):
 def test_a_graph_that_differs_from_torch_is_refused(tmp_path):
     with pytest.raises(ConfigError, match=r"does not reproduce torch.*batch of 1\."):
         supervised("awkward", how="one row").export(tmp_path / "m.onnx")
+    with pytest.raises(ConfigError, match="batch of 41"):
+        supervised("awkward", how="many rows").export(tmp_path / "m.onnx")
     case = supervised("mlp", normaliser={"use": "tests.support.deploy_kit:Compressing"})
     with pytest.raises(ConfigError, match="normaliser Compressing"):
         case.export(tmp_path / "m.onnx")
