@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Any
 
 from workflow import plugins
-from workflow.cli import doctor, evaluate, jobs, replay_step, submit, watch
+from workflow.cli import doctor, evaluate, export, jobs, replay_step, submit, watch
 from workflow.cli.report import add_report_commands
 from workflow.config import template
 from workflow.config.examples import example_names, example_text
@@ -67,17 +67,6 @@ examples:
   billow record /scratch/run7/openPMD/simData.sst --out khi.zarr       from a running PIConGPU
   billow record simData_%06T.bp5 --out khi.zarr --records e/momentum,e/weighting
   billow run my.yaml source.record=true             record a run's stream in its run folder
-"""
-EXPORT = "learners.surrogate:export"
-EXPORT_EXAMPLES = """The file contains the weights, the normalisation, a few example samples
-and a header that describes them. It can be loaded without the run folder:
-
-  from learners.surrogate import load
-  surrogate = load("khi.safetensors")
-
-examples:
-  billow export runs/khi-inversion-20260101-120000 --out khi.safetensors
-  billow export runs/khi-inversion-20260101-120000/checkpoints/step-000400 --out khi-400.safetensors
 """
 REPLAY_EXAMPLES = """examples:
   billow replay khi.zarr --stream khi.sst                              at the recorded pace
@@ -271,9 +260,7 @@ def _parser() -> argparse.ArgumentParser:
         metavar="S",
         help="seconds to wait for the producer (default: 60)",
     )
-    export = add("export", _export, "export the trained model as one file", EXPORT_EXAMPLES)
-    export.add_argument("place", type=Path, metavar="RUNFOLDER", help="run folder or checkpoint")
-    export.add_argument("--out", type=Path, required=True, metavar="FILE", help="a new file")
+    export.add_options(add("export", export.run, export.WHAT, export.EXAMPLES))
     add_report_commands(add)
     check = add("check", _check, "validate a config without running it", CHECK_EXAMPLES)
     _add_config(check)
@@ -425,15 +412,6 @@ def _join(options: argparse.Namespace) -> int:
         token=token,
         wait_s=options.wait,
         say=lambda text: print(f"billow join: {text}", flush=True),
-    )
-    return DONE
-
-
-def _export(options: argparse.Namespace) -> int:
-    about = plugins.load(EXPORT, "export")(options.place, options.out)
-    print(
-        f"{options.out}: {about['model']['use']}, {about['parameters']:,} parameters, "
-        f"after {about['step']} training steps"
     )
     return DONE
 
