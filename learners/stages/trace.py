@@ -8,11 +8,13 @@ from __future__ import annotations
 
 import copy
 import random
+import re
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
+from unittest.mock import patch
 
 import numpy as np
 import torch
@@ -28,6 +30,8 @@ from workflow.utils.tracebacks import describe_error
 Forward = Callable[[nn.Module, Mapping[str, Tensor], torch.Generator], Mapping[str, Tensor]]
 
 READS_VALUES = "its control flow or shapes depend on the values of a tensor"
+CHANGES_CONSTANT = "it changes a tensor in place that is neither a buffer nor made by a torch call"
+IN_PLACE = re.compile(r".*[^_]_|__setitem__|__i(add|sub|mul|truediv|pow|and|or)__")
 UNSUPPORTED = {
     **dict.fromkeys(("grad", "backward"), "it takes derivatives in the forward pass"),
     **dict.fromkeys(("numpy", "__array__"), "it converts a tensor to a NumPy array"),
@@ -123,28 +127,36 @@ def record(forward: Forward, network: nn.Module, inputs: Mapping[str, Tensor]) -
     mode = fake_tensor.FakeTensorMode(allow_non_fake_inputs=True)
     device = next(iter(inputs.values())).device
     network = without_weights(network, mode, device)
-    recorder = _Recorder(network, device.type)
+    recorder = _Recorder(network, mode, device.type)
     with mode:
         fakes = {name: torch.empty(t.shape, device=device) for name, t in inputs.items()}
-        try:
+    try:
+        with (
+            patch.object(torch.distributions.Distribution, "_validate_args", False),
+            patch.object(torch, "initial_seed", recorder.generator.initial_seed),
+        ):
             return recorder.run(partial(forward, network, fakes, recorder.generator), fakes)
-        except BillowError:
-            raise
-        except (
-            fake_tensor.DataDependentOutputException,
-            fake_tensor.DynamicOutputShapeException,
-        ) as e:
-            raise recorder.refusal(READS_VALUES) from e
-        except Exception as e:  # users' code can raise anything
-            raise recorder.refusal(f"tracing it failed with {describe_error(e)}") from e
+    except BillowError:
+        raise
+    except (fake_tensor.DataDependentOutputException, fake_tensor.DynamicOutputShapeException) as e:
+        _, *lines = describe_error(e).split("\n")
+        raise ConfigError("\n".join([str(recorder.refusal(READS_VALUES)), *lines])) from e
+    except Exception as e:  # users' code can raise anything
+        raise recorder.refusal(f"tracing it failed with {describe_error(e)}") from e
+
+
+class _Generator(torch.Generator):
+    def initial_seed(self) -> int:
+        raise RuntimeError("it reads the seed, which differs in each micro-batch")
 
 
 class _Recorder(TorchFunctionMode):
-    def __init__(self, network: nn.Module, device_type: str) -> None:
-        self.generator = torch.Generator()
+    def __init__(self, network: nn.Module, mode: Any, device_type: str) -> None:
+        self.generator, self._mode = _Generator(), mode
         self._network, self._device_type = network, device_type
         self._trace, self._layers = Trace(), [""]
         self._seen: dict[int, tuple[Tensor, Value, str]] = {}  # by id, with the layer that made it
+        self._constants: set[int] = set()  # storages
         self._random = _foreign_random_state()
 
     def refusal(self, why: str, layer: str | None = None) -> ConfigError:
@@ -175,7 +187,8 @@ class _Recorder(TorchFunctionMode):
                 why = f"it replaces '{name}'. Update the buffer in place, with copy_"
                 raise self.refusal(why, name.rpartition(".")[0])
         before = self._attributes()  # after the first pass, which may have filled caches
-        forward()
+        with self._mode:
+            forward()
         for layer, name, _ in sorted(self._attributes() - before):
             raise self.refusal(f"each call changes its attribute '{name}'. Use a buffer", layer)
         return trace
@@ -240,13 +253,19 @@ class _Recorder(TorchFunctionMode):
             raise self.refusal(UNSUPPORTED[name])
         given = [t for t in _tensors((args, kwargs)) if id(t) in self._seen]
         versions, arguments = [t._version for t in given], _map(self._value, (args, kwargs))
-        result = func(*args, **kwargs)
+        written = kwargs.get("out", args[:1] if IN_PLACE.fullmatch(name) else ())
+        if any(id(t) not in self._seen for t in _tensors(written)):
+            raise self.refusal(CHANGES_CONSTANT)
+        with self._mode:
+            result = func(*args, **kwargs)
         changed = [t._version != version for t, version in zip(given, versions, strict=True)]
         if not (_tensors(result) or any(changed)):
             return result  # a shape, for example
         trace, reads = self._trace, [self._add(t) for t in given]
-        for value, written in zip(reads, changed, strict=True):
-            if written or (value.kind == "buffer" and name in ("batch_norm", "instance_norm")):
+        for value, modified in zip(reads, changed, strict=True):
+            if modified or (value.kind == "buffer" and name in ("batch_norm", "instance_norm")):
+                if value.storage in self._constants:
+                    raise self.refusal(CHANGES_CONSTANT)
                 trace.modified[value.storage] = len(trace.calls)
                 if any(v.kind == "parameter" and v.storage == value.storage for v in trace.values):
                     raise self.refusal("it changes a parameter in the forward pass")
@@ -254,6 +273,8 @@ class _Recorder(TorchFunctionMode):
                 self._start(value.name)
         from_input = any(value.from_input for value in reads)
         results = [self._add(t, from_input=from_input) for t in _tensors(result)]
+        if not reads and _tensors(args):  # the results may be views of a constant
+            self._constants |= {value.storage for value in results if name != "clone"}
         for value in {*reads, *results}:
             value.calls.append(len(trace.calls))
         autocast = self._device_type, torch.get_autocast_dtype(self._device_type)

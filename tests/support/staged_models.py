@@ -78,7 +78,7 @@ class Spectral(nn.Module):
             kept = torch.zeros(spectrum.shape, dtype=torch.cfloat, device=x.device)
             kept[:, :2] = spectrum[:, :2] * modes
             x = torch.fft.irfft(kept, n=x.size(1), dim=1).tanh() * torch.tensor([0.5])
-        return x
+        return torch.distributions.Normal(x, torch.from_numpy(np.ones(6, np.float32))).rsample()
 
 
 def linear(layers=3):
@@ -108,6 +108,10 @@ class Odd(nn.Module):
                 return Reverse.apply(x)
             case "random":
                 return x * random.random()
+            case "seed":
+                return x * (torch.initial_seed() % 2)
+            case "constant":
+                return torch.from_numpy(np.ones(x.shape, np.float32)).add_(x)
             case "counter":
                 self.calls += 1
             case "buffer":

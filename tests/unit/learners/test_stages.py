@@ -11,6 +11,7 @@ from safetensors.numpy import load_file
 
 from learners.autoencoder import PointCloudVAE
 from learners.learner import TorchLearner
+from learners.mixture import CloudMixture
 from learners.optimizers import SGD, Adam
 from learners.stages import threshold
 from learners.stages.checks import check_model
@@ -25,6 +26,7 @@ RELEASED = Path(__file__).parents[2] / "released" / "stages-format-1"
 MODELS = {
     **{name: supervised(name) for name in ("Residual", "Tied", "Sequence", "Spectral")},
     "autocast": supervised("linear", {"autocast": "bf16"}),
+    "mixture": CloudMixture(points=4),
     "vae": PointCloudVAE(points=5, features=6, encoder=(8, 8), decoder=(8,), latent=4),
 }
 
@@ -167,6 +169,8 @@ def test_equal_layers_are_divided_evenly_and_a_stage_holds_only_its_own():
         ("numpy", "NumPy"),
         ("function", "autograd function Reverse"),
         ("random", "without torch"),
+        ("seed", "reads the seed"),
+        ("constant", "in place"),
         ("counter", "attribute 'calls'"),
         ("buffer", "replaces '1.mean'"),
         ("clamp", "changes a parameter"),
