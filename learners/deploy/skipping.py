@@ -1,4 +1,4 @@
-"""Skip residual blocks to trade accuracy for time (Shukor and Cord 2024, arXiv 2410.09454).
+"""Skip residual blocks to trade accuracy for time (arXiv 2410.09454).
 
     blocks = find_blocks(network, lambda: network(example))
     with skipping(network, every_kth(blocks, 2)):

@@ -1,0 +1,169 @@
+"""Predictions and anomaly scores of single samples, for any exported model (`billow infer`)."""
+
+from __future__ import annotations
+
+import logging
+import math
+import re
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, nullcontext
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+
+from learners import surrogate
+from learners.deploy.skipping import Blocks, StochasticSkipping, every_kth, find_blocks, skipping
+from learners.distances import Sliced
+from learners.environment import deterministic_torch
+from learners.temporal import CloudFromHistory
+from learners.trust import load_trusted
+from workflow import plugins
+from workflow.errors import CheckpointError, DataError
+from workflow.protocols import Transform
+from workflow.types import Array
+
+log = logging.getLogger(__name__)
+
+PATCH = "transforms.fields:Patch"
+USUAL_NOVELTY = 2.0  # standard deviations of the training data that are no anomaly
+
+Arrays = Mapping[str, Array]
+
+
+class Predictor:
+    """Applies a model to samples in physical units, whose arrays have no axis of rows.
+
+    Args:
+        path: An exported model.
+        trust: Packages that it may import, as in `load_model`.
+        threads: PyTorch threads.
+        draws: Clouds that an inversion draws per sample.
+    """
+
+    def __init__(self, *, path: Path, trust: tuple[str, ...], threads: int, draws: int) -> None:
+        self._path, self._threads, self._draws = path, threads, draws
+        self._trust = trust
+        self._blocks: Blocks | None = None
+        self.load(path)
+        model = self._surrogate.model
+        self._model: Any = model.model if isinstance(model, StochasticSkipping) else model
+        self._needs = set(model.needs())
+        self._cloud = getattr(model, "cloud", "particles")
+        self._methods: list[Callable[[Arrays, int], Arrays]] = []
+        if isinstance(self._model, CloudFromHistory):
+            self._cloud, self._methods = self._model.array, [self._from_history]
+        elif hasattr(model, "predict"):
+            self._methods = [lambda rows, seed: self._surrogate.predict(rows)]
+        if hasattr(model, "draw"):
+            self._methods.append(self._draw)
+        elif hasattr(model, "reconstruct") and not self._methods:
+            self._methods = [lambda rows, seed: {self._cloud: self._surrogate.reconstruct(rows)}]
+        if not self._methods:
+            log.warning("%s has no `predict`, so only scores are written.", type(model).__name__)
+
+    def load(self, path: Path) -> None:
+        """Load other weights of the same model."""
+        with _naming_the_flag():
+            self._surrogate = surrogate.load(path, trust=self._trust)
+        self.about = self._surrogate.about
+
+    def chain(self) -> tuple[Transform, ...]:
+        """Build the run's transforms, without data augmentation and random patches."""
+        guard = plugins.guarded(partial(load_trusted, str(self._path), self._trust))
+        specs = [spec for spec in self.about["transforms"] if spec.get("use") != PATCH]
+        with _naming_the_flag(), guard:
+            stages = [plugins.build(spec, f"{self._path}: transforms") for spec in specs]
+        return tuple(stage for stage in stages if not getattr(stage, "augments", False))
+
+    def predict(self, arrays: Arrays, *, skip_every: int, seed: int) -> dict[str, Array]:
+        """Return all that the model can compute from the given arrays, by name."""
+        run = partial(self._outputs, self._rows(arrays), seed)
+        with deterministic_torch(self._threads):
+            if skip_every and self._blocks is None and not self.about.get("onnx") and run():
+                self._blocks = find_blocks(self._surrogate.network, run)
+            blocks = self.skipped(skip_every)
+            with skipping(self._surrogate.network, blocks) if blocks else nullcontext():
+                return run()
+
+    def skipped(self, skip_every: int) -> Blocks:
+        """Return the blocks that `predict` skips."""
+        blocks = self._blocks or {}
+        return every_kth(blocks, skip_every) if len(blocks) >= skip_every else {}
+
+    @np.errstate(all="ignore")
+    def scores(self, arrays: Arrays, outputs: Arrays) -> dict[str, float]:
+        """Return "error", "novelty" and "anomaly" as far as they exist; see docs/inference.md."""
+        rows, scores = self._rows(arrays), {}
+        if not outputs and (self._methods or self._needs - rows.keys()):
+            return {}
+        seen = {name: self._normalised(name, array) for name, array in rows.items()}
+        with deterministic_torch(self._threads):
+            errors = [self._error(n, outputs[n], seen[n]) for n in outputs if n in seen]
+            if None in errors or not errors:
+                complete = self._needs <= rows.keys()
+                errors = [self._surrogate.losses(rows)["total"]] if complete else []
+        if self._surrogate.normaliser is not None or self._surrogate.examples:
+            scores["anomaly"] = scores["novelty"] = max(map(_rms, seen.values()))
+        if errors:
+            scores["error"] = float(np.array(errors).mean())
+            scores["anomaly"] = scores["error"] + max(0, scores.get("novelty", 0) - USUAL_NOVELTY)
+        return {name: math.inf if math.isnan(value) else value for name, value in scores.items()}
+
+    def _error(self, name: str, output: Array, seen: Array) -> float | None:
+        """Return the distance from an observed row, or None if they cannot be compared."""
+        if name == self._cloud and seen.ndim == 3 and output.shape[-1] == seen.shape[-1]:
+            clouds = self._normalised(name, output.reshape(-1, *output.shape[-2:]))
+            return float(Sliced()(torch.tensor(clouds), torch.tensor(seen)).mean())
+        if output.shape != seen.shape[1:]:
+            return None
+        return _rms(self._normalised(name, output[None]) - seen)
+
+    def _outputs(self, rows: Arrays, seed: int) -> dict[str, Array]:
+        outputs: dict[str, Array] = {}
+        missing = self._needs - rows.keys()
+        for method in self._methods:
+            try:
+                outputs |= {name: array[0] for name, array in method(rows, seed).items()}
+            except DataError as e:  # only the model knows which arrays each method needs
+                if not any(f"'{name}'" in str(e) for name in missing):
+                    raise
+        return outputs
+
+    def _draw(self, rows: Arrays, seed: int) -> Arrays:
+        return {self._cloud: self._surrogate.draw(rows, clouds=self._draws, seed=seed)}
+
+    @torch.no_grad()
+    def _from_history(self, rows: Arrays, seed: int) -> Arrays:
+        if self._model.history not in rows:
+            return {}
+        history = self._surrogate.tensors(rows)[self._model.history]
+        return {self._cloud: self._surrogate.array(self._cloud, self._surrogate.network(history))}
+
+    def _rows(self, arrays: Arrays) -> dict[str, Array]:
+        return {name: array[None] for name, array in arrays.items() if name in self._needs}
+
+    def _normalised(self, name: str, rows: Array) -> Any:
+        if (normaliser := self._surrogate.normaliser) is not None:
+            return normaliser.normalise(name, rows, self._surrogate.moments)
+        if (examples := self._surrogate.examples.get(name)) is None:
+            return rows
+        axes = (0, 1) if name == self._cloud else None
+        mean, std = examples.mean(axes, np.float64), examples.std(axes, np.float64)
+        return ((rows - mean) / np.where(std > 0, std, 1)).astype(np.float32)
+
+
+def _rms(array: Array) -> float:
+    return math.sqrt(np.square(array, dtype=np.float64).mean())
+
+
+@contextmanager
+def _naming_the_flag() -> Iterator[None]:
+    """Reword advice about the `trust` argument for the command line."""
+    try:
+        yield
+    except CheckpointError as e:
+        advice = r"load the file with trust=\(.*?'(\w+)',?\)"
+        raise CheckpointError(re.sub(advice, r"add --trust \1", str(e))) from e

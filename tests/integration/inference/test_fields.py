@@ -1,0 +1,250 @@
+"""`billow infer` with field models, read back by plain ADIOS2."""
+
+import shutil
+import signal
+import subprocess
+import sys
+import time
+from contextlib import contextmanager
+from pathlib import Path
+
+import numpy as np
+import psutil
+import pytest
+
+import billow
+from learners.surrogate import export
+from tests.integration.inference.cases import (
+    NEXT_STEP,
+    PERIOD,
+    command,
+    infer,
+    steps_of,
+    train,
+    wave,
+    waves,
+    write,
+)
+from workflow.cli.app import main
+from workflow.inference.pool import ActorPool
+from workflow.inference.source import IterationQueue
+from workflow.state.checkpoint import list_checkpoints
+from workflow.utils.processes import python_environment
+
+RELEASED = Path(__file__).parents[2] / "released" / "predictions-format-1" / "wave.bp5"
+
+
+@pytest.fixture(scope="module")
+def run(tmp_path_factory):
+    return train(tmp_path_factory.mktemp("wave"), waves(20), NEXT_STEP, 2)
+
+
+@pytest.fixture(scope="module")
+def source(run):
+    return run.parent / "seen.bp5"
+
+
+@pytest.fixture(scope="module")
+def expected(run, source):
+    return infer(run, source, run.parent / "expected.bp5")
+
+
+@pytest.fixture(scope="module")
+def exported(run):
+    export(run, run.parent / "wave.safetensors")
+    return run.parent / "wave.safetensors"
+
+
+def boxes(*outputs):
+    return np.stack(np.split(np.stack([wave(output) for output in outputs]), 3, axis=2))
+
+
+@contextmanager
+def started(*arguments):
+    process = subprocess.Popen(
+        [sys.executable, "-m", "billow", *map(str, arguments)], env=python_environment()
+    )
+    try:
+        yield process
+    finally:
+        process.kill()
+        process.wait()
+
+
+def wait_until(condition):
+    deadline = time.monotonic() + 200
+    while not condition():
+        assert time.monotonic() < deadline
+        time.sleep(0.01)
+
+
+def before_iteration(monkeypatch, action):
+    process = ActorPool.process
+
+    def patched(pool, frames, skip_every):
+        action(pool, frames[0].iteration // PERIOD)
+        return process(pool, frames, skip_every)
+
+    monkeypatch.setattr(ActorPool, "process", patched)
+
+
+def test_predictions_equal_the_models_and_forecast_the_wave(expected, exported):
+    model = billow.load_model(exported, trust="tests")
+    assert [step["iteration"] for step in expected] == list(range(0, 20 * PERIOD, PERIOD))
+    assert not any(step["dropped"] or step["skipped_blocks"] for step in expected)
+    assert np.isnan(expected[1]["anomaly"]).all()
+    for i, step in enumerate(expected[1:], 1):
+        direct = model.predict({"input": boxes(i - 1, i)})["target"]
+        np.testing.assert_allclose(step["forecast/target"], direct, rtol=1e-5)
+        np.testing.assert_allclose(step["forecast/target"], boxes(i + 1), atol=8)
+        assert step["forecast_iteration"].tolist() == [(i + 1) * PERIOD] * 3
+        assert step["box_offset"].tolist() == [[0, 0], [8, 0], [16, 0]]
+        if i > 1:
+            np.testing.assert_equal(step["prediction/target"], expected[i - 1]["forecast/target"])
+
+
+def test_the_released_layout_is_kept(expected):
+    for old, new in zip(list(steps_of(RELEASED)), expected[:3], strict=True):
+        for name, array in old.items():
+            assert (new[name].shape, new[name].dtype) == (array.shape, array.dtype)
+
+
+def test_a_box_that_breaks_the_dynamics_scores_highest(exported, tmp_path, capsys):
+    fields = waves(6)
+    fields[5]["u"][:, 8:16] = wave(8)[:, 8:16]  # ordinary values at the wrong time
+    steps = infer(
+        exported, write(tmp_path / "in.bp5", fields), tmp_path / "out.bp", "--trust=tests"
+    )
+    scores = np.sort([step["anomaly"] for step in steps[2:]], axis=None)
+    assert steps[5]["anomaly"][1] == scores[-1] > 4 * scores[-2]
+    report = capsys.readouterr().out
+    assert "(iteration 25, box 1)" in report
+    constant_row, mask, window = 8 * 4, 32 // 8, 2 * 32 * 4
+    assert f"{15 * (constant_row - mask)} by sparse changes, {12 * window:,} by" in report
+
+
+def test_a_box_with_nan_is_an_anomaly(run, tmp_path):
+    fields = waves(3)
+    fields[2]["u"][2, 20] = np.nan
+    last = infer(run, write(tmp_path / "in.bp5", fields), tmp_path / "out.bp5")[-1]
+    assert np.isposinf(last["anomaly"]).tolist() == [False, False, True]
+    assert np.isnan(last["prediction/target"][2]).all()
+
+
+@pytest.mark.slow
+def test_the_target_is_not_needed_and_boxes_may_differ_in_size(tmp_path):
+    chain = [
+        {"use": "transforms.fields:Channels", "records": [record], "name": name}
+        for record, name in (("u", "input"), ("v", "target"))
+    ]
+    run = train(tmp_path, [{"u": wave(i), "v": -1e6 * wave(i)} for i in range(8)], chain, 1)
+    u = wave(30)[:, :23]
+    u[:, 15:] += 100
+    (step,) = infer(run, write(tmp_path / "in.bp5", [{"u": u}]), tmp_path / "out.bp5")
+    np.testing.assert_allclose(step["prediction/target"][0, 0, :, :7], -1e6 * u[:, :7], rtol=0.03)
+    assert np.isnan(step["prediction/target"][0, 0, :, 7]).all()
+    assert np.isnan(step["error"]).all()
+    assert step["anomaly"].argmax() == 2
+
+
+@pytest.mark.slow
+def test_there_is_no_forecast_from_unknown_forcing(tmp_path):
+    fields = [{"u": wave(i), "f": wave(2 * i)} for i in range(8)]
+    run = train(tmp_path, fields, [{**NEXT_STEP[0], "given": ["f"]}], 3, steps=2)
+    last = infer(run, tmp_path / "seen.bp5", tmp_path / "out.bp5")[-1]
+    assert [name for name in last if name.endswith("target")] == ["prediction/target"]
+
+
+def test_bad_input_is_refused(run, source, exported, tmp_path, capsys):
+    out = tmp_path / "out.bp5"
+    for arguments, words in [
+        ((run, source, source), "already exists"),
+        ((run, source, tmp_path / "out.h5"), "name one stream"),
+        ((run, tmp_path / "none.bp5", out), "no such recording"),
+        ((tmp_path, source, out), "no usable checkpoint"),
+        ((exported, source, out), "add --trust tests"),
+        ((exported, source, out, "--follow"), "needs a run folder"),
+        ((run, source, out, "--skip-every=1"), "0 or at least 2"),
+        ((run, write(tmp_path / "w.bp5", [{"w": wave(0)}]), out), "read u; the source contains w"),
+        ((run, write(tmp_path / "fast.bp5", waves(6), period=1), out), "5 iterations apart"),
+    ]:
+        assert main(command(*arguments)) == 2
+        assert words in capsys.readouterr().err
+        assert not out.exists()
+
+
+@pytest.mark.slow
+def test_new_weights_are_followed(run, source, expected, tmp_path, monkeypatch):
+    live = shutil.copytree(run, tmp_path / "live")
+    newest = list_checkpoints(live)[0]
+    hidden = newest.rename(tmp_path / "hidden")
+    before_iteration(monkeypatch, lambda pool, output: output == 4 and hidden.rename(newest))
+    steps = infer(live, source, tmp_path / "out.bp5", "--follow")
+    assert steps[4]["weights_step"] < steps[5]["weights_step"]
+    assert not np.array_equal(steps[4]["prediction/target"], expected[4]["prediction/target"])
+    np.testing.assert_equal(steps[5:], expected[5:])
+
+
+@pytest.mark.slow
+def test_ray_equals_inline_and_replaces_a_dead_actor(
+    run, source, expected, tmp_path, monkeypatch, ray_session
+):
+    def kill(pool, output):
+        if output == 10:
+            process = psutil.Process(pool._result(pool._executor.about(pool.actors[1]))["pid"])
+            process.kill()
+
+    before_iteration(monkeypatch, kill)
+    steps = infer(run, source, tmp_path / "out.bp5", "--actors=2")
+    np.testing.assert_equal(steps[:10] + steps[12:], expected[:10] + expected[12:])
+    assert np.isnan(steps[11]["anomaly"]).tolist() == [False, True, False]
+
+
+@pytest.mark.slow
+def test_streams_equal_files(run, source, expected, tmp_path):
+    live, out = tmp_path / "in.sst", tmp_path / "out.sst"
+    with (
+        started("replay", source, "--stream", live, "--every=0"),
+        started(*command(run, live, out, "--lossless")) as process,
+    ):
+        np.testing.assert_equal(list(steps_of(out)), expected)
+        assert process.wait(200) == 0
+
+
+@pytest.mark.slow
+def test_blocks_are_skipped_before_iterations_are_dropped(
+    run, source, exported, tmp_path, monkeypatch
+):
+    take = IterationQueue.take
+
+    def slowly(queue):
+        wait_until(lambda: queue._ended or (len(queue._waiting) == 4 and not queue._may_drop))
+        return take(queue)
+
+    monkeypatch.setattr(IterationQueue, "take", slowly)
+    with started("replay", source, "--stream", tmp_path / "in.sst", "--every=0"):
+        steps = infer(run, tmp_path / "in.sst", tmp_path / "out.bp5", "--queue=4")
+    assert [(s["skipped_blocks"], s["dropped"]) for s in steps] == [(0, 0), (2, 0), (2, 17)]
+    assert steps[2]["dropped_iterations"].tolist() == list(range(2 * PERIOD, 19 * PERIOD, PERIOD))
+    model = billow.load_model(exported, trust="tests")
+    model.network.layers = model.network.layers[::2]
+    direct = model.predict({"input": boxes(17, 18)})["target"]
+    np.testing.assert_allclose(steps[2]["prediction/target"], direct, rtol=1e-5)
+
+
+def test_ctrl_c_closes_a_file(run, source, expected, tmp_path, monkeypatch):
+    before_iteration(
+        monkeypatch, lambda _, output: output == 4 and signal.raise_signal(signal.SIGINT)
+    )
+    assert main(command(run, source, tmp_path / "out.bp5")) == 130
+    np.testing.assert_equal(list(steps_of(tmp_path / "out.bp5")), expected[:5])
+
+
+@pytest.mark.slow
+def test_ctrl_c_ends_the_wait_for_a_reader(run, source, tmp_path):
+    out = tmp_path / "out.sst"
+    with started(*command(run, source, out)) as process:
+        wait_until(out.exists)
+        process.send_signal(signal.SIGINT)
+        assert process.wait(200) == 130
+    assert not out.exists()

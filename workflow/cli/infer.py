@@ -1,0 +1,56 @@
+"""Options of `billow infer`, which is implemented in `workflow.inference`."""
+
+from __future__ import annotations
+
+import argparse
+from dataclasses import fields
+from pathlib import Path
+
+from workflow.errors import sanitise_text
+
+WHAT = "stream a trained model's predictions and anomaly scores"
+EXAMPLES = """MODEL is a run folder, a checkpoint or a file from `billow export`. SOURCE is a live
+stream or a recording; if radiation is a separate series, list it second. When a live stream is too
+fast, residual blocks are skipped first, and then iterations are dropped.
+
+examples:
+  billow infer khi.safetensors --on unseen.bp5 --out predictions.bp5
+  billow infer runs/khi-fields-20260101-120000 --follow --on simData.sst --out predictions.sst
+"""
+COUNTS = {
+    "--actors": "Ray actors that share the boxes (default: 0, compute in this process)",
+    "--threads": "PyTorch threads per actor (default: 1)",
+    "--draws": "clouds that an inversion draws per box (default: 1)",
+    "--queue": "iterations of a live source that may wait (default: 8)",
+    "--skip-every": "under back-pressure, skip every N-th residual block (default: 2; 0: none)",
+    "--readers": "readers that an output stream waits for at the start (default: 1)",
+}
+
+
+def add_options(command: argparse.ArgumentParser) -> None:
+    """Add the command's arguments to its parser."""
+    add = command.add_argument
+    add("model", type=Path, metavar="MODEL")
+    add("--on", type=Path, nargs="+", required=True, metavar="SOURCE", help="the input data")
+    add("--out", type=Path, required=True, metavar="STREAM", help="a new .sst stream or .bp5 file")
+    add("--follow", action="store_true", help="switch to each new checkpoint of the run")
+    add("--trust", action="append", metavar="PACKAGE", help="a package that an export may import")
+    add("--lossless", action="store_true", help="make a live source wait; never skip or drop")
+    for flag, text in COUNTS.items():
+        add(flag, type=int, metavar="N", help=text)
+    add("--wait", type=float, metavar="SECONDS", help="for the source to appear (default: 60)")
+    add("--plain", action="store_true", help="print lines, not live progress")
+
+
+def run(options: argparse.Namespace) -> int:
+    """Run the inference and return the exit code. Errors propagate to `main`."""
+    from workflow.inference.run import Settings, infer  # only now: it opens streams
+    from workflow.utils.progress import Progress
+
+    given = {f.name: getattr(options, f.name) for f in fields(Settings)}
+    settings = Settings(**{name: value for name, value in given.items() if value is not None})
+    screen = Progress(plain=options.plain)
+    summary = infer(options.model, options.on, options.out, settings, screen)
+    for line in summary.text().splitlines():
+        screen.say(sanitise_text(line))
+    return 130 if summary.interrupted else 3 if summary.source_lost else 0

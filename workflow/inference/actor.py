@@ -1,0 +1,190 @@
+"""The actor that owns some boxes: their transforms, their recurrent state and a model."""
+
+from __future__ import annotations
+
+import copy
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from workflow import plugins
+from workflow.errors import DataError
+from workflow.inference.changes import Change, ChangeCodec
+from workflow.ingest import chain as chains
+from workflow.protocols import Transform
+from workflow.types import Array, Dropped, Frame, Sample
+from workflow.windows import Instant
+
+PREDICTOR = "learners.deploy.predictor:Predictor"  # loaded like a plug-in
+
+Message = tuple[Frame, Mapping[str, Change]]  # a frame without its arrays, and their changes
+
+
+@dataclass(kw_only=True)
+class BoxResult:
+    """The outcome for one box.
+
+    Attributes:
+        values: Scores and arrays, by the name of their output variable.
+        reason: Why the box has no prediction, or "".
+        skipped_blocks: Residual blocks that were not computed.
+        state_bytes: Size of the earlier outputs that the model used without a transfer.
+    """
+
+    values: dict[str, Any] = field(default_factory=dict)
+    reason: str = ""
+    skipped_blocks: int = 0
+    state_bytes: int = 0
+
+
+@dataclass
+class _BoxState:
+    chain: Sequence[Transform]
+    codec: ChangeCodec = field(default_factory=ChangeCodec)
+    forecast: tuple[int, Sample, dict[str, Array]] | None = None  # skip_every, input, output
+
+
+class InferenceActor:
+    """Computes each box separately, so that results do not depend on the number of actors.
+
+    Args:
+        model: Arguments of the predictor.
+    """
+
+    def __init__(self, **model: Any) -> None:
+        self._predictor = plugins.load(PREDICTOR, "infer")(**model)
+        self._chain, about = self._predictor.chain(), self._predictor.about
+        self._seed = int(about.get("seed", 0))
+        self._period = Instant(*about["period"]) if about.get("period") else None
+        if self._period and (windows := chains.time_windows(self._chain)):
+            windows.expect(self._period)
+        self._boxes: dict[int, _BoxState] = {}
+
+    def load(self, path: Path) -> None:
+        """Switch to other weights of the same run. The state is unnormalised and stays valid."""
+        self._predictor.load(path)
+        for state in self._boxes.values():
+            state.forecast = None
+
+    def process(self, messages: Sequence[Message], skip_every: int | None) -> list[BoxResult]:
+        """Update the state of each box and, unless `skip_every` is None, apply the model."""
+        results = []
+        for header, changes in messages:
+            if header.box.index not in self._boxes:
+                self._boxes[header.box.index] = _BoxState(copy.deepcopy(self._chain))
+            state = self._boxes[header.box.index]
+            frame = replace(header, arrays=state.codec.decode(changes))
+            results.append(self._process(state, frame, skip_every))
+        return results
+
+    def _process(self, state: _BoxState, frame: Frame, skip_every: int | None) -> BoxResult:
+        chain, result = applicable_stages(state.chain, frame), BoxResult()
+        made = prepared = chains.prepare(chain, frame, seed=self._seed)
+        if isinstance(prepared, Frame):
+            made = chains.finish(chain, prepared, seed=self._seed)
+            self._check_period(chain)
+        if skip_every is None:
+            return result
+        if isinstance(made, Dropped):
+            result.reason = made.reason
+            if not all(np.isfinite(array).all() for array in frame.arrays.values()):
+                return BoxResult(values={"anomaly": math.inf}, reason=made.reason)
+        elif isinstance(made, Sample):
+            outputs = self._predict(state, made, skip_every)
+            result.values = {f"prediction/{name}": array for name, array in outputs.items()}
+            result.values |= self._predictor.scores(made.arrays, outputs)
+            result.state_bytes = _state_bytes(chain, made)
+            if not result.values:
+                missing = chains.missing_records(state.chain, _records(frame))
+                result.reason = f"the source lacks {', '.join(missing)}"
+        if isinstance(prepared, Frame) and (future := self._next_sample(chain, prepared)):
+            outputs = self._predict(state, future, skip_every)
+            state.forecast = skip_every, future, outputs
+            result.values |= {f"forecast/{name}": array for name, array in outputs.items()}
+            if outputs:
+                result.values["forecast_iteration"] = np.int64(future.iteration)
+        if result.values:
+            result.skipped_blocks = len(self._predictor.skipped(skip_every))
+        return result
+
+    def _predict(self, state: _BoxState, sample: Sample, skip_every: int) -> dict[str, Array]:
+        """Apply the model, unless the previous forecast was made from the same inputs."""
+        if state.forecast:
+            skipped, known, outputs = state.forecast
+            inputs = (sample.arrays.keys() | known.arrays.keys()) - outputs.keys()
+            pairs = ((sample.arrays.get(n, ()), known.arrays.get(n, ())) for n in inputs)
+            if skipped == skip_every and all(np.array_equal(*pair) for pair in pairs):
+                return outputs
+        seed = int(chains.frame_rng(self._seed, sample.key, before="draws").integers(2**62))
+        return dict(self._predictor.predict(sample.arrays, skip_every=skip_every, seed=seed))
+
+    def _next_sample(self, chain: Sequence[Transform], frame: Frame) -> Sample | None:
+        """Return the inputs of the next output's sample, if the outputs so far determine them."""
+        windows = chains.time_windows(chain)
+        period = windows.period if windows else None
+        if not period or frame.member or _needs_the_future(chain):
+            return None
+        later_s = period.iteration * frame.dt_s if math.isnan(period.time_s) else period.time_s
+        future = replace(
+            frame, iteration=frame.iteration + period.iteration, time_s=frame.time_s + later_s
+        )
+        made = chains.finish(copy.deepcopy(chain), future, seed=self._seed)
+        if isinstance(made, Dropped):
+            return None
+        return replace(made, arrays={n: a for n, a in made.arrays.items() if n != "target"})
+
+    def _check_period(self, chain: Sequence[Transform]) -> None:
+        windows = chains.time_windows(chain)
+        if windows and self._period and not self._period.matches(windows.period):
+            raise DataError(
+                f"The model was trained on outputs {self._period.iteration} iterations apart, but "
+                "those of the source are closer. Write them with the same output period."
+            )
+
+
+def applicable_stages(chain: Sequence[Transform], frame: Frame) -> list[Transform]:
+    """Leave out the stages that make arrays, such as a target, from records that a frame lacks.
+
+    A stage that only modifies the frame is kept, since the model's input would differ without it.
+    """
+    kept, present = [], _records(frame)
+    for stage in chain:
+        takes = set(getattr(stage, "takes", dict)())
+        species = getattr(stage, "species", None)
+        if stage.makes():
+            absent = bool(chains.missing_records([stage], present) or takes - present)
+        else:
+            absent = bool((species and species not in present) or (takes and not takes & present))
+        if not absent:
+            kept.append(stage)
+            present.update(stage.makes())
+    return kept
+
+
+def _needs_the_future(chain: Sequence[Transform]) -> bool:
+    """Return whether a sample's inputs may include data from the time of its target."""
+    at = next(i for i, stage in enumerate(chain) if chains.time_windows([stage]))
+    parameters = plugins.load("transforms.fields:Parameters", "infer")
+    others = [s for i, s in enumerate(chain) if i != at and not isinstance(s, parameters)]
+    extra = {name for stage in others for name in stage.makes()} - set(chain[at].needs())
+    later = {record for stage in chain[at + 1 :] for record in stage.needs()}
+    return bool(extra or later - set(chain[at].makes()) or getattr(chain[at], "given", ()))
+
+
+def _records(frame: Frame) -> set[str]:
+    return {path.rsplit("/", depth)[0] for path in frame.arrays for depth in range(3)}
+
+
+def _state_bytes(chain: Sequence[Transform], sample: Sample) -> int:
+    total = 0
+    for stage in chain:
+        sizes = [sample.arrays[name].nbytes for name in stage.makes()]
+        if windows := chains.time_windows([stage]):
+            total += min(sizes, default=0) * (windows.length - 1)
+        elif earlier := chains.history_length([stage]):
+            total += sum(sizes) * earlier // (earlier + 1)
+    return total

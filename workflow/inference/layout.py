@@ -1,0 +1,53 @@
+"""The variables and attributes of the output, as documented in docs/inference.md."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import numpy as np
+
+from workflow.inference.actor import BoxResult
+from workflow.inference.source import Work
+from workflow.types import Array
+
+FORMAT = "billow predictions 1"
+SCORES = ("anomaly", "error", "novelty")
+
+
+def attributes(about: Mapping[str, Any]) -> dict[str, str]:
+    """Return the attributes for a model with the given export header."""
+    units = {f"units/{n}": a["units"] for n, a in about["arrays"].items() if a["units"]}
+    return {"format": FORMAT, "model": about["model"]["use"], **units}
+
+
+def variables(work: Work, results: Sequence[BoxResult], weights_step: int) -> dict[str, Array]:
+    """Return one step, with one row per box."""
+    boxes = work.iteration.boxes
+    integers = {
+        "iteration": work.iteration.number,
+        "weights_step": weights_step,
+        "skipped_blocks": max((result.skipped_blocks for result in results), default=0),
+        "dropped": len(work.dropped),
+        "dropped_iterations": work.dropped,
+        "box": [box.index for box in boxes],
+        "box_offset": [box.offset for box in boxes],
+        "box_extent": [box.extent for box in boxes],
+    }
+    names = dict.fromkeys([*SCORES, *(name for result in results for name in result.values)])
+    return {
+        "time": np.array(work.iteration.time_s, np.float64),
+        **{name: np.array(value, np.int64) for name, value in integers.items()},
+        **{name: _stack([result.values.get(name) for result in results]) for name in names},
+    }
+
+
+def _stack(rows: Sequence[Any]) -> Array:
+    """Stack rows that may be None or differ in size. The padding is NaN, or -1 for an integer."""
+    given = {i: np.asarray(row) for i, row in enumerate(rows) if row is not None}
+    shape = map(max, zip(*(row.shape for row in given.values()), strict=True))
+    integer = any(row.dtype.kind == "i" for row in given.values())
+    stacked: Array = np.full((len(rows), *shape), np.int64(-1) if integer else np.float32("nan"))
+    for i, row in given.items():
+        stacked[i, ...][tuple(map(slice, row.shape))] = row
+    return stacked

@@ -1,0 +1,50 @@
+"""Track the newest checkpoint of a run that may still be training."""
+
+from __future__ import annotations
+
+import json
+import logging
+import re
+from pathlib import Path
+
+from workflow import plugins
+from workflow.errors import CheckpointError
+from workflow.state.checkpoint import list_checkpoints
+
+log = logging.getLogger(__name__)
+
+EXPORT = "learners.surrogate:export"
+
+
+class RunWeights:
+    """Exports checkpoints to a private folder, because the run deletes its older ones.
+
+    Attributes:
+        file: The latest export.
+        step: Its training step, or None before the first.
+        packages: Those of its plug-ins. A run is trusted, as in `billow evaluate`.
+    """
+
+    def __init__(self, run: Path, folder: Path) -> None:
+        self._run, self._seen = run, list[Path]()
+        self.file = folder / "model.safetensors"
+        self.step: int | None = None
+        self.packages: set[str] = set()
+
+    def update(self) -> bool:
+        """Return whether there are new weights. An unreadable checkpoint leaves the old ones."""
+        newest = list_checkpoints(self._run)[:1]
+        if newest == self._seen:
+            return False
+        self._seen, new = newest, self.file.with_stem("new")
+        try:
+            about = plugins.load(EXPORT, "infer")(self._run, new)
+        except (CheckpointError, OSError) as e:
+            log.warning("Cannot load the newest weights: %s", e)
+            return False
+        new.replace(self.file)
+        self.step = about["step"]
+        for use in re.findall(r'"use": "(.*?)"', json.dumps(about, ensure_ascii=False)):
+            home = getattr(plugins.load(use, "infer"), "__module__", None)
+            self.packages.update(re.split("[.:]", name)[0] for name in (use, str(home)))
+        return True
