@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Any
 
 from workflow import plugins
-from workflow.cli import doctor, evaluate, export, jobs, replay_step, submit, watch
+from workflow.cli import doctor, evaluate, export, infer, jobs, replay_step, submit, watch
 from workflow.cli.report import add_report_commands
 from workflow.config import template
 from workflow.config.examples import example_names, example_text
@@ -245,6 +245,7 @@ def _parser() -> argparse.ArgumentParser:
         command.add_argument("--records", type=_names, help="records to copy: e/momentum,E,...")
         command.add_argument("--plain", action="store_true", help="print lines, not live progress")
     evaluate.add_options(add("evaluate", evaluate.run, evaluate.WHAT, evaluate.EXAMPLES))
+    infer.add_options(add("infer", infer.run, infer.WHAT, infer.EXAMPLES))
     replay_step.add_options(
         add("replay-step", replay_step.run, replay_step.WHAT, replay_step.EXAMPLES)
     )
