@@ -413,6 +413,7 @@ _TAKE: dict[str, Callable[[RunStats, Event], None]] = {
     "transform/lost": RunStats._node_lost,
     "shard/lost": RunStats._node_lost,
     "reducer/lost": RunStats._node_lost,
+    "evaluator/lost": RunStats._node_lost,
     "reduce/update": RunStats._reduce_update,
     "reduce/skipped": RunStats._reduce_skipped,
     "vote/excluded": RunStats._excluded,
