@@ -49,6 +49,8 @@ class RunningNormaliser:
         outlier: Up to 1% of a sample's rows (at least one) are left out of the moments if they are
             this many times larger than the rest, and normalised values are clipped at this many
             std. Both cause a warning. Applies to arrays of at least 16 rows; None disables it.
+        uncentred: Arrays that are only divided by their root mean square, so that signs and mirror
+            symmetries are preserved.
     """
 
     groups: Mapping[str, Sequence[Sequence[int]]] = field(default_factory=dict)
@@ -56,6 +58,7 @@ class RunningNormaliser:
     freeze_after: int | None = None
     floor: float = 1e-30
     outlier: float | None = 1000.0
+    uncentred: tuple[str, ...] = ()
 
     def __post_init__(self) -> None:
         if self.mean not in ("group", "column"):
@@ -84,13 +87,15 @@ class RunningNormaliser:
                 )
 
     def check(self, makes: Mapping[str, tuple[int | None, ...] | None]) -> None:
-        """Raise ConfigError if `groups` names an array or column that samples do not have."""
+        """Raise ConfigError if a setting names an array or column that samples do not have."""
+        for setting in ("groups", "uncentred"):
+            for name in getattr(self, setting):
+                if name not in makes:
+                    raise ConfigError(
+                        f"RunningNormaliser.{setting} must name arrays that the transforms produce "
+                        f"({', '.join(makes)}), got '{name}'."
+                    )
         for name, groups in self.groups.items():
-            if name not in makes:
-                raise ConfigError(
-                    "RunningNormaliser.groups must name arrays that the transforms produce "
-                    f"({', '.join(makes)}), got '{name}'."
-                )
             last = max((column for group in groups for column in group), default=0)
             shape = makes[name]
             columns = None if shape is None else shape[-1] if shape else 1
@@ -192,6 +197,8 @@ class RunningNormaliser:
                 f"Cannot normalise '{name}': its moments have {len(means)} columns, got shape "
                 f"{stacked.shape}."
             )
+        if name in self.uncentred:
+            means, m2s = np.zeros_like(means), m2s + count * np.square(means)
         mean, std = means.copy(), np.sqrt(m2s / count)
         std[std <= np.maximum(self.floor, ROUNDING * np.abs(means))] = 1.0  # constant columns
         for group in self._groups(name, len(means)):

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from transforms.normalise import RunningNormaliser
-from workflow.errors import DataError
+from workflow.errors import ConfigError, DataError
 from workflow.types import Box, Sample
 
 DATA = Path(__file__).parents[2] / "data"
@@ -192,3 +192,16 @@ def test_what_cannot_be_normalised_says_why():
         normaliser.measure(sample_of(p=np.ones((0, 2))))
     with pytest.raises(DataError, match="must have 2 columns as before"):
         normaliser.merge(moments, normaliser.measure(sample_of(p=np.ones((4, 3)))))
+
+
+@pytest.mark.parametrize("mean", ["group", "column"])
+def test_an_uncentred_array_is_divided_by_its_root_mean_square(mean):
+    normaliser = RunningNormaliser(mean=mean, groups={"u": [[0, 1]]}, uncentred=("u",))
+    values = np.array([[1, 7, -2, 0], [7, 1, -2, 0]], np.float32)
+    moments = moments_of(normaliser, [sample_of(u=values, other=values)])
+    scaled = normaliser.normalise("u", values, moments)
+    assert scaled == pytest.approx(values / [5, 5, 2, 1])
+    assert normaliser.denormalise("u", scaled, moments) == pytest.approx(values)
+    assert normaliser.normalise("other", values, moments).mean() == pytest.approx(0, abs=1e-6)
+    with pytest.raises(ConfigError, match=r"uncentred.*'v'"):
+        RunningNormaliser(uncentred=("v",)).check({"u": (2, 4)})
