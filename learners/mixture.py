@@ -19,7 +19,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
-from learners.autoencoder import resolve_device
+from learners.autoencoder import normal_like, resolve_device
 from learners.decoders import perceptron
 from workflow.errors import ConfigError
 from workflow.plugins import MAX_PARTICLES, MAX_SIZE, at_most
@@ -30,6 +30,7 @@ NEGLIGIBLE = 30.0  # [ln]; smaller terms are clamped, as subnormal numbers are s
 GAUSSIAN = 0.5 * math.log(2 * math.pi * math.e)  # entropy of N(0, 1) [nats]
 REACH, LEVELS = 3.0, 48  # distribution functions are compared at LEVELS points within REACH std
 DISTANCE_WEIGHT = 3.0
+FOCUS_WEIGHT, FOCUS_NOISE = 6.0, 0.5  # on the distance of one column; on the others' statistics
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -50,6 +51,8 @@ class CloudMixture:
         decoder: Hidden layer widths between the latent and the mixture.
         components: Gaussians in the mixture.
         points: Points per decoded cloud. Training uses a random subset of larger clouds.
+        focus: A column to favour. Its distance counts six times, and the shape statistics of the
+            others get noise in training, so that a few boxes do not tie its shape to theirs.
         device: Device to train on; "auto" uses CUDA if available.
     """
 
@@ -62,6 +65,7 @@ class CloudMixture:
     decoder: tuple[int, ...] = (64,)
     components: int = 12
     points: int = 256
+    focus: int | None = None
     device: Literal["auto", "cpu", "cuda"] = "auto"
 
     def __post_init__(self) -> None:
@@ -72,6 +76,10 @@ class CloudMixture:
             raise ConfigError(
                 "CloudMixture needs at least one encoder layer and two components, and features, "
                 f"encoder, latent, decoder and points must be at least 1, got {self}."
+            )
+        if self.focus is not None and not 0 <= self.focus < self.features:
+            raise ConfigError(
+                f"CloudMixture.focus must be 0 to {self.features - 1}, got {self.focus}."
             )
 
     def needs(self) -> Mapping[str, tuple[int | None, ...]]:
@@ -157,7 +165,7 @@ class MixtureNetwork(nn.Module):
 
     def __init__(self, model: CloudMixture) -> None:
         super().__init__()
-        features, self.points = model.features, model.points
+        features, self.points, self.focus = model.features, model.points, model.focus
         self.on_points = perceptron([features, *model.encoder])
         self.head = perceptron([model.encoder[-1] + 4 * features, 64, model.latent])
         outputs = model.components * (1 + 2 * features)
@@ -170,6 +178,10 @@ class MixtureNetwork(nn.Module):
         """Encode clouds (rows, n, features); also return them standardised, (rows, features, n)."""
         mean, std, standard = standardise(cloud)
         shape = shape_statistics(standard)
+        if generator is not None and self.focus is not None:
+            noise = FOCUS_NOISE * normal_like(shape, generator)
+            noise[:, self.focus :: cloud.shape[2]] = 0
+            shape = shape + noise
         if generator is not None and cloud.shape[1] > self.points:
             order = torch.randperm(cloud.shape[1], generator=generator, device=generator.device)
             standard = standard[..., order[: self.points].to(cloud.device)]
@@ -202,7 +214,10 @@ class MixtureNetwork(nn.Module):
         excess = -density.log_density(standard).mean(dim=1) / cloud.shape[2] - GAUSSIAN
         likelihood = functional.softplus(excess).mean() / math.log(2)
         shift = 0.5 if generator is None else torch.rand((), generator=generator)
-        distance = density.distance(standard, shift).mean()
+        distances = density.distance(standard, shift)
+        if self.focus is not None:
+            distances[:, self.focus] *= FOCUS_WEIGHT
+        distance = distances.mean()
         total = likelihood + DISTANCE_WEIGHT * distance
         return {"total": total, "likelihood": likelihood, "distance": distance}, code
 

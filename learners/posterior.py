@@ -6,6 +6,9 @@ A network that learns its uncertainty from its training errors is overconfident.
 the ensemble never trains on one fold of the boxes, and the widths of the posterior are fitted only
 to the members' errors on those folds. The widths are ordinary weights, so every checkpoint and
 export contains them.
+
+Clouds are reflected so that they flow forwards, and the direction is a separate input. What is
+learned from one direction then carries over to the other, of which there may be few boxes.
 """
 
 from __future__ import annotations
@@ -21,7 +24,7 @@ from torch.nn import functional
 
 from learners.autoencoder import normal_like, resolve_device
 from learners.decoders import perceptron
-from learners.mixture import CloudMixture, Code
+from learners.mixture import CloudMixture, Code, standardise
 from workflow.errors import ConfigError, DataError
 from workflow.plugins import MAX_SIZE, at_most
 
@@ -31,13 +34,18 @@ SCALE = 3.0  # typical size of the coordinates
 DIRECTION_NOISE = 0.4  # share of the input noise; the direction shows in finer detail
 CONFIDENCE = 8.0  # initial log-odds of a direction that is predicted as +1
 MAX_INPUT = 5.0  # [std]; a frequency that is nearly constant in training can be far off later
+MAX_CONTRAST = 0.75  # [std]; no single frequency decides the direction
+LEVEL_GAIN = 3.0  # the mean of a band is less noisy than one frequency
+CHANCE = 2.0  # log-odds between the directions that a few boxes reach by chance
+MIN_ANGLE = 0.05  # a smaller mean / std is sampling noise
 
 
 @dataclass(frozen=True, kw_only=True)
 class CalibratedInversion:
     """Model plug-in that samples clouds from spectra, and predicts spectra from clouds.
 
-    It needs the array of `transforms.folds:Fold` in training. The loss is the sum of:
+    It needs the array of `transforms.folds:Fold` in training, and the cloud should be `uncentred`
+    in the normaliser. The loss is the sum of:
 
         cloud         the loss of the autoencoder
         shape         Huber loss of its latent, predicted from the moments
@@ -54,8 +62,10 @@ class CalibratedInversion:
         flow_column: Column whose mean may have either sign. The posterior has a mode for each.
         first_frequency: Index from which each spectrum is used to infer clouds. With few boxes,
             skip the coherent low frequencies, by which the members would recognise a box.
+        end_frequency: Index before which that band ends, to skip frequencies without signal.
         hidden: Width of the hidden layers.
         spectrum_noise: Noise added to the input spectra in training, in standard deviations.
+        moment_noise: Noise added in training to the ln moments from which spectra are predicted.
     """
 
     gradients_only: ClassVar[bool] = True
@@ -66,8 +76,10 @@ class CalibratedInversion:
     fold: str = "fold"
     flow_column: int = 0
     first_frequency: int = 0
+    end_frequency: int | None = None
     hidden: int = 32
     spectrum_noise: float = 0.75
+    moment_noise: float = 0.5
 
     def __post_init__(self) -> None:
         at_most(self, MAX_SIZE, "folds", "hidden")
@@ -76,7 +88,12 @@ class CalibratedInversion:
                 "CalibratedInversion.spectra must map the names of spectra to frequency counts, "
                 f"such as {{spectrum: 64}}, got {dict(self.spectra)}."
             )
-        for name, least in (("folds", 2), ("hidden", 1), ("spectrum_noise", 0)):
+        for name, least in (
+            ("folds", 2),
+            ("hidden", 1),
+            ("spectrum_noise", 0),
+            ("moment_noise", 0),
+        ):
             if not getattr(self, name) >= least:
                 raise ConfigError(
                     f"CalibratedInversion.{name} must be >= {least}, got {getattr(self, name)}."
@@ -85,6 +102,12 @@ class CalibratedInversion:
             raise ConfigError(
                 "CalibratedInversion.first_frequency must be an index into every spectrum, got "
                 f"{self.first_frequency}."
+            )
+        end = self.end_frequency
+        if end is not None and not self.first_frequency < end <= min(self.spectra.values()):
+            raise ConfigError(
+                "CalibratedInversion.end_frequency must be above first_frequency and at most the "
+                f"length of every spectrum, got {end}."
             )
         if not 0 <= self.flow_column < self.autoencoder.features:
             raise ConfigError(
@@ -103,14 +126,19 @@ class CalibratedInversion:
         self, network: nn.Module, arrays: Mapping[str, Tensor], generator: torch.Generator | None
     ) -> dict[str, Tensor]:
         assert isinstance(network, PosteriorNetwork)
-        of_cloud, code = network.cloud(arrays[self.cloud], generator)
+        cloud, sign = self._forwards(arrays)
+        of_cloud, code = network.cloud(cloud, generator)
         spectra, place = _joined(arrays, self.spectra), to_coordinates(code.mean, code.log_std)
         fold = _joined(arrays, [self.fold]).argmax(dim=1)
+        sizes = _log_sizes(place)
+        if generator is not None:
+            sizes = sizes + self.moment_noise * normal_like(sizes, generator)
+        shape = network.shape(_with_sign(place, sign))
         terms = {
             "cloud": of_cloud["total"],
-            "shape": functional.smooth_l1_loss(network.shape(place / SCALE), code.latent.detach()),
-            "spectrum": functional.mse_loss(network.radiate(place / SCALE), spectra),
-            **network.ensemble.losses(self._inputs(arrays), place, fold, generator),
+            "shape": functional.smooth_l1_loss(shape, code.latent.detach()),
+            "spectrum": functional.mse_loss(network.radiate(_with_sign(sizes, sign)), spectra),
+            **network.ensemble.losses(self._inputs(arrays), place, sign, fold, generator),
         }
         return {"total": torch.stack(list(terms.values())).sum(), **terms}
 
@@ -121,18 +149,22 @@ class CalibratedInversion:
     def encode(self, network: nn.Module, arrays: Mapping[str, Tensor]) -> Tensor:
         """Encode the clouds; see `CloudMixture.encode`."""
         assert isinstance(network, PosteriorNetwork)
-        return self.autoencoder.encode(network.cloud, arrays)
+        cloud, sign = self._forwards(arrays)
+        return self._reflect(self.autoencoder.encode(network.cloud, {self.cloud: cloud}), sign)
 
     def reconstruct(self, network: nn.Module, arrays: Mapping[str, Tensor]) -> Tensor:
         """Encode and decode the clouds, returning (rows, points, features)."""
         assert isinstance(network, PosteriorNetwork)
-        return self.autoencoder.reconstruct(network.cloud, arrays)
+        cloud, sign = self._forwards(arrays)
+        decoded = self.autoencoder.reconstruct(network.cloud, {self.cloud: cloud})
+        return self._reflect(decoded, sign[:, None])
 
     def predict(self, network: nn.Module, arrays: Mapping[str, Tensor]) -> dict[str, Tensor]:
         """Predict normalised spectra (rows, frequencies) from the clouds, by array name."""
         assert isinstance(network, PosteriorNetwork)
-        code, _ = network.cloud.encode(_joined(arrays, [self.cloud]))
-        spectra = network.radiate(to_coordinates(code.mean, code.log_std) / SCALE)
+        cloud, sign = self._forwards(arrays)
+        mean, std, _ = standardise(cloud)
+        spectra = network.radiate(_with_sign(_log_sizes(to_coordinates(mean, std.log())), sign))
         return dict(zip(self.spectra, spectra.split([*self.spectra.values()], dim=1), strict=True))
 
     def draw(
@@ -146,12 +178,24 @@ class CalibratedInversion:
         """Sample normalised clouds (rows, clouds, points, features) from the spectra."""
         assert isinstance(network, PosteriorNetwork)
         spectra = self._inputs(arrays).repeat_interleave(clouds, dim=0)
-        place = network.ensemble.sample(spectra, generator)
-        drawn = network.cloud.decode(Code(*to_moments(place), network.shape(place / SCALE)))
+        place, sign = network.ensemble.sample(spectra, generator)
+        code = Code(*to_moments(place), network.shape(_with_sign(place, sign)))
+        drawn = self._reflect(network.cloud.decode(code), sign[:, None])
         return drawn.reshape(-1, clouds, *drawn.shape[1:])
 
+    def _forwards(self, arrays: Mapping[str, Tensor]) -> tuple[Tensor, Tensor]:
+        """Return the clouds reflected to flow forwards, and their directions (rows, 1) as +-1."""
+        cloud = _joined(arrays, [self.cloud])
+        sign = torch.where(cloud[..., self.flow_column].mean(dim=1, keepdim=True) < 0, -1.0, 1.0)
+        return self._reflect(cloud, sign[:, None]), sign
+
+    def _reflect(self, values: Tensor, sign: Tensor) -> Tensor:
+        flow = torch.arange(values.shape[-1], device=values.device) == self.flow_column
+        return values * torch.where(flow, sign, 1.0)
+
     def _inputs(self, arrays: Mapping[str, Tensor]) -> Tensor:
-        bands = [_joined(arrays, [name])[:, self.first_frequency :] for name in self.spectra]
+        used = slice(self.first_frequency, self.end_frequency)
+        bands = [_joined(arrays, [name])[:, used] for name in self.spectra]
         return torch.cat(bands, dim=1).clamp(-MAX_INPUT, MAX_INPUT)
 
 
@@ -160,7 +204,7 @@ class PosteriorNetwork(nn.Module):
 
     def __init__(self, model: CalibratedInversion) -> None:
         super().__init__()
-        size, hidden = 2 * model.autoencoder.features, model.hidden
+        size, hidden = 2 * model.autoencoder.features + 1, model.hidden
         self.cloud = model.autoencoder.build()
         self.shape = perceptron([size, hidden, hidden, model.autoencoder.latent])
         self.radiate = perceptron([size, hidden, sum(model.spectra.values())])
@@ -173,67 +217,118 @@ class Ensemble(nn.Module):
     def __init__(self, model: CalibratedInversion) -> None:
         super().__init__()
         size = 2 * model.autoencoder.features
-        inputs = sum(length - model.first_frequency for length in model.spectra.values())
+        self.bands = [
+            (model.end_frequency or n) - model.first_frequency for n in model.spectra.values()
+        ]
         self.folds, self.flow, self.noise = model.folds, model.flow_column, model.spectrum_noise
-        self.first = StackedLinear(model.folds, inputs, model.hidden)
-        self.last = StackedLinear(model.folds, model.hidden, 2 * size)
+        self.first = StackedLinear(model.folds, sum(self.bands) + 1, model.hidden)
+        self.last = StackedLinear(model.folds, model.hidden, size)
         # No intercept: the directions in a few folds are unbalanced by chance.
-        self.direction = StackedLinear(model.folds, inputs, 1, bias=False)
-        self.offset = nn.Parameter(torch.zeros(model.folds, 1, 2 * size))
-        self.log_gain = nn.Parameter(torch.zeros(model.folds, 1, 2 * size))
+        self.direction = StackedLinear(
+            model.folds, sum(self.bands) + len(self.bands), 1, bias=False
+        )
+        self.offset = nn.Parameter(torch.zeros(model.folds, 1, size))
+        self.log_gain = nn.Parameter(torch.zeros(model.folds, 1, size))
         self.log_width = nn.Parameter(torch.zeros(2, size))
+        self.coupling = nn.Parameter(torch.zeros(size // 2))
         self.log_confidence = nn.Parameter(torch.zeros(1))
-        self.prior = nn.Parameter(torch.zeros(1))
+        self.prior = nn.Parameter(torch.zeros(model.folds, 1, 1))  # of each member's directions
 
     def forward(self, spectra: Tensor, sign: Tensor) -> Tensor:
         """Predict coordinates (folds, rows, size), given the flow directions (rows, 1) as +-1."""
-        out = self.last(functional.silu(self.first(spectra)))
-        common, odd = (out * self.log_gain.exp() + self.offset).chunk(2, dim=2)
-        return torch.addcmul(common, sign, odd)
+        inputs = torch.cat([spectra, sign.expand(*spectra.shape[:-1], 1)], dim=-1)
+        out = self.last(functional.silu(self.first(inputs)))
+        return torch.addcmul(self.offset, out, self.log_gain.exp())
 
     def losses(
-        self, spectra: Tensor, place: Tensor, fold: Tensor, generator: torch.Generator | None
+        self,
+        spectra: Tensor,
+        place: Tensor,
+        sign: Tensor,
+        fold: Tensor,
+        generator: torch.Generator | None,
     ) -> dict[str, Tensor]:
         """Return the losses of spectra (rows, n), coordinates (rows, size) and folds (rows,)."""
-        sign = torch.where(place[:, self.flow, None] < 0, -1.0, 1.0)
-        noise = spectra.new_zeros(self.folds, *spectra.shape)
-        if generator is not None:
-            noise = self.noise * normal_like(noise, generator)
         held_out = (torch.arange(self.folds, device=fold.device)[:, None] == fold)[..., None]
-        share = ~held_out / (self.folds - 1)
+        share, contrast = ~held_out / (self.folds - 1), self._contrast(spectra)
         with torch.no_grad():
             guess = (self(spectra, sign) * held_out).sum(dim=0)
-            logit = (self._direction(spectra) * held_out).sum(dim=0)
-        beyond = ((guess - place).abs() / HALF_WIDTH + 1e-6).log() - self._log_std(guess)
-        width = torch.maximum(CENTRAL * beyond, (CENTRAL - 1) * beyond).mean()
-        wrong = (self._direction(spectra + DIRECTION_NOISE * noise) - sign).square()
-        brier = (-sign * self._log_odds(logit)).sigmoid().square().mean()
-        prior = functional.softplus(-sign * FAST * self.prior).mean()
+            logit = (self.direction(contrast) * held_out).sum(dim=0)
+        wrong = (self.direction(self._noisy(contrast, DIRECTION_NOISE, generator)) - sign).square()
+        errors = (self(self._noisy(spectra, 1.0, generator), sign) - place).abs()
+        # A member that has hardly seen a direction says nothing about the errors of the ensemble.
+        familiar = (self._familiar(sign) & held_out).any(dim=0)
+        brier = ((-sign * self._log_odds(logit)).sigmoid().square() * familiar).mean()
+        prior = (functional.softplus(-sign * FAST * self.prior) * share).sum(dim=0).mean()
         return {
-            "moments": ((self(spectra + noise, sign) - place).abs() * share).sum(dim=0).mean(),
+            "moments": (errors * share).sum(dim=0).mean(),
             "direction": (wrong * share).sum(dim=0).mean(),
-            "calibration": width + brier + prior,
+            "calibration": self._width_loss(guess, place) + brier + prior,
         }
 
-    def sample(self, spectra: Tensor, generator: torch.Generator) -> Tensor:
-        """Draw coordinates (rows, size) for spectra (rows, n)."""
-        forward = self._log_odds(self._direction(spectra).mean(dim=0)).sigmoid()
-        lot = torch.special.ndtr(normal_like(forward, generator))
-        guess: Tensor = self(spectra, torch.where(lot < forward, 1.0, -1.0)).mean(dim=0)
-        return guess + self._log_std(guess).exp() * normal_like(guess, generator)
+    def sample(self, spectra: Tensor, generator: torch.Generator) -> tuple[Tensor, Tensor]:
+        """Draw coordinates (rows, size) and directions (rows, 1) for spectra (rows, n)."""
+        forward = self._log_odds(self.direction(self._contrast(spectra)).mean(dim=0)).sigmoid()
+        sign = torch.where(torch.special.ndtr(normal_like(forward, generator)) < forward, 1.0, -1.0)
+        # Each draw uses one member that knows its direction, so disagreement widens the posterior.
+        lots = normal_like(sign.expand(-1, self.folds), generator).T[..., None]
+        member = torch.where(self._familiar(sign), lots, lots - 100).argmax(dim=0)
+        chosen = torch.arange(self.folds, device=sign.device)[:, None, None] == member
+        guess: Tensor = (self(spectra, sign) * chosen).sum(dim=0)
+        noise = torch.stack(normal_like(guess, generator).chunk(2, dim=1)).repeat(1, 1, 2)
+        place = guess + (self._factor(guess) * noise).sum(dim=0)
+        flow = torch.arange(place.shape[1], device=place.device) == self.flow
+        return torch.where(flow, place.abs(), place), sign
 
-    def _log_std(self, guess: Tensor) -> Tensor:
-        """Return the widths, which depend on how far the flow has mixed."""
+    def _familiar(self, sign: Tensor) -> Tensor:
+        """Return whether each member has trained on these directions, (folds, rows, 1)."""
+        return sign * FAST * self.prior > -CHANCE
+
+    def _noisy(self, inputs: Tensor, share: float, generator: torch.Generator | None) -> Tensor:
+        """In training, give each member its own noise: (rows, n) -> (folds, rows, n)."""
+        copies = inputs.expand(self.folds, -1, -1)
+        if generator is None:
+            return copies
+        return copies + share * self.noise * normal_like(copies, generator)
+
+    def _factor(self, guess: Tensor) -> Tensor:
+        """Return how the coordinates respond to two normal variables per column, (2, rows, size).
+
+        The widths depend on how far the flow has mixed.
+        """
         mixed = 1 / guess[:, self.flow, None].cosh()
-        return FAST * (self.log_width[0] + self.log_width[1] * (mixed - 0.5)) - 1
+        widths = (FAST * (self.log_width[0] + self.log_width[1] * (mixed - 0.5)) - 1).exp()
+        turn = self.coupling * guess.chunk(2, dim=1)[0].tanh()
+        shared = torch.cat([torch.ones_like(turn), turn.tanh()], dim=1)
+        own = torch.cat([torch.zeros_like(turn), 1 / turn.cosh()], dim=1)
+        return widths * torch.stack([shared, own])
+
+    def _width_loss(self, guess: Tensor, place: Tensor) -> Tensor:
+        """Return the quantile loss of the central intervals of each column's mean, std and rms."""
+        slope = guess.chunk(2, dim=1)[0].tanh()
+        angle, rms = torch.cat([(place - guess)[None], self._factor(guess)]).chunk(2, dim=2)
+        # The changes of mean / rms, ln std and ln rms, to first order.
+        changes = [(1 - slope.square()) * angle + slope * rms, rms - slope * angle, rms]
+        error, shared, own = torch.cat(changes, dim=2).square() + 1e-12
+        beyond = 0.5 * (error / (shared + own) / HALF_WIDTH**2).log()
+        return torch.maximum(CENTRAL * beyond, (CENTRAL - 1) * beyond).mean()
 
     def _log_odds(self, logit: Tensor) -> Tensor:
-        return CONFIDENCE * self.log_confidence.exp() * logit + FAST * self.prior.detach()
+        """Favour a direction only as far as every member saw it more often than by chance."""
+        seen = FAST * self.prior.detach()
+        prior = FAST * ((seen.min() - CHANCE).relu() - (-seen.max() - CHANCE).relu())
+        return CONFIDENCE * self.log_confidence.exp() * logit + prior
 
-    def _direction(self, spectra: Tensor) -> Tensor:
-        """Regress the flow direction (folds, rows, 1) on the spectra, whatever their brightness."""
-        found: Tensor = self.direction(spectra - spectra.mean(dim=-1, keepdim=True))
-        return found
+    def _contrast(self, spectra: Tensor) -> Tensor:
+        """Return the shape and the relative brightness of each spectrum.
+
+        The overall brightness says more about the box than about its direction.
+        """
+        bands = spectra.split(self.bands, dim=1)
+        shapes = [band - band.mean(dim=1, keepdim=True) for band in bands]
+        levels = torch.stack([band.mean(dim=1) for band in bands], dim=1)
+        relative = LEVEL_GAIN * (levels - levels.mean(dim=1, keepdim=True))
+        return torch.cat([*shapes, relative], dim=1).clamp(-MAX_CONTRAST, MAX_CONTRAST)
 
 
 class StackedLinear(nn.Module):
@@ -253,8 +348,7 @@ class StackedLinear(nn.Module):
 def to_coordinates(mean: Tensor, log_std: Tensor) -> Tensor:
     """Return asinh(mean / std) and ln rms of each column, (rows, 2 * features).
 
-    As two opposed beams mix, mean and std change together, but only the first coordinate does. The
-    errors of the two can therefore be drawn independently.
+    As two opposed beams mix, mean and std change together, but only the first coordinate does.
     """
     std = log_std.exp()
     return torch.cat([(mean / std).asinh(), mean.hypot(std).log()], dim=1)
@@ -264,6 +358,16 @@ def to_moments(place: Tensor) -> tuple[Tensor, Tensor]:
     """Invert `to_coordinates`."""
     angle, log_rms = place.chunk(2, dim=1)
     return log_rms.exp() * angle.tanh(), log_rms - angle.cosh().log()
+
+
+def _log_sizes(place: Tensor) -> Tensor:
+    """Return coordinates without the signs of the means, to which intensities are insensitive."""
+    angle, log_rms = place.chunk(2, dim=1)
+    return torch.cat([(angle.abs() + MIN_ANGLE).log(), log_rms], dim=1)
+
+
+def _with_sign(values: Tensor, sign: Tensor) -> Tensor:
+    return torch.cat([values, sign], dim=1) / SCALE
 
 
 def _joined(arrays: Mapping[str, Tensor], names: Iterable[str]) -> Tensor:

@@ -11,6 +11,7 @@ cached in runs/bench-inversion/.
 from __future__ import annotations
 
 import dataclasses
+import zlib
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
@@ -23,18 +24,22 @@ from benchmarks.learning.inversion import DRAWS, KEPT, QUICK, cut
 from benchmarks.learning.inversion_training import Recipe, checkpoints, scale_of, train
 from learners.evaluation import metrics
 from learners.evaluation.baselines import NearestSampleBaseline, TrainingSet
-from learners.evaluation.predictors import ModelPredictor
-from learners.posterior import CalibratedInversion
+from learners.evaluation.predictors import ModelPredictor, Prediction
+from learners.mixture import CloudMixture
+from learners.posterior import MAX_INPUT, CalibratedInversion
 from transforms.normalise import RunningNormaliser
 from transforms.symmetry import Mirror
 from workflow.errors import ConfigError
 from workflow.scores import crps, quantiles
 from workflow.types import Array, Sample
 
-STEPS, FOLDS, ELECTRONS = 800, 5, 2048
+STEPS, FOLDS, ELECTRONS = 600, 5, 2048
 MIRROR = Mirror(columns=(2, 5))  # the only plane that contains all directions of observation
+BAND = slice(44, 55)  # incoherent radiation, up to the Nyquist limit
 PENALTIES = (1.0, 10.0, 100.0, 1000.0)
+DIRECTION_PENALTY = 10.0  # fixed, since leaving a box out may leave only one direction
 MODEL, NEAREST, RIDGE = "model", "nearest neighbour", "ridge regression"
+FLOOR = "sampling floor"
 
 Scores = dict[tuple[str, str], float]  # by metric and predictor
 
@@ -44,8 +49,14 @@ def recipe(steps: int, samples: int, seed: int) -> Recipe:
     spectra = dict.fromkeys(cases.PAIRS.spectra, cases.PAIRS.frequencies)
     groups = {"particles": [[0, 1, 2], [3, 4, 5]], **{name: [] for name in spectra}}
     return Recipe(
-        model=CalibratedInversion(spectra=spectra, folds=FOLDS, first_frequency=44),
-        normaliser=RunningNormaliser(mean="column", groups=groups),
+        model=CalibratedInversion(
+            spectra=spectra,
+            autoencoder=CloudMixture(focus=0),
+            folds=FOLDS,
+            first_frequency=BAND.start,
+            end_frequency=BAND.stop,
+        ),
+        normaliser=RunningNormaliser(mean="column", groups=groups, uncentred=("particles",)),
         per_sample=steps / 4 / samples,
         phases=((steps * 6 // 10, 1e-2), (steps * 9 // 10, 2.5e-3), (steps, 5e-4)),
         seed=seed,
@@ -63,19 +74,27 @@ def labelled(samples: Sequence[Sample]) -> list[Sample]:
     ]
 
 
-class RidgeForecast:
-    """Ridge regression of the quantiles of u_x, plus its errors on boxes left out in turn.
+def in_band(light: Array) -> Array:
+    """Limit normalised spectra (..., directions * frequencies) to the inputs of the model."""
+    bands = light.reshape(*light.shape[:-1], -1, cases.PAIRS.frequencies)[..., BAND]
+    return bands.reshape(*light.shape[:-1], -1).clip(-MAX_INPUT, MAX_INPUT)
 
-    The same errors select the penalty.
+
+class RidgeForecast:
+    """Ridge regression of the flow direction, and of the quantiles of u_x along that direction.
+
+    The errors of the quantiles on boxes left out in turn select the penalty, and serve as draws.
     """
 
     def __init__(self, known: TrainingSet) -> None:
-        self._x = known.light
-        self._y = quantiles(np.stack([s.arrays["particles"][:, 0] for s in known.samples]))
+        self._x = in_band(known.light)
+        flows = np.stack([sample.arrays["particles"][:, 0] for sample in known.samples])
+        sign = np.sign(flows.mean(axis=1, keepdims=True))
+        self._y = np.concatenate([sign, quantiles(sign * flows)], axis=1)
         boxes = np.array([sample.box.index for sample in known.samples])
         masks = [boxes == box for box in np.unique(boxes)]
         errors = {
-            p: np.concatenate([self._y[m] - self._predict(self._x[m], ~m, p) for m in masks])
+            p: np.concatenate([self._y[m] - self._predict(self._x[m], ~m, p) for m in masks])[:, 1:]
             for p in PENALTIES
         }
         self._penalty = min(errors, key=lambda p: np.abs(errors[p]).mean())
@@ -88,8 +107,10 @@ class RidgeForecast:
         return np.asarray(y.mean(axis=0) + weights.T @ (y - y.mean(axis=0)))
 
     def draws(self, spectra: Array) -> Array:
-        """Return quantile functions (draws, levels) for normalised spectra (frequencies,)."""
-        return np.sort(self._predict(spectra, slice(None), self._penalty) + self._errors, axis=1)
+        """Return quantile functions (draws, levels) for the result of `in_band`."""
+        sign = np.sign(self._predict(spectra, slice(None), DIRECTION_PENALTY)[0])
+        along = self._predict(spectra, slice(None), self._penalty)[1:]
+        return np.sort(sign * (along + self._errors), axis=1)
 
 
 def trial(
@@ -101,6 +122,7 @@ def trial(
         dataclasses.replace(s, arrays=MIRROR.reflect(s.arrays)) if rng.random() < 0.5 else s
         for s in labelled(training)
     ]
+    folder /= f"{zlib.crc32(repr(settings).encode()):08x}"  # other settings need other weights
     train(settings, seen, folder)
     state, scale = scale_of(settings, checkpoints(folder)[steps])
     model = ModelPredictor(settings.model, state, scale, draws=DRAWS, seed=seed)
@@ -108,8 +130,13 @@ def trial(
     nearest, ridge, found = NearestSampleBaseline(known), RidgeForecast(known), []
     for whole, sample in zip(test, labelled(test), strict=True):
         cloud, scores = sample.arrays["particles"], Scores()
-        truth, forecasts = quantiles(cloud[:, 0]), {RIDGE: ridge.draws(known.light_of(sample))}
-        for who, guess in ((MODEL, model.guess(sample, "")), (NEAREST, nearest.guess(sample, ""))):
+        light = in_band(known.light_of(sample))
+        truth, forecasts = quantiles(cloud[:, 0]), {RIDGE: ridge.draws(light)}
+        alike = seen[np.square(in_band(known.light) - light).sum(axis=1).argmin()]
+        neighbour = Prediction(
+            clouds=alike.arrays["particles"][None], spectra=nearest.guess(sample, "").spectra
+        )
+        for who, guess in ((MODEL, model.guess(sample, "")), (NEAREST, neighbour)):
             assert guess.clouds is not None
             forecasts[who] = quantiles(guess.clouds[..., 0])
             errors = [spectrum - sample.arrays[name] for name, spectrum in guess.spectra.items()]
@@ -123,6 +150,8 @@ def trial(
         decoded = model.decoded(cut([sample], slice(electrons // 2))[0])[0, :, 0]
         hidden = whole.arrays["particles"][electrons // 2 :, 0]
         scores["autoencoder W1 u_x", MODEL] = float(metrics.wasserstein(decoded, hidden, 1))
+        shown = whole.arrays["particles"][: electrons // 2, 0]
+        scores["autoencoder W1 u_x", FLOOR] = float(metrics.wasserstein(shown, hidden, 1))
         found.append(scores)
     return found
 
@@ -146,7 +175,7 @@ def medians(case: str, seeds: Sequence[Sequence[Scores]]) -> list[dict[str, Any]
     }
     rows = []
     for metric in sorted({metric for metric, _ in value}):
-        peers = [(who, value[metric, who]) for who in (RIDGE, NEAREST) if (metric, who) in value]
+        peers = [(who, v) for (name, who), v in value.items() if name == metric and who != MODEL]
         own = value[metric, MODEL]
         rows += [row(case, metric, own, *peer) for peer in peers] or [row(case, metric, own)]
     return rows

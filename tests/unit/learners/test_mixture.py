@@ -64,6 +64,17 @@ def test_constant_columns_and_outliers_keep_gradients_finite(count, generator):
     torch.testing.assert_close(decoded[..., 0], torch.full((2, 256), 0.7))
 
 
+def test_focus_weights_the_distance_of_one_column(generator):
+    def distance(focus):
+        model = CloudMixture(features=2, focus=focus, device="cpu")
+        return model.losses(build_network(model, 0), arrays, None)["distance"].item()
+
+    cloud = torch.randn(4, 512, 2, generator=generator)
+    arrays = {"particles": torch.stack([cloud[..., 0], cloud[..., 1].sign()], dim=2)}
+    assert distance(1) > distance(0)
+    assert distance(0) + distance(1) == pytest.approx(7 * distance(None), rel=1e-4)
+
+
 def test_coordinates_are_invertible():
     moments = torch.tensor([[2.0, -1e-3, 0.0]]), torch.tensor([[-16.0, 0.0, -5.0]])
     torch.testing.assert_close(to_moments(to_coordinates(*moments)), moments)
@@ -99,14 +110,38 @@ def test_the_posterior_is_calibrated_although_its_members_can_memorise(generator
         model.draw(network, {}, clouds=1, generator=generator)
 
 
+@pytest.mark.parametrize("directions", [(1, 1, 1, -1), (-1, -1, -1, -1)])
+def test_a_direction_is_inferred_if_one_fold_or_every_fold_has_it(directions, generator):
+    sign = torch.tensor(directions).repeat(6)[:, None].float()
+
+    def pairs():
+        cloud, noise = (torch.randn(24, n, generator=generator) for n in (32, 16))
+        return {
+            "particles": (sign + 0.2 * cloud)[..., None],
+            "spectrum": (sign - sign.mean()) * torch.tensor([1, -1]).repeat(8) + 0.2 * noise,
+            "fold": torch.eye(4).repeat(6, 1),
+        }
+
+    small = CloudMixture(features=1, points=32, components=2, device="cpu")
+    model = CalibratedInversion(spectra={"spectrum": 16}, autoencoder=small)
+    network, unseen = fit(model, pairs, generator, 250), pairs()
+    flows = model.draw(network, unseen, clouds=20, generator=generator).mean(dim=(2, 3))
+    assert (flows[3::4] < 0).float().mean() > 0.9
+    mean = unseen["particles"].mean(dim=1)
+    torch.testing.assert_close(model.reconstruct(network, unseen).mean(dim=1), mean)
+    torch.testing.assert_close(model.encode(network, unseen)[:, :1], mean)
+
+
 @pytest.mark.parametrize(
     ("kind", "name", "value"),
     [
         (CloudMixture, "components", 1),
         (CloudMixture, "latent", 0),
+        (CloudMixture, "focus", 6),
         (CalibratedInversion, "folds", 1),
         (CalibratedInversion, "flow_column", 6),
         (CalibratedInversion, "spectra", {}),
+        (CalibratedInversion, "end_frequency", 65),
     ],
 )
 def test_invalid_settings_are_refused(kind, name, value):
