@@ -50,6 +50,7 @@ from learners.snapshots import (
     view_weights,
     with_weights,
 )
+from workflow.diagnosis import activity
 from workflow.digests import digest_of
 from workflow.errors import ConfigError, DataError
 from workflow.protocols import Attack
@@ -190,6 +191,7 @@ class TorchLearner:
 
     # ------------------------------------------------------------ one training step
 
+    @activity.computing()
     def backward(self, batch: Batch, out: Tensor | None = None) -> tuple[dict[str, float], Tensor]:
         """Compute the flat gradient of a micro-batch, leaving the learner's state unchanged.
 
@@ -275,6 +277,7 @@ class TorchLearner:
         rng = np.random.default_rng(np.random.SeedSequence([*self._attack_seed, step]))
         return np.asarray(self._attack(values, step=step, rng=rng), dtype=np.float32)
 
+    @activity.computing()
     def gradient(self, batch: Batch, name: str = "") -> tuple[Mapping[str, Any], Gradient]:
         """Compute the gradient of one micro-batch deterministically.
 

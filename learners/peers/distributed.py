@@ -43,7 +43,7 @@ class ProcessGroupTransport(Transport):
     def __init__(self, group: GroupSpec) -> None:
         super().__init__(group)
         self._backend: Any = None
-        self._pending: deque[list[Any]] = deque()  # the transfers of each unfinished exchange
+        self._pending: deque[list[tuple[int | None, Any]]] = deque()  # (peer, transfer) by exchange
         self._calls: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
         self._errors: SimpleQueue[str | None] = SimpleQueue()  # None for a successful call
         self._store = Rendezvous(group, partial(self._errors.put, "a peer disconnected"))
@@ -86,10 +86,12 @@ class ProcessGroupTransport(Transport):
             for peer, tensors in messages.items():
                 for tensor in filter(torch.numel, tensors):
                     transfer = getattr(self._backend, operation)([tensor], peer, DATA)
-                    self._pending[-1].append(transfer)
+                    self._pending[-1].append((peer, transfer))
 
     def _finish_oldest(self) -> None:
-        for transfer in self._pending[0]:
+        for peer, transfer in self._pending[0]:
+            if not self._store.ended:  # an abandoned thread waits for nobody
+                self.waiting_for(peer)
             self._finish(transfer)
         self._pending.popleft()
 
@@ -104,6 +106,8 @@ class ProcessGroupTransport(Transport):
             error = self._errors.get(timeout=self.timeout_s)
         except Empty:
             raise ExchangeTimeout(f"no response for {self.timeout_s:g} s") from None
+        finally:
+            self.waiting_for(None)
         if error is not None:
             raise ExchangeFailed(error)
 
@@ -176,7 +180,7 @@ class NcclTransport(ProcessGroupTransport):
         with torch.cuda.stream(stream):
             self._backend._start_coalescing()  # separate transfers both ways would deadlock
             super()._post(send, receive)
-            self._pending[-1] = [self._backend._end_coalescing()]
+            self._pending[-1] = [(None, self._backend._end_coalescing())]
 
     def _finish(self, transfer: Any) -> None:
         # The timeout of wait() would count from the start of the transfer.

@@ -11,10 +11,11 @@ import asyncio
 import socket
 import threading
 import time
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Coroutine, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any
 
 import torch
@@ -67,25 +68,31 @@ class MultiLinkTransport(Transport):
 
     def start(self, send: Messages, receive: Messages) -> Callable[[], Messages]:
         outgoing, incoming = _chunks(send), _chunks(receive)
-        remaining = len(outgoing) + len(incoming)
+        remaining = Counter(rank for rank, _ in (*incoming, *outgoing))
         self.sent_bytes += sum(len(data) for _, data in outgoing)
 
-        def done() -> None:
-            nonlocal remaining
-            remaining -= 1
-            if not remaining:
+        def done(rank: int) -> None:
+            remaining[rank] -= 1
+            if not remaining[rank]:
                 self._notify()
 
         def post() -> None:
             for rank, data in incoming:
-                self._peers[rank].receiver.post(data, done)
+                self._peers[rank].receiver.post(data, partial(done, rank))
             for rank, data in outgoing:
-                self._peers[rank].sender.post(data, done)
+                self._peers[rank].sender.post(data, partial(done, rank))
             for rank in {rank for rank, _ in outgoing}:
                 self._peers[rank].sender.dispatch(time.monotonic())
 
+        def finished() -> bool:
+            self.waiting_for(peer := next((rank for rank, n in remaining.items() if n), None))
+            return peer is None
+
         def wait() -> Messages:
-            self._wait(lambda: not remaining)
+            try:
+                self._wait(finished)
+            finally:
+                self.waiting_for(None)
             return receive
 
         self._request(post)

@@ -117,6 +117,7 @@ class SharedMemoryTransport(Transport):
 
     def _views(self, peer: int, like: Sequence[Tensor]) -> list[Tensor]:
         length = 1 + SLICE.size * len(like)
+        self.waiting_for(peer)
         message = self._file >= 0 and self._readable(self._incoming[peer]).recv(length + 1)
         if not message:
             raise ExchangeFailed("a peer disconnected")
@@ -137,6 +138,8 @@ class SharedMemoryTransport(Transport):
             raise ExchangeTimeout(f"no response for {self.timeout_s:g} s") from None
         except OSError as e:
             raise ExchangeFailed(f"a peer disconnected: {e}") from None
+        finally:
+            self.waiting_for(None)
 
     def close(self) -> None:
         for link in (self._listener, *self._incoming.values(), *self._outgoing.values()):

@@ -14,6 +14,7 @@ import torch
 from torch import Tensor
 
 from workflow.averaging.schemes import GroupSpec
+from workflow.diagnosis import activity
 from workflow.errors import BillowError
 
 Messages = Mapping[int, Sequence[Tensor]]  # contiguous 1-D tensors by peer rank; may be empty
@@ -71,6 +72,11 @@ class Transport(ABC):
         """Return a float32 buffer (size,) that is efficient to send from."""
         pinned = self.device.type == "cpu" and torch.cuda.is_initialized()  # type: ignore[no-untyped-call]
         return torch.empty(size, dtype=torch.float32, device=self.device, pin_memory=pinned)
+
+    def waiting_for(self, rank: int | None) -> None:
+        """Tell the telemetry which peer this learner now waits for, if any."""
+        if members := self.group.members:
+            activity.wait_for(None if rank is None else members[rank])
 
     def events(self) -> list[tuple[str, dict[str, Any]]]:
         """Return the journal events since the last call, as (name, fields); "peer" is a rank."""

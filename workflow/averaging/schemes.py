@@ -35,6 +35,7 @@ class GroupSpec:
     addresses: tuple[str, ...]  # to listen on
     timeout_s: float
     secret: bytes = field(repr=False)
+    members: tuple[int, ...] = ()  # the learners' indices by rank, for telemetry
 
 
 def obstacles(learners: Sequence[Capabilities], *, mean: bool, direct: bool) -> Mapping[str, str]:

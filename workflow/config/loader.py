@@ -20,6 +20,7 @@ from workflow.config.paths import path_fields, resolve_path
 from workflow.config.schema import (
     ClusterConfig,
     ConfigSection,
+    DiagnosisConfig,
     FaultConfig,
     HeldOutConfig,
     Kind,
@@ -72,6 +73,7 @@ class Config(ConfigSection):
     reducer: ReducerConfig = Field(ReducerConfig(), description="Gradient aggregation and voting.")
     limits: LimitsConfig = Field(LimitsConfig(), description="Stopping conditions.")
     cluster: ClusterConfig = Field(ClusterConfig(), description="Ray cluster and resources.")
+    diagnosis: DiagnosisConfig = Field(DiagnosisConfig(), description="Telemetry and diagnosis.")
     faults: list[FaultConfig] = Field([], description="Faults to inject, for testing.")
 
     @property

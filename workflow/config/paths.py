@@ -49,7 +49,8 @@ def path_fields(values: Any, section: str = "", *, in_plugin: bool = False) -> I
     in_plugin = in_plugin or (isinstance(values, dict) and "use" in values)
     for index, item in values.items() if isinstance(values, dict) else enumerate(values):
         field = PathField(join(section, index), values, index)
-        is_path = field.is_source or (in_plugin and _PLUGIN_KEY.search(field.key))
+        is_path = field.is_source or field.key == "diagnosis.model"
+        is_path = is_path or bool(in_plugin and _PLUGIN_KEY.search(field.key))
         if isinstance(item, dict | list):
             yield from path_fields(item, field.key, in_plugin=in_plugin)
         elif is_path and isinstance(item, str) and item:

@@ -735,6 +735,21 @@ class ClusterConfig(ConfigSection):
     )
 
 
+class DiagnosisConfig(ConfigSection):
+    """Telemetry and [diagnosis](diagnosis.md) of runs on Ray."""
+
+    enabled: bool = Field(True, description="Run a telemetry agent on each host.")
+    act: bool = Field(
+        False, description="Move actors off a faulty host, and gradients off a faulty link."
+    )
+    model: str | None = Field(
+        None, description="Path of a classifier from `billow diagnose --train`."
+    )
+    max_mb: Annotated[float, Field(ge=1, le=MAX_COUNT)] = Field(
+        32, description="MiB of the newest telemetry to keep in the run folder."
+    )
+
+
 class LimitsConfig(ConfigSection):
     """When to stop."""
 

@@ -26,6 +26,7 @@ from workflow.driver.plan import Plan
 from workflow.driver.scaling import Scaler
 from workflow.driver.source_restarts import SourceSupervisor
 from workflow.driver.stages import build_stage_loop
+from workflow.driver.telemetry import Telemetry, start_telemetry
 from workflow.errors import BillowError, DataError
 from workflow.ingest.coordinator import IngestCoordinator
 from workflow.ingest.ordered import ordered_stages
@@ -107,6 +108,7 @@ class Run:
         )
         self._faults = FaultInjector(self.config.faults, self.journal, self._pid)
         self.keeper: Checkpointer | None = None
+        self._telemetry: Telemetry | None = None
         self._memory = MemorySampler(
             self.journal, lambda: {h.pid: h.kind for h in self._local_actors() if h.pid}
         )
@@ -166,6 +168,8 @@ class Run:
     def _close(self, host: Executor | None) -> dict[str, Any]:
         """Stop everything that the run started, then write and return the summary."""
         self._faults.close()
+        if self._telemetry is not None:
+            self._telemetry.close()
         self._leave_stream(host)
         self.source.stop()
         if self.keeper is not None:
@@ -326,6 +330,7 @@ class Run:
     # ------------------------------------------------------------ the loop
 
     def _train(self) -> None:
+        self._telemetry = start_telemetry(self)
         if self._saved is not None:
             resume.restore(self, self._saved)
             self._faults.resume(self.training.steps)
@@ -363,6 +368,8 @@ class Run:
         self.training.watch()
         self._supervise_source()
         self._faults.turn(self.training.steps)
+        if self._telemetry is not None:
+            self._telemetry.turn()
         if self.training.settled():
             self.exam.watch(self.host, self.team, self.training.steps, self.feed.moments)
         can_train = self.team.initial_state is not None and self.team.able() and self.training.steps

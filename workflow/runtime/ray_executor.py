@@ -24,6 +24,7 @@ import ray
 import ray.exceptions
 from ray.util.metrics import Counter
 
+from workflow.diagnosis import activity
 from workflow.errors import ClusterLost, ConfigError, NodeLost, PayloadLost
 from workflow.runtime import ray_start
 from workflow.runtime.executor import ActorFuture, ActorHandle, flatten, process_info, unflatten
@@ -38,7 +39,7 @@ from workflow.runtime.placement import (
 )
 from workflow.streams.contact import read_contact
 from workflow.streams.routes import writer_address
-from workflow.utils.network import INTERFACE, is_loopback, local_addresses
+from workflow.utils.network import INTERFACE, LOOPBACK, is_loopback, local_addresses
 
 if TYPE_CHECKING:  # every actor imports this module, and most need neither
     from workflow.config.loader import Config
@@ -95,6 +96,7 @@ class _Actor:
     def __init__(
         self, factory: Callable[..., Any], arguments: Mapping[str, Any], measured: str = ""
     ) -> None:
+        activity.publish()
         self.node = factory(**arguments)
         self._heap = _Heap()
         self._meter = _Meter(measured) if measured else None
@@ -226,7 +228,7 @@ class RayExecutor:
             cpus: CPUs reserved per actor, by kind.
             gpus: GPUs reserved per actor, by kind.
         """
-        self._cpus, self._gpus = cpus, dict(gpus)
+        self._address, self._cpus, self._gpus = address, cpus, dict(gpus)
         self._nodes: list[ActorHandle] = []
         self._ours = ray_start.acquire(address, object_store_mb)
         self._alone = self._ours and address is None  # then nobody collects Ray's metrics
@@ -274,6 +276,21 @@ class RayExecutor:
         if self._local_writer and all(node.role == TRAINING for node in nodes):
             nodes = [replace(n, role=SHARED) if n.id == self._here else n for n in nodes]
         return sorted(nodes, key=lambda node: (node.id != self._here, node.host))
+
+    def driver_address(self) -> str:
+        """Return the address at which the other hosts reach this one; loopback if there are none."""
+        local = self._address is None and (self._alone or len(self.cluster_nodes()) == 1)
+        return LOOPBACK if local else str(ray.util.get_node_ip_address())  # type: ignore[no-untyped-call]
+
+    def node_of(self, host: str) -> ClusterNode | None:
+        """Return a host's node as it was listed when an actor was last placed."""
+        return next((node for node in self._cluster if node.host == host), None)
+
+    def run_on(self, node: ClusterNode, function: Callable[..., None], *arguments: Any) -> None:
+        """Call a function on a node, without waiting for it."""
+        place = ray_start.on_node(node.id, strict=True)
+        task = ray.remote(max_calls=1)(function)  # leaves no idle worker
+        task.options(num_cpus=0, max_retries=0, scheduling_strategy=place).remote(*arguments)
 
     def shortage(self) -> str:
         """Describe the resources that unstarted actors are waiting for, or return ""."""

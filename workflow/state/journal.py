@@ -23,7 +23,7 @@ import math
 import os
 import threading
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path, PurePath
 from types import TracebackType
 from typing import Any, BinaryIO
@@ -70,6 +70,7 @@ class Journal:
         self.path = Path(path)
         self.source = source
         self.lost = 0  # events lost since the last successful write
+        self.listeners: dict[str, Callable[[str, Event], None]] = {}  # by event
         self._lock = threading.Lock()
         self._held: list[tuple[float, str, Event]] = []  # time, event and its other fields
         self.path.parent.mkdir(parents=True, exist_ok=True)
@@ -84,6 +85,8 @@ class Journal:
 
     def write(self, event: str, **fields: Any) -> None:
         """Append one event; `fields` are plain values, NumPy numbers or small arrays."""
+        if event in self.listeners:
+            self.listeners[event](event, fields)
         with self._lock:
             if self._file < 0:
                 raise ValueError(f"{self.path}: cannot write '{event}': the journal is closed.")

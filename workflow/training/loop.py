@@ -93,6 +93,10 @@ class TrainingLoop:
         """Return whether no training step is in progress."""
         return self._current is None
 
+    def excluded(self) -> list[str]:
+        """Return the learners that are excluded from voting."""
+        return [*self._voting.evidence.excluded] if self._voting else []
+
     def settled(self) -> bool:
         """Return whether a call to a learner would now see the weights after `steps` steps."""
         return True

@@ -83,6 +83,7 @@ class PeerGroup:
         )
         scheme, one_host = choose_scheme(rejected), len({one.machine for one in offered}) == 1
         secret = secrets.token_bytes(32)
+        members = tuple(actor_index(node.name) for node in self.nodes)
         places = [
             GroupSpec(
                 scheme=scheme,
@@ -91,6 +92,7 @@ class PeerGroup:
                 addresses=("127.0.0.1",) if one_host else one.addresses,
                 timeout_s=asked.deadline_s,
                 secret=secret,
+                members=members,
             )
             for rank, one in enumerate(offered)
         ]

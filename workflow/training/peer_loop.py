@@ -117,13 +117,9 @@ class PeerTrainingLoop(TrainingLoop):
         return self.reducers.initialised() and len(self._aggregators(names)) >= self._replicas()
 
     def _aggregators(self, names: Sequence[str]) -> tuple[int, ...]:
-        distrusted = {
-            n for n, until in self._barred.items() if self.steps < until
-        } | self._excluded()
+        distrusted = {n for n, until in self._barred.items() if self.steps < until}
+        distrusted.update(self.excluded())
         return tuple(rank for rank, name in enumerate(names) if name not in distrusted)
-
-    def _excluded(self) -> set[str]:
-        return set(self._voting.evidence.excluded) if self._voting else set()
 
     def _replicas(self) -> int:
         """Return one more than the number of Byzantine learners that the config tolerates."""

@@ -1,0 +1,75 @@
+"""The runs under which faults are recorded: `python -m benchmarks.diagnosis.workloads NAME OUT`.
+
+All read an SST stream. They differ in the reduction pattern, the model size and the step rate.
+"""
+
+from __future__ import annotations
+
+import argparse
+from pathlib import Path
+
+from workflow.config.loader import Config, load_config
+from workflow.drill.session import DrillOptions, run_drill
+
+BASE = {
+    "source": {
+        "producer": {
+            "use": "producers.flow:VortexFlow",
+            "grid": [32, 64],
+            "particles_per_cell": 4,
+            "last_step": 10**6,
+            "pace_s": 0.5,
+        },
+        "stream": {"queue": 1, "open_timeout_s": 300},
+    },
+    "transforms": {
+        "count": 1,
+        "prefetch": 1,
+        "plasma_preview": False,
+        "chain": [
+            {"use": "transforms.subsample:Subsample", "species": "e", "particles": 64},
+            {"use": "transforms.phase_space:PhaseSpace", "species": "e", "change": "never"},
+        ],
+        "normaliser": {"use": "transforms.normalise:RunningNormaliser"},
+    },
+    "validation": {"every": 20, "evaluate_every": 200},
+    "replay": {"batch_size": 4, "recent": 2, "reservoir": 50, "batches_per_sample": 8},
+    "learners": {
+        "count": 4,
+        "max_restarts": 1000,
+        "model": {"use": "learners.autoencoder:PointCloudVAE", "points": 64, "features": 3},
+        "optimizer": {"use": "learners.optimizers:Adam", "lr": 1e-3},
+    },
+    "cluster": {"object_store_mb": 128},
+    "diagnosis": {"max_mb": 256},
+}
+VOTES = ("reducer.redundancy=3", "replay.micro_batches=2", "replay.batches_per_sample=4")
+WORKLOADS = {  # hosts and overrides
+    "direct": (4, ()),
+    "ring": (5, ("reducer.averaging=Ring", "replay.batch_size=16")),
+    "star": (4, ("reducer.count=2", "reducer.rule=median", "learners.count=3")),
+    "votes": (4, VOTES),
+    "links": (3, ("cluster.interfaces=[eth0, eth1]", "learners.count=3")),
+    "local": (1, (*VOTES, "replay.batch_size=32", "transforms.count=2")),
+}
+
+
+def workload(name: str, *overrides: str) -> tuple[Config, int]:
+    """Return a workload's config and its number of hosts."""
+    hosts, own = WORKLOADS[name]
+    return load_config({**BASE, "name": name}, *own, *overrides), hosts
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("name", choices=WORKLOADS)
+    parser.add_argument("out", type=Path)
+    for flag in ("--episodes", "--minutes", "--seed", "--together"):
+        parser.add_argument(flag, type=int, default=argparse.SUPPRESS)
+    given = vars(parser.parse_args())
+    (config, hosts), out = workload(given.pop("name")), given.pop("out")
+    run_drill(config, DrillOptions(hosts=hosts, **given), out=out, say=print)
+
+
+if __name__ == "__main__":
+    main()

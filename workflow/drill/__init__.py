@@ -1,0 +1,1 @@
+"""Rehearse real faults against a run, and score what was detected and what was lost."""

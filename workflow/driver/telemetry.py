@@ -1,0 +1,130 @@
+"""Collect and diagnose a run's telemetry in a thread of the driver."""
+
+from __future__ import annotations
+
+import itertools
+import logging
+import os
+import shutil
+import socket
+import threading
+import time
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, cast
+
+from workflow.diagnosis.agent import start_agent, start_detached_agent
+from workflow.diagnosis.channel import INTERVAL_S, ORPHANED_S
+from workflow.diagnosis.collector import EVENTS, Collector
+from workflow.diagnosis.store import TelemetryWriter
+from workflow.driver.context import RunContext
+
+if TYPE_CHECKING:
+    from workflow.runtime.ray_executor import RayExecutor
+
+log = logging.getLogger(__name__)
+
+RESTART_S = ORPHANED_S + 15  # an agent that is silent for this long has exited
+
+
+def start_telemetry(run: RunContext) -> Telemetry | None:
+    """Start the telemetry, unless it is disabled or the actors have no processes of their own."""
+    if run.config.diagnosis.enabled and hasattr(run.host, "run_on"):
+        try:
+            return Telemetry(run, cast("RayExecutor", run.host))
+        except OSError as e:
+            log.warning("The run continues without telemetry, which cannot start: %s", e)
+    return None
+
+
+class Telemetry:
+    """Starts an agent on each host that has actors. A failure here never ends the run."""
+
+    def __init__(self, run: RunContext, executor: RayExecutor) -> None:
+        self._run, self._executor, self._here = run, executor, socket.gethostname()
+        asked = run.config.diagnosis
+        self._collector = Collector(executor.driver_address())
+        self._writer = TelemetryWriter(run.folder, max_bytes=int(asked.max_mb * 2**20))
+        run.journal.listeners |= dict.fromkeys(EVENTS, self._collector.note)
+        self._agent = start_agent(self._settings(self._here, self._collector.endpoint[0]))
+        self._started_at = {self._here: time.monotonic()}
+        self._simulation: dict[str, int] = {}  # process ids of the producer and its ranks
+        self._due, self._closed = 0.0, threading.Event()
+        self._thread = threading.Thread(target=self._collect, name="telemetry", daemon=True)
+        self._thread.start()
+
+    def turn(self) -> None:
+        """Keep the agents running and informed. Call this from the main loop."""
+        now = time.monotonic()
+        if now < self._due:
+            return
+        self._due = now + INTERVAL_S
+        self._watch_simulation()
+        for host in {host for host, _ in self._collector.actors.copy().values()}:
+            last = max(self._started_at.get(host, 0), self._collector.heard_at.get(host, 0))
+            if not last or now - last > RESTART_S:
+                self._started_at[host] = now
+                self._start_agent(host)
+
+    def close(self) -> None:
+        """Take a last snapshot and stop the agents."""
+        self._closed.set()
+        self._thread.join()
+        self._collector.close()
+        self._agent.kill()
+        self._agent.wait()
+
+    def _settings(self, host: str, address: str) -> dict[str, Any]:
+        return {
+            "host": host,
+            "address": address,
+            "collector": self._collector.endpoint,
+            "secret": self._collector.secret.hex(),
+            "interfaces": self._run.config.cluster.interfaces,
+            "parent": os.getpid() if host == self._here else None,
+        }
+
+    def _start_agent(self, host: str) -> None:
+        if host != self._here:
+            if node := self._executor.node_of(host):
+                self._executor.run_on(node, start_detached_agent, self._settings(host, node.address))
+        elif self._agent.poll() is not None:
+            with suppress(OSError):
+                self._agent = start_agent(self._settings(host, self._collector.endpoint[0]))
+
+    def _watch_simulation(self) -> None:
+        """Add the producer and its ranks once it has sent data, and so has started them."""
+        source = self._run.source
+        pid = source.pid("producer")
+        if pid in (None, self._simulation.get("producer")) or not self._run.intake.under_way.begun:
+            return
+        with suppress(IndexError):
+            for name in itertools.chain(["producer"], map("rank-{}".format, itertools.count())):
+                if (found := source.pid(name)) is None:
+                    break
+                if name == "producer" or found != pid:
+                    self._simulation[name] = found
+                    joined = {"node": name, "pid": found, "host": self._here}
+                    self._collector.note("producer/join", joined)
+
+    def _collect(self) -> None:
+        try:
+            while not self._closed.wait(INTERVAL_S):
+                self._snapshot()
+            self._snapshot()
+        except Exception:
+            log.exception("The diagnosis has stopped. The run continues without it.")
+
+    def _snapshot(self) -> None:
+        training, free_bytes = self._run.training, None
+        with suppress(OSError):
+            total, _, free = shutil.disk_usage(self._run.folder)
+            free_bytes = free if total else None
+        snapshot = self._collector.snapshot(
+            driver=self._here,
+            last=self._closed.is_set(),
+            step=training.steps,
+            excluded=training.excluded(),
+            free_bytes=free_bytes,
+        )
+        with suppress(OSError):  # the journal reports a full disk
+            self._writer.write(snapshot)
