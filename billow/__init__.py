@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from learners.surrogate import Surrogate
     from learners.surrogate import load as load_model
     from workflow.config.loader import Config, load_config
+    from workflow.diagnosis.diagnoser import diagnose
     from workflow.driver.launch import resume, run
     from workflow.errors import (
         BillowError,
@@ -65,6 +66,7 @@ _EXPORTS = {
     "dataset": "billow._dataset:dataset",
     "Config": "workflow.config.loader:Config",
     "load_config": "workflow.config.loader:load_config",
+    "diagnose": "workflow.diagnosis.diagnoser:diagnose",
     "load_run": "workflow.monitor.run_data:load_run",
     "Writer": "workflow.streams.array_writer:Writer",
     "Member": "workflow.types:Member",
@@ -139,6 +141,7 @@ __all__ = [
     "Update",
     "Writer",
     "dataset",
+    "diagnose",
     "load_config",
     "load_model",
     "load_run",

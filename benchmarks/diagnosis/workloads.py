@@ -1,15 +1,19 @@
-"""The runs under which faults are recorded: `python -m benchmarks.diagnosis.workloads NAME OUT`.
+"""The runs under which faults are recorded.
 
 All read an SST stream. They differ in the reduction pattern, the model size and the step rate.
+`python -m benchmarks.diagnosis.workloads FOLDER` records those that the folder lacks (root, 70
+minutes for all), and then replaces the shipped table and classifier.
 """
 
 from __future__ import annotations
 
-import argparse
+import sys
 from pathlib import Path
 
 from workflow.config.loader import Config, load_config
+from workflow.diagnosis.models import DATA, save_classifier
 from workflow.drill.session import DrillOptions, run_drill
+from workflow.drill.table import TABLE, read_drill, save_table, train
 
 BASE = {
     "source": {
@@ -52,6 +56,15 @@ WORKLOADS = {  # hosts and overrides
     "links": (3, ("cluster.interfaces=[eth0, eth1]", "learners.count=3")),
     "local": (1, (*VOTES, "replay.batch_size=32", "transforms.count=2")),
 }
+RECORDINGS = {  # workload, episodes, simultaneous faults
+    "votes": ("votes", 66, 1),
+    "star": ("star", 60, 1),
+    "links": ("links", 60, 1),
+    "local": ("local", 32, 1),
+    "direct": ("direct", 60, 1),
+    "ring": ("ring", 60, 1),
+    "double": ("direct", 30, 2),
+}
 
 
 def workload(name: str, *overrides: str) -> tuple[Config, int]:
@@ -60,16 +73,16 @@ def workload(name: str, *overrides: str) -> tuple[Config, int]:
     return load_config({**BASE, "name": name}, *own, *overrides), hosts
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("name", choices=WORKLOADS)
-    parser.add_argument("out", type=Path)
-    for flag in ("--episodes", "--minutes", "--seed", "--together"):
-        parser.add_argument(flag, type=int, default=argparse.SUPPRESS)
-    given = vars(parser.parse_args())
-    (config, hosts), out = workload(given.pop("name")), given.pop("out")
-    run_drill(config, DrillOptions(hosts=hosts, **given), out=out, say=print)
+def record(folder: Path) -> None:
+    for seed, (name, (kind, episodes, together)) in enumerate(RECORDINGS.items(), start=1):
+        if not (folder / name).exists():
+            config, hosts = workload(kind)
+            options = DrillOptions(hosts=hosts, seed=seed, episodes=episodes, together=together)
+            run_drill(config, options, out=folder / name, say=print)
+    recordings = [read_drill(folder / name) for name in RECORDINGS]
+    save_table(recordings, TABLE)
+    save_classifier(train(recordings), DATA / "default.npz")
 
 
 if __name__ == "__main__":
-    main()
+    record(Path(sys.argv[1]))

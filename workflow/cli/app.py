@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Any
 
 from workflow import plugins
-from workflow.cli import doctor, evaluate, export, infer, jobs, replay_step, submit, watch
+from workflow.cli import diagnose, doctor, evaluate, export, infer, jobs, replay_step, submit, watch
 from workflow.cli.report import add_report_commands
 from workflow.config import template
 from workflow.config.examples import example_names, example_text
@@ -263,6 +263,7 @@ def _parser() -> argparse.ArgumentParser:
     )
     export.add_options(add("export", export.run, export.WHAT, export.EXAMPLES))
     add_report_commands(add)
+    diagnose.add_commands(add)
     check = add("check", _check, "validate a config without running it", CHECK_EXAMPLES)
     _add_config(check)
     watch.add_options(add("watch", watch.run, watch.WHAT, watch.EXAMPLES))

@@ -8,6 +8,7 @@ import sys
 import time
 from collections import Counter
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, Any
@@ -18,8 +19,10 @@ from rich.markup import escape
 
 from workflow import streams
 from workflow.config.loader import Config
+from workflow.diagnosis.report import stored_diagnosis
 from workflow.driver.estimate import MIB, estimate, iteration_bytes
 from workflow.driver.plan import Plan
+from workflow.errors import DataError
 from workflow.ingest import chain as chains
 from workflow.monitor import tensorboard
 from workflow.monitor.run_stats import sanitise
@@ -144,6 +147,9 @@ def print_summary(summary: Mapping[str, Any], folder: Path) -> None:
         **{f"recording {n}": _recorded(r) for n, r in enumerate(summary["recording"], start=1)},
         "run folder": str(folder),
     }
+    with suppress(DataError):
+        if (diagnosis := stored_diagnosis(folder)) and diagnosis.incidents:
+            rows["diagnosis"] = f"{diagnosis.headline()}; see billow diagnose {folder}"
     if summary["status"] != "ended" and list_checkpoints(folder):
         rows["to resume"] = f"billow run --resume {folder}"
         if summary["reason"].startswith("limits.max_steps"):

@@ -136,10 +136,14 @@ class Agent:
             "tcp": self._tcp(),
             "probes": {name: prober.sample() for name, prober in self._probers.items()},
             "processes": {name: process.sample() for name, process in self._processes.items()},
-            "missing": self._counters.missing,
+            "missing": self._counters.missing | self._unheard(),
         }
         self._reported_at, self._cpu_s = now, cpu_s
         return report
+
+    def _unheard(self) -> dict[str, str]:
+        why = "none has arrived; check the link and the firewall"
+        return {f"probes from {peer}": why for p in self._probers.values() for peer in p.unheard()}
 
     def _tcp(self) -> Mapping[str, Any]:
         if self._peers and "tcp" not in self._counters.missing:

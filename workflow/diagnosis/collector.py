@@ -6,10 +6,11 @@ same data as the live one. docs/formats.md lists its keys.
 
 from __future__ import annotations
 
+import re
 import secrets
 import time
 import zlib
-from collections import Counter, defaultdict, deque
+from collections import defaultdict, deque
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -17,6 +18,8 @@ import orjson
 
 from workflow.diagnosis.channel import Channel
 from workflow.diagnosis.store import Snapshot
+from workflow.votes.ballots import BallotFault
+from workflow.votes.poll import PollStatus
 
 KINDS = ("learner", "shard", "transform", "partner", "reducer")
 # The only journal events that the diagnosis sees. Those of the fault injector must not be added.
@@ -30,8 +33,13 @@ EVENTS = (
     "vote/excluded",
 )
 MOVED = "moved to another host"  # the reason for a deliberate replacement
+TIMEOUT = re.compile(r"^unresponsive|^stalled for|killed after no response")
+# Replacements that are deliberate, or follow from a fault that is reported by itself
+CONSEQUENCE = re.compile(f"^{MOVED}|its weights|^it hung in|died while connecting")
+WRONG = (BallotFault.OUTVOTED.value, BallotFault.WEIGHTS.value, BallotFault.DATA.value)
 PROBED, WATCHED = 2, 8  # hosts on either side, in name order, for probes and for TCP statistics
-KEEPALIVE = 10  # snapshots between two messages to an agent that is up to date
+KEEPALIVE_S = 5.0  # between two messages to an agent that is up to date
+UNUSED_S = 20.0  # a host without actors is then forgotten, as it may be released
 
 
 def neighbours(names: Sequence[str], index: int, reach: int) -> list[str]:
@@ -56,7 +64,8 @@ class Collector:
         self._events: deque[tuple[str, Mapping[str, Any]]] = deque(maxlen=100_000)
         self._endpoints: dict[str, dict[str, list[Any]]] = {}  # of probes, by host and interface
         self._agents: dict[str, tuple[tuple[str, int], int]] = {}  # address, version of its orders
-        self._count = 0
+        self._used_at: dict[str, float] = {}  # by host
+        self._kept_alive_at = 0.0
 
     def note(self, event: str, fields: Mapping[str, Any]) -> None:
         """Take one of `EVENTS`."""
@@ -73,6 +82,7 @@ class Collector:
             reports.append(report)
         events = [self._events.popleft() for _ in range(len(self._events))]
         facts = {fact[:2]: fact for event in events for fact in self._facts(*event)}
+        self._forget_unused_hosts()
         self._instruct()
         return {
             "t": round(time.time(), 3),
@@ -92,22 +102,34 @@ class Collector:
                 self.actors[name] = fields["host"], fields["pid"]
         elif what in ("leave", "lost"):
             self.actors.pop(name, None)
-            if any(words in why for words in ("unresponsive", "no response", "stalled")):
+            if TIMEOUT.search(why):
                 return [(name, "timed_out", why)]
-            if what == "lost" and why != MOVED and "its weights" not in why:
+            if what == "lost" and not CONSEQUENCE.search(why):
                 return [(name, "died", why)]
         elif event == "vote/fault":
-            votes, counts = fields["votes"], Counter(fields["votes"].values())
-            if 2 * max(counts.values(), default=0) > len(votes):
+            if fields["standing"] == PollStatus.VERIFIED.value:  # or the majority could be wrong
                 why = f"its gradient was outvoted at step {fields['step']}"
-                return [(n, "outvoted", why) for n in votes if 2 * counts[votes[n]] < len(votes)]
+                return [(n, "outvoted", why) for n, f in fields["faults"].items() if f in WRONG]
+        elif event == "reduce/disputed":
+            why = f"its shard of an update was contradicted by {', '.join(fields['by'])}"
+            return [(name, "disputed", f"{why}, which may be at fault instead")]
         elif "learner" in fields:
-            return [(name, "outvoted", why or "other learners contradicted its shard of an update")]
+            return [(name, "disputed" if what == "suspected" else "outvoted", why)]
         return []
+
+    def _forget_unused_hosts(self) -> None:
+        now = time.monotonic()
+        self._used_at |= {host: now for host, _ in self.actors.values()}
+        for host, (address, _) in list(self._agents.items()):
+            unused = now - self._used_at.setdefault(host, now) > UNUSED_S
+            if unused and address[0] != self.endpoint[0]:
+                self._channel.send({"stop": True}, address)
+                del self._agents[host], self._endpoints[host]
 
     def _instruct(self) -> None:
         """Tell each agent which processes to watch and which peers to probe."""
-        self._count += 1
+        if due := time.monotonic() - self._kept_alive_at > KEEPALIVE_S:
+            self._kept_alive_at = time.monotonic()
         processes: dict[str, dict[str, int]] = defaultdict(dict)
         for name, (host, pid) in self.actors.items():
             processes[host][name] = pid
@@ -125,7 +147,7 @@ class Collector:
             version, (address, known) = zlib.crc32(orjson.dumps(orders)), self._agents[host]
             if version != known:
                 self._channel.send(orders | {"version": version}, address)
-            elif self._count % KEEPALIVE == 0:
+            elif due:
                 self._channel.send({}, address)
 
     def _probes(self, host: str, peers: Sequence[str]) -> dict[str, dict[str, Any]]:

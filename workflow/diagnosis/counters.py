@@ -112,7 +112,7 @@ class HostCounters:
         for port in self._ports:
             for name in INFINIBAND:
                 with suppress(OSError, ValueError):  # adapters differ in what they count
-                    key = f"{port.parts[-4]}.{port.parts[-2]}/{name}"
+                    key = f"{port.parts[-4]}/{port.parts[-2]}/{name}"
                     found[key] = int(self._text(f"{port}/{name}"))
         if not found:
             raise LookupError("no adapter with counters")

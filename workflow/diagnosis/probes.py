@@ -18,12 +18,14 @@ from workflow.diagnosis.counters import Counters
 SO_TIMESTAMPNS = 35
 PROBE, STAMP = struct.Struct("!8sQd?"), struct.Struct("ll")  # token, number, time, is large
 MAX_MTU, HEADER_BYTES = 9000, 28
+PATIENCE_S = 10.0  # for the first probe of a peer
 MAX_BACKLOG = 1000  # datagrams read per call
 
 
 @dataclass
 class _Peer:
     name: str
+    added_at: float = field(default_factory=time.monotonic)
     number: int = 0  # of the last small probe that arrived
     heard_at: float = 0.0
     lost: int = 0
@@ -48,7 +50,8 @@ class Prober:
     def set_peers(self, endpoints: Mapping[str, Sequence[Any]]) -> None:
         """Choose the peers, as (address, port) by name."""
         self._peers = {
-            (*where,): self._peers.get((*where,)) or _Peer(name) for name, where in endpoints.items()
+            (*where,): self._peers.get((*where,)) or _Peer(name)
+            for name, where in endpoints.items()
         }
 
     def send(self, *, large: bool = False) -> None:
@@ -80,6 +83,11 @@ class Prober:
             found[peer.name] = values
             peer.lost, peer.silence_s, peer.delays_s, peer.large_delays_s = 0, 0.0, [], []
         return found
+
+    def unheard(self) -> list[str]:
+        """Return the peers from which no probe has ever arrived."""
+        due = time.monotonic() - PATIENCE_S
+        return [p.name for p in self._peers.values() if not p.number and p.added_at < due]
 
     def _receive(self) -> None:
         for _ in range(MAX_BACKLOG):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import signal
+import subprocess
 import threading
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
@@ -45,9 +46,11 @@ def injected(
             file.write_text(json.dumps({"type": fault.type, **fault.severity}))
         elif fault.type == "cpu_slow":
             undo.enter_context(slowed([process], **fault.severity))
+        elif fault.type == "hang":
+            undo.enter_context(_continuing([process]))
+            _send([process], signal.SIGSTOP)
         else:
-            undo.callback(_send, [process], signal.SIGCONT)
-            _send([process], signal.SIGKILL if fault.type == "crash" else signal.SIGSTOP)
+            _send([process], signal.SIGKILL)
         yield
 
 
@@ -63,12 +66,21 @@ def slowed(processes: Sequence[psutil.Process], *, factor: float) -> Iterator[No
             _send(processes, signal.SIGCONT)
 
     thread = threading.Thread(target=cycle, name="slowdown")
-    thread.start()
-    try:
-        yield
-    finally:
-        over.set()
-        thread.join()
+    with _continuing(processes):
+        thread.start()
+        try:
+            yield
+        finally:
+            over.set()
+            thread.join()
+
+
+def _continuing(processes: Sequence[psutil.Process]) -> subprocess.Popen[bytes]:
+    """Return a context that sends SIGCONT at its end, or when this process is killed."""
+    command = ["sh", "-c", 'read _; kill -CONT "$@"', "sh", *(str(p.pid) for p in processes)]
+    return subprocess.Popen(
+        command, stdin=subprocess.PIPE, stderr=subprocess.DEVNULL, start_new_session=True
+    )
 
 
 def _send(processes: Sequence[psutil.Process], number: int) -> None:

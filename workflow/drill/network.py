@@ -118,7 +118,7 @@ class Network(ExitStack):
         raise BillowError(f"A host of the drill did not start. See {self._folder / 'hosts.log'}.")
 
     def _start(self, command: Sequence[str]) -> subprocess.Popen[bytes]:
-        """Start a process that exits when its input closes, which includes the death of this one."""
+        """Start a process that exits when its input closes, as it does if this one dies."""
         with (self._folder / "hosts.log").open("ab") as log:
             process = subprocess.Popen(
                 command,

@@ -20,11 +20,11 @@ from workflow.diagnosis.store import Snapshot, TelemetryReader
 from workflow.drill.inject import injected
 from workflow.drill.network import Network
 from workflow.drill.plan import Fault
+from workflow.drill.record import FOLDER
 from workflow.errors import RunFailed
 from workflow.streams.ipc.parent_death import PARENT_PID
 from workflow.utils.processes import PYTHON, python_environment
 
-FOLDER = "drill"  # in the run folder
 POLL_S, MEMORY_S, STOP_S = 0.1, 10.0, 300.0
 
 

@@ -17,17 +17,15 @@ from workflow.config.loader import Config
 from workflow.diagnosis.kinds import NETWORK
 from workflow.drill import hook, network
 from workflow.drill.plan import TYPES, Fault, Targets, draw_episodes, draw_faults
-from workflow.drill.rig import FOLDER, Rig, interfaces
+from workflow.drill.record import FOLDER, FORMAT, QUIET_S, RECORD
+from workflow.drill.rig import Rig, interfaces
 from workflow.driver.folder import make_run_folder, write_json
 from workflow.driver.launch import load_plan
-from workflow.errors import ConfigError
+from workflow.errors import ConfigError, RunFailed
 
-FORMAT = 1
-RECORD = f"{FOLDER}/episodes.json"  # in the run folder
 MAX_HOSTS = 16
-WARM_UP_S = 6.0  # of healthy training, from which the diagnosis learns what is normal
-QUIET_S = 4.0  # between a recovery and the next fault
-RECOVERY_S = 120.0
+WARM_UP_S = 3.0  # of healthy training, from which the diagnosis learns what is normal
+START_S, RECOVERY_S = 1800.0, 120.0
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -100,7 +98,8 @@ def run_drill(
     hosts, types, notes = choose(config, options)
     config = load_plan(config, "diagnosis.enabled=true", "faults=[]").config
     folder = make_run_folder(out, f"{config.name}-drill")
-    config, hooked = _with_hooks(config, folder)
+    inside = options.episodes != 0 and set(types) & {"hang", "cpu_slow", "byz_flip"}
+    config, hooked = _with_hooks(config, folder) if inside else (config, [])
     for line in (*notes, f"Starting the run in {folder}"):
         say(line)
     record = {"format": FORMAT, "seed": options.seed, "hosts": hosts, "notes": notes}
@@ -108,7 +107,9 @@ def run_drill(
     done: list[dict[str, Any]] = []
     with Rig(config, folder, hosts=hosts, seed=options.seed) as rig:
         try:
-            rig.wait(math.inf, lambda: rig.latest["step"] and _agents_report(rig))
+            if not rig.wait(START_S, lambda: rig.latest["step"]) and rig.running():
+                raise RunFailed(f"No training step was seen for {START_S:g} s.", folder)
+            rig.wait(RECOVERY_S, lambda: _agents_report(rig))
             rig.wait(WARM_UP_S)
             end = time.time() + 60 * (options.minutes or math.inf)
             faults = draw_faults(types, _targets(config, rig, hooked), random.Random(options.seed))
@@ -148,7 +149,8 @@ def _targets(config: Config, rig: Rig, hooked: Sequence[str]) -> Targets:
     return Targets(
         learners=[name for name in actors if name.startswith("learner")] or ["learner-0"],
         hooked=hooked,
-        others=[n for n in actors if n.startswith(("shard", "transform", "reducer"))] or ["shard-0"],
+        others=[n for n in actors if n.startswith(("shard", "transform", "reducer"))]
+        or ["shard-0"],
         hosts=rig.network.hosts if rig.network else (),
         interfaces=interfaces(config),
     )

@@ -92,7 +92,9 @@ class Switch:
         at, corrupt = time.monotonic(), False
         for port, other, direction in ((source, target, "out"), (target, source, "in")):
             how = port.impairment
-            if not (how and how.direction in ("both", direction) and how.peer in (None, other.name)):
+            if how is None or how.peer not in (None, other.name):
+                continue
+            if how.direction not in ("both", direction):
                 continue
             if self._rng.random() < how.loss or len(frame) > how.max_frame_bytes:
                 return

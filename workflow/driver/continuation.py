@@ -19,7 +19,7 @@ from workflow.state.liveness import confirmed_status, read_summary
 JOB = "job"  # the subfolder that `billow submit` writes
 OUTPUTS = (
     "journal/*.jsonl", "checkpoints", "logs", "members", "page.state", "recording", "replay",
-    "stream", "summary.json", "tensorboard",
+    "stream", "summary.json", "telemetry", "tensorboard",
 )  # fmt: skip
 
 

@@ -5,6 +5,7 @@ manifest.json   versions, seed, plug-ins, host facts
 journal/        *.jsonl, one file per process
 checkpoints/    weights, optimizer, normalisation
 recording/      an archive for each restart of the stream, if source.record is set
+telemetry/      counters of all hosts, and the diagnosis
 tensorboard/    export of the journal, if the extra is installed
 stream/ logs/   the streams' contact files, and process output
 page.url        address of the live page; page.state caches the page's data

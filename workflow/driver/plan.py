@@ -18,6 +18,7 @@ from workflow.averaging import Averaging, Cheapest, Direct, Grid, Mesh
 from workflow.averaging.plans import LinkCosts
 from workflow.config.loader import Config
 from workflow.config.schema import MAX_REDUCERS, PlugIn
+from workflow.diagnosis.models import load_classifier
 from workflow.driver.adapters import build_chain, build_optimizer, learner_options
 from workflow.driver.chain_defaults import with_chain_defaults
 from workflow.driver.source_schema import SourceSchema, infer_source_schema
@@ -114,6 +115,8 @@ def plan(config: Config) -> Plan:
 
 
 def _plan(config: Config) -> Plan:
+    if config.diagnosis.model is not None:
+        load_classifier(config.diagnosis.model)
     source = config.source
     producer: Producer | None = None
     if source.ensemble is not None:

@@ -15,8 +15,13 @@ from typing import TYPE_CHECKING, Any, cast
 from workflow.diagnosis.agent import start_agent, start_detached_agent
 from workflow.diagnosis.channel import INTERVAL_S, ORPHANED_S
 from workflow.diagnosis.collector import EVENTS, Collector
+from workflow.diagnosis.diagnoser import Diagnoser
+from workflow.diagnosis.models import load_classifier
+from workflow.diagnosis.report import ACT, stored_diagnosis
 from workflow.diagnosis.store import TelemetryWriter
 from workflow.driver.context import RunContext
+from workflow.driver.remedies import Remedies
+from workflow.errors import ConfigError, DataError
 
 if TYPE_CHECKING:
     from workflow.runtime.ray_executor import RayExecutor
@@ -24,6 +29,9 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 RESTART_S = ORPHANED_S + 15  # an agent that is silent for this long has exited
+CLOSE_S = 30.0
+SAVE_S = 2.0  # the diagnosis is saved this often, and at once after a new incident
+CPU_SHARE = 0.03  # of the driver; a very large run takes its snapshots less often
 
 
 def start_telemetry(run: RunContext) -> Telemetry | None:
@@ -31,17 +39,24 @@ def start_telemetry(run: RunContext) -> Telemetry | None:
     if run.config.diagnosis.enabled and hasattr(run.host, "run_on"):
         try:
             return Telemetry(run, cast("RayExecutor", run.host))
-        except OSError as e:
+        except (OSError, ConfigError) as e:
             log.warning("The run continues without telemetry, which cannot start: %s", e)
     return None
 
 
 class Telemetry:
-    """Starts an agent on each host that has actors. A failure here never ends the run."""
+    """Starts an agent on each host that has actors."""
 
     def __init__(self, run: RunContext, executor: RayExecutor) -> None:
         self._run, self._executor, self._here = run, executor, socket.gethostname()
-        asked = run.config.diagnosis
+        asked, earlier = run.config.diagnosis, None
+        with suppress(DataError):
+            earlier = stored_diagnosis(run.folder)
+        self._diagnoser = Diagnoser(load_classifier(asked.model), earlier)
+        (run.folder / ACT).unlink(missing_ok=True)  # a request ends with the run that it was for
+        self._remedies = Remedies(run, executor, driver=self._here)
+        self._suspects: set[str] | None = None
+        self._saved_at = 0.0
         self._collector = Collector(executor.driver_address())
         self._writer = TelemetryWriter(run.folder, max_bytes=int(asked.max_mb * 2**20))
         run.journal.listeners |= dict.fromkeys(EVENTS, self._collector.note)
@@ -53,12 +68,23 @@ class Telemetry:
         self._thread.start()
 
     def turn(self) -> None:
-        """Keep the agents running and informed. Call this from the main loop."""
+        """Keep the agents running and informed, and act if requested. Call from the main loop."""
+        self._remedies.turn()
+        self._watch_suspects()
         now = time.monotonic()
         if now < self._due:
             return
         self._due = now + INTERVAL_S
-        self._watch_simulation()
+        try:
+            self._watch_simulation()
+            self._watch_agents(now)
+        except Exception as e:  # the result names the hosts without telemetry
+            log.info("Cannot start an agent or find the simulation: %r", e)
+        incidents = [one for one in self._diagnoser.result.incidents if one.ongoing]
+        if incidents and (self._run.config.diagnosis.act or os.path.exists(self._run.folder / ACT)):
+            self._remedies.consider(incidents)
+
+    def _watch_agents(self, now: float) -> None:
         for host in {host for host, _ in self._collector.actors.copy().values()}:
             last = max(self._started_at.get(host, 0), self._collector.heard_at.get(host, 0))
             if not last or now - last > RESTART_S:
@@ -68,7 +94,7 @@ class Telemetry:
     def close(self) -> None:
         """Take a last snapshot and stop the agents."""
         self._closed.set()
-        self._thread.join()
+        self._thread.join(CLOSE_S)
         self._collector.close()
         self._agent.kill()
         self._agent.wait()
@@ -86,10 +112,11 @@ class Telemetry:
     def _start_agent(self, host: str) -> None:
         if host != self._here:
             if node := self._executor.node_of(host):
-                self._executor.run_on(node, start_detached_agent, self._settings(host, node.address))
+                self._executor.run_on(
+                    node, start_detached_agent, self._settings(host, node.address)
+                )
         elif self._agent.poll() is not None:
-            with suppress(OSError):
-                self._agent = start_agent(self._settings(host, self._collector.endpoint[0]))
+            self._agent = start_agent(self._settings(host, self._collector.endpoint[0]))
 
     def _watch_simulation(self) -> None:
         """Add the producer and its ranks once it has sent data, and so has started them."""
@@ -106,25 +133,47 @@ class Telemetry:
                     joined = {"node": name, "pid": found, "host": self._here}
                     self._collector.note("producer/join", joined)
 
+    def _watch_suspects(self) -> None:
+        """Pass on the learners that newly oppose the others. One rejected gradient is no sign."""
+        suspects = self._run.training.suspects
+        opposing = {name for name, why in suspects.items() if why.startswith("opposes")}
+        for name in () if self._suspects is None else opposing - self._suspects:
+            self._collector.note("learner/suspected", {"learner": name, "why": suspects[name]})
+        self._suspects = opposing
+
     def _collect(self) -> None:
         try:
-            while not self._closed.wait(INTERVAL_S):
-                self._snapshot()
-            self._snapshot()
-        except Exception:
+            cost_s = 0.0  # a moving average
+            while not self._closed.wait(max(INTERVAL_S, cost_s / CPU_SHARE)):
+                began = time.thread_time()
+                self._snapshot(last=False)
+                cost_s += (time.thread_time() - began - cost_s) / 20
+            self._snapshot(last=True)
+        except Exception as e:
             log.exception("The diagnosis has stopped. The run continues without it.")
+            self._diagnoser.result.note = f"the diagnosis stopped early: {e!r}"
+            with suppress(OSError):
+                self._diagnoser.result.save(self._run.folder)
 
-    def _snapshot(self) -> None:
+    def _snapshot(self, *, last: bool) -> None:
         training, free_bytes = self._run.training, None
         with suppress(OSError):
             total, _, free = shutil.disk_usage(self._run.folder)
             free_bytes = free if total else None
         snapshot = self._collector.snapshot(
             driver=self._here,
-            last=self._closed.is_set(),
+            last=last,
             step=training.steps,
             excluded=training.excluded(),
             free_bytes=free_bytes,
         )
+        self._diagnoser.take(snapshot)
+        result, now = self._diagnoser.result, snapshot["t"]
+        news = [incident.type for incident in result.incidents if incident.detected == now]
+        if "disk_full" in news:  # which may keep the diagnosis from being saved
+            log.warning("The disk of %s is nearly full.", self._run.folder)
         with suppress(OSError):  # the journal reports a full disk
             self._writer.write(snapshot)
+            if last or news or abs(now - self._saved_at) >= SAVE_S:
+                self._saved_at = now
+                result.save(self._run.folder)

@@ -114,6 +114,7 @@ function show(news) {
     byId("members").replaceChildren(...proportions(news.ensemble.parts));
     fill("ensemble", "Members that are not done", ["member", "state", "attempt", "used for", "parameters"], news.ensemble.members, "");
   }
+  if (news.diagnosis) showDiagnosis(news.diagnosis, news.over);
   showLedger(news.ledger, news.over);
   fill("stream", "Data not used for training", ["outcome", "by", "reason", "count"], news.reasons,
     "Nothing has been dropped or lost.");
@@ -161,6 +162,20 @@ function proportions(parts) {
   return [bar, list];
 }
 
+function showDiagnosis(diagnosis, over) {
+  const line = document.querySelector("#diagnosis > p");
+  if (line.textContent !== diagnosis.headline) line.textContent = diagnosis.headline;
+  fill("diagnosis", "Incidents, newest first", ["when", "who", "what", "confidence", "evidence", "what to do"],
+    diagnosis.incidents.map((one) => [
+      `${clock(one.start)} to ${one.ongoing && !over ? "now" : clock(one.end)}`,
+      one.host && !one.culprit.startsWith(one.host) ? `${one.culprit} on ${one.host}` : one.culprit,
+      one.type,
+      `${Math.round(100 * one.confidence)} %`,
+      one.evidence.join("; "),
+      one.action ? `${one.advice} Action taken: ${one.action}` : one.advice,
+    ]), "");
+}
+
 function showLedger(ledger, over) {
   const told = JSON.stringify([ledger, over]);
   if (byId("ledger").dataset.told === told) return;
@@ -193,7 +208,7 @@ function fill(panel, caption, heads, rows, nothing) {
 
 function hideEmptySections() {
   for (const section of document.querySelectorAll("section")) {
-    section.hidden = !ALWAYS.includes(section.id) && !section.querySelector("figure:not([hidden]), table");
+    section.hidden = !ALWAYS.includes(section.id) && !section.querySelector("figure:not([hidden]), table, #diagnosis > p:not(:empty)");
   }
   const omitted = [...drawn.values()].map((chart) => chart.omitted).filter(Boolean).join(" ");
   if (byId("omitted").textContent !== omitted) byId("omitted").textContent = omitted;

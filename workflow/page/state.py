@@ -9,6 +9,8 @@ from itertools import islice
 from pathlib import Path
 from typing import Any
 
+from workflow.diagnosis.report import stored_diagnosis
+from workflow.errors import DataError
 from workflow.monitor.run_stats import as_int, numbers, sanitise, step_of
 from workflow.monitor.terminal import LiveView
 from workflow.page import fields, plasma
@@ -30,6 +32,7 @@ from workflow.state.liveness import read_summary
 
 CHARTS = 44  # no chart for a further loss term is added beyond this many
 CONFIG_BYTES = 2**16  # shown
+INCIDENTS = 50  # recent ones to list
 MEMBERS = 50  # unfinished ensemble members to list
 NOTES = 300  # recent events to keep
 REASONS = 50  # distinct drop and loss reasons to keep
@@ -129,6 +132,7 @@ class PageState:
             "faults": [[*fault, n] for fault, n in self._faults.most_common()],
             "forgetting": self._forgetting(),
             "ensemble": self._ensemble(),
+            "diagnosis": self._diagnosis(),
             "config": None if since else self._config(),
             "notes": [note for note in self._notes if note["n"] > since],
             "charts": {name: chart.changed for name, chart in self.charts.items()},
@@ -169,6 +173,18 @@ class PageState:
             "parts": [*progress.counts.items(), ("not started", waiting)],
             "members": [[str(member), *row] for member, row in latest],
         }
+
+    def _diagnosis(self) -> Told | None:
+        """Return the run's own verdicts, newest first."""
+        try:
+            found = stored_diagnosis(self.folder)
+        except DataError as e:
+            return {"headline": sanitise(e), "incidents": []}
+        if found is None:
+            return None
+        newest = [incident.model_dump() for incident in found.incidents[::-1][:INCIDENTS]]
+        missing = f". Missing sources: {', '.join(found.missing)}" if found.missing else ""
+        return {"headline": found.headline() + missing, "incidents": newest}
 
     def _config(self) -> str:
         path = self.folder / "config.yaml"

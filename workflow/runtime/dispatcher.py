@@ -9,6 +9,7 @@ from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+from workflow.diagnosis.collector import MOVED
 from workflow.errors import BillowError, NodeLost
 from workflow.runtime.executor import ActorFuture, ActorHandle, Executor
 from workflow.state.journal import Journal
@@ -122,6 +123,8 @@ class RestartBudget:
 
     def note(self, name: str, why: str) -> None:
         """Count a restart, and raise NodeLost if it exceeds the limit."""
+        if why == MOVED:
+            return
         log.warning("%s was lost: %s", name, why)
         self.by_node[name] = self.by_node.get(name, 0) + 1
         now, progress = self.clock(), self.progress()

@@ -240,6 +240,8 @@ class RayExecutor:
         self._cluster: list[ClusterNode] = []
         self._homes: dict[str, ClusterNode | None] = {}  # by actor name
         self._counts: dict[str, int] = {}  # actors of the run, by kind
+        self.avoided: set[str] = set()  # hosts that get new actors only as a last resort
+        self._moved: set[tuple[str, str | None]] = set()  # (actor, host) that it was meant to leave
         self._local_writer = False
         self._spill_folder: Path | None = None
         self._fatal: ConfigError | None = None  # raised by the next `wait`
@@ -278,7 +280,7 @@ class RayExecutor:
         return sorted(nodes, key=lambda node: (node.id != self._here, node.host))
 
     def driver_address(self) -> str:
-        """Return the address at which the other hosts reach this one; loopback if there are none."""
+        """Return the address at which other hosts reach this one; loopback if there are none."""
         local = self._address is None and (self._alone or len(self.cluster_nodes()) == 1)
         return LOOPBACK if local else str(ray.util.get_node_ip_address())  # type: ignore[no-untyped-call]
 
@@ -291,6 +293,22 @@ class RayExecutor:
         place = ray_start.on_node(node.id, strict=True)
         task = ray.remote(max_calls=1)(function)  # leaves no idle worker
         task.options(num_cpus=0, max_retries=0, scheduling_strategy=place).remote(*arguments)
+
+    def avoid(self, host: str) -> bool:
+        """Place no more actors on a host, unless that would rule out most hosts."""
+        hosts = {node.host for node in self._cluster} | self.avoided
+        if allowed := 2 * len(self.avoided | {host}) <= len(hosts):
+            self.avoided.add(host)
+        return allowed
+
+    def can_move(self, actor: ActorHandle) -> bool:
+        """Reserve a place for an actor's replacement on a host that is not avoided, if any."""
+        returned = (actor.name, actor.host) in self._moved  # Ray found no room after all
+        return not returned and self._preferred_place(actor.name, actor.kind) is not None
+
+    def _preferred_place(self, name: str, kind: str) -> ClusterNode | None:
+        nodes = [node for node in self._cluster if node.host not in self.avoided]
+        return self._placer.place(name, kind, nodes)
 
     def shortage(self) -> str:
         """Describe the resources that unstarted actors are waiting for, or return ""."""
@@ -320,7 +338,8 @@ class RayExecutor:
             return {}
         if name in self._homes or time.monotonic() - self._listed_at > REFRESH_S:
             self._cluster, self._listed_at = self.cluster_nodes(), time.monotonic()
-        home = self._homes[name] = pinned or self._placer.place(name, kind, self._cluster)
+        self._moved |= {(name, host) for host in self.avoided}
+        home = self._homes[name] = pinned or self._preferred_place(name, kind)
         if home is None or len(self._cluster) == 1:
             return {}
         # Ray places an actor that reserves nothing at random, so reserve a byte.

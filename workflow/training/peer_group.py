@@ -59,6 +59,7 @@ class PeerGroup:
         self._averaging, self._failed = averaging, failed
         self._call: GroupCall | None = None
         self.nodes: list[ActorHandle] = []
+        self.interfaces = self.connected_over = config.cluster.interfaces
         self.schedule = "direct"
         self.attempt = 0  # numbers the calls, so that only the latest block is rolled back
 
@@ -68,8 +69,8 @@ class PeerGroup:
 
     def connect(self, nodes: Sequence[ActorHandle]) -> None:
         """Form a new group."""
-        self.nodes = list(nodes)
-        members, interfaces = self._team.members, self._config.cluster.interfaces
+        self.nodes, self.connected_over = list(nodes), self.interfaces
+        members, interfaces = self._team.members, self.interfaces
         self.call("describe", [(members[n.name].address, interfaces) for n in nodes], self._listen)
 
     def _listen(self, described: Sequence[tuple[Capabilities, int]]) -> None:

@@ -91,6 +91,13 @@ class PeerTrainingLoop(TrainingLoop):
         self._group.watch()
         super().watch()
 
+    def avoid_interface(self, name: str) -> bool:
+        """Take gradients off one of several interfaces, and return whether they are off it."""
+        others = [interface for interface in self._group.interfaces if interface != name]
+        if possible := bool(others) and name in self._config.cluster.interfaces:
+            self._group.interfaces = others
+        return possible
+
     def turn(self) -> None:
         """Start a block, or a single step if the learners cannot run one."""
         if not self.between_steps() or not self.team.begin():
@@ -102,7 +109,7 @@ class PeerTrainingLoop(TrainingLoop):
             super().turn()
         elif prepared := self.feed.peek(self._block_length()):
             nodes = [self.team.members[name].node for name in names]
-            if nodes != self._group.nodes:
+            if nodes != self._group.nodes or self._group.interfaces != self._group.connected_over:
                 self._group.connect(nodes)
             elif not self._start_block(names, prepared):
                 super().turn()

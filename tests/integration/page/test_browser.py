@@ -14,6 +14,7 @@ from playwright.sync_api import sync_playwright
 import billow
 from tests.support.pages import page
 from tests.support.runs import run_in
+from tests.support.telemetry import Cluster, delayed
 from workflow.monitor.thumbnails import decode_thumbnail
 from workflow.state.journal import Journal, read_journal
 
@@ -111,6 +112,22 @@ def test_a_field_run_shows_its_own_panels(tab, tmp_path):
         tab.locator("#learning .u-series", has_text="learning rate").get_by_text("0.03").wait_for()
         assert tab.locator("figure h3").first.inner_text() == "Loss"
         assert "torch.nn:Conv2d" in tab.inner_text("#config")
+    assert tab.said == []
+
+
+def test_incidents_appear_as_text(tab, tmp_path):
+    cluster = Cluster()
+    (tmp_path / "telemetry").mkdir()
+    with Journal(tmp_path / "journal" / "run.jsonl", "run") as journal, page(tmp_path) as url:
+        journal.heartbeat()
+        tab.goto(url)
+        cluster.run(5)
+        cluster.result.save(tmp_path)
+        tab.locator("#diagnosis").get_by_text("no fault found").wait_for()
+        cluster.run(5, delayed("n2"), lambda s: s.update(facts=[("shard-0", "died", MARKUP)]))
+        cluster.result.save(tmp_path)
+        tab.locator("#diagnosis tr", has_text="n2").get_by_text("delay", exact=True).wait_for()
+        assert MARKUP in tab.inner_text("#diagnosis")
     assert tab.said == []
 
 

@@ -1,0 +1,93 @@
+"""The shipped classifier on clusters, networks and models that differ from its training data."""
+
+import math
+
+import pytest
+
+from tests.support.telemetry import Cluster, delayed, learner, silent
+
+IDLE = {"cpu_s": 0, "gradients": 0}
+
+
+@pytest.mark.parametrize("hosts", [1, 2, 12])
+@pytest.mark.parametrize(("delay_s", "gradient_s"), [(2e-6, 1e-4), (0.02, 3.0)])
+def test_a_healthy_run_has_no_incident(hosts, delay_s, gradient_s):
+    cluster = Cluster(hosts, delay_s=delay_s, gradient_s=gradient_s)
+    cluster.run(1)
+    assert cluster.result.status == "not enough data"
+    assert cluster.run(8) == []
+    assert cluster.result.status == "no fault found"
+
+
+@pytest.mark.parametrize("hosts", [3, 12])
+@pytest.mark.parametrize("healthy_s", [3, 30])
+@pytest.mark.parametrize(
+    ("fault", "expected"),
+    [
+        (learner(2, states="TTTT", **IDLE), ("learner-2", "hang")),
+        (learner(2, states="DDDD", **IDLE), ("learner-2", "hang")),
+        (learner(2, states="SSSS", computing_s=4, **IDLE), ("learner-2", "hang")),
+        (learner(2, states="TTRT"), ("learner-2", "cpu_slow")),
+        (learner(2, log_compute_s=4 * math.log(0.06)), ("learner-2", "cpu_slow")),
+        (delayed("n2"), ("n2", "delay")),
+        (delayed("n1", "n2"), ("n1 <-> n2", "delay")),
+        (silent("n2", tcp_flows=False), ("n2", "link_down")),
+    ],
+)
+def test_a_fault_is_one_incident_within_five_seconds(hosts, healthy_s, fault, expected):
+    cluster = Cluster(hosts)
+    cluster.run(healthy_s)
+    assert cluster.run(5, fault) == [expected]
+    (incident,) = cluster.result.incidents
+    assert incident.ongoing
+    assert incident.evidence
+    assert cluster.run(6) == [expected]
+    assert not incident.ongoing
+
+
+def test_faults_from_the_start_are_found_and_never_become_normal():
+    cluster = Cluster(6)
+    found = cluster.run(130, delayed("n1"), learner(4, log_compute_s=4 * math.log(0.06)))
+    assert sorted(found) == [("learner-4", "cpu_slow"), ("n1", "delay")]
+    assert all(one.ongoing for one in cluster.result.incidents)
+
+
+def test_two_hosts_cannot_be_told_apart():
+    cluster = Cluster(2)
+    cluster.run(10)
+    assert cluster.run(5, delayed("n1")) == [("n0 <-> n1", "delay")]
+
+
+@pytest.mark.parametrize("change", [{"log_compute_s": -4.0}, {"computing_s": 9, "gradients": 0}])
+def test_a_change_in_all_learners_is_blamed_on_none(change):
+    cluster = Cluster()
+    cluster.run(10)
+    assert cluster.run(10, *(learner(i, **change) for i in range(4))) == []
+
+
+def test_a_dead_agent_is_missing_data_and_not_a_dead_link():
+    cluster = Cluster()
+    cluster.run(5)
+    assert cluster.run(30, silent("n2", tcp_flows=True)) == []
+    assert cluster.result.status == "not enough data"
+    assert "no telemetry from n2" in cluster.result.headline()
+
+
+def test_actors_of_an_unreachable_host_are_not_blamed():
+    cluster, down = Cluster(), silent("n2", tcp_flows=False)
+    cluster.run(5)
+    cluster.run(30, down)
+    died = [("learner-2", "died", "node lost"), ("learner-3", "died", "killed")]
+    found = cluster.run(0.5, down, lambda snapshot: snapshot.update(facts=died))
+    assert found == [("n2", "link_down"), ("learner-3", "crash")]
+
+
+def test_fixed_limits():
+    def change(snapshot):
+        snapshot["free_bytes"] = 4096
+        snapshot["reports"][1]["pressure"] = {"memory_s": 0.3}
+        snapshot["reports"][2]["infiniband"] = {"mlx5_0/1/symbol_error": 9}
+        snapshot["reports"][3]["infiniband"] = {"mlx5_0/1/port_xmit_wait": 10**6}
+
+    expected = [("n0", "disk_full"), ("n1", "mem_pressure"), ("n2:mlx5_0/1", "corrupt")]
+    assert sorted(Cluster().run(4, change)) == expected
