@@ -21,7 +21,7 @@ from workflow.diagnosis.store import Snapshot
 from workflow.votes.ballots import BallotFault
 from workflow.votes.poll import PollStatus
 
-KINDS = ("learner", "shard", "transform", "partner", "reducer")
+KINDS = ("learner", "shard", "transform", "partner", "reducer", "evaluator")
 # The only journal events that the diagnosis sees. Those of the fault injector must not be added.
 EVENTS = (
     *(f"{kind}/{what}" for kind in KINDS for what in ("join", "lost")),

@@ -27,7 +27,7 @@ def grow(rows: Array, labels: Array, *, seed: int) -> Any:
     except ImportError as e:
         raise ConfigError(f"Training needs scikit-learn: {install_command('diagnosis')}") from e
     trees = ExtraTreesClassifier(
-        TREES, max_depth=MAX_DEPTH, min_samples_leaf=3, max_features=0.25, random_state=seed
+        TREES, max_depth=MAX_DEPTH, min_samples_leaf=3, max_features=0.5, random_state=seed
     )
     return trees.fit(rows[labels >= 0], labels[labels >= 0])
 

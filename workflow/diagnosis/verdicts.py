@@ -60,6 +60,8 @@ def inferred(window: Window, classifier: StateClassifier) -> Iterator[Verdict]:
         evidence = describe(symptoms, KINDS[kind].symptoms)
         if not evidence or sum(shares.values()) < SUSPECTED:
             continue
+        if kind in NETWORK and not symptoms.keys() & EDGE.keys() & {*KINDS[kind].symptoms}:
+            continue  # its own counters also show the faults of its peers
         ends = _ends(window, node) if kind in NETWORK else [node]
         explained.update(ends)
         yield Verdict(

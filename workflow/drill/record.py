@@ -19,7 +19,8 @@ from workflow.state.liveness import read_summary
 FORMAT = 1
 FOLDER = "drill"  # in the run folder
 RECORD, SCORE = f"{FOLDER}/episodes.json", f"{FOLDER}/score.json"
-QUIET_S = 4.0  # between a recovery and the next fault
+QUIET_S = 6.0  # between a recovery and the next fault, so that its incident can end
+WARM_UP_S = 3.0  # before the first fault; step rates are compared with this much time before each
 OUTCOME = (
     "status",
     "reason",
@@ -95,8 +96,8 @@ def _score_fault(
 ) -> dict[str, Any]:
     found = next((incident for incident in incidents if _names(incident, fault)), None)
     start, end = fault["start"], fault["end"]
-    before, first, last = np.interp([start - QUIET_S, start, end], *np.transpose(steps))
-    rate = (first - before) / QUIET_S
+    before, first, last = np.interp([start - WARM_UP_S, start, end], *np.transpose(steps))
+    rate = (first - before) / WARM_UP_S
     return {
         **{key: fault[key] for key in ("type", "target", "method", "severity", "start", "end")},
         "detected": found is not None,

@@ -17,14 +17,13 @@ from workflow.config.loader import Config
 from workflow.diagnosis.kinds import NETWORK
 from workflow.drill import hook, network
 from workflow.drill.plan import TYPES, Fault, Targets, draw_episodes, draw_faults
-from workflow.drill.record import FOLDER, FORMAT, QUIET_S, RECORD
+from workflow.drill.record import FOLDER, FORMAT, QUIET_S, RECORD, WARM_UP_S
 from workflow.drill.rig import Rig, interfaces
 from workflow.driver.folder import make_run_folder, write_json
 from workflow.driver.launch import load_plan
 from workflow.errors import ConfigError, RunFailed
 
 MAX_HOSTS = 16
-WARM_UP_S = 3.0  # of healthy training, from which the diagnosis learns what is normal
 START_S, RECOVERY_S = 1800.0, 120.0
 
 

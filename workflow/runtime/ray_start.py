@@ -41,9 +41,13 @@ from workflow.utils.signals import STOPS
 
 log = logging.getLogger(__name__)
 
-METRICS = "RAY_enable_metrics_collection"  # with ray[default], this costs CPU time and a port
-# At Ray's default of 15, readers that share cores with a simulation run only while it waits.
-NICENESS = "RAY_worker_niceness"
+OWN_RAY = {  # defaults for a Ray that Billow starts
+    "RAY_enable_metrics_collection": "0",  # with ray[default], this costs CPU time and a port
+    # At Ray's default of 15, readers that share cores with a simulation run only while it waits.
+    "RAY_worker_niceness": "0",
+    # The head would keep the last 100,000 calls for a dashboard that is not running.
+    "RAY_task_events_report_interval_ms": "0",
+}
 CONNECT_S = 10  # time for a head or a local node that is still starting
 # A silent node counts as dead after about 30 s, which is below the run's timeouts.
 HEALTH_CHECKS = {"period_ms": 2000, "timeout_ms": 6000, "failure_threshold": 4}
@@ -66,8 +70,7 @@ def start_ray(address: str | None, object_store_mb: int) -> None:
     options: dict[str, Any] = {"log_to_driver": False, "logging_level": logging.ERROR}
     if address is None:
         _require_token()
-        os.environ.setdefault(METRICS, "0")
-        os.environ.setdefault(NICENESS, "0")
+        os.environ.update(OWN_RAY | os.environ)
         os.environ |= python_environment()
         options |= {
             "job_config": _DriverSearchPath(),
@@ -115,8 +118,7 @@ def start_node(
     """
     os.environ.update(reader_environment(os.environ), RAY_USAGE_STATS_ENABLED="0")
     os.environ.setdefault("RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO", "0")
-    os.environ.setdefault(METRICS, "0")
-    os.environ.setdefault(NICENESS, "0")
+    os.environ.update(OWN_RAY | os.environ)
     for name, value in HEALTH_CHECKS.items():
         os.environ.setdefault(f"RAY_health_check_{name}", str(value))
     cpus = len(os.sched_getaffinity(0))

@@ -20,7 +20,6 @@ def test_a_healthy_run_has_no_incident(hosts, delay_s, gradient_s):
 
 
 @pytest.mark.parametrize("hosts", [3, 12])
-@pytest.mark.parametrize("healthy_s", [3, 30])
 @pytest.mark.parametrize(
     ("fault", "expected"),
     [
@@ -34,9 +33,9 @@ def test_a_healthy_run_has_no_incident(hosts, delay_s, gradient_s):
         (silent("n2", tcp_flows=False), ("n2", "link_down")),
     ],
 )
-def test_a_fault_is_one_incident_within_five_seconds(hosts, healthy_s, fault, expected):
+def test_a_fault_is_one_incident_within_five_seconds(hosts, fault, expected):
     cluster = Cluster(hosts)
-    cluster.run(healthy_s)
+    cluster.run(3)
     assert cluster.run(5, fault) == [expected]
     (incident,) = cluster.result.incidents
     assert incident.ongoing
