@@ -35,7 +35,7 @@ def start_agent(settings: Mapping[str, Any]) -> subprocess.Popen[bytes]:
         stdin=subprocess.PIPE,  # keeps the secret off the command line
         stdout=subprocess.DEVNULL,
         start_new_session=True,
-        env=python_environment() | {"GLIBC_TUNABLES": ""},  # the readers' malloc cache only grows
+        env=python_environment(),
     )
     assert process.stdin is not None
     with process.stdin:

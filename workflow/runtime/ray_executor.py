@@ -30,6 +30,7 @@ from workflow.runtime import ray_start
 from workflow.runtime.executor import ActorFuture, ActorHandle, flatten, process_info, unflatten
 from workflow.runtime.head_monitor import HeadMonitor
 from workflow.runtime.placement import (
+    READERS,
     ROLE,
     SHARED,
     TRAINING,
@@ -39,6 +40,7 @@ from workflow.runtime.placement import (
 )
 from workflow.streams.contact import read_contact
 from workflow.streams.routes import writer_address
+from workflow.streams.tuning import TUNABLES, reader_environment
 from workflow.utils.network import INTERFACE, LOOPBACK, is_loopback, local_addresses
 
 if TYPE_CHECKING:  # every actor imports this module, and most need neither
@@ -370,6 +372,8 @@ class RayExecutor:
         on: ClusterNode | None = None,
     ) -> tuple[ActorHandle, ActorFuture]:
         """Start an actor on the node that suits its kind, or on the node `on`."""
+        # Only readers get the large malloc cache, which takes tens of MB as it slowly fills.
+        tuned = {"env_vars": {TUNABLES: reader_environment(os.environ)[TUNABLES]}}
         actor = (
             ray.remote(_Actor)
             .options(
@@ -377,6 +381,7 @@ class RayExecutor:
                 num_gpus=self._gpus.get(kind, 0),
                 max_restarts=0,
                 max_task_retries=0,
+                runtime_env=tuned if kind in READERS else None,
                 **self._placement(name, kind, on),
             )
             .remote(factory, dict(arguments), "" if self._alone else name)

@@ -13,7 +13,6 @@ import ray.exceptions
 
 from workflow.errors import ConfigError
 from workflow.plugins import shorten
-from workflow.streams.tuning import reader_environment
 from workflow.utils.install import install_command
 
 FOLDER = "billow_run_folder"  # a key of a job's metadata
@@ -41,7 +40,7 @@ class RayJobs:
         """Run a shell command in an uploaded copy of `files`, and return the job's ID."""
         if (job := self.find(folder)) and self.status(job)[0] in ("PENDING", "RUNNING"):
             raise ConfigError(f"{folder} already has job {job}. Cancel it first.")
-        variables = reader_environment({"RAY_JOB_STOP_WAIT_TIME_S": str(STOP_S)})
+        variables = {"RAY_JOB_STOP_WAIT_TIME_S": str(STOP_S)}
         with self._request():
             return str(
                 self._client.submit_job(

@@ -35,7 +35,6 @@ from ray.job_config import JobConfig
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from workflow.errors import ConfigError
-from workflow.streams.tuning import reader_environment
 from workflow.utils.processes import python_environment
 from workflow.utils.signals import STOPS
 
@@ -63,7 +62,6 @@ def start_ray(address: str | None, object_store_mb: int) -> None:
     Raises:
         ConfigError: Ray cannot be reached or started.
     """
-    os.environ.update(reader_environment(os.environ))  # Ray's processes inherit the environment
     os.environ["RAY_USAGE_STATS_ENABLED"] = "0"
     os.environ["RAY_IGNORE_UNHANDLED_ERRORS"] = "1"  # of calls whose result is no longer needed
     os.environ.setdefault("RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO", "0")
@@ -116,7 +114,7 @@ def start_node(
     Returns:
         The head's address, and a function that tells whether the node still works.
     """
-    os.environ.update(reader_environment(os.environ), RAY_USAGE_STATS_ENABLED="0")
+    os.environ["RAY_USAGE_STATS_ENABLED"] = "0"
     os.environ.setdefault("RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO", "0")
     os.environ.update(OWN_RAY | os.environ)
     for name, value in HEALTH_CHECKS.items():
