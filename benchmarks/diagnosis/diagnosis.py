@@ -50,7 +50,9 @@ def node_only(recordings: Sequence[Recording]) -> Method:
     """The same trees on each node's own counters and their excess over similar nodes."""
     rows = [w.profiles[:, : 2 * len(NODE)] for r in recordings for w in r.windows]
     labels = [r.labels(w) for r in recordings for w in r.windows]
-    forest = Forest.from_sklearn(grow(np.vstack(rows), np.concatenate(labels), seed=0))
+    classes = np.concatenate(labels)
+    kept = (classes > 0) | (np.random.default_rng(0).random(len(classes)) < 0.25)
+    forest = Forest.from_sklearn(grow(np.vstack(rows)[kept], classes[kept], seed=0))
     return lambda w: (1 - (states := forest.predict(w.profiles))[:, 0], states)
 
 

@@ -1,7 +1,6 @@
 """Real faults under real runs. A fault lasts until it is diagnosed, so load does not matter."""
 
 import json
-import os
 
 import psutil
 import pytest
@@ -36,6 +35,10 @@ def await_incident(rig, culprit, kind):
     assert rig.wait(60, lambda: (culprit, kind) in found()), found()
 
 
+def host_of(rig, actor):
+    return rig.latest["actors"].get(actor, [None])[0]
+
+
 def await_steps(rig, count):
     step = rig.latest["step"] + count
     assert rig.wait(200, lambda: rig.latest["step"] >= step)
@@ -65,15 +68,14 @@ def test_network_faults_are_located_and_acted_on(tmp_path, namespaces):
         with rig.inject(Fault("delay", "host-1:eth1", "switch", path)):
             await_incident(rig, "host-1:eth1 <-> host-2:eth1", "delay")
             assert rig.wait(60, lambda: events(folder, "reduce/group")[-1]["scheme"] == "gloo")
-        assert rig.latest["actors"]["learner-0"][0] == "host-1"
+        assert host_of(rig, "learner-0") == "host-1"
         with rig.inject(Fault("cpu_slow", "host-1", "host", {"factor": 5})):
             await_incident(rig, "host-1", "cpu_slow")
-            for name in ("shard-0", "learner-0"):
-                gone = lambda n=name: rig.latest["actors"].get(n, ["host-1"])[0] != "host-1"  # noqa: E731
-                assert rig.wait(120, gone)
+            assert rig.wait(120, lambda: host_of(rig, "shard-0") not in (None, "host-1"))
+            assert rig.wait(120, lambda: host_of(rig, "learner-0") not in (None, "host-1"))
             await_steps(rig, 10)
         started = [p for host in rig.network.hosts for p in rig.network.processes(host)]
-    assert not psutil.wait_procs([p for p in started if p.pid != os.getpid()], timeout=60)[1]
+    assert not psutil.wait_procs(started, timeout=60)[1]
     assert set(psutil.net_if_addrs()) == before
     summary = rig.summary()
     assert (summary["status"], summary["restarts"], summary["frames_lost"]) == ("stopped", 0, 0)

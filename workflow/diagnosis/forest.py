@@ -17,7 +17,7 @@ from workflow.errors import ConfigError
 from workflow.types import Array
 from workflow.utils.install import install_command
 
-TREES, MAX_DEPTH = 60, 40
+TREES, MAX_DEPTH = 50, 40
 
 
 def grow(rows: Array, labels: Array, *, seed: int) -> Any:
@@ -27,9 +27,9 @@ def grow(rows: Array, labels: Array, *, seed: int) -> Any:
     except ImportError as e:
         raise ConfigError(f"Training needs scikit-learn: {install_command('diagnosis')}") from e
     trees = ExtraTreesClassifier(
-        TREES, max_depth=MAX_DEPTH, min_samples_leaf=3, max_features=0.5, random_state=seed
+        TREES, max_depth=MAX_DEPTH, min_samples_leaf=2, max_features=0.4, random_state=seed
     )
-    return trees.fit(rows[labels >= 0], labels[labels >= 0])
+    return trees.fit(np.asfortranarray(rows[labels >= 0]), labels[labels >= 0])
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -47,9 +47,10 @@ class Forest:
         """Train on windows, given the index into CLASSES of each node, or -1 to ignore it."""
         rows, classes, rng = [], [], np.random.default_rng(seed)
         for window, label in zip(windows, labels, strict=True):
-            own = window.pairs[:, 0]  # most rows are healthy actors, which are alike
-            rare = (label > 0) | window.is_interface | (window.nodes >= 1).any(axis=1)
-            kept = (rare[own] & window.alike) | (label[own] > 0) | (rng.random(len(own)) < 0.25)
+            own = window.pairs[:, 0]
+            affected = window.profiles[:, 1:].max(axis=1) >= 1.25
+            chance = np.where(label > 0, 0.6, np.where(affected, 0.1, 0.02))  # most rows are alike
+            kept = rng.random(len(own)) < chance[own]
             rows.append(window.pair_features()[kept])
             classes.append(label[own][kept])
         return cls.from_sklearn(grow(np.vstack(rows), np.concatenate(classes), seed=seed))

@@ -17,7 +17,7 @@ KINDS = {
     "nic_slow": Kind(
         "the interface has lost bandwidth",
         "Check the negotiated speed with ethtool, and look for other traffic on the port.",
-        ("frame_delay", "queue_delay", "rate_drop", "tcp_rtt"),
+        ("frame_delay", "queue_delay", "rate_drop"),
     ),
     "loss": Kind(
         "packets are lost",
@@ -32,7 +32,7 @@ KINDS = {
     "delay": Kind(
         "packets are delayed",
         "Check the route to this host, and the queues of its switch port.",
-        ("delay", "tcp_rtt"),
+        ("delay",),
     ),
     "flap": Kind(
         "the link goes down repeatedly",

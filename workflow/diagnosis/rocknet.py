@@ -54,7 +54,7 @@ class RockNet:
         """Train with Adagrad; see `Forest.fit`. A shard needs only the sum of the logits."""
         rng = np.random.default_rng(seed)
         series, classes = np.vstack([w.series() for w in windows]), np.concatenate(labels)
-        kept = (classes > 0) | ((classes == 0) & (rng.random(len(classes)) < 0.25))
+        kept = (classes > 0) | ((classes == 0) & (rng.random(len(classes)) < 0.1))
         series, targets = series[kept], np.eye(len(CLASSES))[classes[kept]]
         used = rng.random((KERNELS, series.shape[1], 1)).argsort(axis=1) < CHANNELS
         whole = cls(

@@ -48,7 +48,7 @@ EDGE = {  # of the traffic from one node to another
     "retransmits": Feature(0.005, "{:.1%} of the TCP segments are retransmitted"),
     "gaps": Feature(0.02),  # segments that arrive out of order
     "backoff": Feature(1, "TCP timed out {:.0f} times in a row"),
-    "tcp_rtt": Feature(5, "TCP's round-trip time is {:.0f} ms above the usual"),
+    "tcp_rtt": Feature(5),  # ms above the usual; a busy receiver raises it too
     "rate_drop": Feature(10, "TCP delivers {:.0f} times more slowly than usual"),
     "awaited": Feature(0.3, "its peers wait for it for {:.0%} of the time"),
 }
@@ -129,10 +129,17 @@ class Window:
         return np.stack([*map(np.array, before), self.profiles], axis=-1)
 
     def symptoms(self, node: int, *, without: Collection[int] = ()) -> dict[str, float]:
-        """Return the notable values of a node and of its edges, except those to `without`."""
+        """Return the notable values of a node and of its edges, except those to `without`.
+
+        What all links between the other interfaces show as well is not a symptom of this one.
+        """
         own = self.alike & (self.pairs[:, 0] == node) & ~np.isin(self.pairs[:, 1], [*without])
         edges = np.maximum(self.edges, self.reverse) if self.is_interface[node] else self.edges
-        levels = [*self.nodes[node], *edges[own].max(axis=0, initial=0)]
+        highest = edges[own].max(axis=0, initial=0)
+        elsewhere = self.is_interface[self.pairs].all(axis=1) & (self.pairs != node).all(axis=1)
+        if elsewhere.any():
+            highest[highest < edges[elsewhere].min(axis=0) + 0.75] = 0
+        levels = [*self.nodes[node], *highest]
         return {
             name: float(feature.notable * (2**level - 1))
             for (name, feature), level in zip((NODE | EDGE).items(), levels, strict=False)

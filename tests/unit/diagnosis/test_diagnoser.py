@@ -4,7 +4,7 @@ import math
 
 import pytest
 
-from tests.support.telemetry import Cluster, delayed, learner, silent
+from tests.support.telemetry import Cluster, delayed, learner, links, silent
 
 IDLE = {"cpu_s": 0, "gradients": 0}
 
@@ -62,6 +62,16 @@ def test_a_change_in_all_learners_is_blamed_on_none(change):
     cluster = Cluster()
     cluster.run(10)
     assert cluster.run(10, *(learner(i, **change) for i in range(4))) == []
+
+
+def test_a_congested_network_is_blamed_on_no_host():
+    def congested(snapshot):
+        for probe, tcp in links(snapshot):
+            probe["queue_s"], tcp["retransmits"], tcp["gaps"] = 0.005, 20, 60
+
+    cluster = Cluster()
+    cluster.run(10)
+    assert cluster.run(5, congested) == cluster.run(5, congested, delayed()) == []
 
 
 def test_a_dead_agent_is_missing_data_and_not_a_dead_link():
