@@ -248,3 +248,27 @@ def test_ctrl_c_ends_the_wait_for_a_reader(run, source, tmp_path):
         process.send_signal(signal.SIGINT)
         assert process.wait(200) == 130
     assert not out.exists()
+
+
+@pytest.mark.slow
+def test_a_simulation_reads_its_forecasts_until_ctrl_c(run, expected, tmp_path):
+    live, out = tmp_path / "in.sst", tmp_path / "out.sst"
+    with started(*command(run, live, out, "--wait=200")) as process, billow.Writer(live) as writer:
+        steps = steps_of(out)
+        for output, fields in enumerate(waves(4)):
+            writer.write(output * PERIOD, fields)
+            np.testing.assert_equal(next(steps), expected[output])
+        process.send_signal(signal.SIGINT)
+        assert list(steps) == []
+        assert process.wait(200) == 130
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("name", "option"), [("a.onnx", "--format=onnx"), ("a.safetensors", "--skip-blocks=2")]
+)
+def test_other_exports_run(run, source, tmp_path, name, option):
+    assert main(["export", str(run), "--out", str(tmp_path / name), option, "--inline"]) == 0
+    last = infer(tmp_path / name, source, tmp_path / "out.bp5", "--trust=tests")[-1]
+    direct = billow.load_model(tmp_path / name, trust="tests").predict({"input": boxes(18, 19)[:1]})
+    np.testing.assert_allclose(last["forecast/target"][:1], direct["target"], rtol=1e-5)
