@@ -33,7 +33,12 @@ CASES: dict[str, dict[str, Any]] = {
     "stale": {"schedule": "stale"},
     "hybrid": {"schedule": "hybrid", "sync_after": STEPS // 2},
     "greedy": {"schedule": "greedy"},
-    "sync, density 0.25": {"activation_density": 0.25},
+    "stale, whole batch": {"schedule": "stale", "micro_batches": 1},
+    "hybrid, compressed": {
+        "schedule": "hybrid",
+        "sync_after": STEPS // 2,
+        "activation_density": 0.25,
+    },
 }
 UNITS = {"rate": "steps/s", "memory": "MB", "bytes": "MB/step", "final loss": "MSE"}
 
@@ -52,7 +57,7 @@ class Network(nn.Module):
 
 
 def run(*, quick: bool) -> list[dict[str, Any]]:
-    """Print and return the figures of each schedule; if `quick`, without compression."""
+    """Print and return the figures of each schedule; if `quick`, without the variants."""
     cases = {"unsplit": None} | dict([*CASES.items()][: 4 if quick else None])
     acquired = ray_start.acquire(None, 512)  # once for all runs
     try:
@@ -91,7 +96,8 @@ def write_fields(path: Path) -> None:
 
 
 def config(data: Path, stages: dict[str, Any] | None) -> dict[str, Any]:
-    parts, channels = MICRO_BATCHES if stages else 1, "transforms.fields:Channels"
+    stages, channels = stages and dict(stages), "transforms.fields:Channels"
+    parts = stages.pop("micro_batches", MICRO_BATCHES) if stages else 1
     return {
         "source": {"contact": str(data)},
         "transforms": {

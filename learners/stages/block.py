@@ -88,10 +88,10 @@ class BlockRunner:
         return message
 
     def _forward(self, step: int, part: int, age: int) -> Generator[int]:
-        stage = self._stage
+        stage, batch = self._stage, self._batches[step, part]
         message = (yield from self._receive(self._neighbour(part, -1))) if stage.index else {}
         with self._optimizer.rewound(age):
-            one = stage.forward(self._batches[step, part], message, defer=self._defers)
+            one = stage.forward(batch, message, density=self._block.density, defer=self._defers)
             if one.terms and not one.terms["total"].isfinite():
                 raise NonFinite(step, part)
             if stage.last:

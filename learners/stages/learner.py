@@ -39,7 +39,6 @@ class StageLearner:
         optimizer: Optimizer plug-in.
         seed: The run's seed.
         index: Which stage to hold.
-        density: Fraction of each activation to send.
         threads: Number of torch threads.
     """
 
@@ -50,7 +49,6 @@ class StageLearner:
         optimizer: Optimizer,
         seed: int,
         index: int,
-        density: float = 1.0,
         threads: int = 1,
     ) -> None:
         os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")  # deterministic cuBLAS
@@ -58,7 +56,7 @@ class StageLearner:
         gpu = wants_gpu(model) or on_cpu(model, instead_of=("cuda",)) is not model
         self._device = torch.device("cuda" if gpu else "cpu")
         self._model, self._plugin, self._seed = on_cpu(model), optimizer, seed
-        self._index, self._density, self._threads = index, density, threads
+        self._index, self._threads = index, threads
         self._stage: Stage | None = None
         self._links: Links | None = None
         self._running: tuple[BlockRunner, Iterator[int]] | None = None
@@ -70,10 +68,8 @@ class StageLearner:
         self.roll_back()
         with deterministic_torch(self._threads):
             if self._stage is None:
-                network, options = build_network(self._model, self._seed), (split, self._index)
-                self._stage = Stage(
-                    self._model, network, *options, device=self._device, density=self._density
-                )
+                network = build_network(self._model, self._seed)
+                self._stage = Stage(self._model, network, split, self._index, device=self._device)
                 self._optimizer = StageOptimizer(self._stage, self._plugin)
             self._optimizer.load_state(state, extras)
             self._stage.prepare(batch)

@@ -16,6 +16,7 @@ import numpy as np
 
 from learners.stages.trace import Trace, Value
 from workflow.errors import ConfigError
+from workflow.types import Array
 
 TENSOR_COST = 0.03  # imbalance that is accepted in order to send one tensor fewer
 
@@ -55,9 +56,9 @@ def owners(trace: Trace, layers: Sequence[str]) -> dict[str, int]:
 def balance(trace: Trace, stages: int) -> list[str]:
     """Return the first layers of all stages but the first, with about equal weights and work."""
     names = {cut: name for name, cut in reversed(trace.starts.items())}  # the outermost
-    share = np.concatenate([[0], np.cumsum(_costs(trace))])
+    shares, inside = _shares(trace), {value.name for value in _parameters(trace)}
     penalty = {
-        cut: TENSOR_COST * len(crossing(trace, cut))
+        cut: TENSOR_COST * (len(crossing(trace, cut)) + (names[cut] in inside))
         for cut in names
         if not _obstacle(trace, 0, cut)
     }
@@ -73,7 +74,12 @@ def balance(trace: Trace, stages: int) -> list[str]:
     chosen = []
     for stage in range(1, stages):
         *_, cut, gap = min(
-            (abs(share[cut] - stage / stages) + penalty[cut], -cut, cut, gap)
+            (
+                max(abs(share[cut] - stage / stages) for share in shares) + penalty[cut],
+                -cut,
+                cut,
+                gap,
+            )
             for gap in range(len(gaps) - (stages - 1 - stage))
             for cut in gaps[gap]
         )
@@ -86,16 +92,15 @@ def _parameters(trace: Trace) -> list[Value]:
     return [value for value in trace.values if value.kind == "parameter" and value.calls]
 
 
-def _costs(trace: Trace) -> list[float]:
-    """Return the mean of each call's shares of the parameters and of the multiplications."""
+def _shares(trace: Trace) -> list[Array]:
+    """Return the fractions of the parameters, and of the multiplications, before each call."""
     sizes, work = np.zeros((2, len(trace.calls) + 1))
     for value in _parameters(trace):
         sizes[value.calls[0]] += math.prod(value.shape)
     for i, call in enumerate(trace.calls):
         fan_in = sum(math.prod(v.shape[1:]) for v in call.reads if v.kind == "parameter")
         work[i] = fan_in * sum(math.prod(v.shape) for v in call.results if v.from_input)
-    total = sizes / max(1, sizes.sum()) + work / max(1, work.sum())
-    return list(total / max(1, total.sum()))
+    return [(cost.cumsum() - cost) / cost.sum() for cost in (sizes, work) if cost.any()]
 
 
 def _obstacle(trace: Trace, previous: int, cut: int) -> str:

@@ -66,7 +66,6 @@ class Stage:
         split: The cuts, and the stage of each weight.
         index: Which stage this is.
         device: Where to compute.
-        density: Fraction of each activation to send.
 
     Attributes:
         parameters: Those of the network, followed by the `heads` of a local loss.
@@ -80,12 +79,11 @@ class Stage:
         index: int,
         *,
         device: torch.device,
-        density: float = 1.0,
     ) -> None:
         self.network, self.split, self.index, self.device = network, split, index, device
         self.last = index == len(split.layers)
         self.skeleton = without_weights(network)
-        self._model, self._density = model, density
+        self._model = model
         self._traces: dict[Any, tuple[Trace, range, list[Value], list[Value]]] = {}
         others = {t for name, t in weights_of(network).items() if split.owners[name] != index}
         for tensor in weights_of(network).values():
@@ -118,8 +116,13 @@ class Stage:
             self._traces[shapes] = trace, range(first, end), partition.crossing(trace, first), sent
         return inputs, *self._traces[shapes]
 
-    def forward(self, batch: Batch, message: Message, *, defer: bool = False) -> Pass:
-        """Continue the previous stage's pass. `defer` prepares for `backward_inputs`."""
+    def forward(
+        self, batch: Batch, message: Message, *, density: float = 1.0, defer: bool = False
+    ) -> Pass:
+        """Continue the previous stage's pass.
+
+        `density` is the fraction of each activation to send; `defer` prepares `backward_inputs`.
+        """
         inputs, trace, calls, incoming, outgoing = self.prepare(batch)
         one = Pass(received=message)
         one.buffers = {n: t.clone() for n, t in self.weights.items() if n not in self.parameters}
@@ -143,7 +146,7 @@ class Stage:
                     if value.calls[-1] == number:
                         tensors.pop(value, None)
             for value in outgoing:
-                one.sent |= self._encode(value, tensors[value])
+                one.sent |= self._encode(value, tensors[value], density)
             for i, generator in enumerate(generators):
                 if not (self.last or torch.equal(state := generator.get_state(), seeded[i])):
                     one.sent[f"random/{i}"] = state
@@ -154,12 +157,12 @@ class Stage:
             one.saved_bytes.pop(parameter.untyped_storage().data_ptr(), None)
         return one
 
-    def _encode(self, value: Value, tensor: Tensor) -> Message:
+    def _encode(self, value: Value, tensor: Tensor, density: float) -> Message:
         key, sparse = str(value.number), value.from_input and value.requires_grad
         tensor = tensor.detach() if self.split.heads else tensor
-        if self._density == 1 or not sparse or tensor.ndim < 2:
+        if density == 1 or not sparse or tensor.ndim < 2:
             return {key: tensor}
-        values, mask = threshold.compress(tensor, self._density)
+        values, mask = threshold.compress(tensor, density)
         return {key: values, f"mask/{key}": mask}
 
     def _decode(self, trace: Trace, value: Value, message: Message) -> Tensor:

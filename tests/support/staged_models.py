@@ -147,10 +147,7 @@ class Pipelines:
         common, count = {"model": model, "optimizer": optimizer, "seed": 1}, self.config.count
         self.evaluator = Evaluator(name="evaluator", **common)
         self.split = self.evaluator.split(self.config, batch(0, 0))
-        self.actors = [
-            StageLearner(index=i % count, density=self.config.activation_density, **common)
-            for i in range(count * pipelines)
-        ]
+        self.actors = [StageLearner(index=i % count, **common) for i in range(count * pipelines)]
         self.states, self.steps = [(self.evaluator.state(), {})] * count, 0
 
     def train(self, steps, *, dead=()):
@@ -169,6 +166,7 @@ class Pipelines:
             parts=self.parts,
             routes=route(alive, count, self.pipelines),
             schedule=self.config.schedule,
+            density=self.config.activation_density,
         )
         batches = [batch(step, part) for step in block.steps for part in range(self.parts)]
         for _ in range(100 * steps):

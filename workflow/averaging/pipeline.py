@@ -59,12 +59,14 @@ class StageBlock:
         parts: The number of micro-batches in a complete step.
         routes: The rank that computes each stage of each pipeline, as [stage][pipeline].
         schedule: "sync", "stale" or "greedy".
+        density: Fraction of each activation to send.
     """
 
     steps: Mapping[int, Sequence[int]]
     parts: int
     routes: Sequence[Sequence[int]]
     schedule: str
+    density: float = 1.0
 
     @property
     def slots(self) -> int:

@@ -26,7 +26,7 @@ def build_stage_loop(driver: DriverContext, plan: Plan, feed: BatchScheduler) ->
     def start(name: str) -> tuple[ActorHandle, ActorFuture]:
         if name == EVALUATOR:
             return driver.host.start(name, EVALUATOR, *_evaluator(plan))
-        own = {"index": actor_index(name) % stages.count, "density": stages.activation_density}
+        own = {"index": actor_index(name) % stages.count}
         return driver.host.start(name, "learner", learner, _arguments(plan) | own)
 
     names = [f"learner-{i}" for i in range(config.nodes["learner"])]

@@ -121,7 +121,14 @@ class StageTrainingLoop(PeerTrainingLoop):
                     batches[ranks[part % len(ranks)]].append(one.batches[part])
         if self.first_step_at is not None:
             self.waited_s += time.monotonic() - self._idle_since
-        block = StageBlock(steps=steps, parts=self._config.parts, routes=routes, schedule=schedule)
+        exact = self._stages.schedule == "hybrid" and schedule == "sync"
+        block = StageBlock(
+            steps=steps,
+            parts=self._config.parts,
+            routes=routes,
+            schedule=schedule,
+            density=1.0 if exact else self._stages.activation_density,
+        )
         self._train(block, [(block, RefList(some)) for some in batches])
 
     def _train(self, block: StageBlock, arguments: Sequence[Sequence[Any]]) -> None:

@@ -30,7 +30,7 @@ BASE = (model("Residual"), "transforms.count=1", "limits.max_steps=24")
 STAGED = (*BASE, "learners.stages.count=2")
 SCHEDULES = {
     "sync": (),
-    "hybrid": ("learners.stages.schedule=hybrid", "learners.stages.sync_after=19"),
+    "hybrid": ("learners.stages={schedule: hybrid, sync_after: 19, activation_density: 0.5}",),
     "greedy": ("learners.stages.schedule=greedy", "learners.stages.activation_density=0.5"),
 }
 
@@ -91,6 +91,10 @@ def test_kills_and_a_resume_leave_the_weights_unchanged(tmp_path, schedule):
         for event in calm.events("stages/block"):
             stale = event["schedule"] == "stale"
             assert event["step"] + event["value"] <= 19 if stale else event["step"] >= 19
+        sent = {
+            e["schedule"]: e["backward_bytes"] / e["value"] for e in calm.events("stages/block")
+        }
+        assert sent["sync"] == 2 * sent["stale"] > 0
 
 
 @pytest.mark.slow

@@ -90,6 +90,7 @@ def test_stale_uses_old_weights_forward_and_new_weights_backward():
 
 
 @pytest.mark.parametrize(("schedule", "parts"), [("stale", 2), ("stale", 5), ("greedy", 3)])
+@pytest.mark.slow
 def test_neither_blocks_nor_routes_change_the_result(schedule, parts):
     settings = {"count": 3, "pipelines": 2, "parts": parts, "schedule": schedule}
     whole, pieces = (Pipelines(MODELS["Residual"], **settings) for _ in range(2))
