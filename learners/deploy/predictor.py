@@ -48,7 +48,8 @@ class Predictor:
         self._trust = trust
         self._blocks: Blocks | None = None
         self.load(path)
-        model = self._surrogate.model
+        with _naming_the_flag():  # an ONNX export builds its model on first use
+            model = self._surrogate.model
         self._model: Any = model.model if isinstance(model, StochasticSkipping) else model
         self._needs = set(model.needs())
         self._cloud = getattr(model, "cloud", "particles")
@@ -66,7 +67,7 @@ class Predictor:
 
     def load(self, path: Path) -> None:
         """Load other weights of the same model."""
-        with _naming_the_flag():
+        with _naming_the_flag(), deterministic_torch(self._threads):
             self._surrogate = surrogate.load(path, trust=self._trust)
         self.about = self._surrogate.about
 
@@ -127,9 +128,16 @@ class Predictor:
         for method in self._methods:
             try:
                 outputs |= {name: array[0] for name, array in method(rows, seed).items()}
-            except DataError as e:  # only the model knows which arrays each method needs
-                if not any(f"'{name}'" in str(e) for name in missing):
-                    raise
+            except (ValueError, RuntimeError, AssertionError) as e:
+                if isinstance(e, DataError) and any(f"'{name}'" in str(e) for name in missing):
+                    continue  # only the model knows which arrays each method needs
+                if any(spec.get("use") == PATCH for spec in self.about["transforms"]):
+                    raise DataError(
+                        f"The model was trained with Patch and fails on a whole box: {e} Use the "
+                        "run folder of a network that accepts any grid, or train with "
+                        "source.tiles instead of Patch."
+                    ) from e
+                raise
         return outputs
 
     def _draw(self, rows: Arrays, seed: int) -> Arrays:

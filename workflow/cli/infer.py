@@ -11,7 +11,8 @@ from workflow.errors import sanitise_text
 WHAT = "stream a trained model's predictions and anomaly scores"
 EXAMPLES = """MODEL is a run folder, a checkpoint or a file from `billow export`. SOURCE is a live
 stream or a recording; if radiation is a separate series, list it second. When a live stream is too
-fast, residual blocks are skipped first, and then iterations are dropped.
+fast, residual blocks are skipped first, and then iterations are dropped. A run folder or checkpoint
+imports the plug-ins that it names without --trust, so use only those that you trust.
 
 examples:
   billow infer khi.safetensors --on unseen.bp5 --out predictions.bp5
@@ -38,7 +39,12 @@ def add_options(command: argparse.ArgumentParser) -> None:
     add("--lossless", action="store_true", help="make a live source wait; never skip or drop")
     for flag, text in COUNTS.items():
         add(flag, type=int, metavar="N", help=text)
-    add("--wait", type=float, metavar="SECONDS", help="for the source to appear (default: 60)")
+    add(
+        "--wait",
+        type=float,
+        metavar="SECONDS",
+        help="for a stream to appear (default: 60), or an unclosed file to grow (at least 300)",
+    )
     add("--plain", action="store_true", help="print lines, not live progress")
 
 

@@ -17,7 +17,7 @@ from workflow.inference.changes import Change, ChangeCodec
 from workflow.ingest import chain as chains
 from workflow.protocols import Transform
 from workflow.types import Array, Dropped, Frame, Sample
-from workflow.windows import Instant
+from workflow.windows import Instant, OutputPeriod
 
 PREDICTOR = "learners.deploy.predictor:Predictor"  # loaded like a plug-in
 
@@ -44,6 +44,7 @@ class BoxResult:
 @dataclass
 class _BoxState:
     chain: Sequence[Transform]
+    outputs: OutputPeriod = field(default_factory=OutputPeriod)
     codec: ChangeCodec = field(default_factory=ChangeCodec)
     forecast: tuple[int, Sample, dict[str, Array]] | None = None  # skip_every, input, output
 
@@ -83,6 +84,7 @@ class InferenceActor:
 
     def _process(self, state: _BoxState, frame: Frame, skip_every: int | None) -> BoxResult:
         chain, result = applicable_stages(state.chain, frame), BoxResult()
+        state.outputs = state.outputs.after(Instant(frame.iteration, frame.time_s))
         made = prepared = chains.prepare(chain, frame, seed=self._seed)
         if isinstance(prepared, Frame):
             made = chains.finish(chain, prepared, seed=self._seed)
@@ -101,7 +103,7 @@ class InferenceActor:
             if not result.values:
                 missing = chains.missing_records(state.chain, _records(frame))
                 result.reason = f"the source lacks {', '.join(missing)}"
-        if isinstance(prepared, Frame) and (future := self._next_sample(chain, prepared)):
+        if isinstance(prepared, Frame) and (future := self._next_sample(state, prepared, chain)):
             outputs = self._predict(state, future, skip_every)
             state.forecast = skip_every, future, outputs
             result.values |= {f"forecast/{name}": array for name, array in outputs.items()}
@@ -122,12 +124,16 @@ class InferenceActor:
         seed = int(chains.frame_rng(self._seed, sample.key, before="draws").integers(2**62))
         return dict(self._predictor.predict(sample.arrays, skip_every=skip_every, seed=seed))
 
-    def _next_sample(self, chain: Sequence[Transform], frame: Frame) -> Sample | None:
+    def _next_sample(
+        self, state: _BoxState, frame: Frame, chain: Sequence[Transform]
+    ) -> Sample | None:
         """Return the inputs of the next output's sample, if the outputs so far determine them."""
         windows = chains.time_windows(chain)
         period = windows.period if windows else None
         if not period or frame.member or _needs_the_future(chain):
             return None
+        if (seen := state.outputs.interval) and seen.matches(period):
+            period = seen  # the source's time step may differ from that of the training data
         later_s = period.iteration * frame.dt_s if math.isnan(period.time_s) else period.time_s
         future = replace(
             frame, iteration=frame.iteration + period.iteration, time_s=frame.time_s + later_s

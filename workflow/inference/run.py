@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 import shutil
 import tempfile
 import time
@@ -25,7 +26,7 @@ from workflow.protocols import Transform
 from workflow.runtime.executor import Executor, InlineExecutor
 from workflow.utils.progress import Progress
 from workflow.utils.signals import StopWaiting, stop_requests
-from workflow.windows import NO_WINDOW
+from workflow.windows import NO_WINDOW, TIME_TOLERANCE, Instant, OutputPeriod
 
 log = logging.getLogger(__name__)
 
@@ -109,7 +110,7 @@ class Summary:
         if self.worst:
             lines.append("highest anomaly score: {:.3g} (iteration {}, box {})".format(*self.worst))
         if self.source_lost:
-            lines.append("the source ended without being closed")
+            lines.append("the source ended without being closed; for a slow file, raise --wait")
         return "\n".join(lines)
 
 
@@ -165,12 +166,16 @@ def infer(
         stack.callback(queue.close)
         check_output(out)  # again, since the wait for weights may have been long
         stack.callback(_remove_if_empty, out, summary)
+        trained, outputs = about.get("period"), OutputPeriod()
         output = Output(out, layout.attributes(about), settings.readers, lambda: stop.asked)
         with suppress(StopWaiting), output, screen:
             while not stop.asked and not queue.over():
                 screen.turn(lambda: "; ".join(summary.text().splitlines()[:2]))
                 if (work := queue.take()) is None:
                     continue
+                outputs = outputs.after(Instant(work.iteration.number, work.iteration.time_s))
+                if trained and _warn_of_time_step(Instant(*trained), outputs.interval):
+                    trained = None
                 if settings.follow and weights and weights.update():
                     pool.load(weights.file)
                     step = weights.step
@@ -213,6 +218,20 @@ def _first_weights(model: Path, scratch: Path, follow: bool, screen: Progress) -
             f"{model} has no usable checkpoint. If it is a run that has just started, add --follow."
         )
     return weights
+
+
+def _warn_of_time_step(trained: Instant, seen: Instant | None) -> bool:
+    """Return whether a warning was due. It is no error, because time steps may be adaptive."""
+    if seen is None or seen.iteration != trained.iteration:
+        return False
+    if differs := not math.isclose(seen.time_s, trained.time_s, rel_tol=TIME_TOLERANCE):
+        log.warning(
+            "The model advances by %g s, but the source's outputs are %g s apart, so predictions "
+            "may be for the wrong time. Write outputs at the interval of the training data.",
+            trained.time_s,
+            seen.time_s,
+        )
+    return differs
 
 
 def _executor(actors: int) -> Executor:

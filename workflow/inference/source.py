@@ -29,6 +29,7 @@ from workflow.types import Box, Dropped, Frame, StreamState
 log = logging.getLogger(__name__)
 
 AHEAD = 64  # iterations by which one live stream may lead another
+LOST_S = 300.0  # least time without growth after which an unclosed file is given up
 WAIT_S = 0.05  # longest wait between two checks for a stop request
 
 
@@ -40,6 +41,7 @@ class Iteration:
     time_s: float
     boxes: Sequence[Box]
     frames: Sequence[Frame | Dropped]
+    held: bool = False  # by a sparser secondary stream, so that it arrives in a burst
 
 
 class Source:
@@ -77,7 +79,7 @@ class Source:
             path,
             name=f"infer-{generation}",
             deadline_s=self._wait_s,
-            lost_s=self._wait_s,
+            lost_s=max(self._wait_s, LOST_S),
             apart=True,
         )
 
@@ -95,7 +97,8 @@ class Source:
                 continue
             now = main.popleft()
             more = [f for q in others if q and q[0].number == now.number for f in q[0].frames]
-            yield replace(now, frames=merge_iteration(now.frames, more))
+            held = not known or any(q and q[0].number > now.number for q in others)
+            yield replace(now, frames=merge_iteration(now.frames, more), held=held)
 
     def _copy(self, reader: Any) -> Iteration | None:
         arrival = None
@@ -193,7 +196,8 @@ class IterationQueue:
             if not self._changed.wait_for(lambda: self._waiting, WAIT_S):
                 self._behind = self._may_drop = False
                 return None
-            behind = not self._lossless and len(self._waiting) > self._size / 2
+            backlog = sum(not item.held for item in self._waiting)
+            behind = not self._lossless and (backlog > self._size / 2 or bool(self._evicted))
             self._behind, self._may_drop = behind, behind and self._behind
             context = [self._waiting.popleft() for _ in range(self._size - 1) if self._evicted]
             dropped, self._evicted = self._evicted + [item.number for item in context], []

@@ -30,8 +30,8 @@ def wave(output):
     return (300 + 10 * y * np.sin(0.8 * x - output)).astype(np.float32)
 
 
-def write(path, fields, period=PERIOD):
-    with billow.Writer(path) as writer:
+def write(path, fields, period=PERIOD, dt=1.0):
+    with billow.Writer(path, dt=dt) as writer:
         for output, arrays in enumerate(fields):
             writer.write(output * period, arrays)
     return path

@@ -27,7 +27,7 @@ from tests.integration.inference.cases import (
 )
 from workflow.cli.app import main
 from workflow.inference.pool import ActorPool
-from workflow.inference.source import IterationQueue
+from workflow.inference.source import IterationQueue, Source
 from workflow.state.checkpoint import list_checkpoints
 from workflow.utils.processes import python_environment
 
@@ -272,3 +272,33 @@ def test_other_exports_run(run, source, tmp_path, name, option):
     last = infer(tmp_path / name, source, tmp_path / "out.bp5", "--trust=tests")[-1]
     direct = billow.load_model(tmp_path / name, trust="tests").predict({"input": boxes(18, 19)[:1]})
     np.testing.assert_allclose(last["forecast/target"][:1], direct["target"], rtol=1e-5)
+
+
+@pytest.mark.parametrize(("period", "warned"), [(2 * PERIOD, False), (PERIOD, True)])
+def test_a_source_with_half_the_time_step(run, tmp_path, caplog, period, warned):
+    source = write(tmp_path / "in.bp5", waves(3), period, dt=0.5)
+    assert infer(run, source, tmp_path / "out.bp5")[-1]["forecast_iteration"][0] == 3 * period
+    assert ("advances by 5 s" in caplog.text) == warned
+
+
+@pytest.mark.slow
+def test_an_export_of_fixed_size_names_patch(tmp_path, capsys):
+    run = train(
+        tmp_path, waves(8), [*NEXT_STEP, {"use": "transforms.fields:Patch", "size": 4}], 2, 2
+    )
+    source, model = tmp_path / "seen.bp5", tmp_path / "a.onnx"
+    assert infer(run, source, tmp_path / "whole.bp5")[-1]["forecast/target"].shape == (3, 1, 4, 8)
+    assert main(["export", str(run), "--out", str(model)]) == 0
+    for options, words in ([], "add --trust tests"), (["--trust=tests"], "trained with Patch"):
+        assert main(command(model, source, tmp_path / "out.bp5", *options)) == 2
+        assert words in capsys.readouterr().err
+
+
+def test_a_burst_after_a_sparse_secondary_stream_is_no_back_pressure(run, source, tmp_path):
+    sparse = write(tmp_path / "sparse.bp5", [{"w": wave(0)}] * 2, 19 * PERIOD)
+    queue = IterationQueue(Source([source, sparse], (), None, 60).read(), size=4, lossless=False)
+    for output in range(20):
+        wait_until(lambda: queue._ended or len(queue._waiting) == 4)
+        work = queue.take()
+        assert (work.iteration.number, work.behind) == (output * PERIOD, False)
+    queue.close()
