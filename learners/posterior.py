@@ -324,7 +324,7 @@ class Ensemble(nn.Module):
 
         The overall brightness says more about the box than about its direction.
         """
-        bands = spectra.split(self.bands, dim=1)
+        bands = torch.split(spectra, self.bands, dim=1)
         shapes = [band - band.mean(dim=1, keepdim=True) for band in bands]
         levels = torch.stack([band.mean(dim=1) for band in bands], dim=1)
         relative = LEVEL_GAIN * (levels - levels.mean(dim=1, keepdim=True))
