@@ -40,6 +40,7 @@ CASES = {
     "seed 8": ["seed=8"],
     "seed 9": ["seed=9"],
     "stall budget 0.05": ["replay.stall_budget=0.05"],
+    "stall budget 0.5": ["replay.stall_budget=0.5"],
     "hardly any training": ["replay.batches_per_sample=0.01"],
 }
 BUDGETS, RATE_HZ = ("null", "0.5", "0.05"), 4
