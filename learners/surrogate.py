@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import importlib.util
 import json
+import os
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from functools import partial
@@ -256,6 +257,7 @@ def write_file(out: Path, content: bytes) -> None:
 
 def require_onnx(*more: str) -> None:
     """Raise ConfigError unless onnx, onnxruntime and any further packages are installed."""
+    os.environ["ORT_DISABLE_TELEMETRY"] = "1"  # before any of them can import onnxruntime
     for package in ("onnx", "onnxruntime", *more):
         if importlib.util.find_spec(package) is None:
             raise ConfigError(f"ONNX files require {package}. Run: {install_command('onnx')}")

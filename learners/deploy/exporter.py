@@ -15,10 +15,17 @@ from learners import surrogate as files
 from learners.deploy.encodings import Encoded, Encoding, with_encoded
 from learners.deploy.measurement import ERROR, LOSS, SIZE, Batch, Version, compare, run_torch
 from learners.deploy.methods import NOISE, choose_methods, noise_size
-from learners.deploy.reconstruction import ROUNDS, Part, Reconstructor, one_thread, partition
+from learners.deploy.reconstruction import (
+    ROUNDS,
+    Part,
+    Reconstructor,
+    one_thread,
+    partition,
+    within_memory,
+)
 from learners.deploy.skipping import every_kth, find_blocks, remove_blocks
 from learners.snapshots import WEIGHTS, copy_weights
-from workflow.errors import ConfigError
+from workflow.errors import ConfigError, DataError
 from workflow.types import Array
 
 if TYPE_CHECKING:  # ONNX is an extra
@@ -66,6 +73,7 @@ class Exporter:
         self._encoding = Encoding(options.quantize or "tensor-train", options.tensor_train or 0)
         self._graphs: list[Graph] = []  # the original, and the one without skipped blocks
         self._parts: list[Part] = []
+        self._calibration: Sequence[Batch] = ()
         self.initial: dict[str, Encoded] = {}
         self.notes: list[str] = []
         self._plain = options.format != "onnx" and not (options.encodes or options.skip_blocks)
@@ -82,6 +90,15 @@ class Exporter:
             )
         surrogate, batch = self._assemble(*self._original), _batches(samples)[0]
         model, network = surrogate.model, surrogate.network
+        methods = choose_methods(model, options.method)
+        try:
+            run_torch(surrogate, methods, batch)
+        except DataError as e:
+            raise ConfigError(
+                f"The output of {type(network).__name__} cannot be converted to the units of the "
+                "samples, as when it holds a mean and a variance. Export it as safetensors without "
+                f"compression. ({e})"
+            ) from e
         if options.skip_blocks:
             blocks = find_blocks(network, partial(surrogate.losses, batch))
             skipped = self._about["skipped"] = every_kth(blocks, options.skip_blocks)
@@ -95,14 +112,12 @@ class Exporter:
             for name in self._encoding.choose(network):
                 self.initial[name] = self._encoding.start(network.get_parameter(name)).encoded()
             if options.steps:
-                first = _batches(self._replayed)[0]
-                self._parts = partition(surrogate, first, list(self.initial), options.parts)
+                batches = _batches(self._replayed)
+                self._parts = partition(surrogate, batches[0], list(self.initial), options.parts)
+                self._calibration = within_memory(surrogate, batches, self._parts)
             self._note_coverage(surrogate)
         if options.format == "onnx":
             files.require_onnx("onnxscript")
-            from learners.deploy.onnx_graph import capture
-
-            methods = choose_methods(model, options.method)
             if not methods:
                 raise ConfigError(
                     f"Cannot export {type(model).__name__} to ONNX: it defines only a loss. Add a "
@@ -112,7 +127,18 @@ class Exporter:
                 raise ConfigError("An ONNX file holds at most 2 GiB. Use --format safetensors.")
             whole = [self._assemble(*self._original)] if options.skip_blocks else []
             inputs = self._with_noise(surrogate, samples)
-            self._graphs = [capture(one, methods, inputs) for one in (*whole, surrogate)]
+            self._graphs = [self._capture(one, methods, inputs) for one in (*whole, surrogate)]
+
+    def _capture(self, surrogate: files.Surrogate, methods: Sequence[str], inputs: Batch) -> Graph:
+        """Capture the graph. A model trained on patches is meant for whole boxes of any size."""
+        from learners.deploy.onnx_graph import capture
+
+        if any(spec["use"].endswith(":Patch") for spec in self._about.get("transforms", ())):
+            try:
+                return capture(surrogate, methods, inputs, any_grid=True)
+            except ConfigError as e:
+                self.notes.append(f"Warning: the graph takes only patches, not whole boxes. {e}")
+        return capture(surrogate, methods, inputs)
 
     def _note_coverage(self, surrogate: files.Surrogate) -> None:
         sizes = {name: weight.numel() for name, weight in surrogate.network.named_parameters()}
@@ -133,7 +159,7 @@ class Exporter:
             {
                 "arrays": self._arrays,
                 "about": self._about,
-                "batches": _batches(self._replayed),
+                "batches": self._calibration,
                 "parts": self._parts[i::workers],
                 "encoding": self._encoding,
                 "steps": self._options.steps,
@@ -150,7 +176,12 @@ class Exporter:
         if self._parts:
             label = "plain rounding" if self._options.quantize else "TT-SVD"
             made[label] = _File(self._arrays, self._about, graph, self.initial)
-        made["exported"] = file = _File(self._arrays, self._about, graph, encoded)
+        if self._plain:  # it is the original, and must not depend on the measurement
+            file = made.pop("original")
+            files.write_file(out, file.content)
+        else:
+            file = _File(self._arrays, self._about, graph, encoded)
+        made["exported"] = file
         table = {SIZE: {name: float(len(one.content)) for name, one in made.items()}}
         try:
             if self._held_out or self._replayed:
@@ -162,8 +193,9 @@ class Exporter:
             self.notes.append(f"Latency and error were not measured: {type(e).__name__}: {e}")
         if not self._held_out:
             self.notes.append("The held-out error is unknown: there are no validation samples.")
-        if not self._plain:
-            self._note_costs(table)
+        if self._plain:
+            return file.about, {k: {"original": row["exported"], **row} for k, row in table.items()}
+        self._note_costs(table)
         files.write_file(out, file.content)
         return file.about, table
 

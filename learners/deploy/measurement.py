@@ -87,7 +87,9 @@ def _errors(
         if name not in batch:
             continue
         true = surrogate.normalised(name, batch[name])
-        if method != "predict" or not hasattr(surrogate.model, method):
+        cloud = name == getattr(surrogate.model, "cloud", "particles")
+        unordered = cloud or not hasattr(surrogate.model, method)
+        if unordered and found.ndim == 3 and found.shape[2:] == true.shape[2:]:
             distance = Sliced()(torch.tensor(found).float(), torch.tensor(true).float())
             errors[f"{ERROR}, {name} (W1)"] = float(distance.mean())
         elif found.shape == true.shape:

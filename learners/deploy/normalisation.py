@@ -33,6 +33,8 @@ class Scaling:
         self._limit = getattr(normaliser, "outlier", None)
         if callable(getattr(normaliser, "scale", None)):
             mean, std = normaliser.scale(name, example, moments)
+            if mean.ndim > 1:  # arrays that are normalised by channel are never clipped
+                self._limit = None
         else:
             with np.errstate(all="ignore"):
                 probes = (np.full_like(example[:1], value) for value in (0, PROBE))

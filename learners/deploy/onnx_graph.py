@@ -59,15 +59,25 @@ class Graph:
         return run
 
 
-def capture(surrogate: Surrogate, methods: Sequence[str], samples: Mapping[str, Array]) -> Graph:
+def capture(
+    surrogate: Surrogate,
+    methods: Sequence[str],
+    samples: Mapping[str, Array],
+    *,
+    any_grid: bool = False,
+) -> Graph:
     """Return the checked float32 graph of some methods, for any number of rows.
+
+    With `any_grid`, inputs of undeclared shape are (rows, channels, *grid) with a free grid.
 
     Raises:
         ConfigError: A layer cannot be exported, or the graph does not agree with torch.
     """
     batch = {name: rows.take(range(5), axis=0, mode="wrap") for name, rows in samples.items()}
     function = _Function(surrogate, methods, batch)
-    needs, dynamic = surrogate.model.needs(), torch.export.Dim
+    needs, dynamic = dict(surrogate.model.needs()), torch.export.Dim
+    for name, rows in batch.items() if any_grid else ():
+        needs[name] = needs.get(name) or (*rows.shape[1:2], *[None] * (rows.ndim - 2))
     axes = tuple(
         {0: dynamic.DYNAMIC}
         | {i: dynamic.AUTO for i, size in enumerate(needs.get(name) or (), 1) if size is None}
@@ -122,12 +132,19 @@ def check(
     spread = np.linspace(0, count - 1, most_rows).astype(int)
     units: dict[Output, float] = {}
     wrong: set[int] = set()
-    for rows in (spread, spread[:1], spread[-1:], spread[[3, 7]]):
+    for rows in (spread, spread[:1], spread[-1:], spread[[3, 7]], spread[:3]):
         batch = {name: samples[name][rows] for name in graph.inputs}
-        for name, shape in graph.inputs.items() if len(rows) == 2 else ():
+        for name, shape in graph.inputs.items() if len(rows) in (2, 3) else ():
             for axis in (i for i, size in enumerate(shape, 1) if size is None):
-                batch[name] = np.concatenate([batch[name]] * 2, axis)
-        expected, found = run_torch(surrogate, methods, batch), run(batch)
+                size = 2 * batch[name].shape[axis] + len(rows) % 2  # an even size, then an odd one
+                batch[name] = batch[name].take(range(size), axis, mode="wrap")
+        try:
+            expected = run_torch(surrogate, methods, batch)
+        except RuntimeError:
+            if len(rows) != 3:
+                raise
+            continue  # the network itself needs even sizes
+        found = run(batch)
         for name, key in graph.outputs.items():
             a, b = expected[key], found[key]
             errors = np.full(len(rows), np.inf)

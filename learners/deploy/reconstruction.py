@@ -30,6 +30,7 @@ from learners.surrogate import Surrogate, assemble
 from workflow.types import Array
 
 ROUNDS = 4
+MEMORY_BYTES = 2**30  # for the activations that all parts keep
 FORCED_SHARE = 0.4  # of the steps, after which teacher forcing has ended
 Batch = Mapping[str, Array]
 Call = tuple[tuple[Any, ...], dict[str, Any]]  # the arguments of one call of a module
@@ -106,6 +107,15 @@ def partition(surrogate: Surrogate, batch: Batch, names: Sequence[str], count: i
 
     visit(network)
     return parts
+
+
+def within_memory(
+    surrogate: Surrogate, batches: Sequence[Batch], parts: Sequence[Part]
+) -> Sequence[Batch]:
+    """Return the batches whose two inputs and target per part fit MEMORY_BYTES, or the first."""
+    leaves = tree_leaves(list(_inputs(surrogate, batches[:1], parts).values()))
+    batch_bytes = 3 * sum(leaf.nbytes for leaf in leaves if isinstance(leaf, Tensor))
+    return batches[: max(1, MEMORY_BYTES // max(1, batch_bytes))]
 
 
 class Reconstructor:

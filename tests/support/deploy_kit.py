@@ -30,13 +30,17 @@ class Case:
         self.rows = [{name: array[i] for name, array in data.items()} for i in range(96)]
         self.held_out = {name: array[64:] for name, array in data.items()}
         box = Box(index=0, offset=(0,), extent=(1,))
-        sample = Sample(stream="s", iteration=0, time_s=0.0, box=box, arrays=data)
+        measuring = plugins.build(normaliser, "normaliser")
+        moments = {}
+        for row in self.rows if hasattr(measuring, "measure") else ():
+            sample = Sample(stream="s", iteration=0, time_s=0.0, box=box, arrays=row)
+            moments = measuring.merge(moments, measuring.measure(sample))
         weights = copy_weights(build_network(built, 0))
         for array in weights.values():
             if array.dtype == np.float32:  # no layer stays at zero or at the identity
                 array += 0.02 * rng.standard_normal(array.shape, np.float32)
         self.arrays = weights | {f"examples/{name}": array[:2] for name, array in data.items()}
-        self.arrays |= {f"moments/{n}": a for n, a in RunningNormaliser().measure(sample).items()}
+        self.arrays |= {f"moments/{n}": a for n, a in moments.items()}
         self.about = {"model": model, "normaliser": normaliser, "arrays": {n: {} for n in shapes}}
         self.original = surrogate.assemble(self.arrays, self.about)
 

@@ -97,7 +97,10 @@ def export(place: Path, out: Path, options: ExportOptions) -> ExportReport:
     except (CheckpointError, ConfigError):  # a weights-only checkpoint, or no validation
         held_out = []
     needed = options.encodes or not held_out
-    replayed = [sample.arrays for sample in replay_samples(checkpoint)] if needed else []
+    try:
+        replayed = [sample.arrays for sample in replay_samples(checkpoint)] if needed else []
+    except (LookupError, TypeError, ValueError):  # a custom replay has a state of its own
+        replayed = []
     return export_contents(arrays, about, out, options, replayed=replayed, held_out=held_out)
 
 

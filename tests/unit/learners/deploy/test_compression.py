@@ -9,7 +9,7 @@ from torch import nn
 
 from learners import surrogate
 from learners.deploy.encodings import Encoding, contract, modes, train_size, tt_svd
-from learners.deploy.reconstruction import partition, teacher_forcing
+from learners.deploy.reconstruction import partition, teacher_forcing, within_memory
 from learners.snapshots import copy_weights
 from tests.support.deploy_kit import Case, relative, supervised
 from workflow.digests import digest_of
@@ -50,6 +50,13 @@ def test_size_of_an_lstm_as_a_tensor_train():
 
 def test_teacher_forcing_anneals():
     assert [teacher_forcing(step, 100) for step in (0, 20, 40, 99)] == [1, 0.5, 0, 0]
+
+
+def test_calibration_samples_are_limited_by_their_activations():
+    case = supervised("mlp", width=64)
+    parts = partition(case.original, case.held_out, ["0.weight", "3.weight"], 2)
+    kept = within_memory(case.original, [case.held_out] * 10**5, parts)
+    assert len(kept) == 2**30 // (2 * 3 * 32 * 64 * 4)
 
 
 def test_modules_keep_their_activations():

@@ -6,11 +6,13 @@ import pytest
 import torch
 
 from learners import surrogate
+from learners.deploy.normalisation import Scaling
 from learners.deploy.onnx_file import open_session
 from tests.support.deploy_kit import Case, relative, supervised
 from workflow.errors import CheckpointError, ConfigError, DataError
 
 pytestmark = pytest.mark.slow
+CHANNELS = {"use": "transforms.channel_normaliser:ChannelNormaliser"}
 SPECTRA = {"spectra": {"spectrum": 32}}
 INVERSIONS = ["inversion:SpectrumInversion", "posterior:CalibratedInversion"]
 SHAPES = {"mlp": (), "convolutions": ((48, 9, 8), (2, 6, 10)), "Sequence": ((3, 64),)}
@@ -51,14 +53,33 @@ def test_history_model(tmp_path):
     assert relative(found, torch_model.array("particles", clouds)) < 1e-4
 
 
-def test_unet_trained_in_bfloat16(tmp_path):
-    network = {"use": "learners.unet:UNet", "channels": 2, "width": 4, "periodic": True}
+def test_unet_trained_on_patches_in_bfloat16_takes_whole_boxes(tmp_path):
+    network = {"use": "learners.unet:UNet", "channels": 2, "levels": 1, "periodic": True}
     model = {"use": "learners.supervised:Supervised", "network": network}
-    shapes = {"input": (2, 9, 14), "target": (2, 9, 14)}
-    loaded, _ = Case(model | {"autocast": "bf16"}, **shapes).export(tmp_path / "m.onnx")
-    case = Case(model, **shapes)
-    found, expected = (one.predict(case.held_out)["target"] for one in (loaded, case.original))
-    assert relative(found, expected) < 1e-4
+    shapes = {"input": (2, 8, 8), "target": (2, 8, 8)}
+    case = Case(model | {"autocast": "bf16"}, CHANNELS, **shapes)
+    case.about["transforms"] = [{"use": "transforms.fields:Patch"}]
+    loaded, report = case.export(tmp_path / "m.onnx")
+    assert loaded.about["onnx"]["inputs"] == {"input": [2, None, None]}, report.notes
+    boxes = {"input": np.random.default_rng(0).normal(300, 40, (2, 2, 21, 30))}
+    expected = Case(model, CHANNELS, **shapes).original.predict(boxes)["target"]
+    assert relative(loaded.predict(boxes)["target"], expected) < 1e-4
+
+
+def test_channels_are_not_clipped():
+    case = supervised("residual", (16, 64), (16, 64), CHANNELS)
+    fields = case.held_out["input"]
+    scaling = Scaling(case.original, "input", fields)
+    fields[0, 0, 0] = 1e9
+    expected = case.original.normalised("input", fields)
+    assert np.array_equal(scaling.normalise(torch.tensor(fields)).numpy(), expected)
+
+
+def test_an_output_without_units_allows_only_a_plain_export(tmp_path):
+    case = supervised("mlp", target=(32,))
+    with pytest.raises(ConfigError, match="mean and a variance"):
+        case.export(tmp_path / "m.onnx")
+    assert "not measured" in case.export(tmp_path / "m.safetensors")[1].notes[0]
 
 
 @pytest.mark.parametrize(
