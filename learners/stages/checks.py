@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from contextlib import suppress
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -14,6 +16,7 @@ from learners.snapshots import OptimizerState, lazy_weights
 from learners.stages.optimizer import clip_norm, stand_ins
 from learners.stages.stage import has_separate_loss
 from learners.stages.trace import refusal
+from learners.supervised import LOSS
 from workflow.config.schema import StagesConfig
 from workflow.errors import ConfigError
 from workflow.plugins import suggest_name
@@ -73,6 +76,22 @@ def _is_separable(plugin: Optimizer, network: nn.Module) -> bool:
         return all(map(torch.equal, trained(1), trained(None)))
     except (TypeError, AttributeError):  # it needs every gradient
         return False
+
+
+def check_local_loss(
+    model: Any, network: nn.Module, inputs: Mapping[str, Tensor], shape: tuple[int, ...]
+) -> None:
+    """Raise ConfigError unless the loss accepts what a linear head may predict."""
+    target = inputs[model.target].nan_to_num(1, 1, 1)
+    for value in (0.0, -2.0, 2.0):
+        with suppress(RuntimeError, ValueError):
+            terms = getattr(network, LOSS)(torch.full(shape, value), target)
+            if (terms["total"] if isinstance(terms, Mapping) else terms).isfinite():
+                continue
+        raise ConfigError(
+            "learners.stages.schedule: greedy applies the loss to linear predictions, but it is "
+            f"undefined for {value:g}. Move the last activation into the loss, or use sync."
+        )
 
 
 def compare_gradients(split: Mapping[str, Tensor], whole: Mapping[str, Tensor]) -> None:

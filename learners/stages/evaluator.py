@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
@@ -12,10 +13,11 @@ from learners.layout import as_real
 from learners.learner import TorchLearner
 from learners.snapshots import load_weights, view_weights
 from learners.stages import partition
-from learners.stages.checks import compare_gradients
+from learners.stages.checks import check_local_loss, compare_gradients
 from learners.stages.heads import head_shape
 from learners.stages.links import copy_message
 from learners.stages.stage import Message, Stage, head_inputs, trace_model
+from learners.stages.trace import without_weights
 from workflow.averaging.pipeline import Split
 from workflow.config.schema import StagesConfig
 from workflow.errors import BillowError, ConfigError
@@ -34,7 +36,6 @@ class Evaluator(TorchLearner):
         Raises:
             ConfigError: The model cannot be split. The message names the layer.
         """
-        batch = replace(batch, arrays={name: a[:ROWS] for name, a in batch.arrays.items()})
         try:
             with deterministic_torch(self._threads):
                 return self._split(config, batch)
@@ -44,8 +45,11 @@ class Evaluator(TorchLearner):
             raise ConfigError(f"learners.stages: the model failed: {describe_error(e)}") from e
 
     def _split(self, config: StagesConfig, batch: Batch) -> Split:
-        _, flat = self.backward(batch)
-        trace = trace_model(self._model, self._network, self._tensors(batch.arrays, where="split"))
+        inputs = self._tensors(batch.arrays, where="split")
+        batch = replace(batch, arrays={name: a[:ROWS] for name, a in batch.arrays.items()})
+        skeleton = without_weights(self._network)  # as the stages see it, before any call
+        terms, flat = self.backward(batch)
+        trace = trace_model(self._model, skeleton, inputs)
         layers = config.split_at or partition.balance(trace, config.count)
         owners, sizes = partition.owners(trace, layers), [0] * config.count
         for name, parameter in self._parameters.items():
@@ -57,6 +61,8 @@ class Evaluator(TorchLearner):
         if config.schedule != "greedy":
             return split
         (output,) = trace.outputs.values()
+        if math.isfinite(terms["total"]):
+            check_local_loss(self._model, self._network, inputs, output.shape)
         sent = [partition.crossing(trace, cut) for cut in partition.bounds(trace, layers)[1:-1]]
         heads = [[head_shape(v.shape, output.shape) for v in head_inputs(some)] for some in sent]
         return replace(split, heads=dict(enumerate(heads)))

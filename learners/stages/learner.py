@@ -12,6 +12,7 @@ import torch
 from learners.environment import deterministic_torch
 from learners.networks import build_network, on_available_device, on_cpu, wants_gpu
 from learners.peers.transport import ExchangeFailed, ExchangeTimeout
+from learners.pretrained import load_pretrained
 from learners.protocols import Model, Optimizer
 from learners.snapshots import view_weights
 from learners.stages.block import BlockRunner
@@ -69,6 +70,8 @@ class StageLearner:
         with deterministic_torch(self._threads):
             if self._stage is None:
                 network = build_network(self._model, self._seed)
+                if source := getattr(self._model, "init_from", None):  # may set constants too
+                    load_pretrained(network, str(source))
                 self._stage = Stage(self._model, network, split, self._index, device=self._device)
                 self._optimizer = StageOptimizer(self._stage, self._plugin)
             self._optimizer.load_state(state, extras)

@@ -11,8 +11,9 @@ import random
 import re
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
+from itertools import zip_longest
 from typing import Any
 from unittest.mock import patch
 
@@ -32,6 +33,8 @@ Forward = Callable[[nn.Module, Mapping[str, Tensor], torch.Generator], Mapping[s
 READS_VALUES = "its control flow or shapes depend on the values of a tensor"
 CHANGES_CONSTANT = "it changes a tensor in place that is neither a buffer nor made by a torch call"
 IN_PLACE = re.compile(r".*[^_]_|__setitem__|__i(add|sub|mul|truediv|pow|and|or)__")
+# These take only a type or shape from their second, and from their first, argument.
+CONVERTS, CREATES = re.compile(r"to|\w+_as"), re.compile(r"new_(?!tensor)\w+|\w+_like")
 UNSUPPORTED = {
     **dict.fromkeys(("grad", "backward"), "it takes derivatives in the forward pass"),
     **dict.fromkeys(("numpy", "__array__"), "it converts a tensor to a NumPy array"),
@@ -157,6 +160,8 @@ class _Recorder(TorchFunctionMode):
         self._trace, self._layers = Trace(), [""]
         self._seen: dict[int, tuple[Tensor, Value, str]] = {}  # by id, with the layer that made it
         self._constants: set[int] = set()  # storages
+        self._effects: list[tuple[str, str]] = []  # layer and name of calls on data or on buffers
+        self._expired: set[Value] = set()
         self._random = _foreign_random_state()
 
     def refusal(self, why: str, layer: str | None = None) -> ConfigError:
@@ -171,13 +176,11 @@ class _Recorder(TorchFunctionMode):
         for name, tensor in weights.items():
             kind = "parameter" if isinstance(tensor, nn.Parameter) else "buffer"
             self._add(tensor, kind=kind, name=name)
-        with ExitStack() as hooks:
-            for name, module in self._network.named_modules():
-                enter = partial(self._enter, name)
-                hooks.enter_context(module.register_forward_pre_hook(enter, prepend=True))
-                hooks.enter_context(module.register_forward_hook(self._leave))
-            with self:
-                outputs = forward()
+        for name, module in self._network.named_modules():
+            module.register_forward_pre_hook(partial(self._enter, name), prepend=True)
+            module.register_forward_hook(self._leave)
+        with self:
+            outputs = forward()
         self._check_random()
         trace.outputs = {name: self._value(tensor) for name, tensor in outputs.items()}
         for value in trace.outputs.values():
@@ -186,12 +189,22 @@ class _Recorder(TorchFunctionMode):
             if weights.get(name, tensor) is not tensor:
                 why = f"it replaces '{name}'. Update the buffer in place, with copy_"
                 raise self.refusal(why, name.rpartition(".")[0])
-        before = self._attributes()  # after the first pass, which may have filled caches
-        with self._mode:
+        self._check_repeatable(forward)
+        return trace
+
+    def _check_repeatable(self, forward: Callable[[], Any]) -> None:
+        """Refuse a second pass that differs from the first in more than filling caches."""
+        before, first = self._attributes(), self._effects
+        self._trace, self._effects = Trace(), []
+        self._seen = {i: (t, replace(v, calls=[]), by) for i, (t, v, by) in self._seen.items()}
+        self._expired = {v for _, v, _ in self._seen.values() if v.from_input and not v.name}
+        with self:
             forward()
         for layer, name, _ in sorted(self._attributes() - before):
             raise self.refusal(f"each call changes its attribute '{name}'. Use a buffer", layer)
-        return trace
+        for one, other in zip_longest(first, self._effects):
+            if one != other:
+                raise self.refusal("its first call differs from later ones", (one or other)[0])
 
     def _attributes(self) -> set[tuple[str, str, str]]:
         return {
@@ -238,11 +251,11 @@ class _Recorder(TorchFunctionMode):
         if not isinstance(x, fake_tensor.FakeTensor):
             return x
         seen = self._seen.get(id(x))
-        if isinstance(x.grad_fn, BackwardCFunction):
-            name = type(x.grad_fn).__name__.removesuffix("Backward")
-            raise self.refusal(
-                f"it uses the custom autograd function {name}", seen[2] if seen else None
-            )
+        if BackwardCFunction in (kind := type(x.grad_fn)).__mro__:
+            why = f"it uses the custom autograd function {kind.__name__.removesuffix('Backward')}"
+            raise self.refusal(why, seen[2] if seen else None)
+        if seen and seen[1] in self._expired:
+            raise self.refusal("it keeps a tensor from the previous batch. Use a buffer")
         if seen is None:
             raise self.refusal("it uses a tensor that was computed outside torch's Python API")
         return self._add(x)
@@ -271,7 +284,13 @@ class _Recorder(TorchFunctionMode):
                     raise self.refusal("it changes a parameter in the forward pass")
             if value.kind == "parameter":
                 self._start(value.name)
-        from_input = any(value.from_input for value in reads)
+        data = [t for t in given if t is args[0]] if CONVERTS.fullmatch(name) else given
+        from_input = not CREATES.fullmatch(name) and any(self._add(t).from_input for t in data)
+        targets = [value for value, modified in zip(reads, changed, strict=True) if modified]
+        for value in targets:
+            value.from_input |= from_input and value.kind == "result"
+        if from_input or any(value.kind == "buffer" for value in targets):
+            self._effects.append((self._layers[-1], name))
         results = [self._add(t, from_input=from_input) for t in _tensors(result)]
         if not reads and _tensors(args):  # the results may be views of a constant
             self._constants |= {value.storage for value in results if name != "clone"}

@@ -112,6 +112,16 @@ class Odd(nn.Module):
                 return x * (torch.initial_seed() % 2)
             case "constant":
                 return torch.from_numpy(np.ones(x.shape, np.float32)).add_(x)
+            case "first" if not self.calls:
+                self.calls = 1
+                self.mean.copy_(x.detach().mean())
+            case "memory":
+                x = x + getattr(self, "previous", 0)
+                self.previous = x.detach()
+            case "cache":
+                if not self.calls:
+                    self.calls, self.grid = 1, torch.arange(6).type_as(x) + x.new_ones(6)
+                x = x / self.grid
             case "counter":
                 self.calls += 1
             case "buffer":

@@ -107,7 +107,8 @@ class StageReport:
         losses: In the last stage, the loss terms by (step, micro-batch).
         updates: The gradient norm, learning rate and seconds since the block began, by step.
         sent_bytes: Of tensors, by purpose: "forward", "backward" or "averaging".
-        memory_bytes: Peak of weights, optimizer state, gradients and activations together.
+        memory_bytes: Peak of weights, optimizer state, gradients and activations together,
+            without temporary copies.
         activation_bytes: Peak of the activations that are held for backward passes.
         deferred: Micro-batches whose weight gradients were deferred.
         in_bubbles: How many of them were computed while waiting for a message.

@@ -28,6 +28,7 @@ from workflow.training.peer_group import GroupCall, PeerGroup
 from workflow.types import Array
 
 EVALUATOR = "evaluator"
+PATIENCE = 10  # times learners.silent_s: calls queue behind a validation, which runs on the CPU
 
 
 class StageStates(Aggregator):
@@ -85,6 +86,7 @@ class EvaluatorGroup(LearnerGroup):
         self._loading: ActorFuture | None = None
         self.rewinds = 0
         super().__init__(driver, names=[EVALUATOR], **arguments)
+        self._silent_s *= PATIENCE
 
     def lagging(self) -> bool:
         """Return whether it has yet to load the weights sent to it. Training then waits."""

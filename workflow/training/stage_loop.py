@@ -21,7 +21,13 @@ from workflow.runtime.executor import ActorFuture, ActorHandle, RefList, actor_i
 from workflow.training.batch_scheduler import PreparedStep
 from workflow.training.loop import TrainingStep
 from workflow.training.peer_loop import MAX_STEPS, OVERHEAD, PeerTrainingLoop
-from workflow.training.stage_group import EVALUATOR, EvaluatorGroup, StageGroup, StageStates
+from workflow.training.stage_group import (
+    EVALUATOR,
+    PATIENCE,
+    EvaluatorGroup,
+    StageGroup,
+    StageStates,
+)
 from workflow.training.voting import micro_batch_name
 
 FORMAT = 1  # of the stages' entries in a checkpoint
@@ -101,7 +107,8 @@ class StageTrainingLoop(PeerTrainingLoop):
 
         if self._splitting not in self._inbox:
             call = self.team.call(EVALUATOR, "split", self._stages, example)
-            self._splitting = self._inbox.expect(call, done, on_actor_lost(lost))
+            within_s = PATIENCE * self._config.learners.silent_s
+            self._splitting = self._inbox.expect(call, done, on_actor_lost(lost), within_s)
 
     def _form(self, nodes: list[ActorHandle], routes: list[list[int]], example: Any) -> None:
         self._rewinds = self.team.rewinds

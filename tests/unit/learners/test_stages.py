@@ -27,6 +27,7 @@ MODELS = {
     **{name: supervised(name) for name in ("Residual", "Tied", "Sequence", "Spectral")},
     "autocast": supervised("linear", {"autocast": "bf16"}),
     "mixture": CloudMixture(points=4),
+    "cache": supervised("odd", how="cache"),
     "vae": PointCloudVAE(points=5, features=6, encoder=(8, 8), decoder=(8,), latent=4),
 }
 
@@ -172,6 +173,8 @@ def test_equal_layers_are_divided_evenly_and_a_stage_holds_only_its_own():
         ("random", "without torch"),
         ("seed", "reads the seed"),
         ("constant", "in place"),
+        ("first", "first call differs"),
+        ("memory", "previous batch"),
         ("counter", "attribute 'calls'"),
         ("buffer", "replaces '1.mean'"),
         ("clamp", "changes a parameter"),
@@ -195,6 +198,23 @@ def test_a_layer_that_cannot_be_replayed_is_named(how, why):
 def test_impossible_cuts_are_refused(settings, why):
     with pytest.raises(ConfigError, match=why):
         Pipelines(MODELS["Residual"], **settings)
+
+
+def log_loss(output, target):
+    return (output.abs().log() - target).square().mean()
+
+
+def test_greedy_refuses_a_loss_that_a_linear_head_cannot_feed():
+    with pytest.raises(ConfigError, match="undefined for 0"):
+        Pipelines(supervised("linear", {"loss": log_loss}), schedule="greedy")
+
+
+def test_two_stages_hold_at_most_six_tenths_of_an_unsplit_steps_tensors():
+    pipelines = Pipelines(supervised("linear", layers=16), Adam(lr=0.01))
+    pipelines.train(1)
+    weights, activations = 16 * 36 * 4, 16 * 4 * batch(0, 0).arrays["input"].nbytes
+    for report in pipelines.reports:
+        assert 2 * weights < report.memory_bytes <= 0.6 * (4 * weights + activations)
 
 
 class Normalised(torch.optim.SGD):
