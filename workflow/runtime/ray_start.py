@@ -46,6 +46,7 @@ OWN_RAY = {  # defaults for a Ray that Billow starts
     "RAY_worker_niceness": "0",
     # The head would keep the last 100,000 calls for a dashboard that is not running.
     "RAY_task_events_report_interval_ms": "0",
+    "RAY_task_events_max_num_task_in_gcs": "1000",  # a driver that joins later still reports
 }
 CONNECT_S = 10  # time for a head or a local node that is still starting
 # A silent node counts as dead after about 30 s, which is below the run's timeouts.
