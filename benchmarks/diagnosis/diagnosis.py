@@ -158,7 +158,7 @@ def score_row(case: str, value: float, baseline: float | None = None) -> dict[st
 
 
 def run(quick: bool = False, data: Path | None = None) -> list[dict[str, Any]]:
-    """Evaluate the whole table, which takes about a minute with or without `quick`."""
+    """Evaluate the whole table, which takes about two minutes with or without `quick`."""
     from benchmarks.diagnosis import nezha
 
     public = {} if data is None else nezha.evaluate(data)

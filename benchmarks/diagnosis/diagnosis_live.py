@@ -94,6 +94,6 @@ def run(quick: bool = False) -> Rows:
     with tempfile.TemporaryDirectory() as scratch:
         rows = healthy(Path(scratch, "healthy"), minutes)
         rows += random_faults(Path(scratch, "faults"), minutes)
-        rows += acting(Path(scratch, "acting"), 20)
+        rows += acting(Path(scratch, "acting"), 15)
     show("Live diagnosis", rows, 2)
     return rows
