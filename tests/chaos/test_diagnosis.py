@@ -11,7 +11,9 @@ from workflow.cli.app import main
 from workflow.config.loader import dump_config
 from workflow.drill import network
 from workflow.drill.plan import Fault
+from workflow.drill.record import score
 from workflow.drill.rig import Rig
+from workflow.drill.session import DrillOptions, run_drill
 from workflow.driver.folder import make_run_folder
 from workflow.state.journal import read_journal
 
@@ -52,6 +54,14 @@ def test_a_drill_of_process_faults(tmp_path):
     result = json.loads((tmp_path / "score.json").read_text())
     assert (result["hosts"], result["injected"], result["classified"]) == (1, 3, 3), result
     assert (result["ledger_closed"], result["weights_agree"], result["restarts"]) == (True, True, 1)
+
+
+def test_a_drill_outlasts_a_short_stream(tmp_path):
+    short = ("learners.count=1", "source.producer.last_step=4", "source.producer.pace_s=0")
+    options = DrillOptions(types=["crash"], duration_s=1, seed=1)
+    folder = run_drill(workload("direct", *short)[0], options, out=tmp_path / "run", say=print)
+    result = score(folder, billow.diagnose(folder))
+    assert (result["status"], result["classified"], result["ledger_closed"]) == ("stopped", 1, True)
 
 
 def test_network_faults_are_located_and_acted_on(tmp_path, namespaces):

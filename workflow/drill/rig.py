@@ -103,9 +103,15 @@ class Rig(ExitStack):
                 return True
             time.sleep(POLL_S)
 
+    def finished(self, actor: str) -> bool:
+        """Return whether an actor has done all its work, and so would not be replaced."""
+        return actor.startswith(("transform", "partner")) and not self.latest.get("streaming", True)
+
     def inject(self, fault: Fault) -> AbstractContextManager[None]:
         """Return a context with the fault in effect. Raises LookupError if its target is absent."""
         process = None
+        if self.finished(fault.target):
+            raise LookupError(f"{fault.target} has no work since the stream ended")
         if fault.method in ("signal", "gradient"):
             host, pid = self.latest["actors"].get(fault.target, (None, 0))
             if host not in (self.network.hosts if self.network else [socket.gethostname()]):

@@ -95,7 +95,10 @@ def run_drill(
 ) -> Path:
     """Run a drill and return its run folder. KeyboardInterrupt ends it early, with a record."""
     hosts, types, notes = choose(config, options)
-    config = load_plan(config, "diagnosis.enabled=true", "faults=[]").config
+    overrides = ["diagnosis.enabled=true", "faults=[]"]
+    if config.learners.schedule is None:  # a schedule may refuse further steps
+        overrides.append("limits.steps_after_end=1e9")
+    config = load_plan(config, *overrides).config
     folder = make_run_folder(out, f"{config.name}-drill")
     inside = options.episodes != 0 and set(types) & {"hang", "cpu_slow", "byz_flip"}
     config, hooked = _with_hooks(config, folder) if inside else (config, [])
@@ -119,7 +122,7 @@ def run_drill(
                 done += _episode(rig, episode, options.duration_s)
             rig.wait(end - time.time() if options.minutes else 0)
             if not rig.running():
-                notes.append("The run ended before the drill. Use more data to rehearse more.")
+                notes.append("The run ended before the drill. Give it more steps or data.")
         except KeyboardInterrupt:
             record["interrupted_at"] = time.time()
     observed = {"steps": rig.steps, "memory": rig.memory, "ports": rig.ports}
@@ -176,8 +179,8 @@ def _episode(rig: Rig, faults: Sequence[Fault], duration_s: float) -> Iterator[d
 
     def recovered() -> bool:
         now = rig.latest["actors"]
-        replaced = all(now.get(name) != before[name] for name in killed)
-        return replaced and len(now) >= len(before) and rig.latest["step"] > step
+        absent = (n for n in before if n not in now or (n in killed and now[n] == before[n]))
+        return all(map(rig.finished, absent)) and rig.latest["step"] > step
 
     recovered_at = time.time() if rig.wait(RECOVERY_S, recovered) else None
     rig.wait(QUIET_S)

@@ -163,6 +163,7 @@ class Telemetry:
         snapshot = self._collector.snapshot(
             driver=self._here,
             last=last,
+            streaming=not self._run.intake.standing.over(),
             step=training.steps,
             excluded=training.excluded(),
             free_bytes=free_bytes,
