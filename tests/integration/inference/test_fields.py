@@ -11,6 +11,7 @@ from pathlib import Path
 import numpy as np
 import psutil
 import pytest
+import torch
 
 import billow
 from learners.surrogate import export
@@ -282,16 +283,22 @@ def test_a_source_with_half_the_time_step(run, tmp_path, caplog, period, warned)
 
 
 @pytest.mark.slow
-def test_an_export_of_fixed_size_names_patch(tmp_path, capsys):
+def test_a_model_of_patches_runs_on_whole_boxes_or_names_patch(tmp_path, capsys, monkeypatch):
     run = train(
         tmp_path, waves(8), [*NEXT_STEP, {"use": "transforms.fields:Patch", "size": 4}], 2, 2
     )
     source, model = tmp_path / "seen.bp5", tmp_path / "a.onnx"
-    assert infer(run, source, tmp_path / "whole.bp5")[-1]["forecast/target"].shape == (3, 1, 4, 8)
+    whole = infer(run, source, tmp_path / "whole.bp5")[-1]["forecast/target"]
+    assert whole.shape == (3, 1, 4, 8)
     assert main(["export", str(run), "--out", str(model)]) == 0
-    for options, words in ([], "add --trust tests"), (["--trust=tests"], "trained with Patch"):
-        assert main(command(model, source, tmp_path / "out.bp5", *options)) == 2
-        assert words in capsys.readouterr().err
+    assert main(command(model, source, tmp_path / "onnx.bp5")) == 2
+    assert "add --trust tests" in capsys.readouterr().err
+    from_onnx = infer(model, source, tmp_path / "onnx.bp5", "--trust=tests")
+    np.testing.assert_allclose(from_onnx[-1]["forecast/target"], whole, rtol=1e-4, atol=1e-4)
+    convolve = torch.nn.Conv2d.forward  # as in a network with a position embedding:
+    monkeypatch.setattr(torch.nn.Conv2d, "forward", lambda *a: convolve(*a) + torch.zeros(4, 4))
+    assert main(command(run, source, tmp_path / "fixed.bp5")) == 2
+    assert "trained with Patch" in capsys.readouterr().err
 
 
 def test_a_burst_after_a_sparse_secondary_stream_is_no_back_pressure(run, source, tmp_path):
