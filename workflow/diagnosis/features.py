@@ -66,6 +66,7 @@ class Featurizer:
         nodes = self._interfaces(snapshot)
         edges = self._links()
         self._add_actors(snapshot, nodes, edges)
+        nodes = dict(sorted(nodes.items()))  # the order of arrival must not affect a verdict
         names = {name: i for i, name in enumerate(nodes)}
         joined = sorted({(min(pair), max(pair)) for pair in edges if set(pair) <= names.keys()})
         pairs = [pair for a, b in joined for pair in ((a, b), (b, a))]

@@ -1,6 +1,7 @@
 """The shipped classifier on clusters, networks and models that differ from its training data."""
 
 import math
+import random
 
 import pytest
 
@@ -49,6 +50,20 @@ def test_faults_from_the_start_are_found_and_never_become_normal():
     found = cluster.run(130, delayed("n1"), learner(4, log_compute_s=4 * math.log(0.06)))
     assert sorted(found) == [("learner-4", "cpu_slow"), ("n1", "delay")]
     assert all(one.ongoing for one in cluster.result.incidents)
+
+
+@pytest.mark.parametrize("hosts", [2, 5])
+def test_a_link_has_one_name_in_whatever_order_the_hosts_report(hosts):
+    rng = random.Random(0)
+
+    def shuffled(snapshot):
+        rng.shuffle(snapshot["reports"])
+        for key in ("hosts", "actors"):
+            snapshot[key] = dict(rng.sample([*snapshot[key].items()], hosts))
+
+    cluster = Cluster(hosts)
+    cluster.run(10, shuffled)
+    assert cluster.run(20, delayed("n0", "n1"), shuffled) == [("n0 <-> n1", "delay")]
 
 
 def test_two_hosts_cannot_be_told_apart():
