@@ -1,4 +1,4 @@
-"""Real faults under real runs. A fault lasts until it is diagnosed, so load does not matter."""
+"""Real faults under real runs."""
 
 import json
 
@@ -9,6 +9,7 @@ import billow
 from benchmarks.diagnosis.workloads import workload
 from workflow.cli.app import main
 from workflow.config.loader import dump_config
+from workflow.diagnosis.report import ACT
 from workflow.drill import network
 from workflow.drill.plan import Fault
 from workflow.drill.record import score
@@ -56,7 +57,8 @@ def test_a_drill_of_process_faults(tmp_path):
     assert (result["ledger_closed"], result["weights_agree"], result["restarts"]) == (True, True, 1)
 
 
-def test_a_drill_outlasts_a_short_stream(tmp_path):
+def test_a_drill_outlasts_a_short_stream(tmp_path, monkeypatch):
+    monkeypatch.setattr("workflow.drill.session.QUIET_S", 1)
     short = ("learners.count=1", "source.producer.last_step=4", "source.producer.pace_s=0")
     options = DrillOptions(types=["crash"], duration_s=1, seed=1)
     folder = run_drill(workload("direct", *short)[0], options, out=tmp_path / "run", say=print)
@@ -73,14 +75,16 @@ def test_network_faults_are_located_and_acted_on(tmp_path, namespaces):
             await_incident(rig, "host-2:eth0", "corrupt")
         assert rig.wait(60, lambda: not any(i.ongoing for i in billow.diagnose(folder).incidents))
         assert not events(folder, "diagnosis/action")
-        assert main(["diagnose", str(folder), "--act"]) == 0
         path = {"peer": "host-2:eth1", "delay_s": 0.03}
         with rig.inject(Fault("delay", "host-1:eth1", "switch", path)):
             await_incident(rig, "host-1:eth1 <-> host-2:eth1", "delay")
+            assert main(["diagnose", str(folder), "--act"]) == 0
             assert rig.wait(60, lambda: events(folder, "reduce/group")[-1]["scheme"] == "gloo")
+            (folder / ACT).unlink()
         assert host_of(rig, "learner-0") == "host-1"
         with rig.inject(Fault("cpu_slow", "host-1", "host", {"factor": 5})):
             await_incident(rig, "host-1", "cpu_slow")
+            assert main(["diagnose", str(folder), "--act"]) == 0
             assert rig.wait(120, lambda: host_of(rig, "shard-0") not in (None, "host-1"))
             assert rig.wait(120, lambda: host_of(rig, "learner-0") not in (None, "host-1"))
             await_steps(rig, 10)

@@ -12,6 +12,7 @@ import os
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from functools import cache
 from typing import NamedTuple
 
 FILE = "billow-activity"
@@ -30,6 +31,7 @@ class Activity(NamedTuple):
     computing_s: float
 
 
+@cache
 def publish() -> None:
     """Make this process's counters visible to the agent."""
     global _values
