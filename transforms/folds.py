@@ -22,7 +22,8 @@ class Fold:
     Attributes:
         folds: Number of folds.
         by: Keep the samples of one "box" or one "iteration" together. Consecutive outputs of a box
-            are alike, so use "iteration" only if there are fewer boxes than folds.
+            are alike, so use "iteration" only if there are fewer boxes than folds. A box that
+            spans the whole grid is always split by iteration, or by member in an ensemble.
         name: Name of the output array, (folds,) float32. It is one-hot, so the largest entry
             identifies the fold after normalisation too.
     """
@@ -43,7 +44,12 @@ class Fold:
         return {self.name: (self.folds,)}
 
     def apply(self, frame: Frame, rng: np.random.Generator) -> Frame:
-        # Iterations are multiples of the output period, so they are hashed.
-        group = frame.box.index if self.by == "box" else zlib.crc32(b"%d" % frame.iteration)
+        box, member = frame.box, frame.member
+        alone = member is None and box.domain is not None and box.extent == box.domain.shape
+        if self.by == "iteration" or (alone and not box.tile):
+            # Iterations are multiples of the output period, so they are hashed.
+            group = zlib.crc32(b"%d" % frame.iteration)
+        else:
+            group = box.index + (member.index if member else 0)
         label = (np.arange(self.folds) == group % self.folds).astype(np.float32)
         return dataclasses.replace(frame, arrays={**frame.arrays, self.name: label})

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import ClassVar
 
 import numpy as np
 
 from workflow.errors import ConfigError
+from workflow.protocols import Transform
 from workflow.types import Array, Frame
 
 
@@ -23,6 +24,7 @@ class Mirror:
 
     Attributes:
         columns: Columns of `array` that change sign, such as [0, 3] for u_x and its change.
+        positions: Columns that hold a position in the box, which changes from x to 1 - x.
         swap: Pairs of arrays that change places, such as {ahead: behind}.
         array: Name of a cloud (points, features) from an earlier stage.
     """
@@ -30,13 +32,15 @@ class Mirror:
     augments: ClassVar[bool] = True
 
     columns: tuple[int, ...]
+    positions: tuple[int, ...] = ()
     swap: Mapping[str, str] = field(default_factory=dict)
     array: str = "particles"
 
     def __post_init__(self) -> None:
-        if min(self.columns, default=-1) < 0 or len(set(self.columns)) < len(self.columns):
+        named = [*self.columns, *self.positions]
+        if min(named, default=-1) < 0 or len(set(named)) < len(named):
             raise ConfigError(
-                f"Mirror.columns must be distinct column indices >= 0, got {list(self.columns)}."
+                f"Mirror.columns and positions must be distinct column indices >= 0, got {named}."
             )
         if len(self.takes()) != 1 + 2 * len(self.swap):
             raise ConfigError(
@@ -47,11 +51,21 @@ class Mirror:
     def needs(self) -> tuple[str, ...]:
         return ()
 
-    def takes(self) -> Mapping[str, tuple[int, ...]]:
-        return {self.array: (-1, -1), **dict.fromkeys([*self.swap, *self.swap.values()], (-1,))}
+    def takes(self) -> Mapping[str, tuple[int, ...] | None]:
+        return {self.array: (-1, -1), **dict.fromkeys([*self.swap, *self.swap.values()])}
 
     def makes(self) -> Mapping[str, tuple[int, ...]]:
         return {}
+
+    def check_place(self, chain: Sequence[Transform]) -> None:
+        """Refuse a later stage that would combine reflected frames with unreflected ones."""
+        for later in chain[chain.index(self) + 1 :]:
+            used = self.takes().keys() & {*later.needs(), *getattr(later, "takes", dict)()}
+            if used and (hasattr(later, "windows") or hasattr(later, "remembers")):
+                raise ConfigError(
+                    f"Mirror reflects each frame at random, but {type(later).__name__} then "
+                    f"combines '{min(used)}' of several frames. Move Mirror after it, or remove it."
+                )
 
     def apply(self, frame: Frame, rng: np.random.Generator) -> Frame:
         image = self.reflect(frame.arrays)  # always, so that the first sample shows a mistake
@@ -60,12 +74,13 @@ class Mirror:
     def reflect(self, arrays: Mapping[str, Array]) -> dict[str, Array]:
         """Return the mirror image of a sample's arrays; raise ConfigError if they do not fit."""
         cloud = arrays[self.array].copy()
-        if max(self.columns) >= cloud.shape[-1]:
+        if (last := max([*self.columns, *self.positions])) >= cloud.shape[-1]:
             raise ConfigError(
-                f"Mirror.columns names column {max(self.columns)}, but '{self.array}' has columns "
-                f"0 to {cloud.shape[-1] - 1}."
+                f"Mirror names column {last}, but '{self.array}' has columns 0 to "
+                f"{cloud.shape[-1] - 1}."
             )
-        cloud[..., list(self.columns)] *= -1
+        cloud[..., [*self.columns, *self.positions]] *= -1
+        cloud[..., [*self.positions]] += 1
         image = {**arrays, self.array: cloud}
         for one, other in self.swap.items():
             if arrays[one].shape != arrays[other].shape:
