@@ -37,6 +37,7 @@ MAX_INPUT = 5.0  # [std]; a frequency that is nearly constant in training can be
 MAX_CONTRAST = 0.75  # [std]; no single frequency decides the direction
 LEVEL_GAIN = 3.0  # the mean of a band is less noisy than one frequency
 CHANCE = 2.0  # log-odds between the directions that a few boxes reach by chance
+RARE = 0.01  # a column that is nonzero in a smaller share of the samples is drawn as zero
 MIN_ANGLE = 0.05  # a smaller mean / std is sampling noise
 
 
@@ -128,7 +129,8 @@ class CalibratedInversion:
         assert isinstance(network, PosteriorNetwork)
         cloud, sign = self._forwards(arrays)
         of_cloud, code = network.cloud(cloud, generator)
-        spectra, place = _joined(arrays, self.spectra), to_coordinates(code.mean, code.log_std)
+        spectra, varies = _joined(arrays, self.spectra), _nonzero(cloud)
+        place = to_coordinates(code.mean, code.log_std) * varies
         fold = _joined(arrays, [self.fold]).argmax(dim=1)
         sizes = _log_sizes(place)
         if generator is not None:
@@ -138,7 +140,7 @@ class CalibratedInversion:
             "cloud": of_cloud["total"],
             "shape": functional.smooth_l1_loss(shape, code.latent.detach()),
             "spectrum": functional.mse_loss(network.radiate(_with_sign(sizes, sign)), spectra),
-            **network.ensemble.losses(self._inputs(arrays), place, sign, fold, generator),
+            **network.ensemble.losses(self._inputs(arrays), place, varies, sign, fold, generator),
         }
         return {"total": torch.stack(list(terms.values())).sum(), **terms}
 
@@ -164,7 +166,8 @@ class CalibratedInversion:
         assert isinstance(network, PosteriorNetwork)
         cloud, sign = self._forwards(arrays)
         mean, std, _ = standardise(cloud)
-        spectra = network.radiate(_with_sign(_log_sizes(to_coordinates(mean, std.log())), sign))
+        place = to_coordinates(mean, std.log()) * _nonzero(cloud)
+        spectra = network.radiate(_with_sign(_log_sizes(place), sign))
         return dict(zip(self.spectra, spectra.split([*self.spectra.values()], dim=1), strict=True))
 
     def draw(
@@ -179,8 +182,9 @@ class CalibratedInversion:
         assert isinstance(network, PosteriorNetwork)
         spectra = self._inputs(arrays).repeat_interleave(clouds, dim=0)
         place, sign = network.ensemble.sample(spectra, generator)
-        code = Code(*to_moments(place), network.shape(_with_sign(place, sign)))
-        drawn = self._reflect(network.cloud.decode(code), sign[:, None])
+        varies = FAST * network.ensemble.zero < 0.5
+        code = Code(*to_moments(place), network.shape(_with_sign(place * varies.repeat(2), sign)))
+        drawn = self._reflect(network.cloud.decode(code) * varies, sign[:, None])
         return drawn.reshape(-1, clouds, *drawn.shape[1:])
 
     def _forwards(self, arrays: Mapping[str, Tensor]) -> tuple[Tensor, Tensor]:
@@ -233,6 +237,7 @@ class Ensemble(nn.Module):
         self.coupling = nn.Parameter(torch.zeros(size // 2))
         self.log_confidence = nn.Parameter(torch.zeros(1))
         self.prior = nn.Parameter(torch.zeros(model.folds, 1, 1))  # of each member's directions
+        self.zero = nn.Parameter(torch.zeros(size // 2))  # tends to 1 / FAST for a column of zeros
 
     def forward(self, spectra: Tensor, sign: Tensor) -> Tensor:
         """Predict coordinates (folds, rows, size), given the flow directions (rows, 1) as +-1."""
@@ -244,11 +249,15 @@ class Ensemble(nn.Module):
         self,
         spectra: Tensor,
         place: Tensor,
+        varies: Tensor,
         sign: Tensor,
         fold: Tensor,
         generator: torch.Generator | None,
     ) -> dict[str, Tensor]:
-        """Return the losses of spectra (rows, n), coordinates (rows, size) and folds (rows,)."""
+        """Return the losses of spectra (rows, n), coordinates (rows, size) and folds (rows,).
+
+        Only the coordinates marked in `varies` are fitted.
+        """
         held_out = (torch.arange(self.folds, device=fold.device)[:, None] == fold)[..., None]
         share, contrast = ~held_out / (self.folds - 1), self._contrast(spectra)
         with torch.no_grad():
@@ -260,14 +269,22 @@ class Ensemble(nn.Module):
         familiar = (self._familiar(sign) & held_out).any(dim=0)
         brier = ((-sign * self._log_odds(logit)).sigmoid().square() * familiar).mean()
         prior = (functional.softplus(-sign * FAST * self.prior) * share).sum(dim=0).mean()
+        columns = varies.chunk(2, dim=1)[0]
+        zero = torch.where(columns, self.zero.relu(), RARE * (1 / FAST - self.zero).relu()).mean()
+        widths = (self._width_losses(guess, place) * columns.repeat(1, 3)).mean()
         return {
-            "moments": (errors * share).sum(dim=0).mean(),
+            "moments": (errors * share * varies).sum(dim=0).mean() + zero,
             "direction": (wrong * share).sum(dim=0).mean(),
-            "calibration": self._width_loss(guess, place) + brier + prior,
+            "calibration": widths + brier + prior,
         }
 
     def sample(self, spectra: Tensor, generator: torch.Generator) -> tuple[Tensor, Tensor]:
         """Draw coordinates (rows, size) and directions (rows, 1) for spectra (rows, n)."""
+        if not torch.compiler.is_exporting() and self.offset.any(dim=2).sum() == self.folds - 1:
+            raise DataError(
+                "CalibratedInversion cannot be calibrated, because all its training samples were "
+                "in one fold. Set `by: iteration` on the Fold transform."
+            )
         forward = self._log_odds(self.direction(self._contrast(spectra)).mean(dim=0)).sigmoid()
         sign = torch.where(torch.special.ndtr(normal_like(forward, generator)) < forward, 1.0, -1.0)
         # Each draw uses one member that knows its direction, so disagreement widens the posterior.
@@ -303,7 +320,7 @@ class Ensemble(nn.Module):
         own = torch.cat([torch.zeros_like(turn), 1 / turn.cosh()], dim=1)
         return widths * torch.stack([shared, own])
 
-    def _width_loss(self, guess: Tensor, place: Tensor) -> Tensor:
+    def _width_losses(self, guess: Tensor, place: Tensor) -> Tensor:
         """Return the quantile loss of the central intervals of each column's mean, std and rms."""
         slope = guess.chunk(2, dim=1)[0].tanh()
         angle, rms = torch.cat([(place - guess)[None], self._factor(guess)]).chunk(2, dim=2)
@@ -311,7 +328,7 @@ class Ensemble(nn.Module):
         changes = [(1 - slope.square()) * angle + slope * rms, rms - slope * angle, rms]
         error, shared, own = torch.cat(changes, dim=2).square() + 1e-12
         beyond = 0.5 * (error / (shared + own) / HALF_WIDTH**2).log()
-        return torch.maximum(CENTRAL * beyond, (CENTRAL - 1) * beyond).mean()
+        return torch.maximum(CENTRAL * beyond, (CENTRAL - 1) * beyond)
 
     def _log_odds(self, logit: Tensor) -> Tensor:
         """Favour a direction only as far as every member saw it more often than by chance."""
@@ -358,6 +375,11 @@ def to_moments(place: Tensor) -> tuple[Tensor, Tensor]:
     """Invert `to_coordinates`."""
     angle, log_rms = place.chunk(2, dim=1)
     return log_rms.exp() * angle.tanh(), log_rms - angle.cosh().log()
+
+
+def _nonzero(cloud: Tensor) -> Tensor:
+    """Mark the coordinates of all columns but those of zeros, such as u_z of a planar flow."""
+    return (cloud != 0).any(dim=1).repeat(1, 2)
 
 
 def _log_sizes(place: Tensor) -> Tensor:

@@ -147,3 +147,26 @@ def test_a_direction_is_inferred_if_one_fold_or_every_fold_has_it(directions, ge
 def test_invalid_settings_are_refused(kind, name, value):
     with pytest.raises(ConfigError, match=name):
         kind(**{name: value})
+
+
+def planar(generator, folds, *, zero_rows):
+    """Return a trained posterior's draws, for clouds of which some have a column of zeros."""
+    cloud = 1 + 0.2 * torch.randn(8, 16, 2, generator=generator)
+    cloud[:zero_rows, :, 1] = 0
+    arrays = {"particles": cloud, "spectrum": cloud[:, :4, 0], "fold": torch.eye(4)[folds]}
+    small = CloudMixture(features=2, points=16, components=2, device="cpu")
+    model = CalibratedInversion(spectra={"spectrum": 4}, autoencoder=small)
+    network = fit(model, lambda: arrays, generator, 30)
+    return model.draw(network, arrays, clouds=9, generator=generator)
+
+
+@pytest.mark.parametrize("zero_rows", [0, 6, 8])
+def test_a_column_is_drawn_as_zero_only_if_it_always_is(zero_rows, generator):
+    drawn = planar(generator, [0, 1, 2, 3] * 2, zero_rows=zero_rows)
+    assert drawn[..., 1].any() == (zero_rows < 8)
+    assert 0 < drawn.abs().max() < 20
+
+
+def test_a_posterior_that_saw_one_fold_refuses_to_draw(generator):
+    with pytest.raises(DataError, match="by: iteration"):
+        planar(generator, [2] * 8, zero_rows=0)
