@@ -483,7 +483,8 @@ class TorchLearner:
         with self._evaluating(self._network), torch.no_grad():
             if hasattr(model, "draw"):
                 generator = torch.Generator().manual_seed(0)
-                clouds = model.draw(self._network, tensors, clouds=1, generator=generator)[:, 0]
+                blind = {**tensors, model.cloud: torch.zeros_like(tensors[model.cloud])}
+                clouds = model.draw(self._network, blind, clouds=1, generator=generator)[:, 0]
                 way = "from radiation alone"
             elif hasattr(model, "reconstruct"):
                 clouds, way = model.reconstruct(self._network, tensors), "from latents"

@@ -32,6 +32,12 @@ def crps(draws: Array, truth: Array) -> Array:
     return np.asarray(np.abs(draws - truth).mean(axis=0) - spread)
 
 
+def scored_column(model: object) -> int:
+    """Return the column of a cloud by which a model is compared with its baselines."""
+    named = (getattr(model, name, None) for name in ("flow_column", "focus"))
+    return next((column for column in named if isinstance(column, int)), 0)
+
+
 def split_cloud(cloud: Array, rng: np.random.Generator) -> tuple[Array, Array]:
     """Split clouds (..., n >= 2, features) into random halves, each repeated to n points."""
     count = cloud.shape[-2]

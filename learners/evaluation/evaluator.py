@@ -5,7 +5,7 @@ from __future__ import annotations
 import csv
 import dataclasses
 import math
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -30,7 +30,7 @@ from learners.evaluation.predictors import (
 from learners.evaluation.regions import region_sort_key, regions
 from learners.evaluation.results import COLUMNS, BoxResult, Row
 from workflow.protocols import Normaliser
-from workflow.scores import crps, quantiles, split_cloud, verdict
+from workflow.scores import crps, quantiles, scored_column, split_cloud, verdict
 from workflow.types import Array, Key, Sample
 
 WINDOWS = 5  # number of simulation-time windows
@@ -47,23 +47,30 @@ box mean and the Gaussian are computed from other electrons than they are compar
 """
 HALVED = """\
 There is only one draw of each box, so these three and the sampling floor use its two halves. This
-raises the floor by a factor of about 1.4.
+raises the floor by a factor of about 1.4. Validation samples lie between training outputs of the
+same boxes, so errors and coverage may be worse on another simulation; check that with --on.
 """
 PER_QUANTITY = [f"{score} {name}" for score in ("crps", "covered") for name in metrics.QUANTITIES]
 
 
 def compute_errors(guess: Prediction, sample: Sample, cloud: str) -> Row:
-    """Return all error metrics of one prediction, with NaN for those that do not apply."""
-    found: Row = dict.fromkeys([*COLUMNS, *PER_QUANTITY], float("nan"))
-    if guess.clouds is not None:
+    """Return all error metrics of one prediction, with NaN for those that do not apply.
+
+    A prediction that is not finite has an infinite error.
+    """
+    found: Row = dict.fromkeys([*COLUMNS, *PER_QUANTITY, "crps_y", "crps_z"], float("nan"))
+    if guess.clouds is not None and not np.isfinite(guess.clouds).all():
+        found |= {n: math.inf for n in found if n.startswith(("chamfer", "w1", "w2", "crps"))}
+        found |= {n: 0.0 for n in found if n.startswith(("direction", "covered"))}
+    elif guess.clouds is not None:
         drawn, truth = guess.clouds[..., :3], sample.arrays[cloud][:, :3]
         found["direction"] = metrics.direction_accuracy(drawn, truth)
         found["chamfer"] = float(metrics.chamfer(drawn, truth).mean())
-        for power in (1, 2):
-            for i, axis in enumerate(metrics.AXES[: truth.shape[1]]):
-                off = metrics.wasserstein(drawn[..., i], truth[:, i], power)
-                found[f"w{power}_{axis}"] = float(off.mean())
-        found["crps_x"] = float(crps(quantiles(drawn[..., 0]), quantiles(truth[:, 0])).mean())
+        for i, axis in enumerate(metrics.AXES[: truth.shape[1]]):
+            ours, true = drawn[..., i], truth[:, i]
+            for power in (1, 2):
+                found[f"w{power}_{axis}"] = float(metrics.wasserstein(ours, true, power).mean())
+            found[f"crps_{axis}"] = float(crps(quantiles(ours), quantiles(true)).mean())
         found |= metrics.quantity_scores(drawn, truth)
         found["covered"], found["width"] = (
             metrics.coverage(drawn, truth),
@@ -71,7 +78,8 @@ def compute_errors(guess: Prediction, sample: Sample, cloud: str) -> Row:
         )
     if guess.spectra:
         off = np.concatenate([guess.spectra[n] - sample.arrays[n] for n in guess.spectra])
-        found["spectrum_square"] = float(np.square(off, dtype=np.float64).mean())
+        square = float(np.square(off, dtype=np.float64).mean())
+        found["spectrum_square"] = math.inf if math.isnan(square) else square
     return found
 
 
@@ -102,11 +110,11 @@ def evaluate_predictors(
 # ---------------------------------------------------------------- tables
 
 
-def mean(rows: Sequence[Row]) -> Row:
-    """Average the finite values of each metric over boxes; squared errors become RMS."""
+def mean(rows: Sequence[Row], names: Iterable[str] = COLUMNS) -> Row:
+    """Average each metric over the boxes to which it applies; squared errors become RMS."""
     found: Row = {}
-    for name in COLUMNS:
-        values = [row[name] for row in rows if np.isfinite(row.get(name, np.nan))]
+    for name in names:
+        values = [row[name] for row in rows if not np.isnan(row.get(name, np.nan))]
         value = float(np.mean(values)) if values else float("nan")
         found[name] = value**0.5 if name.endswith("_square") else value
     return found
@@ -139,7 +147,7 @@ def by_quantity(rows: Sequence[Row]) -> list[Row]:
         for who, part in _by_predictor(rows):
             means = {n: np.mean([row[f"{score} {n}"] for row in part]) for n in metrics.QUANTITIES}
             cells = {
-                n: f"{value:{form}}" if np.isfinite(value) else "" for n, value in means.items()
+                n: f"{value:{form}}" if not np.isnan(value) else "" for n, value in means.items()
             }
             if any(cells.values()):
                 found.append({"score": score, "of": who, **cells})
@@ -152,12 +160,12 @@ def _by_predictor(rows: Sequence[Row]) -> Iterator[tuple[str, list[Row]]]:
 
 
 def markdown(rows: Sequence[Row]) -> str:
-    """Format rows as a Markdown table, omitting metrics without finite values."""
-    there = [n for n in COLUMNS if any(np.isfinite(row.get(n, np.nan)) for row in rows)]
+    """Format rows as a Markdown table, omitting metrics without values."""
+    there = [n for n in COLUMNS if not all(np.isnan(row.get(n, np.nan)) for row in rows)]
     plain = [name for name in rows[0] if name not in COLUMNS]
     cells = [[*plain, *(COLUMNS[n][0] for n in there)]]
     for row in rows:
-        numbers = [COLUMNS[n][1].format(row[n]) if np.isfinite(row[n]) else "" for n in there]
+        numbers = ["" if np.isnan(row[n]) else COLUMNS[n][1].format(row[n]) for n in there]
         cells.append([*(str(row[name]) for name in plain), *numbers])
     wide = [max(len(line[i]) for line in cells) for i in range(len(cells[0]))]
     lines = [
@@ -233,6 +241,8 @@ class Evaluation:
         self._predictors: list[Predictor] = [self._trained]
         if training:
             known = regions(training, self._cloud)
+            if mirrored:
+                known = dict.fromkeys(known, ALL)
             self._predictors += baselines(
                 training, known, scale, cloud=self._cloud, spectra=spectra, seed=seed
             )
@@ -265,6 +275,7 @@ class Evaluation:
     def _kept(self, sample: Sample, guess: Prediction, rng: np.random.Generator) -> BoxResult:
         truth = sample.arrays[self._cloud][:, :3]
         drawn = truth[:0] if guess.clouds is None else np.concatenate(guess.clouds[..., :3])
+        drawn = drawn[np.isfinite(drawn).all(axis=1)]
         return BoxResult(
             sample=sample,
             region=self.regions[sample.key],
@@ -276,18 +287,22 @@ class Evaluation:
 
     def verdicts(self) -> list[str]:
         """Return one sentence per task of the model, which compares it with the baselines."""
-        means = {who: mean(part) for who, part in _by_predictor(self.rows)}
-        floor = means[ResamplingPredictor.name]["w1_x"]
+        axis = dict(enumerate(metrics.AXES)).get(scored_column(self._trained.model), "x")
+        names = [*COLUMNS, f"crps_{axis}"]
+        means = {who: mean(part, names) for who, part in _by_predictor(self.rows)}
+        floor = means[ResamplingPredictor.name][f"w1_{axis}"]
         best_crps = floor / 2 / (math.sqrt(2) if self._halved else 1)
         found = []
         for title, column, predictors, least in (
-            ("Reconstruction, W1 of u_x", "w1_x", self._informed[:-1], floor),
-            ("Inversion, CRPS of u_x", "crps_x", self._predictors, best_crps),
+            (f"Reconstruction, W1 of u_{axis}", f"w1_{axis}", self._informed[:-1], floor),
+            (f"Inversion, CRPS of u_{axis}", f"crps_{axis}", self._predictors, best_crps),
             ("Spectrum, rms error", "spectrum_square", self._predictors, None),
         ):
             errors = {p.name: means[p.name][column] for p in predictors if p.name in means}
-            if predictors and np.isfinite(own := errors.pop(predictors[0].name, np.nan)):
+            if predictors and not np.isnan(own := errors.pop(predictors[0].name, np.nan)):
                 found.append(verdict(title, own, errors, least))
+        if failed := sum(math.inf in (row["w1_x"], row["spectrum_square"]) for row in self.rows):
+            found.append(f"Predictions that are not finite: {failed}. See boxes.csv.")
         return found
 
     def text(self) -> str:

@@ -89,8 +89,9 @@ class ModelPredictor:
         clouds, spectra = None, {}
         with torch.no_grad():
             if hasattr(self.model, "draw"):
+                blind = arrays | {self.cloud: torch.zeros_like(arrays[self.cloud])}
                 drawn = self.model.draw(
-                    self._network, arrays, clouds=self._draws, generator=self._generator
+                    self._network, blind, clouds=self._draws, generator=self._generator
                 )
                 clouds = self._cloud(drawn[0])
             if hasattr(self.model, "predict"):

@@ -163,7 +163,8 @@ def print_summary(summary: Mapping[str, Any], folder: Path) -> None:
 def _baselines(found: Mapping[str, Any] | None) -> dict[str, str]:
     if not found:
         return {}
-    return {"baselines": verdict(*(found[k] for k in ("metric", "value", "baselines", "floor")))}
+    value = float(found["value"])  # summary.json stores infinity as text
+    return {"baselines": verdict(found["metric"], value, found["baselines"], found["floor"])}
 
 
 def _reasons(ledger: Mapping[str, Any], fate: str) -> str:

@@ -48,7 +48,7 @@ replay:                      # one shard per micro-batch
   batch_size: 8              # samples per learner and step: half recent, half replayed
   # keep, draw, evict: admission, sampling and eviction policies; see docs/replay.md
   batches_per_sample: 4      # micro-batches trained per new sample
-  # stall_budget: 0.05       # train less, so that the simulation waits at most 5% of the time
+  # stall_budget: 0.05       # the simulation waits for training for at most 5% of the time
 
 learners:
   count: 2

@@ -139,12 +139,17 @@ def _next(
 
 
 def make_samples(
-    paths: Sequence[Path], trained: TrainedRun, screen: Progress, *, seeds: Sequence[int]
+    paths: Sequence[Path],
+    trained: TrainedRun,
+    screen: Progress,
+    *,
+    seeds: Sequence[int],
+    augment: bool = False,
 ) -> list[list[Sample]]:
     """Transform every box into a sample, and return one list of samples per seed."""
     found: list[list[Sample]] = [[] for _ in seeds]
     chain, dropped = trained.chain, []
-    each = [trained.chain for _ in seeds]  # transforms may be stateful
+    each = [trained.stages if augment else trained.chain for _ in seeds]  # they may be stateful
     series = find_recordings(paths[0])
     for one in series:
         for frame in read_frames([*one, *paths[1:]], chain, trained.config.source.tiles):
@@ -243,8 +248,10 @@ def evaluate(
         else:
             samples, again = held_out_samples(trained.checkpoint), []
         training: Sequence[Sample] = ()
-        if trained_on:
-            training = make_samples(trained_on, trained, screen, seeds=[config.seed])[0]
+        if trained_on:  # validation samples are augmented, so the baselines' data must be too
+            (training,) = make_samples(
+                trained_on, trained, screen, seeds=[config.seed], augment=not data
+            )
         if not data:  # a recording of the run contains its validation iterations
             held_out = {sample.iteration for sample in samples}
             training = [sample for sample in training if sample.iteration not in held_out]

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from statistics import NormalDist
@@ -18,7 +18,7 @@ import numpy as np
 
 from workflow.protocols import Normaliser
 from workflow.runtime.executor import ActorHandle, Executor, gather_results
-from workflow.scores import crps, quantiles, split_cloud
+from workflow.scores import crps, quantiles, scored_column, split_cloud
 from workflow.state.journal import Journal
 from workflow.training.held_out import HeldOutWindows
 from workflow.training.learner_group import LearnerGroup
@@ -100,9 +100,9 @@ def make_comparison(
         if held_out.raw[cloud].ndim != 3 or held_out.raw[cloud].shape[1] < 2:
             return None
         if hasattr(model, "draw"):
-            return _posterior(held_out, cloud)
+            return _posterior(held_out, cloud, scored_column(model), getattr(model, "spectra", ()))
         if hasattr(model, "reconstruct"):
-            return _reconstruction(held_out, cloud)
+            return _reconstruction(held_out, cloud, scored_column(model))
     if isinstance(target, str) and target in held_out.raw:
         return _regression(held_out, getattr(model, "inputs", ()), target)
     return None
@@ -126,25 +126,25 @@ class _HeldOut:
             return dict(arrays)
         return {n: self._normaliser.normalise(n, a, self._moments) for n, a in arrays.items()}
 
-    def generated(self, name: str, answer: Mapping[str, Any]) -> Array | None:
-        """Return the quantiles of the first column of a learner's clouds, in physical units."""
+    def generated(self, name: str, column: int, answer: Mapping[str, Any]) -> Array | None:
+        """Return the quantiles of one column of a learner's clouds, in physical units."""
         clouds = answer.get("clouds")
         if clouds is None or clouds.shape[2:] != self.raw[name].shape[2:]:
             return None
         if self._normaliser is not None:
             clouds = self._normaliser.denormalise(name, clouds, self._moments)
-        return quantiles(clouds[..., 0])
+        return quantiles(clouds[..., column]) * (1 if np.isfinite(clouds).all() else math.nan)
 
 
-def _reconstruction(held_out: _HeldOut, cloud: str) -> Comparison:
+def _reconstruction(held_out: _HeldOut, cloud: str, column: int) -> Comparison:
     """Show the model half of each cloud, and score it against the other half."""
     shown, hidden = split_cloud(held_out.raw[cloud], np.random.default_rng(0))
 
     def score(answer: Mapping[str, Any]) -> Result | None:
-        found = held_out.generated(cloud, answer)
+        found = held_out.generated(cloud, column, answer)
         if found is None or len(found) != len(hidden):
             return None
-        seen, truth = quantiles(shown[..., 0]), quantiles(hidden[..., 0])
+        seen, truth = quantiles(shown[..., column]), quantiles(hidden[..., column])
         mean, std, levels = seen.mean(axis=1)[:, None], seen.std(axis=1)[:, None], seen.shape[1]
         normal = np.array([NormalDist().inv_cdf((i + 0.5) / levels) for i in range(levels)])
         value, point, gaussian, floor = (
@@ -152,29 +152,38 @@ def _reconstruction(held_out: _HeldOut, cloud: str) -> Comparison:
             for guess in (found, mean, mean + std * normal, seen)
         )
         baselines = {"box mean": point, "one Gaussian": gaussian}
-        return _result(f"W1 of {cloud}[0]", value, baselines, floor)
+        return _result(f"W1 of {cloud}[{column}]", value, baselines, floor)
 
     return Comparison("imagine", held_out.normalise({**held_out.raw, cloud: shown}), score)
 
 
-def _posterior(held_out: _HeldOut, cloud: str) -> Comparison | None:
-    """Score the model's draws beside those of a forecast that picks another box at random."""
+def _posterior(
+    held_out: _HeldOut, cloud: str, column: int, spectra: Iterable[str]
+) -> Comparison | None:
+    """Score the model's draws beside another box, chosen at random or by its spectra."""
     clouds = held_out.raw[cloud]
     if len(clouds) < 2:
         return None
 
     def score(answer: Mapping[str, Any]) -> Result | None:
-        found = held_out.generated(cloud, answer)
+        found = held_out.generated(cloud, column, answer)
         if found is None or len(found) != DRAWS * len(clouds):
             return None
-        truth = quantiles(clouds[..., 0])
+        truth = quantiles(clouds[..., column])
         value = crps(found.reshape(DRAWS, *truth.shape), truth).mean()
         # A forecast from the right distribution scores half the distance between two of its draws.
         blind = np.abs(truth[:, None] - truth).mean() * len(truth) / (len(truth) - 1) / 2
-        one, other = (quantiles(h[..., 0]) for h in split_cloud(clouds, np.random.default_rng(0)))
+        one, other = (
+            quantiles(h[..., column]) for h in split_cloud(clouds, np.random.default_rng(0))
+        )
         floor = np.abs(one - other).mean() / math.sqrt(2) / 2  # halves are sqrt(2) further apart
         baselines = {"random box": float(blind)}
-        return _result(f"CRPS of {cloud}[0]", float(value), baselines, float(floor))
+        if given := [arrays[name].reshape(len(truth), -1) for name in spectra if name in arrays]:
+            inputs = np.hstack(given)
+            apart = np.array([np.square(inputs - row).sum(axis=1) for row in inputs])
+            np.fill_diagonal(apart, np.inf)
+            baselines["nearest spectrum"] = float(np.abs(truth[apart.argmin(1)] - truth).mean())
+        return _result(f"CRPS of {cloud}[{column}]", float(value), baselines, float(floor))
 
     arrays = held_out.normalise(held_out.raw)
     return Comparison("imagine", {n: np.concatenate([a] * DRAWS) for n, a in arrays.items()}, score)
@@ -211,8 +220,9 @@ def _regression(held_out: _HeldOut, inputs: Sequence[str], target: str) -> Compa
 def _result(
     metric: str, value: float, baselines: Mapping[str, float], floor: float | None
 ) -> Result | None:
-    if not baselines or not math.isfinite(value):
+    if not baselines:
         return None
+    value = value if math.isfinite(value) else math.inf
     return {
         "metric": metric,
         "value": value,

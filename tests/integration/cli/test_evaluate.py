@@ -83,7 +83,7 @@ def test_a_posterior_is_evaluated_and_exported_from_its_checkpoint(run_small, li
     mirror = {"use": "transforms.symmetry:Mirror", "columns": [2, 5]}
     config["transforms"]["chain"] += [mirror, {"use": "transforms.folds:Fold"}]
     run = run_small(inline=True, text=yaml.safe_dump(config))
-    assert list(run.summary["baselines"]["baselines"]) == ["random box"]
+    assert list(run.summary["baselines"]["baselines"]) == ["random box", "nearest spectrum"]
     assert main(["evaluate", str(run.folder), "--plain"]) == 0
     said = capsys.readouterr().out
     assert all(text in said for text in ("By quantity", "linear model", "sampling floor"))

@@ -238,3 +238,33 @@ def test_a_model_that_answers_nothing_is_refused():
 
     with pytest.raises(ConfigError, match="Mute"):
         ModelPredictor(Mute(), {}, UNSCALED, draws=1, seed=0)
+
+
+class Copying:
+    """Returns the cloud that it is given, or NaN for a backward flow along z."""
+
+    cloud, focus = "particles", 2
+
+    def needs(self):
+        return {"particles": (None, 3)}
+
+    def build(self):
+        return torch.nn.Linear(1, 1)
+
+    def reconstruct(self, network, arrays):
+        return arrays["particles"] + 0 * arrays["particles"][..., 2:].sqrt()
+
+    def draw(self, network, arrays, *, clouds, generator):
+        return arrays["particles"][:, None].expand(-1, clouds, -1, -1)
+
+
+def test_a_model_can_neither_skip_hard_boxes_nor_see_what_it_must_infer(tmp_path):
+    samples = [sample(cloud_at(u)[:, ::-1].copy(), row=i) for i, u in enumerate([0.5, -0.5])]
+    found = judged(Copying(), samples)
+    reconstruction, inversion, failures = found.verdicts()
+    assert reconstruction.startswith("Reconstruction, W1 of u_z: model inf")
+    assert reconstruction.endswith("LOSES to: box mean, one Gaussian.")
+    assert inversion.startswith("Inversion, CRPS of u_z: model 0.5,")
+    assert "not finite: 1." in failures
+    found.write(tmp_path)
+    assert "| inf" in (tmp_path / "evaluation.md").read_text()

@@ -77,3 +77,21 @@ def test_persistence_uses_the_latest_frame_of_a_history(monkeypatch):
     stacked = np.concatenate([field + 5, field + 0.1, 0 * field], axis=1)
     found = compare({"inputs": ("input",), "target": "target"}, input=stacked, target=field)
     assert found.score(found.arrays)["baselines"]["persistence"] == pytest.approx(0.1 / field.std())
+
+
+@pytest.mark.parametrize("bad", [math.nan, math.inf])
+def test_one_value_that_is_not_finite_loses_to_every_baseline(bad):
+    found = compare({"cloud": "u", "reconstruct": True}, u=normal(2, 4096, 1))
+    found.arrays["u"][0, 0] = bad
+    result = found.score({"clouds": found.arrays["u"]})
+    assert (result["value"], result["beaten_by"]) == (math.inf, ["box mean", "one Gaussian"])
+
+
+def test_the_flow_column_is_compared_with_the_box_of_the_nearest_spectrum():
+    flows, clouds = np.array([[0.0], [1.0], [5.0]]), np.zeros((3, 8, 3))
+    clouds[..., 2] = flows
+    model = {"cloud": "u", "draw": True, "flow_column": 2, "spectra": {"light": 1}}
+    found = compare(model, u=clouds, light=flows)
+    result = found.score({"clouds": found.arrays["u"]})
+    assert result["metric"] == "CRPS of u[2]"
+    assert result["baselines"]["nearest spectrum"] == pytest.approx((1 + 1 + 4) / 3)
