@@ -32,7 +32,7 @@ ensemble = {
 }
 chain = [
     {"use": "transforms.fields:NextStep", "records": ["u"]},
-    {"use": "transforms.fields:Parameters", "append_to": "input"},
+    {"use": "transforms.fields:Parameters", "names": ["alpha"], "append_to": "input"},
 ]
 model = {"use": "learners.supervised:Supervised", "network": {"use": "heat_ensemble:network"}}
 config = {

@@ -90,8 +90,11 @@ class Surrogate:
             DataError: The model has no `predict`, or an array is missing, unknown or has the wrong
                 shape.
         """
-        outputs = self._call(self._of_model("predict"), arrays)
-        return {name: self.array(name, output) for name, output in outputs.items()}
+        return {name: self.array(name, y) for name, y in self.predict_normalised(arrays).items()}
+
+    def predict_normalised(self, arrays: Mapping[str, Array]) -> dict[str, Tensor]:
+        """Like `predict`, but return the network's own outputs, such as a mean and a variance."""
+        return dict(self._call(self._of_model("predict"), arrays))
 
     def encode(self, arrays: Mapping[str, Array]) -> Array:
         """Encode clouds (rows, particles, features), given by name, into vectors (rows, size).

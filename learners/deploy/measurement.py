@@ -94,6 +94,10 @@ def _errors(
             errors[f"{ERROR}, {name} (W1)"] = float(distance.mean())
         elif found.shape == true.shape:
             errors[f"{ERROR}, {name} (MSE)"] = float(np.square(found - true).mean())
+    if hasattr(surrogate.model, "draw") and all(method != "draw" for method, _ in results):
+        ((_, name), drawn), *_ = run_torch(surrogate, ["draw"], batch).items()
+        pair = (torch.tensor(surrogate.normalised(name, a)).float() for a in (drawn, batch[name]))
+        errors[f"{ERROR}, draws in torch (W1)"] = float(Sliced()(*pair).mean())
     errors[LOSS] = surrogate.losses(_needed(surrogate, batch))["total"]
     return errors | ({DEVIATION: float(np.mean(squares))} if squares else {})
 

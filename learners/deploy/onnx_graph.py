@@ -21,6 +21,7 @@ from onnxscript import opset18
 from torch import Tensor, nn
 from torch.fx.experimental.symbolic_shapes import is_concrete_int
 
+from learners.deploy.complex_ops import real_arithmetic
 from learners.deploy.encodings import describe_layer
 from learners.deploy.measurement import Runner, run_torch
 from learners.deploy.methods import NOISE, Output, call_methods
@@ -140,7 +141,7 @@ def check(
                 batch[name] = batch[name].take(range(size), axis, mode="wrap")
         try:
             expected = run_torch(surrogate, methods, batch)
-        except RuntimeError:
+        except (RuntimeError, ValueError, AssertionError):
             if len(rows) != 3:
                 raise
             continue  # the network itself needs even sizes
@@ -198,7 +199,9 @@ class _Function(nn.Module):
         # Integer kernels and some float ones turn NaN into ordinary numbers. This restores it.
         invalid = torch.stack([(x - x)[..., None].flatten(1).sum(dim=1) for x in inputs]).sum(dim=0)
         results = []
-        for (_, name), y in self._call(self.network, tensors).items():
+        with real_arithmetic():
+            outputs = self._call(self.network, tensors)
+        for (_, name), y in outputs.items():
             y = self._scalings[name].denormalise(y) if name in self._scalings else y
             results.append(y + invalid.reshape(-1, *[1] * (y.ndim - 1)))
         self._rows.clear()

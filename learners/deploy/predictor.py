@@ -27,7 +27,7 @@ from workflow.types import Array
 
 log = logging.getLogger(__name__)
 
-PATCH = "transforms.fields:Patch"
+PATCH, PARAMETERS = "transforms.fields:Patch", "transforms.fields:Parameters"
 USUAL_NOVELTY = 2.0  # standard deviations of the training data that are no anomaly
 
 Arrays = Mapping[str, Array]
@@ -57,13 +57,20 @@ class Predictor:
         if isinstance(self._model, CloudFromHistory):
             self._cloud, self._methods = self._model.array, [self._from_history]
         elif hasattr(model, "predict"):
-            self._methods = [lambda rows, seed: self._surrogate.predict(rows)]
+            self._methods = [self._predict]
         if hasattr(model, "draw"):
             self._methods.append(self._draw)
         elif hasattr(model, "reconstruct") and not self._methods:
             self._methods = [lambda rows, seed: {self._cloud: self._surrogate.reconstruct(rows)}]
         if not self._methods:
             log.warning("%s has no `predict`, so only scores are written.", type(model).__name__)
+        if any(
+            s.get("use") == PARAMETERS and s.get("names") is None for s in self.about["transforms"]
+        ):
+            log.warning(
+                "The source must have the same parameter names as the training data. This cannot "
+                "be checked, because the run's Parameters transform had no `names`."
+            )
 
     def load(self, path: Path) -> None:
         """Load other weights of the same model."""
@@ -127,7 +134,7 @@ class Predictor:
         missing = self._needs - rows.keys()
         for method in self._methods:
             try:
-                outputs |= {name: array[0] for name, array in method(rows, seed).items()}
+                outputs |= {name: _only_row(array) for name, array in method(rows, seed).items()}
             except (ValueError, RuntimeError, AssertionError) as e:
                 if isinstance(e, DataError) and any(f"'{name}'" in str(e) for name in missing):
                     continue  # only the model knows which arrays each method needs
@@ -138,6 +145,17 @@ class Predictor:
                         "source.tiles instead of Patch."
                     ) from e
                 raise
+        return outputs
+
+    def _predict(self, rows: Arrays, seed: int) -> Arrays:
+        if self.about.get("onnx"):
+            return self._surrogate.predict(rows)
+        outputs = {}
+        for name, output in self._surrogate.predict_normalised(rows).items():
+            try:
+                outputs[name] = self._surrogate.array(name, output)
+            except DataError:  # it does not have the target's shape, so it has no units
+                outputs[f"{name}_normalised"] = output.detach().cpu().numpy()
         return outputs
 
     def _draw(self, rows: Arrays, seed: int) -> Arrays:
@@ -161,6 +179,15 @@ class Predictor:
         axes = (0, 1) if name == self._cloud else None
         mean, std = examples.mean(axes, np.float64), examples.std(axes, np.float64)
         return ((rows - mean) / np.where(std > 0, std, 1)).astype(np.float32)
+
+
+def _only_row(rows: Array) -> Array:
+    if rows.shape[:1] != (1,):
+        raise DataError(
+            f"The model returned shape {rows.shape} for a batch of one row. It must keep the axis "
+            "of rows, which squeeze() without a dimension removes."
+        )
+    return rows[0, ...]
 
 
 def _rms(array: Array) -> float:

@@ -1,6 +1,7 @@
 """Networks as users write them, and exports of them without a run."""
 
 from dataclasses import dataclass
+from unittest.mock import patch
 
 import numpy as np
 import torch
@@ -48,7 +49,8 @@ class Case:
         """Return the loaded file and the report."""
         samples = {"replayed": self.rows[:64], "held_out": self.rows[64:]}
         chosen = ExportOptions(**{"inline": True, **options})
-        report = export_contents(self.arrays, self.about, out, chosen, **samples)
+        with patch("learners.deploy.measurement.REPEATS", (1, 1)):
+            report = export_contents(self.arrays, self.about, out, chosen, **samples)
         return surrogate.load(out, trust="tests"), report
 
 
@@ -109,6 +111,27 @@ class Block(nn.Module):
 
 def residual():
     return nn.Sequential(*(Block() for _ in range(4)))
+
+
+class Spectral(nn.Module):
+    """A spectral convolution of two channels."""
+
+    def __init__(self):
+        super().__init__()
+        self.weight = nn.Parameter(torch.randn(2, 2, 3, 3, dtype=torch.cfloat))
+
+    def forward(self, x):
+        modes = torch.fft.rfft2(x)
+        kept = torch.zeros(*modes.shape, dtype=torch.cfloat)
+        for rows in (slice(3), slice(-3, None)):
+            kept[..., rows, :3] = torch.einsum("bixy,ioxy->boxy", modes[..., rows, :3], self.weight)
+        return torch.fft.irfft2(kept, s=x.shape[2:])
+
+
+def fno():
+    from neuralop.models import FNO
+
+    return FNO(n_modes=(4, 4), in_channels=2, out_channels=2, hidden_channels=4, n_layers=1)
 
 
 class Awkward(nn.Module):

@@ -109,6 +109,10 @@ class InferenceActor:
             result.values |= {f"forecast/{name}": array for name, array in outputs.items()}
             if outputs:
                 result.values["forecast_iteration"] = np.int64(future.iteration)
+        if not all(np.isfinite(value).all() for value in result.values.values()):
+            result.values["anomaly"] = math.inf
+        if result.values and frame.member:
+            result.values["member"] = np.int64(frame.member.index)
         if result.values:
             result.skipped_blocks = len(self._predictor.skipped(skip_every))
         return result

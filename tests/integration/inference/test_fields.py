@@ -18,6 +18,7 @@ from learners.surrogate import export
 from tests.integration.inference.cases import (
     NEXT_STEP,
     PERIOD,
+    Network,
     command,
     infer,
     steps_of,
@@ -130,6 +131,23 @@ def test_a_box_with_nan_is_an_anomaly(run, tmp_path):
     last = infer(run, write(tmp_path / "in.bp5", fields), tmp_path / "out.bp5")[-1]
     assert np.isposinf(last["anomaly"]).tolist() == [False, False, True]
     assert np.isnan(last["prediction/target"][2]).all()
+
+
+def test_a_forecast_that_is_not_finite_is_an_anomaly(run, tmp_path, monkeypatch):
+    monkeypatch.setattr(Network, "forward", lambda _, x: x[:, :1] * np.nan)
+    last = infer(run, write(tmp_path / "in.bp5", waves(2)), tmp_path / "out.bp5")[-1]
+    assert np.isnan(last["error"]).all()
+    assert np.isposinf(last["anomaly"]).all()
+
+
+def test_outputs_of_another_shape_than_the_target(run, tmp_path, monkeypatch, capsys):
+    source = write(tmp_path / "in.bp5", waves(2))
+    monkeypatch.setattr(Network, "forward", lambda _, x: torch.ones_like(x))
+    last = infer(run, source, tmp_path / "out.bp5")[-1]
+    assert np.array_equal(last["forecast/target_normalised"], np.ones((3, 2, 4, 8)))
+    monkeypatch.setattr(Network, "forward", lambda _, x: x.squeeze())
+    assert main(command(run, source, tmp_path / "squeezed.bp5")) != 0
+    assert "squeeze()" in capsys.readouterr().err
 
 
 @pytest.mark.slow

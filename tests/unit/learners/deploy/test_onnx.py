@@ -21,7 +21,8 @@ SHAPES = {"mlp": (), "convolutions": ((48, 9, 8), (2, 6, 10)), "Sequence": ((3, 
 @pytest.mark.parametrize("use", ["mixture:CloudMixture", *INVERSIONS])
 def test_cloud_models_take_any_number_of_rows_and_points(use, tmp_path):
     case = Case({"use": f"learners.{use}", **(SPECTRA if use in INVERSIONS else {})})
-    loaded, _ = case.export(tmp_path / "m.onnx")
+    loaded, report = case.export(tmp_path / "m.onnx")
+    assert ("held-out error, draws in torch (W1)" in report.table) == (use in INVERSIONS)
     assert loaded.about["onnx"]["inputs"] == {"particles": [None, 6]}
     clouds = {"particles": case.held_out["particles"][:3, :23].copy()}
     assert relative(loaded.reconstruct(clouds), case.original.reconstruct(clouds)) < 1e-3
@@ -64,6 +65,15 @@ def test_unet_trained_on_patches_in_bfloat16_takes_whole_boxes(tmp_path):
     boxes = {"input": np.random.default_rng(0).normal(300, 40, (2, 2, 21, 30))}
     expected = Case(model, CHANNELS, **shapes).original.predict(boxes)["target"]
     assert relative(loaded.predict(boxes)["target"], expected) < 1e-4
+
+
+@pytest.mark.parametrize(("network", "shape"), [("Spectral", (2, 9, 11)), ("fno", (2, 8, 12))])
+def test_spectral_convolutions(network, shape, tmp_path):
+    case = supervised(network, shape, shape, CHANNELS)
+    loaded, _ = case.export(tmp_path / "m.onnx")
+    found, expected = (one.predict(case.held_out)["target"] for one in (loaded, case.original))
+    assert relative(found, expected) < 1e-4
+    assert loaded.losses(case.held_out) == case.original.losses(case.held_out)
 
 
 def test_channels_are_not_clipped():
