@@ -19,8 +19,9 @@ class Mirror:
     """Reflect half of the samples, chosen at random. Use one stage per mirror plane.
 
     The mirror image must be as likely as the original, and all arrays must be reflected together.
-    A spectrum observed within the mirror plane is unchanged; any other must be swapped with that
-    of the mirrored direction. `billow evaluate` leaves this stage out.
+    A spectrum observed within the mirror plane is unchanged; swap any other with that of the
+    mirrored direction, or the model cannot use it to tell the two images apart. `billow evaluate`
+    leaves this stage out.
 
     Attributes:
         columns: Columns of `array` that change sign, such as [0, 3] for u_x and its change.

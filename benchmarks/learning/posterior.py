@@ -34,7 +34,9 @@ from workflow.scores import crps, quantiles
 from workflow.types import Array, Sample
 
 STEPS, FOLDS, ELECTRONS = 600, 5, 2048
-MIRROR = Mirror(columns=(2, 5))  # the only plane that contains all directions of observation
+# The z mirror is exact. The y mirror is a symmetry of the flow but not of the detectors, so it only
+# discards what the spectra say about the sign of u_y, which a few boxes cannot teach.
+MIRRORS = (Mirror(columns=(2, 5)), Mirror(columns=(1, 4)))
 BAND = slice(44, 55)  # incoherent radiation, up to the Nyquist limit
 PENALTIES = (1.0, 10.0, 100.0, 1000.0)
 DIRECTION_PENALTY = 10.0  # fixed, since leaving a box out may leave only one direction
@@ -118,11 +120,13 @@ def trial(
 ) -> list[Scores]:
     """Train one model, and score it and the baselines on each test sample."""
     settings, rng = recipe(steps, len(training), seed), np.random.default_rng(seed)
-    seen = [
-        dataclasses.replace(s, arrays=MIRROR.reflect(s.arrays)) if rng.random() < 0.5 else s
-        for s in labelled(training)
-    ]
-    folder /= f"{zlib.crc32(repr(settings).encode()):08x}"  # other settings need other weights
+    seen = labelled(training)
+    for mirror in MIRRORS:
+        seen = [
+            dataclasses.replace(s, arrays=mirror.reflect(s.arrays)) if rng.random() < 0.5 else s
+            for s in seen
+        ]
+    folder /= f"{zlib.crc32(repr((settings, MIRRORS)).encode()):08x}"  # the cache key
     train(settings, seen, folder)
     state, scale = scale_of(settings, checkpoints(folder)[steps])
     model = ModelPredictor(settings.model, state, scale, draws=DRAWS, seed=seed)
