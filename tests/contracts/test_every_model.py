@@ -63,8 +63,10 @@ def built(model, seed=0):
 
 
 def gradients(model, noise):
-    network = built(model)
-    terms = model.losses(network, arrays(model), torch.Generator().manual_seed(noise))
+    network, batch = built(model), arrays(model)
+    for array in batch.values():
+        array[0, ..., -1] = 0  # as in a 2-D simulation; some parameters learn only from this
+    terms = model.losses(network, batch, torch.Generator().manual_seed(noise))
     terms["total"].backward()
     return network
 
