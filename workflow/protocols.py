@@ -112,7 +112,7 @@ class StreamWriter(Protocol):
 class Arrival(Protocol):
     """An iteration held open by a reader. Its data is transferred only on request.
 
-    The optional method `series()` returns the `Series` metadata, or None.
+    The optional method `series()` returns the `Series` metadata, or None. Call it before `release`.
 
     Attributes:
         iteration: The iteration number.

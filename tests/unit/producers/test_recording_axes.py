@@ -29,6 +29,7 @@ def test_axis_names_survive_streaming(tmp_path, labels):
     reader = streams.open_reader("bp5", tmp_path / "out.bp5", name="s")
     arrival = reader.poll()
     (frame,) = arrival.read(arrival.boxes, ["rho"])
+    grid = arrival.series().grid
     reader.close()
-    assert frame.box.axes == arrival.series().grid.axes == tuple(sorted(labels))
+    assert frame.box.axes == grid.axes == tuple(sorted(labels))
     np.testing.assert_array_equal(frame.arrays["rho"], values.T if labels == "xz" else values)

@@ -25,7 +25,7 @@ from typing import Any, cast
 
 import numpy as np
 
-from workflow.errors import DataError, StreamBroken
+from workflow.errors import DataError, StreamBroken, StreamError
 from workflow.streams.adios.index import CHANGED, INDEX, IndexCache
 from workflow.streams.backpressure import queue_limit
 from workflow.streams.openpmd.schema import RANK_TABLE
@@ -106,6 +106,13 @@ def error_message(error: Exception) -> str:
     return " ".join(text.split())[:300]
 
 
+class _Ended:
+    """Replaces the engine after a step. It then shows a later step, or its memory is freed."""
+
+    def __getattr__(self, name: str) -> Any:
+        raise StreamError("This iteration is released. Read its data and metadata before that.")
+
+
 class EngineStep:
     """The `StreamStep` of an open ADIOS2 engine.
 
@@ -139,6 +146,10 @@ class EngineStep:
         self._indexed = found is not None
         if found is not None:
             self._variables, self._small = found
+
+    def end(self) -> None:
+        """Make later queries of the engine raise StreamError."""
+        self._io = self._engine = _Ended()
 
     def _query_shapes(self) -> dict[str, tuple[int, ...]]:
         """Query the engine for the shapes of all numeric variables."""

@@ -446,7 +446,9 @@ class AdiosReader:
     def _end_step(self) -> None:
         if not self._inside or self._opened is None:
             return
-        self._stats["bytes_read"] += 0 if self._step is None else self._step.bytes_read
+        if self._step is not None:
+            self._stats["bytes_read"] += self._step.bytes_read
+            self._step.end()
         self._inside = False
         try:
             self._opened.engine.EndStep()

@@ -108,7 +108,8 @@ class Iteration:
         return tuple(sorted(self.contents.records))
 
     def series(self) -> Series:
-        """Return the series metadata derived from this iteration."""
+        """Return the series metadata derived from this iteration, which must still be held."""
+        self.require_held()
         return read_series(self, "", "")
 
     def size(self) -> int:
@@ -137,10 +138,7 @@ class Iteration:
             StreamError: The iteration was already released.
             StreamBroken: The producer died during the transfer.
         """
-        if self._on_release is None:
-            raise StreamError(
-                f"{self._stream}: iteration {self.iteration} is released; read before release()."
-            )
+        self.require_held()
         components, missing = self._choose(records)
         if missing:
             return [self._dropped(box, f"missing: {missing}") for box in boxes]
@@ -158,6 +156,13 @@ class Iteration:
             plan if isinstance(plan, Dropped) else self._frame(box, plan, arrays, gathered, units)
             for box, plan in zip(boxes, plans, strict=True)
         ]
+
+    def require_held(self) -> None:
+        """Raise StreamError if the iteration was released."""
+        if self._on_release is None:
+            raise StreamError(
+                f"{self._stream}: iteration {self.iteration} is released; read before release()."
+            )
 
     def _choose(self, records: Sequence[str]) -> tuple[list[str], str]:
         """Return (components, ""), or ([], name) for the first missing record."""
@@ -317,6 +322,7 @@ def copy_iteration(arrival: Iteration, records: Collection[str] | None = None) -
         DataError: The data cannot be read.
         StreamBroken: The producer died during the transfer.
     """
+    arrival.require_held()
     contents, step = arrival.contents, arrival.contents.step
     copy = Layout(iteration=arrival.iteration, hosts=arrival.hosts, boxes=len(arrival.boxes))
     places = {
