@@ -17,12 +17,12 @@ from __future__ import annotations
 import importlib.util
 import json
 import os
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from pkgutil import resolve_name
-from typing import Any
+from typing import Any, TypeVar
 
 import numpy as np
 import torch
@@ -50,6 +50,8 @@ OURS = trusted.OURS  # packages whose plug-ins a file may name
 EXAMPLES = 4  # validation samples exported with the weights
 HELD_OUT = "held_out/data/"  # key prefix in a checkpoint
 MOMENTS, EXAMPLE = "moments/", "examples/"
+
+T = TypeVar("T")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -280,13 +282,19 @@ def load(path: str | Path, *, trust: str | tuple[str, ...] = ()) -> Surrogate:
     arrays, about, graph = _read(Path(path))
     packages = (trust,) if isinstance(trust, str) else tuple(trust)
 
-    def build() -> Surrogate:
+    def guarded(make: Callable[..., T], *arguments: Any) -> T:
         with plugins.guarded(partial(trusted.load_trusted, str(path), packages)):
-            return assemble(arrays, about, where=str(path))
+            return make(*arguments, where=str(path))
 
     if graph is None:
-        return build()
-    runs: Surrogate = resolve_name(f"{DEPLOY}.onnx_file:OnnxSurrogate")(graph, arrays, about, build)
+        return guarded(assemble, arrays, about)
+    runs: Surrogate = resolve_name(f"{DEPLOY}.onnx_file:OnnxSurrogate")(
+        graph,
+        arrays,
+        about,
+        build=partial(guarded, assemble, arrays, about),
+        build_normaliser=partial(guarded, _build_normaliser, about),
+    )
     return runs
 
 
@@ -302,7 +310,7 @@ def assemble(
     if not callable(getattr(model, "build", None)):
         raise CheckpointError(f"{where}: {about['model']} is not a model (it has no build method).")
     model = on_cpu(model) if cpu else on_available_device(model)
-    normaliser = about["normaliser"] and plugins.build(about["normaliser"], f"{where}: normaliser")
+    normaliser = _build_normaliser(about, where=where)
     network, state = build_network(model, int(about.get("seed", 0))), dict(arrays)
     try:
         if "skipped" in about:
@@ -320,6 +328,10 @@ def assemble(
         normaliser=normaliser,
         moments=under(MOMENTS, arrays),
     )
+
+
+def _build_normaliser(about: Mapping[str, Any], *, where: str) -> Any:
+    return about["normaliser"] and plugins.build(about["normaliser"], f"{where}: normaliser")
 
 
 def _build_header(

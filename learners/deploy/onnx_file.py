@@ -73,13 +73,16 @@ class OnnxSurrogate(Surrogate):
 
     _session: Any
     _build: Callable[[], Surrogate]
+    _build_normaliser: Callable[[], Any]
 
     def __init__(
         self,
         content: bytes,
         arrays: Mapping[str, Array],
         about: Mapping[str, Any],
+        *,
         build: Callable[[], Surrogate],
+        build_normaliser: Callable[[], Any],
     ) -> None:
         try:
             session = open_session(content)
@@ -91,6 +94,7 @@ class OnnxSurrogate(Surrogate):
             moments=under(MOMENTS, arrays),
             _session=session,
             _build=build,
+            _build_normaliser=build_normaliser,
         )
 
     @cached_property
@@ -98,7 +102,9 @@ class OnnxSurrogate(Surrogate):
         return self._build()
 
     def __getattr__(self, name: str) -> Any:
-        if name not in ("model", "network", "normaliser"):
+        if name == "normaliser":
+            return vars(self).setdefault(name, self._build_normaliser())
+        if name not in ("model", "network"):
             raise AttributeError(name)
         return getattr(self._in_torch, name)
 

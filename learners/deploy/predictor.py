@@ -48,22 +48,21 @@ class Predictor:
         self._trust = trust
         self._blocks: Blocks | None = None
         self.load(path)
-        with _naming_the_flag():  # an ONNX export builds its model on first use
-            model = self._surrogate.model
-        self._model: Any = model.model if isinstance(model, StochasticSkipping) else model
-        self._needs = set(model.needs())
-        self._cloud = getattr(model, "cloud", "particles")
+        with _naming_the_flag():  # an ONNX export builds these on first use
+            self._model, self._needs, offered, self._cloud = self._describe()
+            _ = self._surrogate.normaliser
         self._methods: list[Callable[[Arrays, int], Arrays]] = []
         if isinstance(self._model, CloudFromHistory):
             self._cloud, self._methods = self._model.array, [self._from_history]
-        elif hasattr(model, "predict"):
+        elif "predict" in offered:
             self._methods = [self._predict]
-        if hasattr(model, "draw"):
+        if "draw" in offered:
             self._methods.append(self._draw)
-        elif hasattr(model, "reconstruct") and not self._methods:
+        elif "reconstruct" in offered and not self._methods:
             self._methods = [lambda rows, seed: {self._cloud: self._surrogate.reconstruct(rows)}]
         if not self._methods:
-            log.warning("%s has no `predict`, so only scores are written.", type(model).__name__)
+            name = type(self._model).__name__
+            log.warning("%s has no `predict`, so only scores are written.", name)
         if any(
             s.get("use") == PARAMETERS and s.get("names") is None for s in self.about["transforms"]
         ):
@@ -71,6 +70,22 @@ class Predictor:
                 "The source must have the same parameter names as the training data. This cannot "
                 "be checked, because the run's Parameters transform had no `names`."
             )
+
+    def _describe(self) -> tuple[Any, set[str], set[str], str]:
+        """Return the model, the arrays that it needs, its methods and the name of its cloud.
+
+        The model is None if it is untrusted, but an ONNX graph can predict without it.
+        """
+        try:
+            model = self._surrogate.model
+        except CheckpointError:
+            outputs = dict(self.about["onnx"]["outputs"].values())  # an array name by method
+            if not (offered := outputs.keys() & {"predict", "reconstruct"}):
+                raise
+            return None, set(self.about["arrays"]), offered, outputs.get("reconstruct", "particles")
+        offered = {name for name in ("predict", "draw", "reconstruct") if hasattr(model, name)}
+        inner = model.model if isinstance(model, StochasticSkipping) else model
+        return inner, set(model.needs()), offered, getattr(model, "cloud", "particles")
 
     def load(self, path: Path) -> None:
         """Load other weights of the same model."""
@@ -108,7 +123,7 @@ class Predictor:
         if not outputs and (self._methods or self._needs - rows.keys()):
             return {}
         seen = {name: self._normalised(name, array) for name, array in rows.items()}
-        with deterministic_torch(self._threads):
+        with _naming_the_flag(), deterministic_torch(self._threads):
             errors = [self._error(n, outputs[n], seen[n]) for n in outputs if n in seen]
             if None in errors or not errors:
                 complete = self._needs <= rows.keys()

@@ -293,6 +293,17 @@ def test_other_exports_run(run, source, tmp_path, name, option):
     np.testing.assert_allclose(last["forecast/target"][:1], direct["target"], rtol=1e-5)
 
 
+@pytest.mark.slow
+def test_an_onnx_export_needs_neither_the_network_nor_trust(run, source, tmp_path, monkeypatch):
+    assert main(["export", str(run), "--out", str(tmp_path / "a.onnx")]) == 0
+    expected = infer(run, source, tmp_path / "torch.bp5")[-1]
+    monkeypatch.delattr("tests.integration.inference.cases.Network")
+    found = infer(tmp_path / "a.onnx", source, tmp_path / "onnx.bp5")[-1]
+    assert found.keys() == expected.keys()
+    for name, values in expected.items():
+        np.testing.assert_allclose(found[name], values, rtol=1e-3, err_msg=name)
+
+
 @pytest.mark.parametrize(("period", "warned"), [(2 * PERIOD, False), (PERIOD, True)])
 def test_a_source_with_half_the_time_step(run, tmp_path, caplog, period, warned):
     source = write(tmp_path / "in.bp5", waves(3), period, dt=0.5)
@@ -309,9 +320,7 @@ def test_a_model_of_patches_runs_on_whole_boxes_or_names_patch(tmp_path, capsys,
     whole = infer(run, source, tmp_path / "whole.bp5")[-1]["forecast/target"]
     assert whole.shape == (3, 1, 4, 8)
     assert main(["export", str(run), "--out", str(model)]) == 0
-    assert main(command(model, source, tmp_path / "onnx.bp5")) == 2
-    assert "add --trust tests" in capsys.readouterr().err
-    from_onnx = infer(model, source, tmp_path / "onnx.bp5", "--trust=tests")
+    from_onnx = infer(model, source, tmp_path / "onnx.bp5")
     np.testing.assert_allclose(from_onnx[-1]["forecast/target"], whole, rtol=1e-4, atol=1e-4)
     convolve = torch.nn.Conv2d.forward  # as in a network with a position embedding:
     monkeypatch.setattr(torch.nn.Conv2d, "forward", lambda *a: convolve(*a) + torch.zeros(4, 4))
