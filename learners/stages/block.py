@@ -19,6 +19,7 @@ from learners.stages.links import Links
 from learners.stages.optimizer import StageOptimizer
 from learners.stages.stage import Message, Pass, Stage
 from workflow.averaging.pipeline import NonFinite, StageBlock, StageReport
+from workflow.diagnosis import activity
 from workflow.types import Batch
 
 
@@ -109,12 +110,13 @@ class BlockRunner:
     def _backward(self, step: int, part: int) -> Generator[int]:
         stage, one, greedy = self._stage, self._passes[step, part], self._block.schedule == "greedy"
         given = {} if stage.last or greedy else (yield from self._receive(self._neighbour(part, 1)))
-        if self._defers:
-            gradients, finish = stage.backward_inputs(one, given)
-            self._deferred.append((step, part, finish))
-            self.report.deferred += 1
-        else:
-            gradients = self._accumulate(step, part, lambda: stage.backward(one, given))
+        with activity.computing(earlier_s=one.forward_s, stage=stage.index):
+            if self._defers:
+                gradients, finish = stage.backward_inputs(one, given)
+                self._deferred.append((step, part, finish))
+                self.report.deferred += 1
+            else:
+                gradients = self._accumulate(step, part, lambda: stage.backward(one, given))
         if stage.index and not greedy:
             self._send("backward", self._neighbour(part, -1), gradients)
 

@@ -19,6 +19,7 @@ from torch import Tensor
 
 from learners.peers.transport import ExchangeFailed, ExchangeTimeout
 from workflow.averaging.schemes import GroupSpec
+from workflow.diagnosis import activity
 from workflow.errors import BillowError
 from workflow.types import Array
 from workflow.utils import tcp
@@ -126,10 +127,13 @@ class TcpLinks(Links):
             return super().poll(peer)
 
     def wait(self, peer: int) -> bool:
+        activity.wait_for(self.group.members[peer] if self.group.members else None)
         with self._changed:
             queue = self._queues[peer]
-            if not self._changed.wait_for(lambda: self._ended or queue, self.group.timeout_s):
-                raise ExchangeTimeout(self._late())
+            arrived = self._changed.wait_for(lambda: self._ended or queue, self.group.timeout_s)
+        activity.wait_for(None)
+        if not arrived:
+            raise ExchangeTimeout(self._late())
         return True
 
     def _end(self) -> None:

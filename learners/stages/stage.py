@@ -19,6 +19,7 @@ from learners.stages.heads import apply_head
 from learners.stages.trace import Call, Trace, Value, record, refusal, weights_of, without_weights
 from learners.supervised import LOSS, Supervised
 from workflow.averaging.pipeline import Split
+from workflow.diagnosis import activity
 from workflow.types import Batch
 
 Message = dict[str, Tensor]
@@ -55,6 +56,7 @@ class Pass:
     # Gradient edges of layer outputs, with the parameters that only this layer uses.
     layers: list[tuple[Any, list[Tensor]]] = field(default_factory=list)
     saved_bytes: dict[int, int] = field(default_factory=dict)  # of activations, by address
+    forward_s: float = 0.0
 
 
 class Stage:
@@ -132,7 +134,7 @@ class Stage:
         if self.device.type == "cuda":
             generators.append(torch.cuda.default_generators[self.device.index or 0])
         # With hooks, autograd also accepts weights that were updated since the forward pass.
-        with seeded_rng(batch.seed, self.device), count_saved(one.saved_bytes):
+        with seeded_rng(batch.seed, self.device), count_saved(one.saved_bytes), activity.busy():
             seeded = [generator.get_state() for generator in generators]
             for i, generator in enumerate(generators):
                 generator.set_state(message.get(f"random/{i}", seeded[i]))
@@ -151,6 +153,7 @@ class Stage:
                 if not (self.last or torch.equal(state := generator.get_state(), seeded[i])):
                     one.sent[f"random/{i}"] = state
             one.terms = self._loss(trace, inputs, tensors, outgoing)
+            one.forward_s = activity.computing_s()
         for tensor in (*one.sent.values(), *message.values()):
             one.saved_bytes[tensor.untyped_storage().data_ptr()] = tensor.untyped_storage().nbytes()
         for parameter in self.parameters.values():

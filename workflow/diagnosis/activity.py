@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 FILE = "billow-activity"
 COMPUTING_SINCE, GRADIENTS, COMPUTE_S, LOG_COMPUTE_S, WAITING_SINCE, WAITING_FOR, PEERS = range(7)
-HEADER, MAX_PEERS = 7, 4096
+STAGE, HEADER, MAX_PEERS = 7, 8, 4096
 BYTES = 8 * (HEADER + MAX_PEERS)
 
 _values = memoryview(bytearray(BYTES)).cast("d")
@@ -29,6 +29,7 @@ class Activity(NamedTuple):
     totals: dict[str, float]
     waits_s: dict[str, float]  # by learner, including a wait in progress
     computing_s: float
+    stage: int  # of a pipeline; 0 without one
 
 
 @cache
@@ -42,17 +43,27 @@ def publish() -> None:
 
 
 @contextmanager
-def computing() -> Iterator[None]:
-    """Count the body as the computation of one gradient."""
-    began = _values[COMPUTING_SINCE] = time.monotonic()
+def busy(*, earlier_s: float = 0.0) -> Iterator[None]:
+    """Show the body as work on a gradient, of which `earlier_s` were already done."""
+    _values[COMPUTING_SINCE] = time.monotonic() - earlier_s
     try:
         yield
     finally:
-        took_s = max(1e-6, time.monotonic() - began)
         _values[COMPUTING_SINCE] = 0.0
-        _values[COMPUTE_S] += took_s
-        _values[LOG_COMPUTE_S] += math.log(took_s)
-        _values[GRADIENTS] += 1
+
+
+@contextmanager
+def computing(*, earlier_s: float = 0.0, stage: int = 0) -> Iterator[None]:
+    """Like `busy`, and count one gradient of a pipeline stage, or of the whole model."""
+    _values[STAGE] = stage
+    with busy(earlier_s=earlier_s):
+        try:
+            yield
+        finally:
+            took_s = max(1e-6, computing_s())
+            _values[COMPUTE_S] += took_s
+            _values[LOG_COMPUTE_S] += math.log(took_s)
+            _values[GRADIENTS] += 1
 
 
 def computing_s() -> float:
@@ -93,6 +104,7 @@ def read(file: int) -> Activity:
         },
         {f"learner-{i}": waited for i, waited in enumerate(waits) if waited},
         _age(head[COMPUTING_SINCE]),
+        int(head[STAGE]),
     )
 
 

@@ -162,6 +162,8 @@ class ProcessCounters:
                 found["waits_s"] = dict(sorted(waits.items(), key=lambda w: -w[1])[:MAX_WAITS])
             if now.computing_s:
                 found["computing_s"] = round(now.computing_s, 4)
+            if now.stage:
+                found["stage"] = now.stage
             self._waits = now.waits_s
         found |= increase(totals, self._totals)
         self._totals = totals

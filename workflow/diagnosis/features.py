@@ -58,6 +58,7 @@ class Featurizer:
         self._heard_at: Values = {}
         self._history: dict[str, deque[float]] = defaultdict(lambda: deque(maxlen=USUAL))
         self._gradients: dict[str, tuple[int, float, deque[tuple[float, float]]]] = {}
+        self._stages: dict[str, int] = {}
         self._profiles: deque[Mapping[str, Array]] = deque(maxlen=2 * HISTORY)
 
     def take(self, snapshot: Snapshot) -> Window:
@@ -108,6 +109,7 @@ class Featurizer:
         if (count := process.get("gradients", 0)) and seen >= WARM_UP:
             times.append((now, math.exp(process.get("log_compute_s", 0) / count)))
         self._gradients[name] = process["pid"], seen + count, times
+        self._stages[name] = process.get("stage", 0)
 
     def _usual(self, key: str, values: Iterable[float]) -> float:
         """Return the median over time of the lower quartile of the values."""
@@ -175,9 +177,7 @@ class Featurizer:
             current = snapshot["actors"].get(name, (0, 0))[1] == pid and len(recent) > 2
             if current and snapshot["t"] - recent[-1][0] < FACT_S / 2 + 3 * recent[-1][1]:
                 times[name] = [took_s for _, took_s in recent]
-        typical = [median(each) for each in times.values()]
-        usual_s = self._usual("gradient", typical)
-        elsewhere_s = median_low(typical or [math.inf])
+        usual_s, elsewhere_s = self._reference_times(times)
         for name in sorted({*snapshot["actors"], *(name for name, _ in self.facts)}):
             host, pid = snapshot["actors"].get(name) or (self.homes.get(name, ""), 0)
             reports = self.reports.get(host, [])
@@ -186,8 +186,8 @@ class Featurizer:
             values = nodes[name] = _process_features(samples, seconds)
             values |= {what: (name, what) in self.facts for what in ("died", "outvoted")}
             if name in times:
-                values["slowdown"] = median(times[name]) / elsewhere_s - 1
-                values["least_slowdown"] = min(times[name]) / elsewhere_s - 1
+                values["slowdown"] = median(times[name]) / elsewhere_s[self._stages[name]] - 1
+                values["least_slowdown"] = min(times[name]) / elsewhere_s[self._stages[name]] - 1
             if samples and self._gradients[name][1] >= WARM_UP:
                 computing_s[name] = max(sample.get("computing_s", 0) for sample in samples)
             waits: Counter[str] = Counter()
@@ -199,9 +199,28 @@ class Featurizer:
                 interface = nic_name(host, snapshot["hosts"][host][0])
                 edges[name, interface], values["lag"] = {}, nodes[interface]["lag"]
         # If all learners take long, as when a model is compiled again, none of them is at fault.
-        allowed_s = 15 * usual_s + (2 * min(computing_s.values()) if len(computing_s) > 1 else 0)
+        common_s = 2 * min(computing_s.values()) if len(computing_s) > 1 else 0
         for name, took_s in computing_s.items():
-            nodes[name]["overdue"] = took_s - allowed_s
+            nodes[name]["overdue"] = took_s - 15 * usual_s[self._stages[name]] - common_s
+
+    def _reference_times(
+        self, times: Mapping[str, Sequence[float]]
+    ) -> tuple[dict[int, float], dict[int, float]]:
+        """Return, by pipeline stage, a gradient's usual time and the time to expect now.
+
+        Stages differ in cost. One without a replica is compared with its own past, allowing for a
+        slowdown that the other stages share.
+        """
+        typical: dict[int, list[float]] = {stage: [] for stage in self._stages.values()}
+        for name, each in times.items():
+            typical[self._stages[name]].append(median(each))
+        usual = {stage: self._usual(f"gradient/{stage}", some) for stage, some in typical.items()}
+        factors = [took_s / usual[stage] for stage, some in typical.items() for took_s in some]
+        shared = max(1.0, median_low(factors or [1.0]))
+        return usual, {
+            stage: median_low(some) if len(some) > 1 else shared * usual[stage]
+            for stage, some in typical.items()
+        }
 
 
 def _levels(rows: Sequence[Values], features: Mapping[str, Feature]) -> Array:

@@ -21,6 +21,7 @@ from workflow.runtime.executor import (
     ActorHandle,
     InlineExecutor,
     RefList,
+    actor_index,
     object_exists,
 )
 from workflow.training.learner_group import LearnerGroup, LearnerMember
@@ -175,6 +176,7 @@ class StageGroup(PeerGroup):
             size=len(nodes),
             timeout_s=self._config.reducer.deadline_s,
             secret=secrets.token_bytes(32),
+            members=tuple(actor_index(node.name) for node in nodes),
         )
         capacity = self._config.nodes["learner"] + 2  # more than 1F1B ever has under way
         places = [

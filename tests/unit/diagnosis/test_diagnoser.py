@@ -115,3 +115,33 @@ def test_fixed_limits():
 
     expected = [("n0", "disk_full"), ("n1", "mem_pressure"), ("n2:mlx5_0/1", "corrupt")]
     assert sorted(Cluster().run(4, change)) == expected
+
+
+def stage(i, index, gradient_s, **values):
+    return learner(i, stage=index, log_compute_s=4 * math.log(gradient_s), **values)
+
+
+@pytest.mark.parametrize("hosts", [2, 4], ids=["one pipeline", "two pipelines"])
+@pytest.mark.parametrize(
+    ("factors", "expected"),
+    [
+        ((5, 5, 5, 5), []),
+        ((0.2, 1, 0.2, 1), []),
+        ((5, 1, 1, 1), [("learner-0", "cpu_slow")]),  # although it is still the faster stage
+        ((1, 5, 1, 1), [("learner-1", "cpu_slow")]),
+    ],
+)
+def test_unequal_pipeline_stages_are_each_judged_by_their_own_cost(hosts, factors, expected):
+    def pipelines(*factors):
+        return [stage(i, i % 2, factors[i] * (0.01, 0.2)[i % 2]) for i in range(hosts)]
+
+    cluster = Cluster(hosts)
+    assert cluster.run(20, *pipelines(1, 1, 1, 1)) == []
+    assert cluster.run(5, *pipelines(*factors)) == expected
+
+
+def test_an_expensive_stage_is_overdue_only_by_its_own_standard():
+    cluster, cheap = Cluster(2), stage(0, 0, 0.001)
+    assert cluster.run(20, cheap, stage(1, 1, 1.0, computing_s=2.5)) == []
+    stuck = stage(1, 1, 1.0, computing_s=20, states="SSSS", **IDLE)
+    assert cluster.run(5, cheap, stuck) == [("learner-1", "hang")]

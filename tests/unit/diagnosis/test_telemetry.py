@@ -158,3 +158,17 @@ def test_damaged_lines_are_counted_and_newer_formats_refused(tmp_path):
     file.write_text(file.read_text() + "\n")
     with pytest.raises(DataError, match="format 2"):
         list(reader.read())
+
+
+def test_a_stage_reports_both_passes_as_one_gradient():
+    activity.publish()
+    with closing(ProcessCounters(os.getpid())) as process:
+        with activity.busy():
+            time.sleep(0.01)
+            assert process.sample()["computing_s"] >= 0.01
+        assert not process.sample().keys() & {"gradients", "computing_s"}
+        with activity.computing(earlier_s=3.0, stage=2):
+            pass
+        found = process.sample()
+    assert (found["gradients"], found["stage"]) == (1, 2)
+    assert found["compute_s"] >= 3.0
