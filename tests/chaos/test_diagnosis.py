@@ -22,7 +22,8 @@ pytestmark = [pytest.mark.slow, pytest.mark.serial]
 
 
 @pytest.fixture
-def namespaces():
+def namespaces(monkeypatch):
+    monkeypatch.delenv("RAY_AUTH_TOKEN", raising=False)  # a drill must bring its own
     if why := network.why_unavailable():
         pytest.skip(f"network faults are not possible: {why}")
 

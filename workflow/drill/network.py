@@ -11,6 +11,7 @@ import fcntl
 import json
 import os
 import random
+import secrets
 import select
 import shutil
 import struct
@@ -65,6 +66,7 @@ class Network(ExitStack):
         super().__init__()
         self.hosts, self._interfaces, self._folder = host_names(count), interfaces, folder
         self._holders: dict[str, int] = {}  # a process in each host
+        self._token = secrets.token_hex(32)
         table = "".join(f"{address(i)} {host}\n" for i, host in enumerate(self.hosts))
         (folder / "hosts").write_text(f"127.0.0.1 localhost\n{table}")
         try:
@@ -81,7 +83,8 @@ class Network(ExitStack):
 
     def environment(self) -> dict[str, str]:
         """Return the environment for commands on the hosts."""
-        return python_environment() | {INTERFACE: self._interfaces[0]}
+        ray = {"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": self._token}
+        return python_environment() | ray | {INTERFACE: self._interfaces[0]}
 
     def processes(self, host: str) -> list[psutil.Process]:
         """Return the processes in a host's network namespace."""
