@@ -178,6 +178,8 @@ class Featurizer:
             if current and snapshot["t"] - recent[-1][0] < FACT_S / 2 + 3 * recent[-1][1]:
                 times[name] = [took_s for _, took_s in recent]
         usual_s, elsewhere_s = self._reference_times(times)
+        # Stages take turns, so a burst of load hits them unequally. Only a steady slowdown counts.
+        own = min if len(usual_s) > 1 else median
         for name in sorted({*snapshot["actors"], *(name for name, _ in self.facts)}):
             host, pid = snapshot["actors"].get(name) or (self.homes.get(name, ""), 0)
             reports = self.reports.get(host, [])
@@ -186,8 +188,9 @@ class Featurizer:
             values = nodes[name] = _process_features(samples, seconds)
             values |= {what: (name, what) in self.facts for what in ("died", "outvoted")}
             if name in times:
-                values["slowdown"] = median(times[name]) / elsewhere_s[self._stages[name]] - 1
-                values["least_slowdown"] = min(times[name]) / elsewhere_s[self._stages[name]] - 1
+                expected_s = elsewhere_s[self._stages[name]]
+                values["slowdown"] = own(times[name]) / expected_s - 1
+                values["least_slowdown"] = min(times[name]) / expected_s - 1
             if samples and self._gradients[name][1] >= WARM_UP:
                 computing_s[name] = max(sample.get("computing_s", 0) for sample in samples)
             waits: Counter[str] = Counter()
@@ -208,17 +211,17 @@ class Featurizer:
     ) -> tuple[dict[int, float], dict[int, float]]:
         """Return, by pipeline stage, a gradient's usual time and the time to expect now.
 
-        Stages differ in cost. One without a replica is compared with its own past, allowing for a
-        slowdown that the other stages share.
+        Stages differ in cost, so each is compared with its replicas, or with its own past if it has
+        none. A slowdown that most actors of all stages share is expected too.
         """
         typical: dict[int, list[float]] = {stage: [] for stage in self._stages.values()}
         for name, each in times.items():
             typical[self._stages[name]].append(median(each))
         usual = {stage: self._usual(f"gradient/{stage}", some) for stage, some in typical.items()}
         factors = [took_s / usual[stage] for stage, some in typical.items() for took_s in some]
-        shared = max(1.0, median_low(factors or [1.0]))
+        shared = median_low(factors or [1.0])
         return usual, {
-            stage: median_low(some) if len(some) > 1 else shared * usual[stage]
+            stage: max(median_low(some) if len(some) > 1 else usual[stage], shared * usual[stage])
             for stage, some in typical.items()
         }
 

@@ -40,7 +40,7 @@ NODE = {
 }
 EDGE = {  # of the traffic from one node to another
     "probe_loss": Feature(0.04, "{:.0%} of the probes are lost"),
-    "large_loss": Feature(0.5, "{:.0%} more large probes than small ones are lost"),
+    "large_loss": Feature(0.5, "large probes are lost while small ones arrive"),
     "silence": Feature(1, "no probe arrived for {:.1f} s"),
     "delay": Feature(2, "a round trip takes {:.1f} ms longer than usual"),
     "queue_delay": Feature(2, "probes queue for {:.1f} ms"),

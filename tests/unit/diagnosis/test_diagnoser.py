@@ -126,6 +126,7 @@ def stage(i, index, gradient_s, **values):
     ("factors", "expected"),
     [
         ((5, 5, 5, 5), []),
+        ((5, 3, 4, 9), []),  # an overloaded machine slows its actors unevenly
         ((0.2, 1, 0.2, 1), []),
         ((5, 1, 1, 1), [("learner-0", "cpu_slow")]),  # although it is still the faster stage
         ((1, 5, 1, 1), [("learner-1", "cpu_slow")]),
@@ -137,6 +138,7 @@ def test_unequal_pipeline_stages_are_each_judged_by_their_own_cost(hosts, factor
 
     cluster = Cluster(hosts)
     assert cluster.run(20, *pipelines(1, 1, 1, 1)) == []
+    assert cluster.run(2, *pipelines(1, 8, 1, 1)) == cluster.run(5, *pipelines(1, 1, 1, 1)) == []
     assert cluster.run(5, *pipelines(*factors)) == expected
 
 
