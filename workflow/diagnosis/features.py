@@ -109,7 +109,8 @@ class Featurizer:
         if (count := process.get("gradients", 0)) and seen >= WARM_UP:
             times.append((now, math.exp(process.get("log_compute_s", 0) / count)))
         self._gradients[name] = process["pid"], seen + count, times
-        self._stages[name] = process.get("stage", 0)
+        if count:  # a process that has died reports no stage
+            self._stages[name] = process.get("stage", 0)
 
     def _usual(self, key: str, values: Iterable[float]) -> float:
         """Return the median over time of the lower quartile of the values."""

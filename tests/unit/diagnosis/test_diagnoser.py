@@ -147,3 +147,12 @@ def test_an_expensive_stage_is_overdue_only_by_its_own_standard():
     assert cluster.run(20, cheap, stage(1, 1, 1.0, computing_s=2.5)) == []
     stuck = stage(1, 1, 1.0, computing_s=20, states="SSSS", **IDLE)
     assert cluster.run(5, cheap, stuck) == [("learner-1", "hang")]
+
+
+def test_a_dead_stage_is_not_compared_with_the_first():
+    def dead(snapshot):
+        snapshot["reports"][1]["processes"]["learner-1"] = {"pid": 101, "states": "XXXX"}
+
+    cluster, cheap = Cluster(2), stage(0, 0, 0.01)
+    cluster.run(10, cheap, stage(1, 1, 0.2))
+    assert cluster.run(3, cheap, dead) == []
