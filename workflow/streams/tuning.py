@@ -24,7 +24,7 @@ from collections.abc import Mapping
 
 M_TRIM_THRESHOLD, M_MMAP_MAX = -1, -4  # of mallopt(3)
 LOST_HOST_S = 30  # without an acknowledgement from another host
-EVERY = 16  # steps between socket scans while the number of open files is unchanged
+EVERY = 16  # steps between socket scans while the open files seem unchanged
 KEPT_BYTES = 2**31 - 1  # free heap to keep before trimming; the largest C int
 
 
@@ -59,14 +59,16 @@ class NoDelaySockets:
     """
 
     def __init__(self) -> None:
-        self._known = _sockets()
+        self._known = self._earlier = _sockets()
         self._open, self._turns = 0, 0
 
     def turn(self) -> None:
         """Set TCP_NODELAY on new sockets. Call this every step, as peers can join at any time."""
         self._turns += 1
         count = _open_files()
-        if count and count == self._open and self._turns % EVERY:
+        # A new peer that replaces a lost one leaves the count unchanged.
+        same = count and count == self._open and all(map(_is_open, self._known - self._earlier))
+        if same and self._turns % EVERY:
             return
         self._open, now = count, _sockets()
         for descriptor, _ in now - self._known:
@@ -86,6 +88,14 @@ def _detect_lost_host(connection: socket.socket) -> None:
         for option in (socket.TCP_KEEPIDLE, socket.TCP_KEEPINTVL):
             connection.setsockopt(socket.IPPROTO_TCP, option, max(1, LOST_HOST_S // 6))
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 1000 * LOST_HOST_S)
+
+
+def _is_open(known: tuple[int, int]) -> bool:
+    """Return whether a (descriptor, inode) still belongs to the same socket."""
+    try:
+        return os.fstat(known[0]).st_ino == known[1]
+    except OSError:
+        return False
 
 
 def _open_files() -> int:
