@@ -11,7 +11,6 @@ import fcntl
 import json
 import os
 import random
-import secrets
 import select
 import shutil
 import struct
@@ -28,7 +27,7 @@ from workflow.diagnosis.collector import nic_name
 from workflow.drill.switch import Port, Switch
 from workflow.errors import BillowError
 from workflow.utils.network import INTERFACE
-from workflow.utils.processes import PYTHON, python_environment
+from workflow.utils.processes import PYTHON, new_ray_credentials, python_environment
 
 TUN, TUNSETIFF, TAP_WITHOUT_HEADER, CLONE_NEWNET = "/dev/net/tun", 0x400454CA, 0x1002, 0x40000000
 UNSHARE = ("unshare", "--net", "--uts", "--mount")
@@ -66,7 +65,7 @@ class Network(ExitStack):
         super().__init__()
         self.hosts, self._interfaces, self._folder = host_names(count), interfaces, folder
         self._holders: dict[str, int] = {}  # a process in each host
-        self._token = secrets.token_hex(32)
+        self._credentials = new_ray_credentials()
         table = "".join(f"{address(i)} {host}\n" for i, host in enumerate(self.hosts))
         (folder / "hosts").write_text(f"127.0.0.1 localhost\n{table}")
         try:
@@ -83,8 +82,7 @@ class Network(ExitStack):
 
     def environment(self) -> dict[str, str]:
         """Return the environment for commands on the hosts."""
-        ray = {"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": self._token}
-        return python_environment() | ray | {INTERFACE: self._interfaces[0]}
+        return python_environment() | self._credentials | {INTERFACE: self._interfaces[0]}
 
     def processes(self, host: str) -> list[psutil.Process]:
         """Return the processes in a host's network namespace."""

@@ -27,7 +27,7 @@ from workflow.jobs import slurm
 from workflow.jobs.settings import SlurmSettings
 from workflow.runtime.placement import SHARED, SIMULATION
 from workflow.utils.network import local_addresses
-from workflow.utils.processes import PYTHON
+from workflow.utils.processes import PYTHON, new_ray_credentials
 
 log = logging.getLogger(__name__)
 
@@ -60,8 +60,7 @@ class Allocation:
         self._writers = self.nodes[: settings.writer_nodes(config)]
         self._cpus = int(os.environ.get("SLURM_CPUS_ON_NODE", 1))
         self.environment = {k: v for k, v in os.environ.items() if not k.startswith(LAYOUT)} | {
-            "RAY_AUTH_MODE": "token",
-            "RAY_AUTH_TOKEN": secrets.token_hex(32),
+            **new_ray_credentials(),
             "BILLOW_TOKEN": secrets.token_hex(32),
             "SLURM_EXPORT_ENV": "ALL",
             "PYTHONUNBUFFERED": "1",

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import secrets
 import socket
 import sys
 from functools import lru_cache
@@ -27,6 +28,11 @@ GONE = (psutil.Error, ValueError, TypeError)  # the last two: a damaged file gav
 def python_environment() -> dict[str, str]:
     """Return an environment that gives a child process this process's module search path."""
     return {**os.environ, "PYTHONPATH": os.pathsep.join(p or os.getcwd() for p in sys.path)}
+
+
+def new_ray_credentials() -> dict[str, str]:
+    """Return the environment variables that all processes of a new Ray cluster must share."""
+    return {"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": secrets.token_hex(32)}
 
 
 def process_identity() -> dict[str, Any]:
