@@ -13,7 +13,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 from types import TracebackType
-from typing import Any, Self
+from typing import TYPE_CHECKING, Any, Self
 
 import numpy as np
 
@@ -22,7 +22,11 @@ from workflow.streams.openpmd.labels import check_parameters
 from workflow.streams.openpmd.layout import build_layout
 from workflow.streams.openpmd.schema import AXES, MESHES, OFF_GRID, PATCHES, Layout, stored_type
 from workflow.streams.openpmd.units import as_unit
+from workflow.streams.proxy_writer import ProxyWriter
 from workflow.types import CHARGE, LENGTH, MASS, MOMENTUM, Array, Box, Frame, Grid, Series, Unit
+
+if TYPE_CHECKING:
+    from workflow.streams.adios.writer import AdiosWriter
 
 log = logging.getLogger(__name__)
 
@@ -49,7 +53,8 @@ class Writer:
             writer.write(step, {"u": u})
 
     A stream blocks until a run connects, and whenever the run falls behind. If the block raises
-    an exception, the run receives the earlier steps and then reports a lost simulation.
+    an exception, the run receives the earlier steps and then reports a lost simulation. Only the
+    calling thread is blocked, so the run can be in another thread of the same process.
 
     Args:
         path: A live stream (.sst) or a file (.bp5), which is replaced if it exists. A member of an
@@ -85,8 +90,6 @@ class Writer:
         wait: bool = True,
         engine_parameters: Mapping[str, str] | None = None,
     ) -> None:
-        from workflow.streams.adios.writer import AdiosWriter  # loads ADIOS2
-
         if path is None and OUTPUT not in os.environ:
             raise ConfigError("Outside an ensemble, Writer needs a path, such as 'heat.sst'.")
         place = Path(os.environ[OUTPUT] if path is None else path).expanduser().absolute()
@@ -102,15 +105,7 @@ class Writer:
         inherited = json.loads(os.environ.get(ENGINE_PARAMETERS, "{}")) if self._live else {}
         self._last: Layout | None = None
         self._closed = False
-        with _interruptible():
-            self._writer = AdiosWriter(
-                ENGINES[place.suffix],
-                place,
-                None,
-                parameters={**inherited, **(engine_parameters or {})},
-                encoding="variable_based",
-                waits_for_reader=wait,
-            )
+        self._writer = _open(place, {**inherited, **(engine_parameters or {})}, wait=wait)
 
     def write(
         self,
@@ -222,6 +217,29 @@ class Writer:
                 if self._live and not isinstance(error, KeyboardInterrupt):
                     self._writer.break_off()
                 self._writer.abandon()
+
+
+def _open(place: Path, parameters: Mapping[str, str], *, wait: bool) -> AdiosWriter | ProxyWriter:
+    """Open a file or stream. A stream gets a helper process if its reader may be in this one."""
+    engine = ENGINES[place.suffix]
+    # A writer that needs no reader to open can be followed by a thread that reads.
+    opens_at_once = str(parameters.get("RendezvousReaderCount")) == "0"
+    threads = threading.current_thread() is not threading.main_thread()
+    if engine == "SST" and (threads or threading.active_count() > 1 or opens_at_once):
+        return ProxyWriter(
+            place, parameters=parameters, encoding="variable_based", waits_for_reader=wait
+        )
+    from workflow.streams.adios.writer import AdiosWriter  # loads ADIOS2
+
+    with _interruptible():
+        return AdiosWriter(
+            engine,
+            place,
+            None,
+            parameters=parameters,
+            encoding="variable_based",
+            waits_for_reader=wait,
+        )
 
 
 @contextmanager
