@@ -21,13 +21,13 @@ import weakref
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import google_crc32c
 import numpy as np
 import zarr
 from numcodecs import blosc
-from zarr.codecs import BloscCname, BloscCodec, BytesCodec, Crc32cCodec, ShardingCodec
+from zarr.codecs import BloscCodec, BytesCodec, Crc32cCodec, ShardingCodec
 from zarr.storage import MemoryStore
 
 from workflow.errors import DataError
@@ -65,7 +65,7 @@ class ChunkCompression:
         if self.name != "none":
             chain.append(
                 BloscCodec(
-                    cname=BloscCname(self.name),
+                    cname=cast(Any, self.name),  # the type of these names varies with zarr
                     clevel=self.level,
                     shuffle="shuffle",
                     typesize=dtype.itemsize,
