@@ -15,6 +15,8 @@ from contextlib import contextmanager, suppress
 from functools import cache
 from typing import NamedTuple
 
+from workflow.utils.memory_files import create_memory_file
+
 FILE = "billow-activity"
 COMPUTING_SINCE, GRADIENTS, COMPUTE_S, LOG_COMPUTE_S, WAITING_SINCE, WAITING_FOR, PEERS = range(7)
 STAGE, HEADER, MAX_PEERS = 7, 8, 4096
@@ -36,8 +38,8 @@ class Activity(NamedTuple):
 def publish() -> None:
     """Make this process's counters visible to the agent."""
     global _values
-    with suppress(OSError, AttributeError):  # the agent then names the source as missing
-        file = os.memfd_create(FILE)
+    with suppress(OSError):  # the agent then names the source as missing
+        file = create_memory_file(FILE)
         os.ftruncate(file, BYTES)
         _values = memoryview(mmap.mmap(file, BYTES)).cast("d")
 

@@ -1,5 +1,6 @@
 """Frames in memory that two processes share, and frames that wait on disk: the same bits."""
 
+import os
 import socket
 from dataclasses import replace
 
@@ -19,6 +20,14 @@ def line():
     here, there = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     with here, there:
         yield here, there
+
+
+def test_shared_memory_works_on_a_python_without_memfd_create(line, monkeypatch):
+    monkeypatch.delattr(os, "memfd_create", raising=False)  # as in conda's builds
+    packed = SharedMemoryBuffer()
+    packed.pack(np.arange(3))
+    packed.send(line[0])
+    assert shared_memory.receive(line[1])[1].tolist() == [0, 1, 2]
 
 
 def test_frames_arrive_as_they_were_and_the_memory_serves_again(line):

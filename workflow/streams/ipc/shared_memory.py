@@ -21,7 +21,8 @@ from typing import Any
 
 import numpy as np
 
-from workflow.errors import ConfigError, StreamBroken
+from workflow.errors import StreamBroken, StreamError
+from workflow.utils.memory_files import create_memory_file
 
 ALIGN = 64  # array alignment in bytes
 HEAD = struct.Struct("<4sQQ")  # message kind, table offset, table length
@@ -41,11 +42,10 @@ class SharedMemoryBuffer:
     """A reusable, growing buffer for one object at a time. Not thread-safe."""
 
     def __init__(self) -> None:
-        if not hasattr(os, "memfd_create"):
-            raise ConfigError(
-                "on_full: a queue in front of the stream needs Linux (memfd_create). Use block."
-            )
-        self._file = os.memfd_create("billow", os.MFD_CLOEXEC)
+        try:
+            self._file = create_memory_file("billow")
+        except OSError as e:
+            raise StreamError(f"Cannot allocate shared memory for the stream: {e}.") from e
         self._close = weakref.finalize(self, os.close, self._file)  # also runs if never closed
         self.number = os.fstat(self._file).st_ino  # identical in every process
         self._map: mmap.mmap | None = None
