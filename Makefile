@@ -7,6 +7,7 @@ JOBS ?= 2
 # Tests start hundreds of interpreters, which must be allowed to cache their bytecode.
 TEST_PYTHON = env -u PYTHONDONTWRITEBYTECODE $(BIN)/python
 PYTEST = $(TEST_PYTHON) -m pytest
+INSTALL = $(BIN)/python -m pip install --quiet --disable-pip-version-check -c constraints.txt
 
 .PHONY: run test test-slow kernels lint bench clean
 
@@ -33,13 +34,13 @@ lint: .venv/installed-test
 bench: .venv/installed-test
 	$(BIN)/billow bench workflow
 
-.venv/installed: pyproject.toml
+.venv/installed: pyproject.toml constraints.txt
 	$(PYTHON) -m venv .venv
-	$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable .
+	$(INSTALL) --editable .
 	touch $@
 
 .venv/installed-test: pyproject.toml .venv/installed
-	$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable '.[test]'
+	$(INSTALL) --editable '.[test]'
 	touch $@
 
 clean:
