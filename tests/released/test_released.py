@@ -6,7 +6,10 @@ Each subfolder holds fixtures made by the version it is named after. They are ne
 import inspect
 import json
 import re
+import subprocess
+import sys
 import tarfile
+from enum import EnumType
 from pathlib import Path
 from pkgutil import resolve_name
 
@@ -15,43 +18,59 @@ import pytest
 import billow
 
 HERE = Path(__file__).parent
-RELEASE = HERE / "3158c13"
-API = json.loads((RELEASE / "api.json").read_text())
+APIS = {file.parent.name: json.loads(file.read_text()) for file in sorted(HERE.glob("*/api.json"))}
 
 
 def command(*arguments):
     return resolve_name("workflow.cli:main")([*map(str, arguments)])
 
 
-@pytest.fixture(params=sorted(HERE.glob("*/stored.tar.xz")), ids=lambda path: path.parent.name)
+@pytest.fixture(params=["3158c13", "checkpoint-format-2"])
 def stored(request, tmp_path):
-    with tarfile.open(request.param) as archive:
+    """A folder with a stored run and its export. Later releases bring their own `program.py`."""
+    with tarfile.open(HERE / request.param / "stored.tar.xz") as archive:
         archive.extractall(tmp_path, filter="data")
     return tmp_path
 
 
-def test_every_name_imports_and_takes_its_arguments():
+@pytest.mark.parametrize("release", APIS)
+def test_every_name_imports_and_takes_its_arguments(release):
     missing = {}
-    for path, arguments in API["names"].items():
+    for path, arguments in APIS[release]["names"].items():
         found = resolve_name(path)
+        if isinstance(found, EnumType):
+            continue  # its signature is Python's, and varies with the version
         if arguments and (lost := set(arguments) - set(inspect.signature(found).parameters)):
             missing[path] = lost
     assert missing == {}
 
 
-@pytest.mark.parametrize("name", API["flags"])
-def test_every_flag_exists(name, capsys):
+@pytest.mark.parametrize(
+    ("release", "name"), [(r, name) for r in APIS for name in APIS[r]["flags"]]
+)
+def test_every_flag_exists(release, name, capsys):
     with pytest.raises(SystemExit, match="0"):
         command(name, "--help")
-    assert set(API["flags"][name]) <= set(
+    assert set(APIS[release]["flags"][name]) <= set(
         re.findall(r"(?m)^  (?:-\w, )?(--[\w-]+)", capsys.readouterr().out)
     )
 
 
-@pytest.mark.parametrize("config", sorted(RELEASE.glob("configs/*")), ids=lambda path: path.stem)
+@pytest.mark.parametrize(
+    "config", sorted(HERE.glob("*/configs/*")), ids=lambda path: f"{path.parts[-3]}-{path.stem}"
+)
 def test_every_config_is_valid(config, monkeypatch):
     monkeypatch.chdir(HERE.parents[1])
     assert command("check", config) == 0
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "stored", [file.parent.name for file in sorted(HERE.glob("*/program.py"))], indirect=True
+)
+def test_a_released_program_gets_the_same_results_from_its_data(stored, request):
+    program = HERE / request.node.callspec.params["stored"] / "program.py"
+    subprocess.run([sys.executable, program, "open"], cwd=stored, check=True)
 
 
 def test_the_journal_and_the_export_open(stored):
@@ -81,7 +100,7 @@ def test_the_run_resumes(stored):
     assert_complete(billow.resume(stored / "run", "limits.max_steps=1000", inline=True))
 
 
-@pytest.mark.parametrize("stored", [RELEASE / "stored.tar.xz"], indirect=True, ids=["3158c13"])
+@pytest.mark.parametrize("stored", ["3158c13"], indirect=True)
 def test_the_run_resumes_with_its_former_sampling(stored):
     former = ("transforms.chain.0.by=uniform", "transforms.normaliser.outlier=null")
     assert_complete(billow.resume(stored / "run", "limits.max_steps=1000", *former, inline=True))
