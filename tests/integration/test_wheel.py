@@ -11,6 +11,7 @@ import zipfile
 from pathlib import Path
 
 import pytest
+import zarr
 
 import billow
 from tests.integration.page.test_browser import chromium as chromium
@@ -104,3 +105,40 @@ def test_a_run_with_a_live_page_is_terminated_and_resumes_exactly(executable, tm
     assert stopped["frames_lost"] == 0
     assert resumed["weights_digest"] == unbroken["weights_digest"]
     assert resumed["loss_last"] < resumed["loss_first"]
+
+
+def test_a_run_on_ray_records_picongpu_and_resumes_from_its_archive(executable, tmp_path):
+    options = {"command": [executable], "cwd": tmp_path, "env": clean_environment()}
+
+    def complete(*arguments):
+        with started(tmp_path, *arguments, **options) as process:
+            assert process.wait() == 0, process.output()
+        return process.output()
+
+    def run(out, *arguments):
+        complete("run", *arguments, "--out", out)
+        summary = json.loads((tmp_path / out / "summary.json").read_text())
+        assert summary["ledger_closed"]
+        return summary
+
+    (tmp_path / "my.yaml").write_text(complete("init", "--example", "picongpu-recording"))
+    whole = run("whole", "my.yaml", "source.record=true")
+    (recording,) = whole["recording"]
+    archive = tmp_path / "whole" / recording["archive"]
+    assert whole["status"] == recording["end"] == "ended"
+    assert whole["loss_last"] < whole["loss_first"]
+    assert zarr.open_group(archive, mode="r")["iterations"].shape == (whole["iterations"],)
+
+    stopped = run("stopped", "my.yaml", "source.record=true", "limits.max_steps=40")
+    assert 0 < stopped["training_steps"] < whole["training_steps"]
+    from_archive = [
+        "source.producer=null",
+        "source.record=false",
+        "source.stream.engine=zarr",
+        f"source.contact={archive}",
+    ]
+    for out, source in {"from-producer": [], "from-archive": from_archive}.items():
+        resumed = run(out, "--resume", "stopped", *source, "limits.max_steps=null")
+        assert resumed["status"] == "ended"
+        assert resumed["training_steps"] == whole["training_steps"]
+        assert resumed["weights_digest"] == whole["weights_digest"]
