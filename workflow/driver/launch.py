@@ -31,8 +31,8 @@ def run(
 ) -> RunData:
     """Train on a simulation until its stream ends or a limit is reached.
 
-    In the main thread, SIGINT, SIGTERM and SIGUSR1 stop the run with a checkpoint, and the
-    result's `state` is "stopped".
+    In the main thread, SIGINT, SIGTERM, SIGUSR1 and SIGUSR2 stop the run with a checkpoint, and
+    the result's `state` is "stopped".
 
     Args:
         config: Path of a YAML file, a dict with the same keys, or the result of `load_config`.

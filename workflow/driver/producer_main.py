@@ -30,6 +30,7 @@ from workflow.state.journal import Journal
 from workflow.streams.ipc.parent_death import exit_with_parent
 from workflow.streams.openpmd.schema import Layout
 from workflow.types import Hosting
+from workflow.utils.signals import WARNINGS
 
 log = logging.getLogger(__name__)
 
@@ -44,7 +45,8 @@ def main(argv: Sequence[str] | None = None) -> None:
     options = parser.parse_args(argv)
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(name)s: %(message)s")
     exit_with_parent()
-    signal.signal(signal.SIGUSR1, signal.SIG_IGN)  # a scheduler's warning is for the driver
+    for number in WARNINGS:  # these are for the driver
+        signal.signal(number, signal.SIG_IGN)
     code = 3
     try:
         with Journal(

@@ -69,7 +69,7 @@ class Run:
         on_turn: Called on every pass of the main loop.
         saved: The checkpoint to resume from.
         past: Step log of an earlier run. Each update then uses the same gradients as it did.
-        signals: Stop with a checkpoint on SIGINT, SIGTERM and SIGUSR1.
+        signals: Stop with a checkpoint on SIGINT, SIGTERM, SIGUSR1 and SIGUSR2.
     """
 
     def __init__(
@@ -528,5 +528,5 @@ def make_run(
     on_turn: Callable[[], None] = lambda: None,
     saved: resume.LoadedCheckpoint | None = None,
 ) -> Run:
-    """Return a run that SIGINT, SIGTERM and SIGUSR1 stop with a checkpoint while it executes."""
+    """Return a run that SIGINT, SIGTERM, SIGUSR1 and SIGUSR2 stop with a checkpoint."""
     return Run(plan, folder, inline=inline, on_turn=on_turn, saved=saved, signals=True)

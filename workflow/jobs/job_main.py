@@ -1,6 +1,7 @@
 """Entry point of a Slurm batch script: run to the end, across failures and time limits.
 
-SIGUSR1, or a signal to the nodes   checkpoint, then requeue
+SIGUSR1 or SIGUSR2                  checkpoint, then requeue
+a signal to the nodes               the same
 SIGTERM                             checkpoint if Ray lasts; Slurm decides about a requeue
 job/cancel                          checkpoint, then end
 the driver or Ray's head dies       start again in the same allocation
@@ -28,7 +29,7 @@ from workflow.state.checkpoint import list_checkpoints
 from workflow.state.liveness import read_summary
 from workflow.utils.descendants import owning_descendants
 from workflow.utils.processes import PYTHON
-from workflow.utils.signals import STOPS
+from workflow.utils.signals import STOPS, WARNINGS
 
 log = logging.getLogger(__name__)
 
@@ -65,7 +66,7 @@ class Supervisor:
             if not self._stopping():
                 self._require_progress("See the errors above.")
                 log.warning("Starting again from the last checkpoint.")
-        if self._signals != {signal.SIGUSR1} or self._cancelled():
+        if self._signals.difference(WARNINGS) or self._cancelled():
             return INTERRUPTED
         self._require_progress("Submit it again with --continue and a longer --time.")
         if self._job.status().state != "RUNNING":  # Slurm is already ending or requeueing it
@@ -126,7 +127,7 @@ class Supervisor:
         if simulation is None or not (ended or code == FAILED):
             return True
         while ended and simulation.poll() is None:
-            if self._signals - {signal.SIGUSR1} or self._cancelled():
+            if self._signals.difference(WARNINGS) or self._cancelled():
                 log.error("The job was stopped before the simulation had exited.")
                 return False
             time.sleep(POLL_S)

@@ -80,12 +80,12 @@ def batch_script(settings: SlurmSettings, folder: Path, name: str, *, doctor: bo
         *map(_directive, [*options, *settings.option]),
         "",
         "set -e",
-        "trap '' USR1  # until Billow handles the warning",
+        "trap '' USR1 USR2  # until Billow handles the warning",
         f"cd {shlex.quote(os.getcwd())}",
         *settings.setup,
         "",
         "# Starts Ray and the simulation with srun, then `billow run job/config.yaml --continue`.",
-        "# On SIGUSR1 it writes a checkpoint and requeues the job.",
+        "# On SIGUSR1 or SIGUSR2 it writes a checkpoint and requeues the job.",
         " \\\n    ".join([*start, *["--doctor"] * doctor]),
     ]
     return "\n".join(lines) + "\n"

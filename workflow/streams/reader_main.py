@@ -24,13 +24,15 @@ from workflow.streams.adios.reader import AdiosReader
 from workflow.streams.ipc.shared_memory import SharedMemoryChannel
 from workflow.streams.openpmd.iteration import Iteration
 from workflow.streams.openpmd.step import take_warnings
+from workflow.utils.signals import WARNINGS
 
 log = logging.getLogger(__name__)
 
 
 def main() -> None:
     """Serve one stream to its end; never returns."""
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # the owner handles Ctrl-C
+    for number in (signal.SIGINT, *WARNINGS):  # the owner handles these
+        signal.signal(number, signal.SIG_IGN)
     channel, owner_pipe = (
         SharedMemoryChannel(socket.socket(fileno=int(sys.argv[1]))),
         int(sys.argv[2]),

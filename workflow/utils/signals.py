@@ -11,7 +11,8 @@ from types import FrameType
 from typing import Any, TypeVar
 
 T = TypeVar("T")
-STOPS = (signal.SIGINT, signal.SIGTERM, signal.SIGUSR1)
+WARNINGS = (signal.SIGUSR1, signal.SIGUSR2)  # with which schedulers announce a time limit
+STOPS = (signal.SIGINT, signal.SIGTERM, *WARNINGS)
 REPEAT_S = 0.2  # `timeout` signals a process and then its group: that is one request
 
 
@@ -20,7 +21,7 @@ class StopWaiting(KeyboardInterrupt):
 
 
 class StopRequests:
-    """Turn SIGINT, SIGTERM and SIGUSR1 into a request to stop at the next safe point.
+    """Turn SIGINT, SIGTERM, SIGUSR1 and SIGUSR2 into a request to stop at the next safe point.
 
     A further SIGINT raises KeyboardInterrupt. The other signals never escalate, because schedulers
     send them repeatedly.

@@ -1,4 +1,4 @@
-"""SIGINT, SIGTERM and SIGUSR1 stop a run with a checkpoint and exit code 130."""
+"""SIGINT, SIGTERM, SIGUSR1 and SIGUSR2 stop a run with a checkpoint and exit code 130."""
 
 import json
 import os
@@ -60,7 +60,10 @@ def test_inline_and_the_handlers_are_restored(config, tmp_path, monkeypatch, num
     "number",
     [
         signal.SIGTERM,
-        *(pytest.param(n, marks=pytest.mark.slow) for n in (signal.SIGINT, signal.SIGUSR1)),
+        *(
+            pytest.param(n, marks=pytest.mark.slow)
+            for n in (signal.SIGINT, signal.SIGUSR1, signal.SIGUSR2)
+        ),
     ],
     ids=lambda number: number.name,
 )
