@@ -91,6 +91,7 @@ class Shard:
         self._normaliser, self._names = normaliser, arrays
         self._now_size, self._reservoir_size = now, reservoir
         self._replayed = int(rows * replayed + 1e-9)  # reservoir rows per batch
+        self._fraction = replayed
         self._keep, self._draw, self._evict = keep, draw, evict
         self._memory_bytes, self._folder = memory_bytes, folder
         self._store: SampleStore | None = None  # created with the first sample
@@ -250,7 +251,8 @@ class Shard:
         A fraction `replayed` of the rows (rounded down) comes from the reservoir and the rest from
         the recent buffer; each makes up for a shortfall in the other. Samples repeat only if the
         shard holds fewer than `rows`: the batch then has the whole reservoir once, and recent
-        samples fill the rest as evenly as possible. An empty shard gives an empty batch.
+        samples fill the rest as evenly as possible. A batch of one row is replayed with
+        probability `replayed`. An empty shard gives an empty batch.
 
         Args:
             step: Training step.
@@ -298,7 +300,8 @@ class Shard:
         now = np.array(self._now, dtype=np.intp)
         if len(now) == 0:
             return now, 0
-        replayed = min(self._taken, max(self._replayed, self._rows - len(now)))
+        wanted = self._replayed if self._rows > 1 else int(rng.random() < self._fraction)
+        replayed = min(self._taken, max(wanted, self._rows - len(now)))
         from_now = self._rows - replayed
         rounds, rest = divmod(from_now, len(now))
         again = [rng.permutation(now) for _ in range(rounds)]

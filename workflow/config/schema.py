@@ -574,7 +574,7 @@ class ReplayConfig(ConfigSection):
     reservoir: CountOrZero = Field(
         200, description="Number of older samples that each shard holds; 0 disables replay."
     )
-    rows: Annotated[int, Field(ge=2, le=MAX_SIZE)] = Field(
+    rows: Annotated[int, Field(ge=1, le=MAX_SIZE)] = Field(
         8, description="Samples per micro-batch, that is, per learner and training step."
     )
     replayed: Annotated[float, Field(ge=0, le=1)] = Field(

@@ -125,7 +125,7 @@ def make_pacing(config: Config) -> Pacing:
     return Pacing(
         parts=config.parts,
         batches_per_sample=least,
-        first_samples=min(replay.rows // 2, replay.now),
+        first_samples=min(max(1, replay.rows // 2), replay.now),
         most=most,
         budget=budget,
     )
