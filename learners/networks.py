@@ -11,6 +11,7 @@ from typing import Any, TypeVar
 import torch
 from torch import Tensor, nn
 
+from learners.compiled import unwrap_compiled
 from learners.protocols import Model
 from learners.snapshots import remember_constants
 from workflow.errors import ConfigError
@@ -36,6 +37,7 @@ def build_network(model: Model, seed: int) -> nn.Module:
             "learners.model: the network must be a torch.nn.Module with parameters, got "
             f"{type(network).__name__}."
         )
+    network = unwrap_compiled(network)
     remember_constants(network)
     return network
 

@@ -10,6 +10,7 @@ import torch
 from safetensors.torch import load_file
 from torch import nn
 
+from learners.compiled import plain_names
 from learners.snapshots import WEIGHTS, load_weights
 from learners.supervised import NetworkWithLoss
 from workflow.errors import ConfigError
@@ -38,7 +39,7 @@ def load_pretrained(network: nn.Module, source: str) -> None:
             load_weights(network, {name: tensor.numpy() for name, tensor in state.items()})
         else:
             inner = network.network if isinstance(network, NetworkWithLoss) else network
-            inner.load_state_dict(state)
+            inner.load_state_dict(plain_names(state))
     except Exception as e:  # torch.load raises many types
         raise ConfigError(
             f"learners.model.init_from: cannot load '{source}': {shorten(str(e), 600)}"

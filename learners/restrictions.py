@@ -6,11 +6,13 @@ slices of the parameters and is rebuilt in every step.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 import torch
 from torch import nn
 
 from learners.protocols import Optimizer
-from learners.snapshots import WEIGHTS, view_weights
+from learners.snapshots import GROUPS, WEIGHTS, OptimizerState, view_weights
 from learners.torch_optim import has_scheduler
 from workflow.errors import ConfigError
 
@@ -41,3 +43,14 @@ def check_gradients_only(setting: str, network: nn.Module, optimizer: Optimizer)
     kind = type(built)
     if kind.__module__.startswith("torch.") and kind.__name__ not in ELEMENTWISE:
         raise refusal(setting, f"the optimizer {kind.__name__}")
+    if _has_shared_state(optimizer, parameters):
+        raise refusal(setting, f"{kind.__name__}, which keeps state in its param_groups")
+
+
+def _has_shared_state(optimizer: Optimizer, names: Iterable[str]) -> bool:
+    stand_ins = {name: nn.Parameter(torch.ones(2)) for name in names}
+    state = OptimizerState(optimizer, stand_ins)
+    for parameter in stand_ins.values():
+        parameter.grad = torch.ones(2)
+    state.step(0)
+    return GROUPS in state.arrays()

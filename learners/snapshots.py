@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import copy
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
 from functools import cached_property
 from typing import Any, cast
 
@@ -13,15 +14,18 @@ from torch import Tensor
 from torch.nn.parameter import is_lazy
 
 from learners.buffers import dense_buffers, same_values
+from learners.compiled import plain_names
+from learners.group_state import GroupState
 from learners.layout import FlatLayout, as_real
 from learners.optimizers import SGD, Adam
 from learners.protocols import Optimizer, OptimizerInstance
-from learners.torch_optim import TorchOptimizer
+from learners.torch_optim import Scheduled, TorchOptimizer
 from workflow.errors import CheckpointError, ConfigError
 from workflow.types import Array
 
 WEIGHTS = "weights/"
 OPTIMIZER = "optimizer/"
+GROUPS = "optimizer/param_groups"  # state key; see `learners.group_state`
 CONSTANTS = "_billow_constants"  # attribute of a network; see `remember_constants`
 
 
@@ -93,7 +97,7 @@ def copy_weights(network: torch.nn.Module) -> dict[str, Array]:
 def load_weights(network: torch.nn.Module, state: Mapping[str, Array]) -> None:
     """Load a state's weights in place; raise CheckpointError first if they do not match."""
     tensors, initial = _weights(network)
-    given = {name: array for name, array in state.items() if name.startswith(WEIGHTS)}
+    given = {name: array for name, array in plain_names(state).items() if name.startswith(WEIGHTS)}
     for name, tensor in tensors.items():
         if is_lazy(tensor) and name in given:
             shape = given[name].shape
@@ -129,6 +133,8 @@ def with_weights(network: torch.nn.Module, state: Mapping[str, Array]) -> torch.
 class OptimizerState:
     """An optimizer wrapper that exposes state as "optimizer/<parameter>/<entry>" arrays.
 
+    State that belongs to no parameter is in one further array, GROUPS, if there is any.
+
     Attributes:
         lr: The first parameter group's learning rate in the last step, if known.
     """
@@ -136,6 +142,8 @@ class OptimizerState:
     def __init__(self, plugin: Optimizer, parameters: Mapping[str, torch.nn.Parameter]) -> None:
         self._plugin, self._parameters = plugin, dict(parameters)
         self._optimizer = plugin.build(self._parameters)
+        self._shared = GroupState(self._optimizer, self._parameters)
+        self._step = -1
         self.lr: float | None = None
 
     @property
@@ -150,51 +158,99 @@ class OptimizerState:
         if (groups := self.groups) and groups[0].get("lr") is not None:
             self.lr = float(groups[0]["lr"])
         self._optimizer.step()
+        self._step = number
+        if hasattr(self._optimizer, "at") and groups and groups[0].get("lr") is not None:
+            self._shared.adapts_lr |= float(groups[0]["lr"]) != self.lr
 
     def arrays(self) -> dict[str, Array]:
         """Return copies of all state entries; empty before the first step."""
         entries = _entries(self._optimizer, self._parameters)
-        return {name: _view(value).copy() for name, value in entries.items()}
+        arrays = {name: _view(value).copy() for name, value in entries.items()}
+        shared = self._shared.save(self._optimizer, self._step)
+        return arrays if shared is None else arrays | {GROUPS: shared}
 
     def checked(self, state: Mapping[str, Array]) -> dict[str, Tensor]:
         """Validate and return a state's optimizer entries; a parameter has all or none."""
-        given = {name: array for name, array in state.items() if name.startswith(OPTIMIZER)}
+        given = {n: array for n, array in plain_names(state).items() if n.startswith(OPTIMIZER)}
         if not given:
             return {}
         used = {name.rpartition("/")[0] for name in given}
         wanted = {n: t for n, t in self._wanted.items() if n.rpartition("/")[0] in used}
-        return _validated_tensors(given, wanted)
+        shared = {}
+        if GROUPS in given:
+            self._shared.parse(given[GROUPS])
+            shared[GROUPS] = torch.tensor(given.pop(GROUPS))
+        if not self._is_standard:  # its entries may depend on the step, gradients and weights
+            wanted = {
+                name: _template(array, wanted.get(name), owner.device)
+                for name, array in given.items()
+                if (owner := self._parameters.get(_owner(name))) is not None
+            }
+        return _validated_tensors(given, wanted) | shared
 
     @cached_property
     def _wanted(self) -> dict[str, Tensor]:
         return _entries_after_a_step(self._plugin, self._parameters)
+
+    @property
+    def _is_standard(self) -> bool:
+        """Whether the optimizer is one of Billow's or torch's."""
+        plugin = self._plugin.optimizer if isinstance(self._plugin, Scheduled) else self._plugin
+        of_torch = isinstance(plugin, TorchOptimizer) and plugin.optimizer.use.startswith("torch.")
+        return of_torch or type(plugin) in (Adam, SGD)
 
     def restart(self, updates: int) -> None:
         """Rebuild the optimizer with any hidden scheduler advanced by `updates` steps.
 
         This may change the weights and the state entries, so load both afterwards.
         """
-        plugin = self._plugin
-        self._optimizer = plugin.build(self._parameters)
-        of_torch = isinstance(plugin, TorchOptimizer) and plugin.optimizer.use.startswith("torch.")
-        if of_torch or type(plugin) in (Adam, SGD) or hasattr(self._optimizer, "at"):
+        self._rebuild()
+        if self._is_standard or hasattr(self._optimizer, "at"):
             return
-        try:
-            for _ in range(updates):
-                self._optimizer.step()
-        except (TypeError, AttributeError):  # it cannot step without gradients
-            self._optimizer = plugin.build(self._parameters)
-            for p in self._parameters.values():
-                p.grad = torch.zeros_like(p) if p.requires_grad else None
-            for _ in range(updates):
-                self._optimizer.step()
+        for make_gradient in (lambda _: None, torch.zeros_like):
+            with suppress(Exception):  # it may need gradients, or divide by their norm
+                self._repeat(updates, make_gradient)
+                return
+            self._rebuild()
+        self._repeat(updates, torch.ones_like)
+
+    def _rebuild(self) -> None:
+        self._optimizer = self._plugin.build(self._parameters)
+        self._shared.reset(self._optimizer)
+
+    def _repeat(self, updates: int, make_gradient: Callable[[Tensor], Tensor | None]) -> None:
+        for p in self._parameters.values():
+            p.grad = make_gradient(p) if p.requires_grad else None
+        for _ in range(updates):
+            self._optimizer.step()
 
     def load(self, entries: Mapping[str, Tensor]) -> None:
         """Replace the state with validated entries."""
-        self._optimizer.state.clear()
+        state: Any = self._optimizer.state  # string keys belong to GROUPS
+        for key in [key for key in state if not isinstance(key, str)]:
+            del state[key]
         for name, tensor in entries.items():
-            parameter, _, entry = name.removeprefix(OPTIMIZER).rpartition("/")
-            self._optimizer.state.setdefault(self._parameters[parameter], {})[entry] = tensor
+            if name == GROUPS:
+                self._step = self._shared.load(self._optimizer, tensor.numpy())
+            else:
+                entry = name.rpartition("/")[2]
+                state.setdefault(self._parameters[_owner(name)], {})[entry] = tensor
+
+
+def _owner(name: str) -> str:
+    """Return the name of the parameter that an optimizer entry belongs to."""
+    return name.removeprefix(OPTIMIZER).rpartition("/")[0]
+
+
+def _template(array: Array, expected: Tensor | float | None, device: torch.device) -> Any:
+    """Return `expected` if it describes a saved entry, or else a value of the entry's own type."""
+    if expected is not None:
+        like = _view(expected)
+        if (like.shape, like.dtype) == (array.shape, array.dtype):
+            return expected
+    if not array.ndim and array.dtype in (np.int64, np.float64, np.bool_):  # a Python number
+        return array.item()
+    return torch.tensor(array, device=device)
 
 
 def _entries(
@@ -225,7 +281,7 @@ def _entries_after_a_step(
     }
     optimizer = plugin.build(twins)
     for twin in twins.values():
-        twin.grad = torch.zeros_like(twin) if twin.requires_grad else None
+        twin.grad = torch.ones_like(twin) if twin.requires_grad else None
     if hasattr(optimizer, "at"):
         optimizer.at(0)
     optimizer.step()

@@ -9,6 +9,7 @@ from typing import Any, Literal
 import torch
 from torch import Tensor, nn
 
+from learners.compiled import unwrap_compiled
 from workflow.errors import ConfigError
 from workflow.plugins import Call
 
@@ -56,7 +57,9 @@ class Supervised:
                 f"learners.model.network: '{self.network.use}' must give a torch.nn.Module, got "
                 f"{type(network).__name__}."
             )
+        network = unwrap_compiled(network)
         loss = nn.functional.mse_loss if self.loss is None else self.loss.resolve()
+        loss = unwrap_compiled(loss) if isinstance(loss, nn.Module) else loss
         if isinstance(loss, nn.Module) and [*loss.parameters(), *loss.buffers()]:
             return NetworkWithLoss(network, loss)
         vars(network)[LOSS] = loss  # not as a submodule, which nn.Sequential would call
@@ -81,11 +84,12 @@ class Supervised:
         self, network: nn.Module, arrays: Mapping[str, Tensor], generator: torch.Generator | None
     ) -> dict[str, Tensor]:
         output, target = self.predict(network, arrays)[self.target], arrays[self.target]
-        # Torch's losses would broadcast. A user's loss may expect more, such as mean and variance.
+        # Torch's losses would broadcast. A user's loss may expect more, such as mean and variance,
+        # or less, such as the interior of a grid. The same size in another shape is a mistake.
         if output.shape != target.shape and (
             self.loss is None
             or self.loss.use.startswith("torch.")
-            or output.numel() <= target.numel()
+            or output.numel() == target.numel()
         ):
             raise ConfigError(
                 f"learners.model.network: '{self.network.use}' returned shape "
