@@ -28,7 +28,7 @@ from workflow.monitor import tensorboard
 from workflow.monitor.run_stats import sanitise
 from workflow.monitor.watch import LiveView
 from workflow.scores import verdict
-from workflow.state.checkpoint import list_checkpoints
+from workflow.state.checkpoint import FOLDER, list_checkpoints
 from workflow.state.journal import Event
 from workflow.state.journal_reader import tail
 from workflow.state.ledger import ByteCounts
@@ -154,6 +154,11 @@ def print_summary(summary: Mapping[str, Any], folder: Path) -> None:
         rows["to resume"] = f"billow run --resume {folder}"
         if summary["reason"].startswith("limits.max_steps"):
             rows["to resume"] += f" limits.max_steps={2 * summary['training_steps']}"
+    if divergence := summary.get("divergence"):
+        rows.pop("to resume", None)
+        if name := divergence["last_good_checkpoint"]:
+            good = folder / FOLDER / name
+            rows["to resume"] = f"billow run --resume {good} learners.optimizer.lr=LOWER"
     width = max(map(len, rows))
     for name, text in rows.items():  # not a table, which would cut long paths short
         line = f"[bold]{escape(name):{width}}[/bold]  {escape(sanitise(text, 2000))}"
@@ -187,6 +192,7 @@ def _recorded(facts: Mapping[str, Any]) -> str:
 def _arrow(first: float | None, last: float | None) -> str:
     if first is None or last is None:
         return "not measured"
+    first, last = float(first), float(last)  # summary.json stores NaN and infinity as text
     share = f" ({last / first:.2f} of the initial loss)" if first else ""
     return f"{first:.4g} -> {last:.4g}{share}"
 

@@ -8,6 +8,7 @@ if learners were killed or late.
 from __future__ import annotations
 
 import argparse
+import logging
 import tempfile
 from collections.abc import Mapping
 from pathlib import Path
@@ -85,7 +86,8 @@ def checkpoint_before(folder: Path, step: int) -> resume.LoadedCheckpoint | None
     for path in list_checkpoints(folder):
         try:
             saved = resume.read(path)
-        except CheckpointError:
+        except CheckpointError as e:
+            logging.getLogger(__name__).warning("Skipping a checkpoint: %s", e)
             continue
         if saved.facts["step"] <= step:
             return saved

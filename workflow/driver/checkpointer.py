@@ -20,7 +20,7 @@ from functools import partial
 from typing import Any
 
 from workflow.digests import digest_of_weights
-from workflow.driver import summary
+from workflow.driver import divergence, summary
 from workflow.driver.context import RunContext
 from workflow.errors import BillowError, CheckpointError
 from workflow.runtime.executor import ActorFuture, ActorHandle, RefList
@@ -46,6 +46,7 @@ class RunSnapshot:
     held_out: Mapping[str, Array]
     plain: Mapping[str, Any]
     windows: Mapping[str, Array] = field(default_factory=dict)
+    losses: Mapping[str, ActorFuture] = field(default_factory=dict)  # on the held-out samples
     wait_s: float = 0.0  # how long training paused
     source: str = ""  # the learner that supplies the weights
     digest: str = ""  # of the majority's weights; "" if no learner reported one
@@ -131,6 +132,7 @@ class Checkpointer:
         snapshot = self._snapshot = RunSnapshot(
             step=run.training.steps,
             weights=run.host.call(source.node, "state", *told).receipt,
+            losses=divergence.request_losses(run, source.node),
             nodes=shards | run.training.reducers.state(),
             batches=run.feed.batches(),
             moments=run.feed.moments,
@@ -203,7 +205,8 @@ class Checkpointer:
                 step=snapshot.step,
                 state=state,
                 moments=snapshot.moments,
-                facts=summary.checkpoint_metadata(run.plan, digest),
+                facts=summary.checkpoint_metadata(run.plan, digest)
+                | divergence.checkpoint_verdict(run.host, snapshot.losses),
                 keep=run.config.learners.keep_checkpoints,
                 rest=self._rest(snapshot),
             )

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import dataclasses
 import json
+import logging
 import shutil
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
@@ -41,6 +42,8 @@ from workflow.state.journal import read_journal
 from workflow.state.ledger import BoxOutcome, ByteCounts, restore_ledger
 from workflow.state.liveness import SUMMARY, confirmed_status
 from workflow.types import Array, Batch, Key
+
+log = logging.getLogger(__name__)
 
 FREE = (  # keys of `replay` that may change
     "rows", "replayed", "draw", "batches_per_sample", "stall_budget", "memory_mb", "prepare",
@@ -363,8 +366,8 @@ def newest_replay_state(folder: Path, part: int) -> dict[str, Array]:
     for path in list_checkpoints(folder):
         try:
             return arrays_with_prefix(read(path), f"replay/{part}")
-        except CheckpointError:
-            continue
+        except CheckpointError as e:
+            log.warning("Skipping a checkpoint: %s", e)
     return {}
 
 

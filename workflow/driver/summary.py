@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import operator
 import resource
 import time
@@ -11,6 +12,7 @@ from typing import Any
 
 from workflow.driver import resume
 from workflow.driver.context import RunContext
+from workflow.driver.divergence import find_divergence
 from workflow.driver.folder import write_json
 from workflow.driver.plan import Plan
 from workflow.ensemble.report import ensemble_summary
@@ -20,6 +22,8 @@ from workflow.state.journal import read_journal
 from workflow.state.ledger import PASSED_OVER, Balance, BoxOutcome
 from workflow.training.learner_group import LearnerMember
 from workflow.types import Key, StreamState
+
+log = logging.getLogger(__name__)
 
 OF_BOXES = {  # producer journal event -> outcome of the boxes that it lists
     "producer/iteration": None,  # produced, no outcome yet
@@ -80,6 +84,9 @@ def summarise(run: RunContext) -> dict[str, Any]:
     balance = close_ledger(run)
     if run.status != "failed" and (problem := _problem(run, balance)):
         run.fail(problem)
+    if divergence := find_divergence(run):
+        log.warning("The run %s.", divergence["message"])
+        run.reason = "; ".join(filter(None, [run.reason, divergence["message"]]))
     wall_s = time.time() - run.began
     training, intake = getattr(run, "training", None), getattr(run, "intake", None)
     losses = run.losses
@@ -93,6 +100,7 @@ def summarise(run: RunContext) -> dict[str, Any]:
     return {
         "status": run.status,
         "reason": run.reason,
+        "divergence": divergence,
         "signal": run.stop_asked or None,
         "stream_state": state.value if state else None,
         "frames_produced": balance.produced,

@@ -21,6 +21,7 @@ from workflow.monitor.run_data import EventTable, RunData
 from workflow.monitor.run_stats import sanitise
 from workflow.monitor.terminal import LiveView
 from workflow.monitor.thumbnails import decode_thumbnail, parse_axis, to_png
+from workflow.state.divergence import describe_divergence
 from workflow.state.journal import number
 from workflow.state.journal_reader import iter_events
 from workflow.state.ledger import BoxOutcome
@@ -101,6 +102,8 @@ def render_outcome(run: RunData, view: LiveView) -> str:
         first, last = tally.held_out.first, tally.held_out.last
     if first is not None and last is not None:
         told.append(f"Its held-out loss went from {first:.4g} to {last:.4g}.")
+    if message := describe_divergence(run.summary):
+        told.append(f"It {sanitise(message)}.")
     if tally.restarts:
         told.append(f"{tally.restarts} of its processes were lost and replaced.")
     if tally.suspects:

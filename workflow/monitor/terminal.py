@@ -13,6 +13,7 @@ from rich.text import Text
 
 from workflow.monitor.curve import Sparkline
 from workflow.monitor.run_stats import RunStats, sanitise
+from workflow.state.divergence import describe_divergence
 from workflow.state.journal import Event
 from workflow.state.liveness import LivenessMonitor, RunStatus, read_summary
 
@@ -115,6 +116,8 @@ class LiveView:
             yield "checkpoint", tally.checkpoint
         if summary is not None:
             yield "summary", _format_summary(summary)
+        if message := describe_divergence(summary):
+            yield "divergence", sanitise(message)
 
 
 def _summary_int(summary: dict[str, Any] | None, key: str) -> int:

@@ -170,6 +170,7 @@ MEANINGS = {  # label of `LiveView.rows` -> (panel, tooltip)
     "weights": ("learners", "Honest learners hold the same weights, bit for bit."),
     "checkpoint": ("run", "`billow run --resume` continues from this checkpoint."),
     "summary": ("run", "The first loss is measured with the untrained weights."),
+    "divergence": ("run", "The final held-out loss is non-finite, or over 100 times the first."),
 }
 
 FAULTS = {"lost", "torn", "broken", "inject", "skipped", "late", "refused"}

@@ -94,11 +94,12 @@ function away(error) {
 // ---------------------------------------------------------------- text
 
 function show(news) {
-  document.title = `${news.state}: ${news.name}`;
+  const shown = news.diverged ? "diverged" : news.state;
+  document.title = `${shown}: ${news.name}`;
   byId("name").textContent = news.name;
   const state = byId("state");
-  if (state.textContent !== news.state) state.textContent = news.state; // or screen readers repeat it
-  state.className = news.state;
+  if (state.textContent !== shown) state.textContent = shown; // or screen readers repeat it
+  state.className = shown;
   byId("why").textContent = news.progress || news.why;
   byId("folder").textContent = `Run folder: ${news.folder}`;
   if (news.times[0] !== null) times = [news.times[0], Math.max(news.times[1], news.times[0] + 1)];

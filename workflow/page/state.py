@@ -27,6 +27,7 @@ from workflow.page.charts import (
     losses,
 )
 from workflow.page.labels import ABOUT, MEANINGS, baseline_chart_info, event_lane, loss_chart_info
+from workflow.state.divergence import describe_divergence
 from workflow.state.journal import Event, number
 from workflow.state.liveness import read_summary
 
@@ -124,6 +125,7 @@ class PageState:
             "folder": str(self.folder),
             "times": [tally.first_t, now if tally.first_t and not state.over else tally.last_t],
             "state": state.state,
+            "diverged": bool(describe_divergence(summary)),
             "why": sanitise(state.why),
             "over": state.over,
             "words": words,

@@ -6,7 +6,8 @@
         moments.safetensors     the normalisation statistics that the weights were trained with
         resume.safetensors      replay, prefetched batches, held-out samples, ledger, reducer
         resume.json             counters and stream position; see workflow/driver/resume.py
-        checkpoint.json         step, digest, plug-ins, and the size and CRC-32 of each other file
+        checkpoint.json         step, digest, plug-ins, the size and CRC-32 of each other file,
+                                and a CRC-32 of its own content
 
 Inference needs neither of the `resume` files.
 """
@@ -19,7 +20,9 @@ import os
 import shutil
 import zlib
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
+from itertools import islice
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -36,8 +39,10 @@ log = logging.getLogger(__name__)
 T = TypeVar("T")
 
 FACTS, FOLDER = "checkpoint.json", "checkpoints"
-# 1 has no version key; 2 adds the iterations read ahead and unnumbered boxes; 3 packs the ledger.
-FORMAT = 3
+# 1 has no version key; 2 adds the iterations read ahead and unnumbered boxes; 3 packs the ledger;
+# 4 adds the checksum of checkpoint.json, the held-out loss and the optimizer's parameter groups.
+FORMAT = 4
+CHECKSUM, DIVERGED = "checksum", "diverged"  # keys of checkpoint.json
 MOMENTS, RESUME = "moments", "resume"
 UNDONE = "undone-"  # prefix of a checkpoint that was rolled back
 ASIDE = ".old"  # suffix of a checkpoint being replaced by another of the same step
@@ -70,7 +75,7 @@ def write_checkpoint(
         state: A learner's state ("weights/..." and "optimizer/...").
         moments: Normalisation statistics.
         facts: Metadata for checkpoint.json.
-        keep: Number of recent checkpoints to retain.
+        keep: Number of recent checkpoints to retain. The last good one is retained as well.
         rest: The state needed for resuming, if any.
 
     Raises:
@@ -90,7 +95,7 @@ def write_checkpoint(
     final = folder / f"step-{step:06d}"
     try:
         _write(final, parts, rest, {"format": FORMAT, "step": step, **facts})
-        _prune(folder, step=step, keep=keep)
+        _prune(folder, step=step, keep=keep, diverged=bool(facts.get(DIVERGED)))
     except (OSError, SafetensorError) as e:
         _clear(folder)  # on a full disk, the summary needs the space
         raise CheckpointError(
@@ -115,7 +120,8 @@ def _write(
     if rest is not None:
         (torn / f"{RESUME}.json").write_text(_json(rest.plain))
     files = {file.name: _size_and_sum(file) for file in sorted(torn.iterdir())}
-    (torn / FACTS).write_text(json.dumps({**facts, "files": files}, indent=2) + "\n")
+    facts = json.loads(json.dumps({**facts, "files": files}))  # as a reader will see them
+    (torn / FACTS).write_text(json.dumps({**facts, CHECKSUM: _checksum(facts)}, indent=2) + "\n")
     _on_disk(*torn.iterdir(), torn)
     _put(torn, final)
     _on_disk(final.parent)
@@ -123,7 +129,7 @@ def _write(
 
 def read_checkpoint(path: Path) -> tuple[dict[str, Array], dict[str, Array], dict[str, Any]]:
     """Return a checkpoint's (state, moments, metadata); raise CheckpointError if invalid."""
-    facts = _read_metadata(path)
+    facts = read_metadata(path)
     kinds = [name.partition(".")[0] for name in facts["files"] if name.endswith(".safetensors")]
     loaded = {kind: _arrays(path, kind, facts) for kind in kinds if kind != RESUME}
     moments = loaded.pop(MOMENTS, {})
@@ -133,7 +139,7 @@ def read_checkpoint(path: Path) -> tuple[dict[str, Array], dict[str, Array], dic
 
 def read_resume_state(path: Path) -> ResumeState:
     """Read the state needed to resume; raise CheckpointError if it is missing or corrupt."""
-    facts = _read_metadata(path)
+    facts = read_metadata(path)
     if f"{RESUME}.json" not in facts["files"]:
         raise _corrupt_error(path, "it has only weights and no state to resume from")
     plain = _checked(path, f"{RESUME}.json", facts)
@@ -149,18 +155,55 @@ def list_checkpoints(place: Path) -> list[Path]:
 
 
 def read_newest_valid(place: Path, read: Callable[[Path], T]) -> T:
-    """Return `read(path)` for the newest checkpoint that raises no CheckpointError."""
-    found = list_checkpoints(place)
+    """Return `read(path)` for the newest intact checkpoint that raises no CheckpointError.
+
+    If none is intact, one is accepted whose damage is in files that `read` does not need.
+    """
+    found, damaged = list_checkpoints(place), []
     for path in found:
         try:
+            if len(found) > 1:
+                damaged.append(path)
+                verify_checkpoint(path)
+                damaged.pop()
             return read(path)
         except CheckpointError as e:
             log.warning("Skipping a checkpoint: %s", e)
+    for path in damaged:
+        with suppress(CheckpointError):
+            result = read(path)
+            log.warning("No checkpoint is complete. Using the intact files of %s.", path)
+            return result
     raise CheckpointError(
         f"{place} has no usable checkpoint ({len(found)} checked). Use the run folder that "
         "`billow run` printed. A run writes its first checkpoint after "
         "learners.checkpoint_every training steps."
     )
+
+
+def verify_checkpoint(path: Path) -> None:
+    """Raise CheckpointError if any file of a checkpoint is missing or damaged."""
+    facts = read_metadata(path)
+    for name in facts["files"]:
+        _checked(path, name, facts)
+
+
+def last_good_checkpoint(folder: Path, *, before: int) -> Path | None:
+    """Return a run's newest intact checkpoint before a step that is not marked as diverged."""
+    for path in list_checkpoints(folder):
+        if _step(path) < before and _is_good(path):
+            return path
+    return None
+
+
+def _is_good(path: Path) -> bool:
+    try:
+        if read_metadata(path).get(DIVERGED):
+            return False
+        verify_checkpoint(path)
+    except CheckpointError:
+        return False
+    return True
 
 
 def encode_json(value: Any) -> Array:
@@ -198,12 +241,15 @@ def retire_checkpoints(folder: Path, *, after: int) -> None:
             path.rename(folder / f"{UNDONE}{path.name}")
 
 
-def _prune(folder: Path, *, step: int, keep: int) -> None:
-    """Delete rolled-back checkpoints, and all but the newest `keep` up to `step`."""
+def _prune(folder: Path, *, step: int, keep: int, diverged: bool) -> None:
+    """Keep the newest `keep` checkpoints up to `step` and, after divergence, the last good one."""
     for undone in folder.glob(f"{UNDONE}*"):
         _remove(undone)
     there = sorted(folder.glob("step-*"), key=_order)
-    kept = [path for path in there if _step(path) <= step][-keep:]
+    earlier = [path for path in there if _step(path) <= step]
+    kept = earlier[-keep:]
+    if diverged:
+        kept += islice(filter(_is_good, reversed(earlier)), 1)
     for old in there:
         if old not in kept:
             _remove(old)
@@ -246,16 +292,40 @@ def _on_disk(*paths: Path) -> None:
 # ---------------------------------------------------------------- reading
 
 
-def _read_metadata(path: Path) -> dict[str, Any]:
+def read_metadata(path: Path) -> dict[str, Any]:
+    """Return the content of checkpoint.json; raise CheckpointError if it is damaged."""
     try:
         facts = json.loads((path / FACTS).read_text())
-    except (OSError, ValueError) as e:
-        raise _corrupt_error(path, str(e)) from e
+    except (OSError, ValueError, RecursionError) as e:
+        raise _corrupt_error(path, f"{FACTS}: {e}") from e
     if not isinstance(facts, dict) or not isinstance(facts.get("files"), dict):
         raise _corrupt_error(path, f"{FACTS} has no file list")
     if facts.get("format", 1) not in range(1, FORMAT + 1):
         raise CheckpointError(f"{path} has format {facts['format']!r}, which needs a newer Billow.")
+    if CHECKSUM in facts or facts.get("format", 1) >= 4:
+        if facts.pop(CHECKSUM, None) != _checksum(facts):
+            raise _corrupt_error(path, f"{FACTS} does not match its checksum")
+    elif not _is_plausible(path, facts):
+        raise _corrupt_error(path, f"{FACTS} lacks an entry, or belongs to another step")
     return facts
+
+
+def _checksum(facts: Mapping[str, Any]) -> int:
+    return zlib.crc32(json.dumps(facts, sort_keys=True).encode())
+
+
+def _is_plausible(path: Path, facts: Mapping[str, Any]) -> bool:
+    """Check the metadata of a format without a checksum, as far as that is possible."""
+    files = {f"{kind}.safetensors" for kind in ("weights", "optimizer", MOMENTS)}
+    types: dict[str, type] = {"step": int}
+    if f"{RESUME}.json" in facts["files"] or (path / f"{RESUME}.json").exists():
+        files |= {f"{RESUME}.json", f"{RESUME}.safetensors"}
+        types |= {"seed": int, "weights_digest": str, "kept": dict}
+    return (
+        files <= facts["files"].keys()
+        and all(isinstance(facts.get(key), kind) for key, kind in types.items())
+        and _step(path) in (-1, facts["step"])
+    )
 
 
 def _arrays(path: Path, kind: str, facts: Mapping[str, Any]) -> dict[str, Array]:

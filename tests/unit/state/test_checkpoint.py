@@ -13,6 +13,7 @@ from workflow.state.checkpoint import (
     ResumeState,
     list_checkpoints,
     read_checkpoint,
+    read_newest_valid,
     read_resume_state,
     retire_checkpoints,
     write_checkpoint,
@@ -161,3 +162,45 @@ def test_a_ledger_comes_back_with_what_changed_since_the_checkpoint_before():
     assert again.bytes == ledger.bytes
     assert again.entries == {k: e for k, e in ledger.entries.items() if k.iteration != 1}
     assert len(again.entries) == 3000
+
+
+FILES = [f"{kind}.safetensors" for kind in ("weights", "optimizer", "moments", "resume")]
+DAMAGE = {
+    "missing": lambda file: file.unlink(),
+    "truncated": lambda file: file.write_bytes(file.read_bytes()[: file.stat().st_size // 2]),
+    "flipped": lambda file: flip(file, file.stat().st_size // 2),
+    "other JSON": lambda file: file.write_text('{"files": {}}'),
+}
+
+
+def flip(file, index):
+    content = bytearray(file.read_bytes())
+    content[index] ^= 1
+    file.write_bytes(content)
+
+
+def newest_step(folder):
+    return read_newest_valid(folder, read_checkpoint)[2]["step"]
+
+
+@pytest.mark.parametrize("damage", DAMAGE)
+@pytest.mark.parametrize("name", [*FILES, "resume.json", "checkpoint.json"])
+def test_damage_to_any_file_falls_back_with_a_warning(tmp_path, caplog, name, damage):
+    _, newest = (write(tmp_path, step, rest=ResumeState(plain={"a": 1})) for step in (1, 2))
+    DAMAGE[damage](newest / name)
+    assert newest_step(tmp_path) == 1
+    assert newest.name in caplog.text
+
+
+def test_every_byte_of_the_metadata_is_protected(tmp_path):
+    _, newest = (write(tmp_path, step, rest=ResumeState()) for step in (1, 2))
+    for index in range((file := newest / "checkpoint.json").stat().st_size):
+        flip(file, index)
+        assert newest_step(tmp_path) == 1, index
+        flip(file, index)
+
+
+def test_weights_are_usable_if_no_checkpoint_has_its_resume_files(tmp_path):
+    for step in (1, 2):
+        (write(tmp_path, step, rest=ResumeState()) / "resume.safetensors").unlink()
+    assert newest_step(tmp_path) == 2

@@ -1,0 +1,69 @@
+"""Validate the weights of each checkpoint, and find the last good one of a diverged run."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import Any
+
+from workflow.driver.context import RunContext
+from workflow.runtime.executor import ActorFuture, ActorHandle, Executor, gather_results
+from workflow.state.checkpoint import DIVERGED, last_good_checkpoint, read_metadata
+from workflow.state.divergence import has_diverged
+from workflow.training.validation import mean_losses
+
+LOSS = "held_out_loss"  # key of checkpoint.json
+FAILED_S = 5.0  # timeout for the validation of a run that has failed
+
+
+def request_losses(run: RunContext, learner: ActorHandle) -> dict[str, ActorFuture]:
+    """Ask for the held-out losses of the "first" and the "last" weights, if there are samples."""
+    if not len(run.exam.windows) or run.team.initial_state is None:
+        return {}
+    rows = run.config.held_out.evaluate_rows
+    windows = run.host.keep(run.exam.windows.arrays(run.feed.moments, rows=rows))
+    return {
+        "first": run.host.call(learner, "evaluate_windows", windows, run.team.initial_state),
+        "last": run.host.call(learner, "evaluate_windows", windows),
+    }
+
+
+def checkpoint_verdict(host: Executor, calls: Mapping[str, ActorFuture]) -> dict[str, Any]:
+    """Return the checkpoint metadata for completed `request_losses`; empty if they are unknown."""
+    with suppress(Exception):  # an error in the model must not cost the checkpoint
+        first, last = (mean_losses(host.fetch(calls[k].receipt)) for k in ("first", "last"))
+        if has_diverged(first["total"], last["total"]):
+            return {DIVERGED: True}
+        return {DIVERGED: False, LOSS: last["total"]}
+    return {}
+
+
+def find_divergence(run: RunContext) -> dict[str, Any] | None:
+    """Return the summary's `divergence`: the last good checkpoint and a message, or None."""
+    losses = run.losses or _losses_after_failure(run)
+    if losses.keys() != {"first", "last"}:
+        return None
+    first, last = losses["first"]["total"], losses["last"]["total"]
+    if not has_diverged(first, last):
+        return None
+    good = last_good_checkpoint(run.folder, before=run.training.steps)
+    if good is None:
+        advice = "there is no good checkpoint"
+    else:
+        loss = read_metadata(good).get(LOSS)
+        measured = "not validated" if loss is None else f"held-out loss {loss:.4g}"
+        advice = f"the last good checkpoint is {good.name} ({measured})"
+    return {
+        "last_good_checkpoint": good and good.name,
+        "message": f"diverged: the held-out loss went from {first:.4g} to {last:.4g}; {advice}",
+    }
+
+
+def _losses_after_failure(run: RunContext) -> dict[str, dict[str, float]]:
+    """Measure the losses of a run that failed early, perhaps because its gradients overflowed."""
+    if run.status == "failed":
+        with suppress(Exception):  # any part of the run may be missing or broken
+            calls = request_losses(run, run.team.able()[0].node) if run.training.steps else {}
+            answers = gather_results(run.host, calls, within_s=FAILED_S)
+            return {name: mean_losses(answer) for name, answer in answers.items()}
+    return {}
