@@ -40,13 +40,51 @@ def make_predictor(
     model: Any, state: Arrays, normaliser: Any, moments: Arrays, *, seed: int, target: str
 ) -> Callable[[Arrays], Array]:
     """Return a function from the inputs of one sample to its predicted target, in their units."""
-    model = on_available_device(model)
-    network = with_weights(build_network(model, seed), state).eval()
-    surrogate = Surrogate(
-        model=model, network=network, about={}, examples={}, normaliser=normaliser, moments=moments
-    )
+    surrogate = _surrogate(model, state, normaliser, moments, seed)
     inputs = [name for name in model.needs() if name != target]
     return lambda arrays: surrogate.predict({n: arrays[n][None] for n in inputs})[target][0]
+
+
+def _surrogate(model: Any, state: Arrays, normaliser: Any, moments: Arrays, seed: int) -> Surrogate:
+    model = on_available_device(model)
+    network = with_weights(build_network(model, seed), state).eval()
+    return Surrogate(
+        model=model, network=network, about={}, examples={}, normaliser=normaliser, moments=moments
+    )
+
+
+class LossEvaluation:
+    """Averages a model's own loss terms, for outputs that only its loss can compare with a target.
+
+    The arguments are those of `make_predictor`.
+    """
+
+    def __init__(
+        self, model: Any, state: Arrays, normaliser: Any, moments: Arrays, *, seed: int, target: str
+    ) -> None:
+        self._surrogate = _surrogate(model, state, normaliser, moments, seed)
+        self._needs, self._target = [*model.needs()], target
+        self._terms: list[dict[str, float]] = []
+
+    def is_needed(self, arrays: Arrays) -> bool:
+        """Return whether the output for a sample has another shape than its target."""
+        inputs = {name: arrays[name][None] for name in self._needs if name != self._target}
+        output = self._surrogate.predict_normalised(inputs)[self._target]
+        return tuple(output.shape[1:]) != arrays[self._target].shape
+
+    def add(self, arrays: Arrays) -> None:
+        """Score a sample."""
+        self._terms.append(self._surrogate.losses({n: arrays[n][None] for n in self._needs}))
+
+    def write(self, folder: Path) -> str:
+        """Save losses.json, with null for values that are not finite, and return a table."""
+        count = len(self._terms)
+        means = {name: sum(t[name] for t in self._terms) / count for name in self._terms[0]}
+        valid = {name: mean if math.isfinite(mean) else None for name, mean in means.items()}
+        results = {"format": 1, "samples": count, "losses": valid}
+        (folder / "losses.json").write_text(json.dumps(results, indent=1))
+        rows = (f"{name:20}{mean:13.4g}" for name, mean in means.items())
+        return "\n".join([f"mean loss of {count} samples", *rows])
 
 
 @dataclass

@@ -19,6 +19,7 @@ from typing import Any
 
 from workflow import plugins, streams
 from workflow.config.loader import Config, read_config
+from workflow.driver.adapters import build_chain
 from workflow.driver.checkpoint_samples import held_out_samples, replay_samples
 from workflow.driver.evaluate_fields import evaluate_fields, predicts_fields
 from workflow.errors import ConfigError, DataError, IterationSkipped
@@ -26,7 +27,7 @@ from workflow.ingest import chain as chains
 from workflow.ingest.tiles import Tiles, tiled
 from workflow.ingest.transform_actor import merge_iteration
 from workflow.protocols import Transform
-from workflow.state.checkpoint import read_checkpoint, read_newest_valid
+from workflow.state.checkpoint import read_checkpoint, read_metadata, read_newest_valid
 from workflow.streams.copier import POLL_S
 from workflow.streams.series_files import detect_engine, series_exists
 from workflow.streams.status import OVER
@@ -47,8 +48,12 @@ class TrainedRun:
 
     @property
     def stages(self) -> tuple[Transform, ...]:
-        specs = enumerate(self.config.transforms.chain)
-        return tuple(plugins.build(spec, f"transforms.chain.{i}") for i, spec in specs)
+        return build_chain(self.config, self._records_of_first_stage)
+
+    def _records_of_first_stage(self) -> tuple[str, ...]:
+        """Return the records that the run's source offered to a function without `records`."""
+        first = read_metadata(self.checkpoint)["kept"]["transforms.chain"][0]
+        return tuple(first.get("records", ()))
 
     @property
     def chain(self) -> tuple[Transform, ...]:

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+import itertools
 from collections import Counter
 from collections.abc import Hashable, Iterable, Iterator, Sequence
 from dataclasses import replace
-from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
@@ -66,9 +66,16 @@ def evaluate_fields(
         samples = _transform(frames, whole, target, names, seed=config.seed, screen=screen)
         placed = _place(samples, windows)
     normaliser = spec and plugins.build(spec, "transforms.normaliser")
-    predict = plugins.load(f"{METRICS}:make_predictor", "evaluate")(
-        model, saved.state, normaliser, saved.moments, seed=config.seed, target=target
-    )
+    trained = (model, saved.state, normaliser, saved.moments)
+    options = {"seed": config.seed, "target": target}
+    first = next(placed := iter(placed))
+    placed = itertools.chain([first], placed)
+    by_loss = plugins.load(f"{METRICS}:LossEvaluation", "evaluate")(*trained, **options)
+    if by_loss.is_needed(first[0].arrays):
+        _evaluate_losses(by_loss, placed, folder, screen)
+        return
+    del by_loss  # and its copy of the network
+    predict = plugins.load(f"{METRICS}:make_predictor", "evaluate")(*trained, **options)
     evaluation = plugins.load(f"{METRICS}:FieldEvaluation", "evaluate")(
         predict, target=target, history=history, horizon=horizon or HORIZON
     )
@@ -87,6 +94,19 @@ def evaluate_fields(
     if plot:
         evaluation.draw(folder, results)
     screen.say(f"written: {', '.join(str(file) for file in sorted(folder.iterdir()))}")
+
+
+def _evaluate_losses(
+    evaluation: Any, placed: Iterable[Placed], folder: Path, screen: Progress
+) -> None:
+    with screen:
+        for sample, _, _ in placed:
+            evaluation.add(sample.arrays)
+            screen.turn(f"evaluating iteration {sample.iteration}".format)
+    folder.mkdir(parents=True)
+    screen.say(evaluation.write(folder))
+    screen.say("No VRMSE, rollout or plot: the output has another shape than the target.")
+    screen.say(f"written: {folder / 'losses.json'}")
 
 
 def _validation_samples(saved: resume.LoadedCheckpoint) -> list[Sample]:
@@ -162,5 +182,7 @@ def _reach(placed: Iterable[Placed]) -> int:
     positions: dict[Hashable, list[int]] = {}
     for _, trajectory, position in placed:
         positions.setdefault(trajectory, []).append(position)
-    gap = min((b - a for some in positions.values() for a, b in pairwise(some)), default=0)
+    gap = min(
+        (b - a for some in positions.values() for a, b in itertools.pairwise(some)), default=0
+    )
     return min(max(HORIZON, gap + 1), FURTHEST)
