@@ -12,12 +12,13 @@ import os
 import secrets
 import signal
 import socket
+import subprocess
 import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -35,6 +36,7 @@ from ray.job_config import JobConfig
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from workflow.errors import ConfigError
+from workflow.utils.network import LOOPBACK, address_towards
 from workflow.utils.processes import python_environment
 from workflow.utils.signals import STOPS
 
@@ -51,6 +53,10 @@ OWN_RAY = {  # defaults for a Ray that Billow starts
 CONNECT_S = 10  # time for a head or a local node that is still starting
 # A silent node counts as dead after about 30 s, which is below the run's timeouts.
 HEALTH_CHECKS = {"period_ms": 2000, "timeout_ms": 6000, "failure_threshold": 4}
+# Despite its name, this keeps Ray's processes on any system from looking up a route to 8.8.8.8.
+# They are given their node's address anyway.
+NO_ROUTE_LOOKUP = {"RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0"}
+AGENT_OPTIONS = ("--dashboard_agent_command", "--runtime_env_agent_command")  # of the raylet
 
 _lock = threading.Lock()
 _users = 0  # runs in this process that share the Ray which `acquire` started
@@ -73,19 +79,22 @@ def start_ray(address: str | None, object_store_mb: int) -> None:
         os.environ |= python_environment()
         options |= {
             "job_config": _DriverSearchPath(),
-            "_node_ip_address": "127.0.0.1",
+            "_node_ip_address": LOOPBACK,
             "include_dashboard": False,
             "object_store_memory": object_store_mb * 2**20,
             "num_cpus": len(os.sched_getaffinity(0)),
         }
+        own_address = LOOPBACK
     else:
         _check_reachable(address)
+        own_address = address_towards(address.rpartition(":")[0]) or LOOPBACK
     # Ray prints a page for each dead actor, where the journal has a line, and a C++ stack for
     # SIGTERM, which is an ordinary way to stop a run.
     _replace(ray._private.worker, "print_to_stdstream", lambda data, **_: log.debug("%s", data))
     _replace(ray._private.ray_constants, "RAY_DISABLE_FAILURE_SIGNAL_HANDLER", True)
     try:
-        _init_in_thread(address=address or "local", **options)
+        with _at_address(own_address), _configuring_processes():
+            _init_in_thread(address=address or "local", **options)
     except ConfigError:
         raise
     except (ConnectionError, ValueError, RuntimeError, ray.exceptions.RayError) as e:
@@ -133,9 +142,7 @@ def start_node(
         no_monitor=True,
         dashboard_agent_listen_port=0,
     )
-    # Ray would look up the route to a public address to find its own.
-    _replace(ray._private.services, "get_node_ip_address", lambda *_, **__: address)
-    with without_api_server():
+    with _at_address(address), _configuring_processes(), without_api_server():
         node = ray._private.node.Node(parameters, head=head is None, shutdown_at_exit=False)
 
     def alive() -> bool:
@@ -199,8 +206,32 @@ def _requiring_local_node(address: str) -> Iterator[None]:
         yield
 
 
+def _at_address(address: str) -> AbstractContextManager[None]:
+    """Tell Ray this host's address, which it would find by looking up the route to 8.8.8.8."""
+    return _replaced(
+        ray._private.services, "node_ip_address_from_perspective", lambda *_, **__: address
+    )
+
+
+def _configuring_processes() -> AbstractContextManager[None]:
+    """Make the processes that Ray starts look up no route, and the agents die with the raylet."""
+    original: Any = getattr(ray._private.services, "start_ray_process", None)
+    script = str(Path(__file__).with_name("ray_agent.py"))
+    launcher = subprocess.list2cmdline([sys.executable, "-I", "-S", script])  # as Ray quotes it
+
+    def with_launcher(word: str) -> str:
+        option, _, agent = word.partition("=")
+        return f"{option}={launcher} {agent}" if option in AGENT_OPTIONS and agent else word
+
+    def start(command: list[str], *arguments: Any, **options: Any) -> Any:
+        options["env_updates"] = {**(options.get("env_updates") or {}), **NO_ROUTE_LOOKUP}
+        return original([with_launcher(word) for word in command], *arguments, **options)
+
+    return _replaced(ray._private.services, "start_ray_process", start)
+
+
 def _kill_tree(pid: int) -> None:
-    """Kill a process with its descendants; the raylet's agents would linger for a minute."""
+    """Kill a process with its descendants."""
     with suppress(psutil.Error):
         parent = psutil.Process(pid)
         for process in [parent, *parent.children(recursive=True)]:

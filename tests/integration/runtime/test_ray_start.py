@@ -1,17 +1,25 @@
 """A Ray head that Billow starts makes no outside request and writes nothing into the home."""
 
 import os
+import re
+import shutil
 import subprocess
 import sys
+from contextlib import suppress
 
+import psutil
 import pytest
 import ray._private.node
 import ray._private.ray_constants
+import ray._private.services
 import ray._private.worker
 from ray.job_config import JobConfig
 
+from tests.support.command_line import started, wait_until
+from tests.support.stream_kit import wait_for
 from workflow.errors import ConfigError
 from workflow.runtime.ray_start import without_api_server
+from workflow.utils.processes import is_alive, new_ray_credentials, python_environment
 
 # Loaded by every Python process of the test, so that requests are recorded and never sent.
 RECORDER = """
@@ -40,6 +48,44 @@ CONTROL = """
 from ray._common.usage.usage_lib import get_cluster_config_to_report
 get_cluster_config_to_report("absent.yaml")
 """
+# Runs in a network namespace with only the loopback. Its kernel counts every attempt of any
+# process to find a route to another address. The system's name servers are made local.
+ISOLATED = """
+import socket, subprocess, sys
+from pathlib import Path
+
+def lookups():
+    names, values = (line.split() for line in Path("/proc/net/snmp").read_text().splitlines()[:2])
+    return int(values[names.index("OutNoRoutes")])
+
+subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
+for line in Path("/etc/resolv.conf").read_text().splitlines():  # PyTorch resolves host names
+    if line.startswith("nameserver"):
+        subprocess.run(["ip", "address", "replace", line.split()[1], "dev", "lo"])
+subprocess.run([sys.executable, *sys.argv[1:]], check=True)
+assert lookups() == 0, lookups()
+socket.socket(type=socket.SOCK_DGRAM).connect_ex(("192.0.2.1", 9))
+assert lookups() == 1
+"""
+JOIN_A_NODE = """
+import json, os, ray, subprocess, sys
+from workflow.runtime.ray_start import start_ray
+
+node = [sys.executable, "-m", "workflow.runtime.ray_node", "--peer=127.0.0.1", "--interface=lo"]
+pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+with subprocess.Popen([*node, "--object-store-mb=80"], **pipes) as head:
+    start_ray(json.loads(head.stdout.readline())["address"], 80)
+    assert ray.get(ray.remote(lambda: os.getpid()).remote()) != os.getpid()
+    ray.shutdown()
+"""
+IDLE = """
+import ray, signal
+from workflow.runtime.ray_start import start_ray
+
+start_ray(None, 80)
+print(ray.get(ray.remote(lambda: "ready").remote()), flush=True)
+signal.pause()
+"""
 
 
 def recorded(folder, program):
@@ -66,6 +112,43 @@ def test_the_recorder_sees_what_ray_would_request(tmp_path):
     assert any("meta" in url for url in recorded(tmp_path, CONTROL))
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("what", ["run", "node"])
+def test_no_process_looks_up_a_route_to_an_outside_address(what, tmp_path, small_yaml):
+    isolate = ["unshare", "--map-root-user", "--net"]
+    if not shutil.which("ip") or subprocess.run([*isolate, "true"]).returncode:
+        pytest.skip("needs iproute2 and network namespaces")
+    (tmp_path / "small.yaml").write_text(small_yaml)
+    run = ["-m", "billow", "run", "small.yaml", "--plain", "limits.max_steps=5"]
+    arguments = run if what == "run" else ["-c", JOIN_A_NODE]
+    command = [*isolate, sys.executable, "-c", ISOLATED]
+    environment = python_environment() | new_ray_credentials()
+    with started(tmp_path, *arguments, command=command, cwd=tmp_path, env=environment) as process:
+        assert process.wait() == 0, process.output()
+    assert "network_util" not in process.output()
+
+
+@pytest.mark.slow
+def test_no_process_of_ray_outlives_a_killed_driver(tmp_path):
+    with started(tmp_path, "-c", IDLE, command=[sys.executable]) as driver:
+        wait_until(lambda: "ready" in driver.output(), driver)
+        family = psutil.Process(driver.pid).children(recursive=True)
+        (raylet,) = [process for process in family if process.name() == "raylet"]
+        agents = [
+            p for p in raylet.children() if re.search("Agent|agent[./]", " ".join(p.cmdline()))
+        ]
+        assert len(agents) == 2
+        try:
+            for agent in agents:
+                agent.suspend()  # so that it cannot exit by itself, however long the test waits
+            driver.kill()
+            wait_for(lambda: not any(is_alive(process.pid) for process in family), "end of Ray")
+        finally:
+            for process in family:
+                with suppress(psutil.Error):
+                    process.kill()
+
+
 def test_a_ray_whose_requests_cannot_be_prevented_is_refused(monkeypatch):
     monkeypatch.delattr(ray._private.node.Node, "start_api_server")
     with pytest.raises(ConfigError, match="cloud metadata"), without_api_server():
@@ -74,5 +157,7 @@ def test_a_ray_whose_requests_cannot_be_prevented_is_refused(monkeypatch):
 
 def test_the_private_names_that_billow_replaces_exist():
     assert callable(ray._private.worker.print_to_stdstream)
+    assert callable(ray._private.services.node_ip_address_from_perspective)
+    assert callable(ray._private.services.start_ray_process)
     assert isinstance(ray._private.ray_constants.RAY_DISABLE_FAILURE_SIGNAL_HANDLER, bool)
     assert JobConfig()._runtime_env_has_working_dir() is False
