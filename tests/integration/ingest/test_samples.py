@@ -34,8 +34,10 @@ def path(tmp_path):
 
 
 @contextmanager
-def writing(path):
+def writing(path, *, picongpu=False):
     series = io.Series(str(path), io.Access.create, '{"iteration_encoding": "variable_based"}')
+    if picongpu:
+        series.set_attribute("picongpuIOVersionMajor", 3)
     yield series.write_iterations()[0]
     series.close()
 
@@ -247,6 +249,30 @@ def test_the_empty_half_of_a_domain_has_no_particles(path, wrong_patches):
         Boxes(region=((-1.5, 0),), unit="m"),
     ):
         assert [lower.selects(frame.box) for frame in got] == [True, False]
+
+
+@pytest.mark.parametrize("writer", ["with a mesh", "without a mesh", "PIConGPU"])
+@pytest.mark.parametrize("misplaced", ["none", "all", "middle"])
+def test_patches_that_contradict_the_positions_are_named(path, writer, misplaced, caplog):
+    z = np.linspace(0.1, 3.9, 200)
+    swapped = {"none": [], "all": np.arange(200), "middle": [50, 149]}[misplaced]
+    z[swapped] = z[swapped][::-1]
+    with writing(path, picongpu=writer == "PIConGPU") as iteration:
+        e = species(iteration, cloud(200), chunks=2, z=z)
+        if writer != "without a mesh":
+            mesh(iteration, "rho", np.zeros(8), "z", [2], [0.5], [0.0])
+        columns = {"numParticles": (100, 100), "numParticlesOffset": (0, 100)}
+        for name, values in (columns | {"offset": (0, 4), "extent": (4, 4)}).items():
+            column = e.particle_patches[name][SCALAR if name in columns else "z"]
+            column.reset_dataset(io.Dataset(np.dtype("int64"), [2]))
+            column.unit_SI = 1.0 if name in columns else 0.5
+            for i, value in enumerate(values):
+                column.store(i, np.int64(value))
+    assert [frame.particles["e"] for frame in frames(open_file(path))] == [100, 100]
+    assert ("particlePatches of e contradict" in caplog.text) == (misplaced != "none")
+    if writer != "without a mesh":  # the remedy that the warning gives
+        lower, upper = (f.arrays["e/position/z"] for f in frames(open_file(path), {"z": 2}))
+        assert lower.max() < 2 < upper.min()
 
 
 @pytest.mark.parametrize("axes", ["rz", "zr"])

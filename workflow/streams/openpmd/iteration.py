@@ -278,6 +278,7 @@ class Iteration:
             for c, piece in plan.items()
         }
         check_positions(self.meshes, got, units)
+        self._locator.check_patch(box, got, units)
         if box.tile:
             box = replace(box, ranges_m=self._locator.bounds_m(box))
         return Frame(

@@ -12,10 +12,12 @@ from workflow.errors import DataError
 from workflow.streams.openpmd.boxes import BoxLayout
 from workflow.streams.openpmd.contents import Contents
 from workflow.streams.openpmd.merged_reads import GROUP, fetch_merged
+from workflow.streams.openpmd.schema import PATCHES
 from workflow.types import Array, Box, Domain, Unit, offsets_are_lengths
 
 MAX_GAP = 2**14  # unwanted particles that are cheaper to transfer than another request
 CHECKED = 8  # particles at each end of a patch that are compared with its box
+SPOT_CHECKS = 1024  # particles of a frame that are compared with a trusted patch
 SLACK = 1.0  # [cells] how far a particle may be outside its box before it has been exchanged
 
 
@@ -225,7 +227,7 @@ class ParticleLocator:
 
     def _patches_hold(self, species: str, domain: Domain) -> bool:
         """Compare a few particles of each patch with its box. PIConGPU's patches are trusted."""
-        if self._contents.step.attribute("/picongpuIOVersionMajor") is not None:
+        if self._is_trusted():
             return True
         ends = [
             (box, (first, min(n, CHECKED)))
@@ -239,10 +241,55 @@ class ParticleLocator:
             if (_distance(piece, box.offset, box.extent) > SLACK).any():
                 self._contents.notice(
                     f"misplaced {species}",
-                    f"the particlePatches of {species} contradict its positions.",
+                    f"the {PATCHES} of {species} contradict its positions.",
                 )
                 return False
         return True
+
+    def _is_trusted(self) -> bool:
+        return self._contents.step.attribute("/picongpuIOVersionMajor") is not None
+
+    def check_patch(self, box: Box, arrays: Mapping[str, Array], units: Mapping[str, Unit]) -> None:
+        """Warn if particles that were read as a box's patch lie outside it. Transfers nothing.
+
+        They cannot be reassigned any more, because other readers may have the other boxes.
+        """
+        for species in () if box.tile else self._layout.patched:
+            if self._members.get((species, ())) is not None:
+                continue  # assigned by position
+            for axis, first, size in zip(box.axes, box.offset, box.extent, strict=False):
+                cells = self._cells_read(species, axis, arrays, units)
+                if cells is None:
+                    continue
+                low, high = finite_range(cells)
+                if low < first - SLACK or high > first + size + SLACK:
+                    self._contents.notice(
+                        f"strays {species}",
+                        f"the {PATCHES} of {species} contradict its positions: box {box.index} "
+                        f"spans cells {first} to {first + size} along {axis}, but has particles "
+                        f"from {low:.4g} to {high:.4g}. Set source.tiles to assign them by "
+                        "position, or correct the writer.",
+                    )
+                    break
+
+    def _cells_read(
+        self, species: str, axis: str, arrays: Mapping[str, Array], units: Mapping[str, Unit]
+    ) -> Array | None:
+        """Return a coordinate of a frame's particles in its patch's unit, or None if unknown."""
+        contents, paths = self._contents, position_paths(self._there, species, axis)
+        usable = all(path in arrays and arrays[path].dtype.kind != "c" for path in paths)
+        if not paths or not usable or self._domain is None:
+            return None
+        trusted = self._is_trusted()
+        stride = len(arrays[paths[0]]) // SPOT_CHECKS + 1 if trusted else 1
+        chosen = {path: arrays[path][::stride] for path in paths}
+        with np.errstate(all="ignore"):
+            cells = position_cells(chosen, units, species, axis, self._domain)
+            if cells is not None or trusted:
+                return cells
+            folder = f"{contents.base}{contents.particles_path}{species}/{PATCHES}"
+            unit_m = contents.number(f"{folder}/offset/{axis}/unitSI", 1.0)
+            return position_m(chosen, units, species, axis) / unit_m
 
     def _unchecked(self, species: str, why: str) -> None:
         self._contents.notice(
