@@ -95,21 +95,34 @@ class SourceSupervisor:
         found, self._why_not = self.source.look()
         if found is not None and found != self._intake.contact:
             self._reach(found)
-        if time.monotonic() <= self._due or self._intake.opening():
-            return
-        why = self._intake.refused or self._why_not or "its readers could not be started"
+        untried = self._intake.contact is not None and not self._intake.refused
+        if time.monotonic() <= self._due or untried or self._intake.opening():
+            return  # readers that are slow to start are timed by the intake
+        why = self._intake.refused or self._why_not
         missing = self._intake.matching.missing()
         words = f"no writer within {self._patience_s:g} s ({why}){'; ' * bool(missing)}{missing}"
         if self.source.epoch == self.source.first:
             raise StreamTimeout(
                 f"Stream '{self.source.name}': {words}. Producer status: "
                 f"{self.source.sign_of_life()}. Start the writer, and check the path and that both "
-                "sides use the same version of ADIOS2."
+                "sides use the same version of ADIOS2. To wait longer, "
+                f"raise {self._timeout_key()}."
             )
         self._reconnect_error = f"; reconnecting failed: {words}"
         self._intake.give_up()
 
+    def _timeout_key(self) -> str:
+        """Return the config key that set the current timeout."""
+        stream = self._config.source.stream
+        for field in ("open_deadline_s", "lost_deadline_s"):
+            if getattr(stream, field) == self._patience_s:
+                return f"source.stream.{standard_key('source.stream', field)}"
+        return "source.idle_timeout_s"
+
     def _reach(self, contact: Contact) -> None:
+        if self._config.source.contact is None:  # the producer has started; see `_join`
+            self._patience_s = self._config.source.stream.open_deadline_s
+            self._due = time.monotonic() + self._patience_s
         if self.source.epoch > self.source.first and self._intake.contact is None:
             self.comebacks += 1
         self._intake.reach(contact)
@@ -239,6 +252,11 @@ class SourceSupervisor:
         self._join(self.source.patience_s)
 
     def _join(self, patience_s: float) -> None:
+        source = self._config.source
+        if source.contact is None:
+            # The run's own producer imports, compiles and computes before it opens the stream. Its
+            # exit is noticed, so until then it is only stalled.
+            patience_s = max(patience_s, source.stream.lost_deadline_s)
         self._joined_at, self._over_at = time.monotonic(), None
         self._patience_s, self._due = patience_s, self._joined_at + patience_s
         self._cause, self._stalled, self._silent = self._cause or self._stalled, "", False

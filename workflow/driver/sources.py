@@ -253,11 +253,11 @@ class ExternalSource(_Named):
     def final_state(self) -> StreamState | None:
         """Return the final state, cached because the next writer overwrites the status file."""
         if self._end is None and self.live and self._way.found is not None:
-            self._end = final_state(writer_note_path(self._path))
+            self._end = final_state(writer_note_path(self._path, self._way.found))
         return self._end
 
     def sign_of_life(self) -> str:
-        note = writer_note_path(self._path)
+        note = writer_note_path(self._path, self._way.found)
         files = [Path(contact_name(self._path) + ".sst"), Path(self._path)]
         written = f"its contact file {self._path} {describe_age(files)}"
         return written + {WriterState.UNKNOWN: ""}.get(

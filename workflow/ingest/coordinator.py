@@ -136,7 +136,7 @@ class IngestCoordinator:
 
     def reach(self, contact: Contact) -> None:
         """Set the connection details of the stream."""
-        self.contact = contact
+        self.contact, self.refused = contact, ""
         for reader in self.readers.values():
             reader.try_at = 0.0
 
@@ -226,8 +226,7 @@ class IngestCoordinator:
                 continue
             if reader.call.method == "open" and self.under_way.begun:
                 continue  # the writer admits it at its next step, which may take any time
-            starting = reader.call.method in ("start", "open")
-            limit_s = self._silent_s + (self._open_deadline_s if starting else 0.0)
+            limit_s = self._silent_s + readers.extra_time_s(reader.call, self._open_deadline_s)
             if now - reader.call.made_at > limit_s:
                 self.lose(reader, NodeLost(f"unresponsive for more than {limit_s:g} s"))
 
@@ -317,12 +316,13 @@ class IngestCoordinator:
         if call.method == "open" and isinstance(error, StreamBroken):
             self._refuse(reader, error)
             return
-        hung_s = time.monotonic() - call.made_at
-        hung = isinstance(error, StreamTimeout) or hung_s > self._open_deadline_s
+        overdue = time.monotonic() - call.made_at > self._open_deadline_s
+        hung = isinstance(error, StreamTimeout) or (overdue and isinstance(error, NodeLost))
         if self._live and not self.iterations and call.method == "open" and hung:
             raise StreamTimeout(  # it would hang again
                 f"Stream '{self.stream}': {reader.name} tried to connect, but "
-                f"{explain_hang(hung_s, adios_version())} Producer status: {self._sign_of_life()}."
+                f"{explain_hang(self._open_deadline_s, adios_version())} Producer status: "
+                f"{self._sign_of_life()}."
             )
         if call.method in ("look", "look_and_take") and isinstance(error, DataError):
             reader.unreadable += not isinstance(error, IterationSkipped)

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from workflow.errors import DataError
-from workflow.runtime.dispatcher import Dispatcher
+from workflow.runtime.dispatcher import STARTUP_S, Dispatcher
 from workflow.runtime.executor import ActorFuture, ActorHandle, Executor
 from workflow.state.journal import Journal
 from workflow.types import StreamState
@@ -77,6 +77,11 @@ class ReaderState:
     def reads(self) -> bool:
         """Return whether the reader is connected and has not seen the stream end."""
         return self.opened and self.state is None
+
+
+def extra_time_s(call: ActorFuture, open_timeout_s: float) -> float:
+    """Return how much longer than others a call may take. Starting includes the imports."""
+    return {"start": max(STARTUP_S, open_timeout_s), "open": open_timeout_s}.get(call.method, 0.0)
 
 
 def awaiting_readers(there: Iterable[ReaderState], *, live: bool) -> bool:

@@ -25,7 +25,14 @@ from typing import Any
 
 from workflow.errors import BillowError, DataError, IterationSkipped, NodeLost, StreamBroken
 from workflow.ingest.in_flight import InFlight, InFlightIteration
-from workflow.ingest.readers import AGAIN_S, LOOK_S, STUCK_S, ReaderState, skip_bad_step
+from workflow.ingest.readers import (
+    AGAIN_S,
+    LOOK_S,
+    STUCK_S,
+    ReaderState,
+    extra_time_s,
+    skip_bad_step,
+)
 from workflow.ingest.secondary_actor import following
 from workflow.runtime.dispatcher import DriverContext
 from workflow.runtime.executor import ActorFuture, ActorHandle, ConcatRefs
@@ -359,8 +366,7 @@ class StreamJoin:
                 continue
             if partner.call.method == "open" and self._under_way.begun:
                 continue  # the writer admits it at its next step, which may take any time
-            starting = partner.call.method in ("start", "open")
-            limit_s = self._silent_s + (self._open_deadline_s if starting else 0.0)
+            limit_s = self._silent_s + extra_time_s(partner.call, self._open_deadline_s)
             if time.monotonic() - partner.call.made_at > limit_s:
                 self._lose(partner, NodeLost(f"unresponsive for more than {limit_s:g} s"))
 

@@ -71,7 +71,7 @@ def open_writer(
 
     Raises:
         ConfigError: An argument is invalid, or the archive already exists.
-        StreamError: The path cannot be opened for writing.
+        StreamError: The path cannot be opened for writing, or already has a running writer.
     """
     kind = _engine(engine, WRITERS)
     if kind == "zarr":
@@ -140,7 +140,8 @@ def open_reader(
             which also replaces `lost_s`. If None, the series ends at its last existing file.
 
     Raises:
-        ConfigError: The source is ambiguous, or the engine is unknown or not installed.
+        ConfigError: The source is ambiguous, or the engine or the writer's data transport is
+            unknown or not installed.
         DataError: The recording is damaged or has another format.
         StreamTimeout: The stream did not appear within `deadline_s`.
         StreamBroken: The writer of `contact` cannot be reached.

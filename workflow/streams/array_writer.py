@@ -75,7 +75,7 @@ class Writer:
 
     Raises:
         ConfigError: An argument is invalid.
-        StreamError: The path cannot be written, or another writer uses the stream.
+        StreamError: The path cannot be written, or another writer uses the stream or file.
     """
 
     def __init__(

@@ -15,7 +15,7 @@ import re
 import tempfile
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -64,9 +64,18 @@ def resolve_stream(path: Path | str) -> Path:
     return found
 
 
-def writer_note_path(path: Path | str) -> WriterStatusFile:
-    """Return the status file that Billow's writer keeps next to its contact file."""
-    return WriterStatusFile(file=Path(contact_name(path) + ".writer"))
+def writer_note_path(path: Path | str, contact: Contact | None = None) -> WriterStatusFile:
+    """Return the status file that Billow's writer keeps next to its contact file.
+
+    It describes the writer of `contact`, or of the present contact file, but no earlier one.
+    """
+    name, since_ns = contact_name(path), 0
+    if contact is not None and contact.mark:
+        since_ns = contact.mark[1]
+    else:
+        with suppress(OSError):
+            since_ns = os.stat(name + ".sst").st_mtime_ns
+    return WriterStatusFile(file=Path(name + ".writer"), since_ns=since_ns)
 
 
 def read_contact(path: Path | str) -> tuple[Contact | None, str]:
@@ -87,13 +96,14 @@ def read_contact(path: Path | str) -> tuple[Contact | None, str]:
     text = content.decode("ascii", "replace")
     if wrong := contact_problem(text):
         return None, f"{file} is not a valid contact file: {wrong}"
-    note = writer_note_path(path)
+    contact = Contact(path=str(path), text=text, mark=mark)
+    note = writer_note_path(path, contact)
     life = note.life()
     if life in (WriterState.LOST, WriterState.STOPPED, WriterState.CLOSED):
         return None, f"its contact file exists, but its writer is {life.value}"
     if wrong := version_mismatch(note.version(), adios_version()):
         return None, wrong
-    return Contact(path=str(path), text=text, mark=mark), ""
+    return contact, ""
 
 
 def _read(file: Path) -> tuple[tuple[int, ...], bytes]:

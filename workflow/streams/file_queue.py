@@ -73,7 +73,7 @@ class FileQueue:
             if time.monotonic() >= ends:
                 what = "BP folder" if self._engine == "bp5" else "file"
                 raise StreamTimeout(
-                    f"stream '{name}': no {what} appeared at {self._path} within {deadline_s} s. "
+                    f"stream '{name}': no {what} appeared at {self._path} within {deadline_s:g} s. "
                     "Check the path and that the writer has started."
                 )
             time.sleep(SCAN_S)

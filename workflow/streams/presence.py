@@ -50,9 +50,17 @@ class WriterState(enum.Enum):
 
 @dataclass(frozen=True, kw_only=True)
 class WriterStatusFile:
-    """The file in which a writer records its identity and state."""
+    """The file in which a writer records its identity and state.
+
+    Attributes:
+        file: Its path.
+        since_ns: When the stream in question was opened, as an mtime. A writer that is gone and
+            last wrote the file before then is a predecessor, and is ignored: other programs open
+            a stream of the same name without replacing the file.
+    """
 
     file: Path
+    since_ns: int = 0
 
     def write(self, state: str, *, checksums: Mapping[str, int] | None = None) -> None:
         """Record "open", "closed" or "abandoned", with the checksums of any closed files.
@@ -105,10 +113,14 @@ class WriterStatusFile:
 
     def _facts(self) -> dict[str, Any]:
         try:
-            facts = json.loads(self.file.read_text())
+            with self.file.open() as opened:
+                facts, written_ns = json.load(opened), os.fstat(opened.fileno()).st_mtime_ns
         except (OSError, ValueError):
             return {}
-        return facts if isinstance(facts, dict) else {}
+        if not isinstance(facts, dict):
+            return {}
+        gone = (WriterState.CLOSED, WriterState.LOST)
+        return {} if written_ns < self.since_ns and _writer_state(facts) in gone else facts
 
 
 def _written_at(file: Path) -> float:

@@ -25,9 +25,15 @@ from workflow.types import Box, Dropped, Frame, Member, StreamState
 from workflow.utils.processes import PYTHON, python_environment
 
 # Fork to detach the helper, so that it survives when its owner's children are killed.
-START = (
-    "import os; os.fork() and os._exit(0)\nfrom workflow.streams.reader_main import main; main()"
-)
+# It sends one byte when its imports are done.
+START = """
+import contextlib, os, sys
+os.fork() and os._exit(0)
+from workflow.streams.reader_main import main
+with contextlib.suppress(OSError):
+    os.write(int(sys.argv[1]), b".")
+main()
+"""
 LOOK_S = 0.2  # interval between writer liveness checks while waiting for data
 HUNG_S = 2.0  # time to wait for data after the writer has exited
 OVER = (StreamState.ENDED, StreamState.PRODUCER_LOST)
@@ -63,14 +69,20 @@ class ProxyReader:
         self._channel, self._owner_pipe = _start_reader_process()
         setup = {"path": path, "contact": contact, "name": name, "parameters": dict(parameters)}
         self._channel.send({**setup, "seat": self._status_file, "deadline_s": deadline_s or 0.0})
+        with suppress(ConnectionError):  # `hear` reports a helper that has exited
+            os.read(self._channel.fileno(), 1)  # its imports do not count against the timeout
         timeout_s = None if deadline_s is None else deadline_s + GRACE_S
         if not select.select([self._channel], [], [], timeout_s)[0]:
             self.close()
-            words = explain_hang(timeout_s or 0.0, adios_version())
+            words = explain_hang(deadline_s or 0.0, adios_version())
             raise StreamTimeout(f"stream '{name}' ({path}): {words}")
-        self._writer = writer_note_path(path)
+        self._writer = writer_note_path(path, contact)
         self._is_writer_gone = self._writer.watch()
-        self.receiver_pid: int = self.hear()
+        try:
+            self.receiver_pid: int = self.hear()
+        except BillowError:
+            self.close()
+            raise
         self._news_at = time.monotonic()
 
     def hear(self) -> Any:

@@ -1,7 +1,10 @@
 """`billow.Writer`, read back by Billow and by openPMD-api."""
 
+import errno
+import fcntl
 import subprocess
 import sys
+from contextlib import ExitStack
 
 import numpy as np
 import pytest
@@ -115,3 +118,45 @@ assert not {{"torch", "ray"}} & set(sys.modules)
     assert process.returncode == fails
     assert [frame.arrays["u"].mean() for frame in frames] == list(range(6))
     assert state is (StreamState.PRODUCER_LOST if fails else StreamState.ENDED)
+
+
+@pytest.mark.parametrize("locks", [True, False])
+def test_a_second_writer_of_a_file_is_refused_and_changes_nothing(tmp_path, monkeypatch, locks):
+    def unsupported(*_):
+        raise OSError(errno.ENOSYS, "no locks on this file system")
+
+    if not locks:
+        monkeypatch.setattr(fcntl, "flock", unsupported)
+    path = tmp_path / "a.bp5"
+    for value in (1.0, 2.0):  # a closed file is replaced
+        with billow.Writer(path) as writer:
+            writer.write(0, {"u": np.full(4, value)})
+            with pytest.raises(billow.StreamError, match="already has a running writer"):
+                billow.Writer(path)
+            writer.write(1, {"u": np.full(4, value)})
+        frames, state = read(path)
+        assert ([f.arrays["u"].mean() for f in frames], state) == ([value] * 2, StreamState.ENDED)
+    assert list(tmp_path.iterdir()) == [path]
+
+
+@pytest.mark.slow
+def test_one_of_several_ranks_gets_a_file_until_it_is_killed(tmp_path):
+    path = tmp_path / "a.bp5"
+    rank = """
+import sys, billow
+try:
+    writer = billow.Writer(sys.argv[1])
+    print("writing", flush=True)
+except billow.StreamError:
+    print("refused", flush=True)
+input()
+"""
+    options = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "env": python_environment()}
+    with ExitStack() as stack:
+        command = [sys.executable, "-c", rank, path]
+        ranks = [stack.enter_context(subprocess.Popen(command, **options)) for _ in range(3)]
+        answers = sorted(process.stdout.readline().strip() for process in ranks)
+        for process in ranks:
+            process.kill()
+    assert answers == [b"refused", b"refused", b"writing"]
+    billow.Writer(path).close()

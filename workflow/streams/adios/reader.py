@@ -42,6 +42,7 @@ from workflow.streams.adios.engine import (
 from workflow.streams.adios.identity import ReaderId, unique_reader_id
 from workflow.streams.adios.index import CHANGED, IndexCache
 from workflow.streams.adios.plain import BASE, PlainStep, is_plain
+from workflow.streams.adios.transport import explaining_transport
 from workflow.streams.bp_files import (
     check_integrity,
     has_index,
@@ -521,6 +522,7 @@ def open_sst(
     Raises:
         StreamBroken: `contact` was given in place of the file, and its writer is unreachable.
         StreamTimeout: No writer appeared within `deadline_s`.
+        ConfigError: The writer uses a data transport that this build of ADIOS2 lacks.
     """
     ends = time.monotonic() + (deadline_s if contact is None else REFUSED_S)
     hint = explain_hang(deadline_s, adios2.__version__)
@@ -531,9 +533,12 @@ def open_sst(
             if found is not None:
                 try:
                     with private_contact_file(found) as file:
-                        return _open_with_unique_id(file, parameters, path, found.text)
+                        return _open_with_unique_id(file, parameters, path, found)
                 except RuntimeError as e:
-                    why = f"cannot connect to its contact address: {error_message(e)}"
+                    # A writer that was killed while opening cannot be told from a predecessor.
+                    last = replace(writer_note_path(path), since_ns=0).life()
+                    cause = "its last known writer is lost" if last is WriterState.LOST else ""
+                    why = f"cannot connect to its contact address: {cause or error_message(e)}"
             if time.monotonic() > ends:
                 break
             time.sleep(PAUSE_S)
@@ -544,21 +549,23 @@ def open_sst(
             f"ends, e.g. source.stream.parameters: {{NetworkInterface: eth0}}."
         )
     raise StreamTimeout(
-        f"stream '{name}': no writer appeared at {path} within {deadline_s} s ({why}). Start the "
+        f"stream '{name}': no writer appeared at {path} within {deadline_s:g} s ({why}). Start the "
         "writer, check the path, and use the same ADIOS2 version on both sides: SST 2.10 is "
         f"incompatible with 2.11 and later (this side: {adios2.__version__})."
     )
 
 
 def _open_with_unique_id(
-    file: str, parameters: Mapping[str, str], path: Path | str, contact: str
+    file: str, parameters: Mapping[str, str], path: Path | str, contact: Contact
 ) -> OpenEngine:
     """Open an SST stream with an ID that no other reader has."""
-    chosen = sst_parameters(parameters, writer=False, interface=interface_towards(contact))
+    chosen = sst_parameters(parameters, writer=False, interface=interface_towards(contact.text))
     parameters = {**chosen, "OpenTimeoutSecs": "1"}
-    number = unique_reader_id(contact_name(path), contact, parameters)
+    number = unique_reader_id(contact_name(path), contact.text, parameters)
     try:
-        return replace(_open("SST", file, parameters, writer_note_path(path)), number=number)
+        with explaining_transport(path):
+            opened = _open("SST", file, parameters, writer_note_path(path, contact))
+        return replace(opened, number=number)
     except BaseException:
         number.let_go()
         raise
@@ -595,7 +602,7 @@ def open_bp(
                     "complete."
                 )
             raise StreamTimeout(
-                f"stream '{name}': no BP folder appeared at {path} within {deadline_s} s. Check "
+                f"stream '{name}': no BP folder appeared at {path} within {deadline_s:g} s. Check "
                 "the path and that the writer has started."
             )
         time.sleep(PAUSE_S)

@@ -18,7 +18,7 @@ import numpy as np
 from workflow.errors import ConfigError, DataError, StreamError
 from workflow.streams.adios.engine import bindings, error_message, sst_parameters
 from workflow.streams.adios.index import CHANGED, INDEX, build_index, encode_changed, has_holes
-from workflow.streams.adios.ownership import claim_stream
+from workflow.streams.adios.ownership import FolderClaim, claim_stream
 from workflow.streams.backpressure import NOBODY
 from workflow.streams.bp_files import checksums
 from workflow.streams.contact import contact_name, writer_note_path
@@ -85,10 +85,12 @@ class AdiosWriter(WriterContext):
             self._io.SetParameters({k: str(v) for k, v in parameters.items()})
             self._status_file = WriterStatusFile(file=Path(name) / "billow.writer")
         self._is_file = engine != "SST"
+        self._claim: FolderClaim | None = None
         try:
             Path(name).parent.mkdir(parents=True, exist_ok=True)
             self._readers = ReaderRegistry(name)
             if self._is_file:
+                self._claim = FolderClaim(Path(path))
                 self._status_file.file.unlink(missing_ok=True)
             else:
                 claim_stream(Path(path))
@@ -110,10 +112,11 @@ class AdiosWriter(WriterContext):
         except Exception as e:
             if not self._is_file:
                 self._status_file.write("abandoned")  # frees the name
+            self._forget()
             raise StreamError(f"{path}: cannot be opened for writing: {error_message(e)}") from e
-        if self._is_file:  # the engine makes the folder
-            self._status_file.write("open")
-        else:
+        # Only now does a file's folder exist. A stream's status must be newer than its contact.
+        self._status_file.write("open")
+        if not self._is_file:
             self._readers.opened(int(self._io.Parameters()["RendezvousReaderCount"]))
         self._stats["rendezvous_s"] = time.monotonic() - self._began
 
@@ -269,6 +272,8 @@ class AdiosWriter(WriterContext):
 
     def _forget(self) -> None:
         self._engine = self._io = self._adios = None
+        if self._claim is not None:
+            self._claim.release()
 
     def stats(self) -> Mapping[str, float]:
         """Return the writer's counters.

@@ -268,8 +268,8 @@ def _wait_for(root: Path, *, name: str, deadline_s: float) -> LogReader:
             )
         if time.monotonic() > ends:
             raise StreamTimeout(
-                f"stream '{name}': no archive appeared at {root} within {deadline_s} s. Check the "
-                "path and that the writer has started."
+                f"stream '{name}': no archive appeared at {root} within {deadline_s:g} s. Check "
+                "the path and that the writer has started."
             )
         time.sleep(PAUSE_S)
     return LogReader(root)
