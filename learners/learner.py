@@ -307,6 +307,7 @@ class TorchLearner:
             values=values,
             rows=batch.rows,
             digest=digest_of({"values": told}),
+            buffers=self.size - self._layout.buffer_offset,
         )
         receipt = {
             "learner": self.name,

@@ -11,6 +11,7 @@
     │   └── PayloadLost             an input of a call was lost with the machine that stored it
     ├── ClusterLost                 the cluster's head node failed, and all actors with it
     ├── QuorumError                 too few learners or reducers are available or agree
+    │   └── NonFiniteLoss           the loss or its gradient is NaN or infinite in every step
     ├── RunFailed                   `billow.run` or `billow.resume` ended in failure
     └── CheckpointError             a checkpoint is missing, corrupt, incompatible or unwritable
 
@@ -68,6 +69,10 @@ class ClusterLost(BillowError):
 
 class QuorumError(BillowError):
     """The run cannot continue because too few learners or reducers are available or agree."""
+
+
+class NonFiniteLoss(QuorumError):
+    """The run cannot continue because the loss or its gradient stays NaN or infinite."""
 
 
 class RunFailed(BillowError):

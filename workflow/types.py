@@ -392,6 +392,7 @@ class Gradient(_ReadOnlyArrays):
         values: The flattened gradient: (d,) float32 for d model parameters.
         rows: Keys of the micro-batch's samples.
         digest: Digest of `values`, as reported by the learner.
+        buffers: How many of the last values are changes of buffers, such as batch-norm statistics.
     """
 
     learner: str
@@ -400,6 +401,7 @@ class Gradient(_ReadOnlyArrays):
     values: Array
     rows: tuple[Key, ...]
     digest: str
+    buffers: int = 0
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -22,7 +22,7 @@ from learners.peers.transport import ExchangeFailed, Messages, Transport
 from learners.reducers.angles import symmetrise
 from learners.reducers.means import mean_with_products
 from learners.reducers.reducer import all_finite
-from learners.reducers.rules import Mean
+from learners.reducers.rules import Mean, median_of_buffers
 from workflow.averaging.blocks import Block, Claim, Contribution, StepReport
 from workflow.digests import digest_of
 from workflow.protocols import Rule
@@ -79,11 +79,20 @@ class DirectAllReduce:
         size: Values per gradient.
         parameters: See `bucket_ranges`.
         voting: Whether to report digests of the gradients.
+        buffers: How many of the last values are changes of buffers.
     """
 
     def __init__(
-        self, transport: Transport, rule: Rule, *, size: int, parameters: int, voting: bool
+        self,
+        transport: Transport,
+        rule: Rule,
+        *,
+        size: int,
+        parameters: int,
+        voting: bool,
+        buffers: int = 0,
     ) -> None:
+        self._buffers = buffers
         self._transport, self._rule, self._voting = transport, rule, voting
         self._rank = transport.group.rank
         self._sharded = getattr(rule, "by_column", False)
@@ -200,6 +209,7 @@ class DirectAllReduce:
             for target, row in zip(stacked, rows, strict=False):
                 target[:] = row[first : first + width]
             result[:] = np.reshape(self._rule(stacked[:-1]), result.shape)
+            median_of_buffers(self._rule, stacked[:-1], result, buffers=self._buffers)
             if measure:
                 stacked[-1] = result
                 kernels.add_products(stacked, gram)

@@ -124,6 +124,7 @@ class PeerLearner(TorchLearner):
             size=self.size,
             parameters=self._layout.gradient_size,
             voting=self._voting,
+            buffers=self.size - self._layout.buffer_offset,
         )
         if (attack := self._shard_attack) is not None:
             self._reduction.corrupt = lambda values, step: attack(

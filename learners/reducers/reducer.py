@@ -5,6 +5,7 @@ Missing, late and invalid gradients are reported in the result instead of raisin
 
 from __future__ import annotations
 
+import statistics
 import time
 from collections import Counter
 from collections.abc import Mapping, Sequence
@@ -18,7 +19,7 @@ from learners.reducers.bounds import guarantee
 from learners.reducers.means import mean_with_products
 from learners.reducers.mixing import reduce_tolerance
 from learners.reducers.pairwise import distances_from_gram
-from learners.reducers.rules import Mean, Median, TrimmedMean
+from learners.reducers.rules import Mean, Median, TrimmedMean, median_of_buffers
 from learners.reducers.suspicion import Suspicion, find_suspects
 from workflow.errors import CheckpointError, ConfigError
 from workflow.protocols import Rule
@@ -87,7 +88,7 @@ class Reducer:
             fitting = reduce_tolerance(
                 rule, count_unusable(came, usable, step=step, expected=expected)
             )
-            values, gram, reason = self._update(fitting, [o.values for o in usable])
+            values, gram, reason = self._update(fitting, usable)
             if np.isfinite(np.diag(gram)).all():
                 break
         measured = gradient_stats(
@@ -125,8 +126,9 @@ class Reducer:
         self._remember(step, measured["agreement"])
         return {"suspects": {k: v for k, v in self.opponents().items() if k in names}, **measured}
 
-    def _update(self, rule: Rule, offers: list[Array]) -> tuple[Array | None, Array, str]:
+    def _update(self, rule: Rule, usable: Sequence[Gradient]) -> tuple[Array | None, Array, str]:
         """Return (update or None, Gram matrix of the gradients and any update, reason)."""
+        offers = [gradient.values for gradient in usable]
         if len(offers) < self._quorum:
             why = f"quorum: {len(offers)} usable of {self._quorum} required"
             return None, gram_matrix(offers), why
@@ -136,6 +138,8 @@ class Reducer:
         values, reason = self._apply(rule, rows[:-1])
         if values is None:
             return None, gram_matrix(rows[:-1]), reason
+        buffers = statistics.median_low(gradient.buffers for gradient in usable)
+        median_of_buffers(rule, rows[:-1], values, buffers=buffers)
         rows[-1] = values
         return values, gram_matrix(rows), ""
 
@@ -156,7 +160,7 @@ class Reducer:
             return None, f"rule: {e}"
         if values.shape != offers[0].shape:
             return None, f"rule: {rule} returned shape {values.shape}"
-        if np.may_share_memory(values, self._room):
+        if np.may_share_memory(values, self._room) or not values.flags.writeable:
             values = values.copy()
         if wrong := _non_finite(values):
             return None, f"rule: {rule} returned {wrong}"

@@ -104,6 +104,16 @@ class MeanAroundMedian:
         return 4 * self.liars / (offers - self.liars) * (1 + median)
 
 
+def median_of_buffers(rule: object, gradients: Array, update: Array, *, buffers: int) -> None:
+    """Set the last `buffers` values of a rule's `update` (d,) to the gradients' median, in place.
+
+    A rule that compares whole gradients bounds the error relative to their spread, which can dwarf
+    a batch-norm statistic. Coordinate-wise rules need no correction.
+    """
+    if buffers > 0 and not getattr(rule, "by_column", False):
+        update[-buffers:] = Median()(gradients[:, -buffers:])
+
+
 def byzantine_ratio(offers: int, liars: int) -> float:
     """Return f / (k - 2f) for f Byzantine gradients out of k, or inf if 2f >= k."""
     return liars / (offers - 2 * liars) if offers > 2 * liars else math.inf

@@ -5,12 +5,10 @@ import random
 import subprocess
 import sys
 import time
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
-from learners.learner import TorchLearner
 from tests.support.runs import with_numpy_learner
 from workflow.state.journal import read_journal
 from workflow.state.liveness import run_status
@@ -101,7 +99,7 @@ def test_a_killed_learner_is_replaced_and_ends_with_everybody_elses_weights(
 
 
 @pytest.mark.slow
-def test_when_all_learners_die_the_run_goes_back_to_the_newest_checkpoint(run_small, monkeypatch):
+def test_when_all_learners_die_the_run_repeats_the_steps_since_its_checkpoint(run_small):
     finished = run_small(
         *LONGER,
         "learners.checkpoint_every=20",
@@ -117,14 +115,7 @@ def test_when_all_learners_die_the_run_goes_back_to_the_newest_checkpoint(run_sm
     assert summary["weights_agree"]
     assert summary["loss_last"] < summary["loss_first"]
     assert len(list((finished.folder / "checkpoints").iterdir())) == 3
-
-    # The result equals that of a run without faults that discards the same updates.
-    discarded, apply = range(40, rewound[0]["was"]), TorchLearner.apply
-
-    def apply_unless_discarded(learner, update):
-        return apply(learner, replace(update, values=None) if update.step in discarded else update)
-
-    monkeypatch.setattr(TorchLearner, "apply", apply_unless_discarded)
+    assert summary["steps_lost"] == rewound[0]["was"] - 40
     expected = run_small(*WORKLOAD, inline=True, name="expected")
     assert summary["weights_digest"] == expected.summary["weights_digest"]
 

@@ -294,9 +294,29 @@ class ShardedAggregator(Aggregator):
 
         if self._compares:
             products, apart = all_pieces("compare", payloads=2)
-            return all_pieces("weigh", RefList(products), out, payloads=1)[0], apart
+            shares = zip(attempt.plan.members, offers, self._buffers_by_chunk(attempt), strict=True)
+            calls = [
+                self._ask(attempt, owner, "weigh", of, RefList(products), out, *buffers, payloads=1)
+                for owner, of, buffers in shares
+            ]
+            return [call.payloads[0] for call in calls], apart
         made, apart = all_pieces("judge", out, payloads=2)
         return made, apart
+
+    def _buffers_by_chunk(self, attempt: AggregationAttempt) -> list[tuple[int, ...]]:
+        """Return the number of buffer changes at the end of each chunk, as optional arguments."""
+        counts = [n for receipt in attempt.receipts.values() for n in receipt.get("buffers", ())]
+        left, size, pieces = (
+            statistics.median_low(counts or [0]),
+            self._size or 0,
+            attempt.plan.pieces,
+        )
+        found: list[tuple[int, ...]] = []
+        for piece in reversed(range(pieces)):
+            here = min(left, size // pieces + (piece < size % pieces))  # as np.array_split cuts
+            found.insert(0, (here,) if here else ())
+            left -= here
+        return found
 
     def _add_up(self, attempt: AggregationAttempt) -> list[Any]:
         """Submit the plan's calls and return the final chunks of its first member."""

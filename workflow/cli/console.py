@@ -144,6 +144,7 @@ def print_summary(summary: Mapping[str, Any], folder: Path) -> None:
         + (" (NOT equal in all of them)" if summary["weights_agree"] is False else ""),
         "faults": f"{summary['restarts']} restarts, {summary['updates_skipped']} updates skipped, "
         f"suspects: {', '.join(summary['suspects']) or 'none'}",
+        **_lost_steps(summary),
         **{f"recording {n}": _recorded(r) for n, r in enumerate(summary["recording"], start=1)},
         "run folder": str(folder),
     }
@@ -187,6 +188,12 @@ def _recorded(facts: Mapping[str, Any]) -> str:
         f"{facts['iterations']} iterations in {facts['archive']}{missing}; "
         f"{facts['end'].replace('_', ' ')}" + (f": {facts['why']}" if facts["why"] else "")
     )
+
+
+def _lost_steps(summary: Mapping[str, Any]) -> dict[str, str]:
+    if not (lost := summary.get("steps_lost")):
+        return {}
+    return {"steps lost": f"{lost}, taken again; {summary['steps_redrawn']} on new batches"}
 
 
 def _arrow(first: float | None, last: float | None) -> str:

@@ -64,6 +64,9 @@ class Progress:
     feed: BatchScheduler
     steps: int = 0
     skipped: int = 0
+    lost: int = 0
+    redrawn: int = 0
+    last_skip: str = "a rank's batch was lost"
     waited_s: float = 0.0
     first_step_at: float | None = None  # time.time()
     suspects: dict[str, str] = field(default_factory=dict)
@@ -142,11 +145,15 @@ class DatasetRun(Run):
     def _deliver(self) -> None:
         """Pass on the next step. If a lost shard left one rank without a batch, all skip it."""
         step = self.feed.take()
-        if step is None or len(step.batches) < self.config.parts:
+        if step is None:
             return
         try:
-            batches = [self.host.fetch(step.batches[rank]) for rank in range(self.config.parts)]
+            batches = [self.host.fetch(batch) for _, batch in sorted(step.batches.items())]
         except PayloadLost:
+            batches = []
+        if len(batches) < self.config.parts:
+            self.training.steps += 1
+            self.training.skipped += 1
             return
         self.exchange.put([(batch, step.manifests[0]["moments"]) for batch in batches])
         for batch in batches:

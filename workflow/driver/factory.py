@@ -123,7 +123,7 @@ class ActorFactory:
             return self._host.start(name, "learner", self._plan.learner, arguments)
         arguments |= {
             "rule": self._plan.rule,
-            "gradients": self._config.offers,
+            "gradients": self._plan.gradients,
             "voting": self._config.reducer.votes,
             "compression": self._plan.compression,
             "shard_attack": self._plan.reducer_attacks.get(actor_index(name)),
@@ -162,7 +162,7 @@ class ActorFactory:
     def _reducer(self, name: str) -> tuple[Callable[..., Any], dict[str, Any]]:
         """Return a reducer's class and constructor arguments."""
         plan, wanted = self._plan, self._config.reducer
-        arguments = {"rule": plan.rule, "quorum": wanted.wanted(self._config.offers)}
+        arguments = {"rule": plan.rule, "quorum": plan.configured_quorum}
         if wanted.count > 1:
             sums = getattr(plan.rule, "of_sums", False)
             arguments = {"rule": None if sums else plan.rule, "compression": plan.compression}
@@ -199,7 +199,7 @@ def make_aggregator(
             compressed=plan.compression is not None,
             sums=getattr(plan.rule, "of_sums", False),
             compares=isinstance(plan.rule, Weighing),
-            quorum=wanted.wanted(plan.config.offers),
+            quorum=plan.configured_quorum,
         )
         crews = [crew(first=i * wanted.count) for i in range(wanted.copies)]
         reducers = ReplicaGroupAggregator(driver, crews) if wanted.copies > 1 else crews[0]

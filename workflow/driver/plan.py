@@ -7,6 +7,7 @@ stream lacks, a model input that no transform produces, or more actors than boxe
 from __future__ import annotations
 
 import inspect
+import logging
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
@@ -41,6 +42,8 @@ from workflow.training.pacing import check_pacing
 from workflow.votes.evidence import Evidence
 from workflow.votes.placements import Placement
 from workflow.votes.redundancy import Always, Redundancy
+
+log = logging.getLogger(__name__)
 
 MAX_MESSAGE_LENGTH = 1200  # plug-ins quote config values, which can be of any length
 MAX_GRID_DIMENSIONS = 16
@@ -89,9 +92,25 @@ class Plan:
     @property
     def quorum(self) -> int:
         """Gradients required for an update: the configured quorum, or more if the rule needs it."""
-        most = self.config.offers
-        wanted = range(self.config.reducer.wanted(most), most)
+        most = self.gradients
+        wanted = range(self.configured_quorum, most)
         return next((offers for offers in wanted if _accepts_count(self.rule, offers)), most)
+
+    @property
+    def configured_quorum(self) -> int:
+        """The number of gradients that `reducer.quorum` asks for."""
+        most = min(self.config.offers, self.gradients)
+        return min(most, self.config.reducer.wanted(most))
+
+    @property
+    def gradients(self) -> int:
+        """Gradients in a complete step."""
+        return _gradients_per_step(self.config, self.rule, self.learner)
+
+    @property
+    def mean(self) -> bool:
+        """Whether the rule is a plain mean."""
+        return _works_on_sums(self.rule)
 
     @property
     def on_learners(self) -> bool:
@@ -101,8 +120,19 @@ class Plan:
     @property
     def stand_in(self) -> bool:
         """Whether a learner may recompute another's micro-batch. Robust rules forbid this."""
-        takes = inspect.signature(getattr(self.learner, "gradient", len)).parameters
-        return _works_on_sums(self.rule) and "name" in takes
+        return _recomputes(self.rule, self.learner)
+
+
+def _recomputes(rule: Rule, learner: object) -> bool:
+    takes = inspect.signature(getattr(learner, "gradient", len)).parameters
+    return _works_on_sums(rule) and "name" in takes
+
+
+def _gradients_per_step(config: Config, rule: Rule, learner: object) -> int:
+    """The mean counts each micro-batch once; a robust rule counts each learner once."""
+    if _recomputes(rule, learner):
+        return config.parts
+    return min(config.parts, config.offers) if _works_on_sums(rule) else config.offers
 
 
 def plan(config: Config) -> Plan:
@@ -141,11 +171,11 @@ def _plan(config: Config) -> Plan:
     _check_training(config, coming)
     model = plugins.build(config.learners.model, "learners.model")
     _check_arrays(model, chain)
-    optimizer = _optimizer(config)
     learner = plugins.load(config.learners.use, "learners.use")
+    rule = _rule(config.reducer.rule)
+    optimizer = _optimizer(config, _gradients_per_step(config, rule, learner))
     if hasattr(learner, "check"):
         learner.check(model, optimizer, **learner_options(config, learner.check))
-    rule = _rule(config.reducer.rule)
     check_stages(config, rule, learner, model, optimizer)
     _check_rule(rule, config.offers)
     averaging = _averaging(config, rule)
@@ -189,10 +219,16 @@ def _named(spec: str | PlugIn, module: str, protocol: type[Any], where: str) -> 
     return plugin
 
 
-def _optimizer(config: Config) -> Any:
+def _optimizer(config: Config, gradients: int) -> Any:
     """Build the optimizer, scaled for the total batch size of a training step."""
+    if gradients < config.parts:
+        log.warning(
+            "replay.micro_batches: each step uses only %d of its %d micro-batches, because this "
+            "rule or learner class allows one gradient per learner. Set learners.count to %d.",
+            *(gradients, config.parts, config.parts),
+        )
     optimizer = build_optimizer(config.learners)
-    return optimizer.for_rows(min(config.parts, config.offers) * config.replay.rows)
+    return optimizer.for_rows(min(config.parts, gradients) * config.replay.rows)
 
 
 def _optional(spec: PlugIn | None, protocol: type[Any], where: str) -> Any:

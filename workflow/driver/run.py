@@ -13,7 +13,7 @@ import signal
 import socket
 import time
 from collections.abc import Callable
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -27,7 +27,7 @@ from workflow.driver.scaling import Scaler
 from workflow.driver.source_restarts import SourceSupervisor
 from workflow.driver.stages import build_stage_loop
 from workflow.driver.telemetry import Telemetry, start_telemetry
-from workflow.errors import BillowError, DataError
+from workflow.errors import BillowError, ConfigError, DataError
 from workflow.ingest.coordinator import IngestCoordinator
 from workflow.ingest.ordered import ordered_stages
 from workflow.monitor.memory import MemorySampler
@@ -50,6 +50,7 @@ from workflow.training.voting import VoteCoordinator
 from workflow.types import StreamState
 from workflow.utils.processes import process_identity
 from workflow.utils.signals import StopRequests, StopWaiting, handling
+from workflow.utils.tracebacks import describe_error, user_lines
 
 log = logging.getLogger(__name__)
 
@@ -57,6 +58,9 @@ TURN_S = 0.2  # longest wait for a result before timeouts are checked
 DROPS_FROM = 20  # boxes to receive before limits.max_dropped applies
 LEAVE_S = 5.0  # timeout for transform actors to disconnect
 DRAIN_S = 60.0  # timeout for pending calls at the end of a run
+
+# After an error in one of these methods, an actor's state may be half changed.
+CHANGES_STATE = frozenset({"apply", "take_weights", "advance", "insert", "batch", "batches"})
 
 
 class Run:
@@ -149,8 +153,12 @@ class Run:
         except StopWaiting:
             self.status, self.reason = "stopped", f"by {self.stop_asked}, before training began"
         except BillowError as e:
-            self.status, self.reason = "failed", f"{type(e).__name__}: {e}"
+            self.status = "failed"
+            self.reason = "\n".join([f"{type(e).__name__}: {e}", *user_lines(e)])
             log.error("%s", self.reason)
+        except Exception as e:  # from a plug-in, or a bug in Billow
+            self.status, self.reason = "failed", describe_error(e)
+            log.error("%s", self.reason, exc_info=not user_lines(e))
         except BaseException as e:  # record it in the summary, then propagate
             self.status, self.reason = "failed", repr(e)
             raise
@@ -278,6 +286,8 @@ class Run:
             stand_in=plan.stand_in,
             past=self._past,
             rotate=bool(plan.attacks) or not plan.stand_in,
+            mean=plan.mean,
+            store_bytes=config.cluster.object_store_mb * 2**20,
             voting=self._voting(driver, reducers) if config.reducer.votes else None,
         )
 
@@ -335,11 +345,34 @@ class Run:
             resume.restore(self, self._saved)
             self._faults.resume(self.training.steps)
         self.keeper = Checkpointer(self)
-        self._loop()
-        if self.team.initial_state is None and self.stop_asked:
-            raise StopWaiting  # the learners may never get their resources
-        self._drain_calls()
+        try:
+            self._loop()
+            if self.team.initial_state is None and self.stop_asked:
+                raise StopWaiting  # the learners may never get their resources
+            self._drain_calls()
+        except Exception as e:
+            if isinstance(e, ConfigError | DataError) or not isinstance(e, BillowError):
+                self._save_after_error()
+            raise
         self._measure()
+
+    def _save_after_error(self) -> None:
+        """Write a checkpoint after an error in a model or a transform, which changed no state."""
+        assert self.keeper is not None
+        self._heartbeat.by_itself, self._stop.waiting = True, False
+        for _ in range(len(self.inbox) + 1):  # each pending call may raise the same error
+            with suppress(Exception):
+                self._drain_calls()
+                break
+        if self.inbox.raised & CHANGES_STATE or not self.training.steps:
+            return
+        self.training.abandon_step()
+        try:
+            self.keeper.finish()
+        except Exception as e:  # the first error is the one to report
+            self.keeper.error = describe_error(e)
+        if self.keeper.error:
+            log.error("No checkpoint was written after the error: %s", self.keeper.error)
 
     def _loop(self) -> None:
         assert self.keeper is not None
@@ -397,6 +430,8 @@ class Run:
             return self.training.between_steps()
         if not self.team.prepared():
             return False  # the learners do not hold the trained weights yet
+        if self.training.steps and not self.team.able():
+            return False  # their replacements may have to repeat steps
         return self._exhausted()
 
     def _exhausted(self) -> bool:

@@ -44,6 +44,7 @@ def build_stage_loop(driver: DriverContext, plan: Plan, feed: BatchScheduler) ->
         deadline_s=config.reducer.deadline_s,
         max_skipped=config.reducer.max_skipped,
         stand_in=True,
+        store_bytes=config.cluster.object_store_mb * 2**20,
     )
 
 

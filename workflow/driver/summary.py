@@ -129,6 +129,8 @@ def summarise(run: RunContext) -> dict[str, Any]:
             **produced["queue"],
         },
         "recording": [line for r in run.recorders.values() for line in r.summary()],
+        "steps_lost": training.lost if training else 0,
+        "steps_redrawn": training.redrawn if training else 0,
         "updates_skipped": training.skipped if training else 0,
         "suspects": dict(training.suspects) if training else {},
         "restarts": run.replaced(),
@@ -152,13 +154,32 @@ def _problem(run: RunContext, balance: Balance) -> str:
         return f"The ledger does not close: {'; '.join(balance.open[:3])}."
     if run.digests and 2 * max(Counter(run.digests.values()).values()) <= len(run.digests):
         return f"The learners ended with different weights: {run.digests}."
-    if run.stop_asked or run.training.steps > run.training.skipped:
+    if run.stop_asked:
         return ""
-    if run.training.steps:
-        return f"Nothing was learned: all {run.training.steps} updates were skipped."
+    steps = run.training.steps
+    if steps and (owed := _steps_owed(run, balance)) != steps:
+        return f"The run took {steps} training steps, but {owed} were due."
+    if steps > run.training.skipped:
+        return ""
+    if steps:
+        return f"Nothing was learned: all {steps} updates were skipped: {run.training.last_skip}."
     if run.status == "stopped":  # a dataset was closed before its first batch
         return ""
     return f"No training step was taken: {_why_untrained(run, balance)}"
+
+
+def _steps_owed(run: RunContext, balance: Balance) -> int:
+    """Return the steps that the limits and the ledger's samples call for.
+
+    This does not use the scheduler's count of samples or steps, so that it checks them.
+    """
+    limits = run.config.limits
+    if run.status == "stopped":  # a dataset may be closed at any step
+        by_limit = run.reason.startswith("limits.max_steps")
+        return (by_limit and limits.max_steps) or run.training.steps
+    samples = balance.fates["trained"] + balance.fates["untrained"]
+    pacing = run.feed.pacing
+    return pacing.steps_for(samples, after_end=max(pacing.after_end, limits.steps_after_end))
 
 
 def _why_untrained(run: RunContext, balance: Balance) -> str:

@@ -34,6 +34,7 @@ from workflow.plugins import suggest_name
 from workflow.protocols import Transform
 from workflow.ranges import Draw, Ranges, RangeSampling, all_equal
 from workflow.types import Array, Box, Dropped, Frame, Key, Sample
+from workflow.utils.tracebacks import describe_error
 from workflow.windows import TimeWindows
 
 log = logging.getLogger(__name__)
@@ -317,7 +318,7 @@ def _apply(stage: Transform, frame: Frame, rng: np.random.Generator) -> Frame | 
         raise
     except (ValueError, ArithmeticError) as e:  # DataError is a ValueError
         reason = f"{type(e).__name__}: {e}"[:MAX_REASON]
-        log.warning("%s: frame dropped by %s: %s", frame.key, by, reason)
+        log.warning("%s: frame dropped by %s: %s", frame.key, by, describe_error(e))
         return Dropped(key=frame.key, by=by, reason=reason)
     if isinstance(outcome, Dropped):
         return outcome

@@ -432,7 +432,12 @@ class InFlight:
         """Replace the prepared frames of an iteration with samples."""
         began = time.monotonic()
         iteration.windows_before = stages.windows.snapshot()
-        result = stages.apply(iteration.packs, iteration.shards, held_out=bool(iteration.held_out))
+        held_out = bool(iteration.held_out)
+        try:
+            result = stages.apply(iteration.packs, iteration.shards, held_out=held_out)
+        except Exception:  # the run stops, and its checkpoint must not include this iteration
+            stages.windows.load_state(iteration.windows_before.state())
+            raise
         arrived = [*result.made, *(item.key for item in result.dropped)]
         for key in arrived:
             self._mark_received(iteration, key)

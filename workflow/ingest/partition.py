@@ -34,7 +34,7 @@ def assign_micro_batches(step: int, learners: Sequence[str], parts: int) -> dict
     """Return each learner's micro-batch index, which rotates by one per training step.
 
     With fewer learners than micro-batches, some are left out of the step. With more, some are
-    computed more than once.
+    computed more than once. Only robust rules use it that way.
     """
     return {name: (i + step) % parts for i, name in enumerate(sorted(learners))}
 

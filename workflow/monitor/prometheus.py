@@ -13,7 +13,7 @@ from prometheus_client import Metric, generate_latest
 
 from workflow.monitor.run_stats import RunStats
 from workflow.monitor.terminal import LiveView
-from workflow.state.journal import RESUME
+from workflow.state.journal import ROLLBACKS
 from workflow.state.journal_reader import tail
 from workflow.state.liveness import RunStatus
 from workflow.types import StreamState
@@ -83,8 +83,8 @@ class MetricsEndpoint:
         with self._lock:
             known = self._view.tally.first_t is not None
             for event in self._tail.each():
-                if known and event["event"] == RESUME:
-                    self._begin()  # resuming invalidates some events already counted
+                if known and event["event"] in ROLLBACKS:
+                    self._begin()  # a rollback invalidates some events already counted
                     self._view.take(self._tail.each())
                     break
                 self._view.feed(event)

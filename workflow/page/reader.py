@@ -17,7 +17,7 @@ from workflow.monitor.csv_files import format_cell
 from workflow.page import cache
 from workflow.page.charts import WIDEST, Told
 from workflow.page.state import PageState
-from workflow.state.journal import RESUME
+from workflow.state.journal import ROLLBACKS
 from workflow.state.journal_reader import sample_events, tail
 
 log = logging.getLogger(__name__)
@@ -179,8 +179,8 @@ class PageReader:
         events = self._tail.each()
         while some := list(islice(events, AT_ONCE)):
             with self._lock:
-                if not self._first and any(event["event"] == RESUME for event in some):
-                    self._begin()  # resuming invalidates some events already read
+                if not self._first and any(event["event"] in ROLLBACKS for event in some):
+                    self._begin()  # a rollback invalidates some events already read
                     return
                 for event in some:
                     self._picture.take(event)

@@ -31,6 +31,7 @@ class Dispatcher:
         self._host = host
         self._waiting: dict[ActorFuture, tuple[Take, Fail]] = {}
         self._due: dict[ActorFuture, tuple[float, float]] = {}  # time.monotonic(), seconds allowed
+        self.raised: set[str] = set()  # the methods in which an actor raised an unexpected error
 
     def expect(
         self, call: ActorFuture, take: Take, failed: Fail, within_s: float = math.inf
@@ -87,6 +88,9 @@ class Dispatcher:
             except BillowError as e:
                 failed(e)
                 continue
+            except Exception:
+                self.raised.add(call.method)
+                raise
             take(receipt)
 
     def _kill_unresponsive(self) -> None:

@@ -41,7 +41,19 @@ Event = dict[str, Any]
 FOLDER = "journal"  # in the run folder
 RUN = "run.jsonl"  # the driver's file in FOLDER
 HEARTBEAT = "run/heartbeat"
-RESUME = "run/resume"
+RESUME, REPEAT = "run/resume", "run/repeat"
+ROLLBACKS = (RESUME, REPEAT)  # events that supersede earlier ones
+# What a step writes, and writes again when it is repeated.
+STEP_EVENTS = (
+    "learner/loss",
+    "learner/lr",
+    "reduce/update",
+    "reduce/skipped",
+    "reduce/block",
+    "weights/digest",
+    "vote/deal",
+    "stages/block",
+)
 MAX_T = 1e12  # [s] larger timestamps indicate corruption
 HOLD_S = 0.05  # how long the driver buffers events
 THREAD = "journal"  # name of the thread that writes them
@@ -282,11 +294,11 @@ class Events(Iterator[Event]):
                 log.info("%s: the last line is truncated; its writer was killed.", file)
 
 
-RESUMED = encode({"event": RESUME})[1:-2]  # occurs in every `run/resume` line
+RESUMED = encode({"event": "run/re"})[1:-3]  # occurs in every line of ROLLBACKS
 
 
 class RollbackFilter:
-    """Identifies the lines of a file that a resume rolled back. Feed it every line, in order."""
+    """Identifies the lines of a file that were rolled back. Feed it every line, in order."""
 
     def __init__(self, resumes: Sequence[tuple[int, Event]] = ()) -> None:
         self._resumes = resumes  # (byte offset, event)
@@ -302,7 +314,8 @@ class RollbackFilter:
             lines.seek(0)
             for line in lines:
                 event = decode(line)[0] if RESUMED in line else None
-                said = [event.get(name) for name in ("since", "after")] if event else [None]
+                names = ("step",) if event and event["event"] == REPEAT else ("since", "after")
+                said = [event.get(name) for name in names] if event else [None]
                 if event is not None and all(isinstance(place, int) for place in said):
                     found.append((at, event))
                 at += len(line)
@@ -314,11 +327,15 @@ class RollbackFilter:
     def passes(self, line: bytes, event: Event | None) -> bool:
         """Advance by one line and return True if that line was rolled back."""
         at, self._at = self._at, self._at + len(line)
-        return any(
-            at < to
-            and ((at >= resume["since"] and not _is_of(event, resume)) or _is_ahead(event, resume))
-            for to, resume in self._resumes
-        )
+        return any(at < to and _supersedes(rollback, event, at) for to, rollback in self._resumes)
+
+
+def _supersedes(rollback: Event, event: Event | None, at: int) -> bool:
+    """Return whether a rollback undoes an earlier event, which is at byte `at`."""
+    if rollback["event"] == REPEAT:
+        step = number(event.get("step")) if event and event["event"] in STEP_EVENTS else None
+        return step is not None and bool(step >= rollback["step"])
+    return (at >= rollback["since"] and not _is_of(event, rollback)) or _is_ahead(event, rollback)
 
 
 def _is_of(event: Event | None, resume: Event) -> bool:

@@ -56,6 +56,7 @@ class BoxOutcome(enum.Enum):
 
 Outcome = tuple[BoxOutcome, str, str]  # (fate, by whom, why)
 WAS_TRAINED = (BoxOutcome.TRAINED, "", "")
+UPDATE_LOST = (BoxOutcome.UNTRAINED, "run", "its updates were lost with the learners")
 
 
 @dataclass
@@ -287,15 +288,26 @@ class Ledger:
         """Record a box's outcome. Give `by` and `why` for LOST, DROPPED and UNTRAINED."""
         self.entries.edit(key).fates.append((fate, by, why))
 
-    def trained(self, now: Iterable[Key], replayed: Iterable[Key]) -> None:
-        """Record the recent and replayed rows that contributed to an applied update."""
+    def trained(self, now: Iterable[Key], replayed: Iterable[Key]) -> list[Key]:
+        """Record the recent and replayed rows of an applied update; return those first used."""
+        first_used = []
         for keys, again in ((now, 0), (replayed, 1)):
             for key in keys:
                 entry = self.entries.edit(key)
-                if not entry.drawn and WAS_TRAINED not in entry.fates:
+                if WAS_TRAINED not in entry.fates:
                     entry.fates.append(WAS_TRAINED)
+                    first_used.append(key)
                 entry.drawn += 1
                 entry.replayed += again
+        return first_used
+
+    def withdraw(self, first_used: Iterable[Key], *, drawn: int, replayed: int) -> None:
+        """Undo `trained` for an update that was lost, given its result and its row counts."""
+        self.entries.drawn -= drawn
+        self.entries.replayed -= replayed
+        for key in first_used:
+            fates = self.entries.edit(key).fates
+            fates[fates.index(WAS_TRAINED)] = UPDATE_LOST
 
     def untrained(self, keys: Iterable[Key], *, by: str, why: str) -> None:
         """Mark discarded samples as untrained, unless they already have an outcome."""
@@ -304,7 +316,7 @@ class Ledger:
                 self.end(key, BoxOutcome.UNTRAINED, by=by, why=why)
 
     def readmit(self, keys: Iterable[Key]) -> None:
-        """Withdraw the outcome UNTRAINED of samples that a checkpoint returned to replay."""
+        """Withdraw the outcome UNTRAINED of samples that are drawn again after a rollback."""
         for key in keys:
             fates = self.entries.edit(key).fates
             fates[:] = [fate for fate in fates if fate[0] is not BoxOutcome.UNTRAINED]

@@ -43,7 +43,7 @@ def read_step_log(folder: Path) -> StepLog:
                 past.updates[step] = event
             case "weights/digest":
                 past.digests[step] = event["value"]
-            case "learner/rewound":
+            case "learner/rewound" if not event.get("repeated"):  # earlier versions went on
                 past.rewound.add(event["was"])
             case "vote/deal":
                 past.deals[step] = event

@@ -32,6 +32,7 @@ class PreparedStep:
     step: int
     batches: dict[int, Any] = field(default_factory=dict)  # index -> reference; omitted if empty
     manifests: dict[int, Mapping[str, Any]] = field(default_factory=dict)
+    requested: bool = False  # the shards were asked for its micro-batches
 
 
 class BatchScheduler:
@@ -66,6 +67,7 @@ class BatchScheduler:
         self._prepared: deque[PreparedStep] = deque()
         self._batches_made = self._batches_before = 0  # in total; at the last insertion
         self._horizon = 0  # steps before this one may be drawn beyond `prepare`
+        self._repeats_until = 0  # steps before this one were taken once already
         self.step_bytes = 0  # size of a step's micro-batches
         self._shards = [
             ShardSupervisor(
@@ -85,6 +87,7 @@ class BatchScheduler:
 
     def turn(self, ready: deque[InFlightIteration]) -> None:
         """Insert iterations and draw batches until nothing is due or the queue is full."""
+        self._draw_repeated()
         if self.pacing.budget is not None:  # it decides on insertions, even if the queue is full
             if not self.pacing.holds(len(ready)):
                 self._insert(ready)
@@ -102,6 +105,25 @@ class BatchScheduler:
             else:
                 break
         self._draw(due)
+
+    def put_back(self, step: PreparedStep) -> None:
+        """Return a step that was taken but not finished."""
+        self._prepared.appendleft(step)
+
+    def repeat(self, steps: Sequence[PreparedStep]) -> None:
+        """Queue finished steps again. Those without micro-batches get new ones from replay."""
+        if steps:
+            self._prepared.extendleft(reversed(steps))
+            self._repeats_until = max(self._repeats_until, steps[-1].step + 1)
+            self._horizon = 0
+            self.redraw_lost(suspected=True)
+
+    def _draw_repeated(self) -> None:
+        """Draw for repeated steps as their turn comes, so that they do not fill the memory."""
+        if self._prepared and (first := self._prepared[0].step) < self._repeats_until:
+            for one in islice(self._prepared, max(self._prepare, self._horizon - first)):
+                if not one.requested:
+                    self._draw([one])
 
     def _optional_step(self) -> bool:
         """Grant an extra step only into a short queue, since a new sample has to wait for it."""
@@ -130,8 +152,8 @@ class BatchScheduler:
 
     @property
     def rewound(self) -> bool:
-        """Whether a shard went back to a checkpoint, and so may hold samples that it evicted."""
-        return any(shard.rewound for shard in self._shards)
+        """Whether a shard or the training went back, so that "untrained" may not be final."""
+        return bool(self._repeats_until) or any(shard.rewound for shard in self._shards)
 
     def take(self) -> PreparedStep | None:
         """Pop the next step if all its micro-batches are ready."""
@@ -139,14 +161,16 @@ class BatchScheduler:
 
     def tell(self, step: int, part: int, rows: Sequence[Key], loss: float) -> None:
         """Record a loss, to be passed to loss-prioritised shards `lag` steps later."""
+        if step < self._repeats_until:
+            return
         if self._on_loss is not None:
             self._on_loss(rows, loss)
         if self._lag:
             self.losses.setdefault(step, {}).setdefault(part, []).append((rows, loss))
 
     def idle(self) -> bool:
-        """Return whether no batch is being drawn or waiting to be used."""
-        return not self._prepared
+        """Return whether every step that is due has been drawn and taken."""
+        return not self._prepared and self._batches_made >= self.pacing.owed
 
     def lose(self, part: int, node: ActorHandle, error: BillowError) -> None:
         """Replace a failed shard."""
@@ -160,6 +184,7 @@ class BatchScheduler:
             "pacing": self.pacing.state(),
             "made": self._batches_made,
             "rewound": self.rewound,
+            "repeats_until": self._repeats_until,
             "prepared": [{"step": p.step, "manifests": {**p.manifests}} for p in self._prepared],
             "losses": [(step, [*told.items()]) for step, told in self.losses.items()],
         }
@@ -174,9 +199,10 @@ class BatchScheduler:
         """Restore an unused scheduler; `shards` holds the state of each replay shard."""
         self.pacing.load_state(state["pacing"])
         self._batches_made = self._batches_before = state["made"]
+        self._repeats_until = state.get("repeats_until", 0)
         self.losses = {step: dict(told) for step, told in state["losses"]}
         for saved in state["prepared"]:
-            prepared = PreparedStep(step=saved["step"])
+            prepared = PreparedStep(step=saved["step"], requested=bool(saved["manifests"]))
             for part, manifest in saved["manifests"].items():
                 prepared.manifests[int(part)] = manifest
                 if batch := batches.get(f"{saved['step']}/{part}"):
@@ -189,6 +215,8 @@ class BatchScheduler:
     # ------------------------------------------------------------ internals
 
     def _draw(self, due: Sequence[PreparedStep]) -> None:
+        for one in due:
+            one.requested = True
         for steps in [due] if self._bulk and due else [[one] for one in due]:
             losses = [self.losses.pop(one.step - self._lag, {}) for one in steps]
             for part in range(self.pacing.parts):

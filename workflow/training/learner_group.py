@@ -67,6 +67,7 @@ class LearnerGroup:
         self._held: list[LearnerMember] | None = None  # replacements that wait for `release`
         self.slots = sorted(names)  # these name a step's gradients, whoever computes them
         self._starts: dict[str, ActorFuture] = {}
+        self.on_rewound: Callable[[], None] = lambda: None  # the weights are the checkpoint's again
         for name in names:
             self._spawn(name)
 
@@ -140,7 +141,13 @@ class LearnerGroup:
 
     def keep(self, step: int, state: Any) -> None:
         """Keep a driver-owned reference to the newest checkpoint, in case all learners die."""
-        self._saved = (step, state)
+        if step <= self.steps:  # otherwise the run went back while it was being written
+            self._saved = (step, state)
+
+    @property
+    def saved_step(self) -> int:
+        """The number of steps in the state that is loaded if all learners die."""
+        return self._saved[0]
 
     def go_on(self, step: int, state: Any) -> None:
         """Resume from a reference to a checkpoint's state. Call this before `begin`."""
@@ -195,7 +202,7 @@ class LearnerGroup:
         """Evaluate the referenced windows on one learner and pass the result to `take`."""
         for member in self.able()[:1]:
             call = self._host.call(member.node, method, windows)
-            self._inbox.expect(call, take, partial(self.lose, member.node))
+            self._inbox.expect(call, take, on_actor_lost(partial(self.lose, member.node)))
 
     def source(self, but: LearnerMember | None = None) -> LearnerMember | None:
         """Choose a trusted learner to copy state from, preferring one that is in sync."""
@@ -357,24 +364,25 @@ class LearnerGroup:
         """Handle a failed transfer of the newest weights; if they are lost, roll back."""
         if isinstance(error, PayloadLost):
             self._newest = None
-            self._tell_rewound(member)
+            self._report_rewound(member.name)
         else:
             self.lose(member.node, error)
 
-    def _tell_rewound(self, member: LearnerMember) -> None:
-        step, _ = self._saved
-        self._journal.write("learner/rewound", learner=member.name, step=step, was=self.steps)
+    def _report_rewound(self, name: str) -> None:
+        step, was = self.saved_step, self.steps
+        self._journal.write("learner/rewound", learner=name, step=step, was=was, repeated=True)
+        self.on_rewound()
 
     def _of_nobody(self, member: LearnerMember) -> Any:
         """Return the checkpoint's state when no trusted learner has the current weights.
 
-        Later progress is lost unless the reducers still hold the weights.
+        Later steps must be repeated unless the reducers still hold the weights.
         """
         self._said.clear()
         for other in [m for m in self.able() if m is not member]:
             self.lose(other.node, QuorumError("no trusted learner can confirm its weights"))
         if self._newest is None:
-            self._tell_rewound(member)
+            self._report_rewound(member.name)
         return self._saved[1]
 
     def _told(

@@ -9,6 +9,8 @@ gradient, so a failed learner is reported as missing from the update.
 
 from __future__ import annotations
 
+import logging
+import math
 import time
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
@@ -17,16 +19,22 @@ from functools import partial
 from typing import Any
 
 from workflow.aggregation.base import Aggregator, StepGradients
-from workflow.errors import BillowError, PayloadLost, QuorumError
+from workflow.errors import BillowError, NodeLost, NonFiniteLoss, PayloadLost, QuorumError
 from workflow.ingest import partition
 from workflow.runtime.dispatcher import DriverContext
 from workflow.runtime.executor import ActorFuture, actor_index
+from workflow.state.journal import REPEAT
 from workflow.state.step_log import StepLog
 from workflow.training.batch_scheduler import BatchScheduler, PreparedStep
 from workflow.training.learner_group import LearnerGroup
+from workflow.training.step_history import StepHistory, StepRecord
 from workflow.training.voting import VoteCoordinator, VoteResult
 from workflow.types import Key
 
+log = logging.getLogger(__name__)
+
+STORE_SHARE = 1 / 8  # of Ray's object store for prefetched batches, and again for used ones
+NON_FINITE = "non-finite"  # how reducers begin this reason for rejecting a gradient
 TRIES = 3  # attempts per micro-batch; limited because the data may be what crashes learners
 
 
@@ -43,6 +51,7 @@ class TrainingStep:
     losses: dict[str, float] = field(default_factory=dict)  # by learner
     digests: Mapping[str, str] = field(default_factory=dict)  # by micro-batch, when voting
     unverified: frozenset[str] = frozenset()  # micro-batches without a majority
+    non_finite: bool = False  # a loss or gradient was NaN or infinite
     began: float = field(default_factory=time.monotonic)  # [s]
 
     @property
@@ -67,6 +76,8 @@ class TrainingLoop:
         past: StepLog | None = None,
         voting: Callable[[dict[str, str]], VoteCoordinator] | None = None,
         rotate: bool = True,
+        mean: bool = False,
+        store_bytes: int = 0,
     ) -> None:
         self._inbox = driver.inbox
         self._ledger, self._journal = driver.ledger, driver.journal
@@ -76,14 +87,22 @@ class TrainingLoop:
         self._max_skipped, self._past = max_skipped, past
         self._stand_in = stand_in  # whether learners recompute each other's micro-batches
         self._rotate = rotate  # otherwise each learner stays with the replay shard on its node
+        self._mean = mean or stand_in  # then a micro-batch must not count twice
+        self._history = StepHistory(driver.ledger, budget_bytes=STORE_SHARE * store_bytes)
+        self._rewound = False  # the learners have lost the steps since the checkpoint
+        team.on_rewound = self._note_rewound
         self.steps = 0  # taken
         self.skipped = 0
+        self.last_skip = ""  # why the latest skipped step gave no update
+        self.lost = 0  # steps that were discarded with the learners' weights, and taken again
+        self.redrawn = 0  # those of them whose micro-batches had to be drawn anew
         self.suspects: dict[str, str] = {}
         self._voting = voting(self.suspects) if voting else None
         self.waited_s = 0.0  # idle time since the first step
         self.first_step_at: float | None = None  # time.time()
         self._current: TrainingStep | None = None
         self._skipped_in_row = 0
+        self._warned = False  # about non-finite values
         self._short_since: float | None = None  # start of the current shortage of learners
         self._idle_since = time.monotonic()
 
@@ -102,8 +121,14 @@ class TrainingLoop:
         return True
 
     def idle(self) -> bool:
-        """Return whether no step is in progress or prefetched."""
+        """Return whether no step is in progress, prefetched or due."""
         return self._current is None and self.feed.idle()
+
+    def abandon_step(self) -> None:
+        """Give up a step that an error interrupted, so that a checkpoint includes its batches."""
+        if self._current is not None:
+            self.feed.put_back(self._current.prepared)
+            self._current = None
 
     def turn(self) -> None:
         """Start the next step if none is running and its batches and learners are ready."""
@@ -161,6 +186,8 @@ class TrainingLoop:
             "steps": self.steps,
             "skipped": self.skipped,
             "skipped_in_row": self._skipped_in_row,
+            "lost": self.lost,
+            "redrawn": self.redrawn,
             "suspects": {**self.suspects},
             "waited_s": self.waited_s,
             "trained_s": None if since is None else time.time() - since,
@@ -171,12 +198,38 @@ class TrainingLoop:
         """Restore the counters."""
         self.steps, self.skipped = state["steps"], state["skipped"]
         self._skipped_in_row = state["skipped_in_row"]
+        self.lost, self.redrawn = state.get("lost", 0), state.get("redrawn", 0)
         self.suspects.update(state["suspects"])  # in place: shared with the vote coordinator
         self.waited_s = state["waited_s"]
         if self._voting and state.get("votes"):
             self._voting.load_state(state["votes"])
         if state["trained_s"] is not None:
             self.first_step_at = time.time() - state["trained_s"]
+
+    # ------------------------------------------------------------ loss of all learners
+
+    def _note_rewound(self) -> None:
+        self._rewound = True
+        if self.between_steps():
+            self._repeat_lost_steps()
+
+    def _repeat_lost_steps(self) -> None:
+        """Return the counters, the ledger and the batches to the checkpoint's step."""
+        if not self._rewound:
+            return
+        self._rewound, first = False, self.team.saved_step
+        steps, skipped = self._history.undo(since=first)
+        redrawn = sum(not step.requested for step in steps)
+        if steps:
+            self._journal.write(REPEAT, step=first, value=len(steps), redrawn=redrawn)
+            log.warning(
+                "The weights were lost. Repeating steps %d to %d, %d of them on new batches.",
+                *(first, self.steps - 1, redrawn),
+            )
+        self.lost, self.redrawn = self.lost + len(steps), self.redrawn + redrawn
+        self.skipped, self._skipped_in_row = self.skipped - skipped, 0
+        self.steps = self.team.steps = first
+        self.feed.repeat(steps)
 
     # ------------------------------------------------------------ gradients
 
@@ -195,10 +248,14 @@ class TrainingLoop:
     def _deal(self, step: int) -> dict[str, int]:
         if self._past is not None:
             return self._past.dealt(step)
-        names = self.team.slots if self._stand_in else self.team.in_step()
-        if not self._rotate and len(names) == self.feed.pacing.parts:
-            return {name: i for i, name in enumerate(sorted(names, key=actor_index))}
-        return partition.assign_micro_batches(step, names, self.feed.pacing.parts)
+        names, parts = self.team.in_step(), self.feed.pacing.parts
+        if self._stand_in:  # the micro-batches of learners that do not exist go to the least busy
+            names = [f"learner-{i}" for i in range(max(parts, len(self.team.slots)))]
+        if not self._rotate and len(names) >= parts:
+            return {name: i for i, name in enumerate(sorted(names, key=actor_index)[:parts])}
+        places = max(parts, len(names)) if self._mean else parts
+        dealt = partition.assign_micro_batches(step, names, places)
+        return {name: part for name, part in dealt.items() if part < parts}
 
     def _go_on(self, step: TrainingStep) -> None:
         """Dispatch due micro-batches to available learners; aggregate once none is pending."""
@@ -232,6 +289,7 @@ class TrainingLoop:
         """Aggregate the gradients that won the vote, which are keyed by micro-batch name."""
         step.offers, step.losses = dict(chosen.offers), dict(chosen.losses)
         step.digests, step.unverified = chosen.digests, chosen.unverified
+        step.non_finite = bool(chosen.spoilt)
         if self._past is not None:
             update = self._past.updates[step.number]
             step.offers = {n: call for n, call in step.offers.items() if n in update["heard"]}
@@ -265,6 +323,8 @@ class TrainingLoop:
             self._go_on(step)
 
     def _no_offer(self, step: TrainingStep, name: str, error: BillowError) -> None:
+        if not isinstance(error, NodeLost):
+            raise error  # from the model or its inputs, so a replacement would fail too
         call = step.waiting.pop(name)
         step.owed.add(name)
         if isinstance(error, PayloadLost):  # the micro-batch is lost, so retrying cannot help
@@ -301,12 +361,31 @@ class TrainingLoop:
         if self._voting and step.digests and not self._voting.accepts(receipt):
             return
         self.team.apply(update)
-        self._record(step, {**receipt, "suspects": self._makers(step, receipt)})
+        rejected = [n for n, why in receipt["suspects"].items() if why.startswith(NON_FINITE)]
+        step.non_finite |= bool(rejected)
+        # The data or the weights are the cause if the loss, or most gradients, are not finite.
+        widespread = 2 * len(rejected) > len(step.offers)
+        honest = [n for n in rejected if widespread or not math.isfinite(step.losses.get(n, 0.0))]
+        suspects = {name: why for name, why in receipt["suspects"].items() if name not in honest}
+        suspects = self._makers(step, {**receipt, "suspects": suspects})
+        found = {"non_finite": rejected} if rejected else {}
+        if honest and not self._warned:
+            self._warned = True
+            log.warning(
+                "Step %d: the loss or gradient of %d of %d micro-batches is NaN or infinite. Such "
+                "micro-batches are left out.",
+                *(step.number, len(honest), len(step.offers)),
+            )
+        self._record(step, {**receipt, "suspects": suspects, **found})
+        if self._rewound:  # this step began before the weights were lost
+            self.team.rewind()
+            self._repeat_lost_steps()
 
     def _record(self, step: TrainingStep, receipt: Mapping[str, Any]) -> None:
         """Enter a finished step in the journal and the ledger."""
         self.suspects |= receipt["suspects"]
         self._journal.write("reduce/update", **receipt)
+        record = StepRecord(step=step.number, skipped=bool(receipt["reason"]))
         if receipt["reason"]:
             self._skip(step, receipt["reason"])
         else:
@@ -317,8 +396,13 @@ class TrainingLoop:
                 rows = [Key(*row) for row in manifest["rows"]]
                 if rewound:
                     self._ledger.readmit(rows)
-                self._ledger.trained(rows[: manifest["from_now"]], rows[manifest["from_now"] :])
+                recent, replayed = rows[: manifest["from_now"]], rows[manifest["from_now"] :]
+                record.first_used += self._ledger.trained(recent, replayed)
+                record.drawn += len(rows)
+                record.replayed += len(replayed)
                 self.feed.tell(step.number, part, rows, step.losses[name])
+        self._history.forget(before=self.team.saved_step)
+        self._history.add(record, step.prepared, step_bytes=self.feed.step_bytes)
         self.steps += 1
         self.first_step_at = self.first_step_at or time.time()
         self._current, self._idle_since = None, time.monotonic()
@@ -335,10 +419,14 @@ class TrainingLoop:
     def _skip(self, step: TrainingStep, why: str) -> None:
         self.skipped += 1
         self._skipped_in_row += 1
+        advice = "Start more learners, or lower reducer.quorum."
+        if step.non_finite:
+            why = f"the loss or its gradient is NaN or infinite ({why})"
+            advice = "Lower the learning rate, clip the gradients, or check the data and the loss."
         self._journal.write("reduce/skipped", step=step.number, why=why)
+        self.last_skip = why
         if self._skipped_in_row > self._max_skipped:
-            raise QuorumError(
+            raise (NonFiniteLoss if step.non_finite else QuorumError)(
                 f"reducer.max_skipped: {self._skipped_in_row} consecutive training steps produced "
-                f"no update (the limit is {self._max_skipped}). Last reason: {why}. Start more "
-                "learners, or lower reducer.quorum."
+                f"no update (the limit is {self._max_skipped}). Last reason: {why}. {advice}"
             )

@@ -102,15 +102,14 @@ class Pacing:
     @property
     def owed(self) -> int:
         """The total number of training steps due so far."""
+        return self.steps_for(self.samples, after_end=self.after_end)
+
+    def steps_for(self, samples: int, *, after_end: int) -> int:
+        """Return the steps due for a number of samples, including all steps that were granted."""
         if self._start is None:
             return 0
-        new = self.samples - self._start
-        return (
-            int(new * self.batches_per_sample / self.parts)
-            + self.extra
-            + self.after_end
-            + self._more
-        )
+        new = samples - self._start
+        return int(new * self.batches_per_sample / self.parts) + self.extra + after_end + self._more
 
 
 def make_pacing(config: Config) -> Pacing:

@@ -26,7 +26,7 @@ from workflow.protocols import Rule
 from workflow.runtime.dispatcher import DriverContext
 from workflow.runtime.executor import ActorFuture, RefList, actor_index
 from workflow.training.batch_scheduler import PreparedStep
-from workflow.training.loop import TrainingLoop, TrainingStep
+from workflow.training.loop import STORE_SHARE, TrainingLoop, TrainingStep
 from workflow.training.peer_group import PeerGroup
 from workflow.training.voting import LEAST_S, micro_batch_name
 
@@ -37,7 +37,6 @@ OVERHEAD = 0.02  # blocks are longer if saving the state would exceed this share
 MAX_STEPS = 64  # per block
 MAX_BACKOFF = 256  # single steps after repeated rollbacks
 BARRED_STEPS = 1000  # after a learner's shard of an update was disputed
-STORE_SHARE = 1 / 8  # of Ray's object store that prefetched batches may fill
 
 
 @dataclass(kw_only=True)

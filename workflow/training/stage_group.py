@@ -96,10 +96,12 @@ class EvaluatorGroup(LearnerGroup):
     def recover(self) -> None:
         """Handle a lost object: return to the checkpoint if a stage's last copy is gone."""
         if not self._stages.drop_lost():
-            step, state = self._saved
-            self._stages.start_from(state, keep_extras=False)
+            self._stages.start_from(self._saved[1], keep_extras=False)
             self._loaded, self.rewinds = None, self.rewinds + 1
-            self._journal.write("learner/rewound", learner="stages", step=step, was=self.steps)
+            self._report_rewound("stages")
+
+    def rewind(self) -> None:
+        """Do nothing: `recover` has already given the stages the checkpoint's state."""
 
     def _refresh(self) -> None:
         for member in self.able():

@@ -162,6 +162,11 @@ class StageTrainingLoop(PeerTrainingLoop):
         if self._rollbacks > MAX_ROLLBACKS:
             raise QuorumError(f"The pipeline stages failed {self._rollbacks} times in a row: {why}")
         self._length, self._idle_since = 1, time.monotonic()
+        self._repeat_lost_steps()
+
+    def _repeat_lost_steps(self) -> None:
+        super()._repeat_lost_steps()
+        self.learners.steps = self.steps
 
     def _commit_block(
         self, block: StageBlock, reports: Sequence[StageReport], calls: Sequence[ActorFuture]
@@ -172,6 +177,7 @@ class StageTrainingLoop(PeerTrainingLoop):
                     f"The replicas of stage {stage} diverged after step {self.steps}. Check that "
                     "the optimizer is deterministic and that they run on the same hardware."
                 )
+        self._rewound = False  # this block has replaced any state that was lost
         self._states.copies = [[calls[r].payloads for r in sorted({*rs})] for rs in block.routes]
         names, count = [call.node.name for call in calls], len(block.steps)
         total_s = max(report.updates[max(block.steps)][2] for report in reports)
@@ -232,4 +238,5 @@ class StageTrainingLoop(PeerTrainingLoop):
             "suspects": {micro_batch_name(part): "its values were not finite" for part in bad},
             "norms": {},
         }
-        self._record(TrainingStep(prepared=prepared, parts=used, losses=losses), receipt | fields)
+        step = TrainingStep(prepared=prepared, parts=used, losses=losses, non_finite=bool(bad))
+        self._record(step, receipt | fields)

@@ -18,7 +18,7 @@ from functools import partial
 from typing import Any
 
 from workflow.aggregation.sharded import REMEMBERED, straggler_timeout
-from workflow.errors import BillowError, ConfigError, PayloadLost, QuorumError
+from workflow.errors import BillowError, ConfigError, NodeLost, PayloadLost, QuorumError
 from workflow.runtime.dispatcher import DriverContext
 from workflow.runtime.executor import ActorFuture, ActorHandle
 from workflow.training.batch_scheduler import PreparedStep
@@ -466,6 +466,8 @@ class VoteCoordinator:
         self._next(vote)
 
     def _no_vote(self, vote: StepVote, task: Task, error: BillowError) -> None:
+        if not isinstance(error, NodeLost):
+            raise error  # from the model or its inputs, so a replacement would fail too
         self._busy[task[0]] -= 1
         call = vote.open.pop(task)
         if not isinstance(error, PayloadLost):

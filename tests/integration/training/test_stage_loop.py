@@ -115,7 +115,8 @@ def test_training_returns_to_the_checkpoint_if_a_stages_state_is_lost(tmp_path):
     assert digest(done.summary)
     assert [(e["step"], e["was"]) for e in done.events("learner/rewound")] == [(0, 10)]
     state = resume.find(done.folder).state
-    assert state["optimizer/first.weight/step"] == state["optimizer/last.weight/step"] == 14
+    assert state["optimizer/first.weight/step"] == state["optimizer/last.weight/step"] == 24
+    assert done.summary["steps_lost"] == 10
 
 
 @pytest.mark.slow

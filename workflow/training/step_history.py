@@ -1,0 +1,61 @@
+"""The steps since the last checkpoint, kept so that they can be taken again."""
+
+from __future__ import annotations
+
+from collections import deque
+from dataclasses import dataclass, field
+
+from workflow.state.ledger import Ledger
+from workflow.training.batch_scheduler import PreparedStep
+from workflow.types import Key
+
+MIN_STEP_BYTES = 2**14  # charged for a step's references and manifests
+
+
+@dataclass(slots=True, kw_only=True)
+class StepRecord:
+    """What one step added to the ledger and the counters."""
+
+    step: int
+    skipped: bool
+    drawn: int = 0  # rows
+    replayed: int = 0
+    first_used: list[Key] = field(default_factory=list)
+
+
+class StepHistory:
+    """Records steps until a checkpoint covers them.
+
+    Args:
+        ledger: The run's ledger.
+        budget_bytes: For micro-batches. Beyond it, none are kept until the next checkpoint.
+    """
+
+    def __init__(self, ledger: Ledger, *, budget_bytes: float) -> None:
+        self._ledger, self._budget_bytes = ledger, budget_bytes
+        self._records: deque[StepRecord] = deque()
+        self._batches: dict[int, PreparedStep] = {}
+
+    def add(self, record: StepRecord, prepared: PreparedStep, *, step_bytes: int) -> None:
+        """Record a finished step."""
+        self._records.append(record)
+        if len(self._records) * max(step_bytes, MIN_STEP_BYTES) <= self._budget_bytes:
+            self._batches[record.step] = prepared
+        else:
+            self._batches.clear()
+
+    def forget(self, *, before: int) -> None:
+        """Drop the steps that a checkpoint covers."""
+        while self._records and self._records[0].step < before:
+            self._batches.pop(self._records.popleft().step, None)
+
+    def undo(self, *, since: int) -> tuple[list[PreparedStep], int]:
+        """Remove steps from the ledger. Return them, and how many of them were skipped."""
+        self.forget(before=since)
+        steps = [self._batches.get(r.step) or PreparedStep(step=r.step) for r in self._records]
+        skipped = sum(record.skipped for record in self._records)
+        for record in self._records:
+            self._ledger.withdraw(record.first_used, drawn=record.drawn, replayed=record.replayed)
+        self._records.clear()
+        self._batches.clear()
+        return steps, skipped
