@@ -56,7 +56,7 @@ class AggregationAttempt:
     offered: StepGradients
     plan: AllReducePlan
     size: int | None  # elements per gradient; None until known
-    began: float = field(default_factory=time.monotonic)  # [s]
+    began: float = field(default_factory=lambda: time.monotonic())  # [s]
     # pending calls, in dependency order
     open: list[ActorFuture] = field(default_factory=list)
     receipts: dict[int, Mapping[str, Any]] = field(default_factory=dict)  # by shard

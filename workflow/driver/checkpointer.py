@@ -98,7 +98,6 @@ class Checkpointer:
             self.wait()
             if not self._refused:
                 break
-        self.close()
 
     def wait(self) -> None:
         """Block until the current write has finished."""

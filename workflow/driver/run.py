@@ -12,6 +12,7 @@ import shutil
 import signal
 import socket
 import time
+from collections import deque
 from collections.abc import Callable
 from contextlib import nullcontext, suppress
 from functools import partial
@@ -32,7 +33,13 @@ from workflow.ingest.coordinator import IngestCoordinator
 from workflow.ingest.ordered import ordered_stages
 from workflow.monitor.memory import MemorySampler
 from workflow.runtime.dispatcher import Dispatcher, DriverContext, RestartBudget
-from workflow.runtime.executor import ActorHandle, Executor, InlineExecutor, gather_results
+from workflow.runtime.executor import (
+    RESULT_TIMEOUT_S,
+    ActorHandle,
+    Executor,
+    InlineExecutor,
+    gather_results,
+)
 from workflow.runtime.faults import FaultInjector
 from workflow.state.journal import HOLD_S, RESUME, Journal, run_file
 from workflow.state.ledger import Ledger
@@ -58,6 +65,7 @@ TURN_S = 0.2  # longest wait for a result before timeouts are checked
 DROPS_FROM = 20  # boxes to receive before limits.max_dropped applies
 LEAVE_S = 5.0  # timeout for transform actors to disconnect
 DRAIN_S = 60.0  # timeout for pending calls at the end of a run
+VALIDATION_PATIENCE = 10  # times learners.timeout_s, for the final validation
 
 # After an error in one of these methods, an actor's state may be half changed.
 CHANGES_STATE = frozenset({"apply", "take_weights", "advance", "insert", "batch", "batches"})
@@ -349,12 +357,13 @@ class Run:
             self._loop()
             if self.team.initial_state is None and self.stop_asked:
                 raise StopWaiting  # the learners may never get their resources
+            last_step = self.training.steps
             self._drain_calls()
         except Exception as e:
             if isinstance(e, ConfigError | DataError) or not isinstance(e, BillowError):
                 self._save_after_error()
             raise
-        self._measure()
+        self._conclude(last_step)
 
     def _save_after_error(self) -> None:
         """Write a checkpoint after an error in a model or a transform, which changed no state."""
@@ -430,8 +439,6 @@ class Run:
             return self.training.between_steps()
         if not self.team.prepared():
             return False  # the learners do not hold the trained weights yet
-        if self.training.steps and not self.team.able():
-            return False  # their replacements may have to repeat steps
         return self._exhausted()
 
     def _exhausted(self) -> bool:
@@ -511,31 +518,65 @@ class Run:
                 recorder.finish(seen[name])
             gather_results(host, self.intake.leave(), within_s=LEAVE_S)
 
-    def _measure(self) -> None:
-        """Collect weight digests, write the final checkpoint and run the final validation."""
+    def _conclude(self, last_step: int) -> None:
+        """Save and validate the final weights, trying again as long as learners fail meanwhile."""
+        while True:
+            if self._weights_lost(last_step):
+                self._recover_weights(last_step)
+                self._drain_calls()
+                continue
+            learners = self.team.able()
+            if not (problem := self._measure()):
+                return
+            self._drain_calls()  # notices dead and frozen learners
+            if self.team.able() == learners or (self.stop_asked and not self.team.able()):
+                self.fail(problem)
+                return
+
+    def _weights_lost(self, last_step: int) -> bool:
+        missing = not self.team.able() or self.training.steps < last_step
+        return missing and self.team.initial_state is not None and not self.stop_asked
+
+    def _recover_weights(self, last_step: int) -> None:
+        """Replace learners that died after the last step, and repeat the steps that they lost."""
+        self.team.reopen()
+        while self._weights_lost(last_step) or not self.training.between_steps():
+            if self.training.steps < last_step and not self.stop_asked:
+                self.feed.turn(deque())
+                self.training.turn()
+            self.inbox.turn(TURN_S)
+            self.team.watch()
+            self.training.watch()
+
+    def _measure(self) -> str:
+        """Collect digests, write the final checkpoint and validate. Return what went wrong."""
         learners = self.team.able()
         if not self.team.prepared():
-            return
+            return ""
         self.digests = summary.collect_digests(self.host, learners)
         if self.digests and isinstance(self.training, StageTrainingLoop):
             names = self.training.learners.in_step() or [*self.digests]
             self.digests = dict.fromkeys(names, *self.digests.values())  # of the joined stages
         if self.team.initial_state is None:
-            return
+            return ""
         assert self.keeper is not None
         self.keeper.finish()  # first, so that a resumed run does not see the final validation
-        if self.keeper.error:
-            self.fail(f"The final weights were not saved: {self.keeper.error}")
-        if not learners:
-            return
+        problem = self.keeper.error and f"The final weights were not saved: {self.keeper.error}"
+        if not (learners := self.team.able()):
+            return problem
+        patience_s = 0.0 if self.stop_asked else VALIDATION_PATIENCE * self.config.learners.silent_s
         self.losses = self.exam.conclude(
             self.host,
             learners[0].node,
             self.training.steps,
             self.feed.moments,
             self.team.initial_state,
+            within_s=max(RESULT_TIMEOUT_S, patience_s),
         )
         self.peaks = summary.peak_memory(self.host, self._nodes())
+        if problem or self.losses or self.stop_asked or not len(self.exam.windows):
+            return problem
+        return "The final validation did not finish. Raise learners.timeout_s if it is slow."
 
     def replaced(self) -> int:
         """Return the number of actor and producer restarts, including those before a resume."""

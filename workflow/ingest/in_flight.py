@@ -60,7 +60,7 @@ class InFlightIteration:
     moments: dict[Key, Mapping[str, Array]] = field(default_factory=dict)
     copied: set[str] = field(default_factory=set)  # readers waiting for secondary streams
     rows: dict[str, dict[str, Rows]] = field(default_factory=dict)  # by secondary stream, reader
-    dealt_at: float = field(default_factory=time.monotonic)
+    dealt_at: float = field(default_factory=lambda: time.monotonic())
     alone: bool = False  # missing from a secondary stream, so it yields no samples
     position: int = 0  # in the stream
     highest_before: int = -1  # highest iteration number that preceded it

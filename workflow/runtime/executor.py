@@ -46,7 +46,7 @@ class ActorFuture:
     method: str
     receipt: Any = field(repr=False)
     payloads: tuple[Any, ...] = field(repr=False)
-    made_at: float = field(default_factory=time.monotonic)  # [s]
+    made_at: float = field(default_factory=lambda: time.monotonic())  # [s]
 
 
 @dataclass(frozen=True)

@@ -63,6 +63,7 @@ class LearnerGroup:
         # Last applied update and resulting weight digest by learner, including dead learners.
         self._said: dict[str, tuple[int, str]] = {}
         self._closing = self._asked = False  # _asked: the initial state was requested
+        self._unreplaced: list[tuple[str, str]] = []  # (name, reason) of those lost after `close`
         self.steps = 0  # applied so far
         self._held: list[LearnerMember] | None = None  # replacements that wait for `release`
         self.slots = sorted(names)  # these name a step's gradients, whoever computes them
@@ -296,6 +297,13 @@ class LearnerGroup:
         for member in self.able():
             self.wait_for(member.name)
 
+    def reopen(self) -> None:
+        """Undo `close`, and replace the learners that were lost since."""
+        self._closing, lost, self._unreplaced = False, self._unreplaced, []
+        for name, why in lost:
+            self._restarts.note(name, why)
+            self._spawn(name)
+
     def watch(self) -> None:
         """Replace learners that have been stale for longer than the timeout."""
         now = time.monotonic()
@@ -314,7 +322,9 @@ class LearnerGroup:
         self._inbox.forget(member.behind)
         self._host.kill(node)
         self._journal.write("learner/lost", learner=node.name, why=str(error), step=self.steps)
-        if not self._closing:
+        if self._closing:
+            self._unreplaced.append((node.name, str(error)))
+        else:
             self._restarts.note(node.name, str(error))
             self._spawn(node.name)
 

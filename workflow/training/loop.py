@@ -52,7 +52,7 @@ class TrainingStep:
     digests: Mapping[str, str] = field(default_factory=dict)  # by micro-batch, when voting
     unverified: frozenset[str] = frozenset()  # micro-batches without a majority
     non_finite: bool = False  # a loss or gradient was NaN or infinite
-    began: float = field(default_factory=time.monotonic)  # [s]
+    began: float = field(default_factory=lambda: time.monotonic())  # [s]
 
     @property
     def number(self) -> int:
@@ -163,11 +163,13 @@ class TrainingLoop:
         if step is None or not (step.waiting or step.owed):
             return
         now, enough = time.monotonic(), len(step.offers) >= self._quorum
-        at_last = now - step.began > self._patience_s
+        # A micro-batch that can be recomputed is given up only after TRIES attempts.
+        at_last = not self._stand_in and now - step.began > self._patience_s
+        allowed_s = self._deadline_s if enough else self._patience_s
         for name, call in list(step.waiting.items()):
             member = self.team.members.get(call.node.name)
             gone = member is None or member.node is not call.node
-            late = at_last or (enough and now - call.made_at > self._deadline_s)
+            late = at_last or now - call.made_at > allowed_s
             if gone or late:
                 self._inbox.forget(step.waiting.pop(name))
                 step.owed.add(name)

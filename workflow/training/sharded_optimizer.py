@@ -35,7 +35,7 @@ class PendingUpdate:
     # reducers asked so far, by shard
     asked: dict[int, list[ActorHandle]] = field(default_factory=lambda: defaultdict(list))
     made: dict[int, tuple[Any, ...]] = field(default_factory=dict)  # result references, by shard
-    began: float = field(default_factory=time.monotonic)  # [s]
+    began: float = field(default_factory=lambda: time.monotonic())  # [s]
 
 
 class ShardedOptimizer(Aggregator):

@@ -136,6 +136,9 @@ class EvaluatorGroup(LearnerGroup):
         self._refresh()
         self.wait_for(EVALUATOR)
 
+    def reopen(self) -> None:
+        self._stages.learners.reopen()
+
     def lose(self, node: ActorHandle, error: BillowError) -> None:
         if (member := self.members[EVALUATOR]).node is node:
             if isinstance(error, PayloadLost):

@@ -7,14 +7,16 @@ window and the backward transfer. summary.json contains the forgetting matrix.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
 import numpy as np
 
 from workflow.config.schema import HeldOutConfig
+from workflow.errors import NodeLost
 from workflow.protocols import Normaliser
-from workflow.runtime.executor import ActorHandle, Executor, gather_results
+from workflow.runtime.executor import RESULT_TIMEOUT_S, ActorHandle, Executor, gather_results
 from workflow.state.forgetting import ForgettingMatrix
 from workflow.state.journal import Journal
 from workflow.training.baselines import BaselineMonitor
@@ -66,9 +68,19 @@ class Validator:
                 team.evaluate(host.keep(ready), take, method=self._previews.method)
 
     def conclude(
-        self, host: Executor, node: ActorHandle, step: int, moments: Mapping[str, Array], first: Any
+        self,
+        host: Executor,
+        node: ActorHandle,
+        step: int,
+        moments: Mapping[str, Array],
+        first: Any,
+        *,
+        within_s: float = RESULT_TIMEOUT_S,
     ) -> dict[str, Terms]:
-        """Validate once more; return the "first" and "last" weights' losses on all samples."""
+        """Validate once more; return the "first" and "last" weights' losses on all samples.
+
+        They are missing if the learner died or took longer than `within_s`.
+        """
         if not len(self.windows):
             return {}
         questions = host.keep(self.windows.arrays(moments, rows=self._config.evaluate_rows))
@@ -81,7 +93,12 @@ class Validator:
         if self._previews.method:
             ready, show = self._previews.request(step, self.windows, moments)
             calls["preview"] = host.call(node, self._previews.method, host.keep(ready))
-        told = gather_results(host, calls)
+        told = gather_results(host, calls, within_s=within_s)
+        if "last" not in told:
+            with suppress(NodeLost):
+                for call in host.wait([calls["last"]], 0.0):
+                    host.result(call)  # raises the model's error
+            return {}
         self.baselines.conclude(host, node, step, moments)
         if "preview" in told:
             show(told.pop("preview"))

@@ -70,8 +70,8 @@ class StepVote:
     round: VotingRound | None = None
     open: dict[Task, ActorFuture] = field(default_factory=dict)
     answers: dict[Task, tuple[ActorFuture, Mapping[str, Any]]] = field(default_factory=dict)
-    began: float = field(default_factory=time.monotonic)  # [s] start of the first attempt
-    since: float = field(default_factory=time.monotonic)  # [s]
+    began: float = field(default_factory=lambda: time.monotonic())  # [s] start of the first attempt
+    since: float = field(default_factory=lambda: time.monotonic())  # [s]
     told: bool = False
     short_with: set[str] | None = None  # the learners that were too few for a majority
     near: dict[int, Task | None] = field(default_factory=dict)  # winners within the tolerance

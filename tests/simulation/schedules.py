@@ -1,0 +1,260 @@
+"""Draw a config and faults from a seed, run them on the simulated cluster and check the result.
+
+python -m tests.simulation.schedules FIRST LAST    # checks the seeds FIRST to LAST - 1
+"""
+
+import logging
+import random
+import sys
+import tempfile
+import time
+import traceback
+from concurrent.futures import Future
+from dataclasses import dataclass
+from functools import cache, partial
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+
+from learners.peers import learner as peer_learner
+from tests.simulation.cluster import SimulatedCluster, Stuck
+from tests.support.runs import small_config
+from workflow.driver import checkpointer, sources
+from workflow.driver.folder import make_run_folder
+from workflow.driver.plan import plan
+from workflow.driver.run import Run
+from workflow.state.journal import read_journal
+
+CONFIG = """
+source:
+  producer: {use: "benchmarks.faults.ticker:Ticker", last: 7, count: 3, particles: 4, pace_s: 0}
+transforms:
+  count: 1
+  plasma_preview: false
+  chain: [{use: "tests.simulation.schedules:sample", records: [e/momentum], outputs: [x]}]
+held_out: {every: 8, evaluate_every: 7}
+replay: {recent: 3, reservoir: 4, batch_size: 2}
+learners:
+  model: {use: "tests.simulation.schedules:Regression"}
+  optimizer: {use: "learners.optimizers:SGD", lr: 0.1, momentum: 0.5}
+  timeout_s: 6
+reducer: {timeout_s: 4}
+diagnosis: {enabled: false}
+"""
+SAMPLES = 7 * 3  # one output of eight is held out
+VOTES = "reducer.redundancy=3"
+ATTACK = "learners.attacks={{0: {{use: 'learners.attacks:{}'}}}}".format
+OPTIONS = {  # name: (fewest learners, settings); all but the median have the clean mean's weights
+    "mean": (1, ()),
+    "ring": (2, ("reducer.averaging=Ring",)),
+    "sharded optimizer": (2, ("reducer.sends=weights",)),
+    "reducer actors": (1, ("reducer.count=2",)),
+    "replicas": (1, ("reducer.replicas=3",)),
+    "votes": (3, (VOTES,)),
+    "votes with an attacker": (4, (VOTES, ATTACK("SignFlip"), "reducer.max_byzantine=1")),
+    "median": (3, ("reducer.rule=median",)),
+    "median with NaN": (4, ("reducer.rule=median", ATTACK("NotANumber"))),
+}
+
+
+def sample(arrays):
+    return {"x": np.array([arrays[f"e/momentum/{axis}"][0] for axis in "xyz"])}
+
+
+@dataclass(frozen=True)
+class Regression:
+    def needs(self):
+        return {"x": (3,)}
+
+    def build(self):
+        return torch.nn.Linear(2, 1)
+
+    def losses(self, network, arrays, generator=None):
+        return {"total": (network(arrays["x"][:, :2]) - arrays["x"][:, 2:]).square().mean()}
+
+
+class Immediate:
+    """Replaces the thread that writes checkpoints."""
+
+    def __init__(self, max_workers):
+        pass
+
+    def submit(self, function, *arguments):
+        future = Future()
+        future.set_result(function(*arguments))
+        return future
+
+    def shutdown(self):
+        pass
+
+
+class SimulatedRun(Run):
+    """The driver of a run on Ray, with an in-memory stream."""
+
+    def __init__(self, built, folder, cluster, on_turn):
+        super().__init__(built, folder, inline=False, on_turn=on_turn)
+        self._cluster = cluster
+
+    def _make_source(self):
+        return sources.make_source(self.plan, self.folder, inline=True)
+
+    def _make_host(self):
+        return self._cluster
+
+
+@dataclass(frozen=True)
+class Fault:
+    step: int
+    delay_s: float  # after the driver has seen that step
+    actor: str
+    frozen_s: float | None  # None kills the actor
+
+
+@dataclass(frozen=True)
+class Schedule:
+    seed: int
+    option: str
+    work: tuple[str, ...]  # the settings that determine the weights
+    settings: tuple[str, ...]
+    faults: tuple[Fault, ...]
+    step_s: float
+    latency_s: float
+    batch_bytes: int
+
+
+def draw(seed):
+    rng = random.Random(seed)
+    option = rng.choice(["mean", "mean", *OPTIONS])
+    least, settings = OPTIONS[option]
+    learners = rng.randint(least, max(4, least))
+    parts = learners if "median" in option else rng.randint(1, 3)
+    work = (
+        f"replay.micro_batches={parts}",
+        f"replay.batches_per_sample={parts * rng.choice([0.25, 0.5])}",
+        f"limits.steps_after_end={rng.choice([0, 6])}",
+    )
+    settings += (
+        f"learners.count={learners}",
+        f"transforms.count={rng.randint(1, 2)}",
+        f"replay.prefetch={rng.randint(1, 3)}",
+        f"learners.checkpoint_every={rng.choice([3, 8, 200])}",
+    )
+    step_s = rng.choice([0.002, 0.05, 0.3])
+    targets = [f"learner-{i}" for i in range(learners)] * 2 + [f"shard-{rng.randrange(parts)}"]
+    targets += ["reducer-0", "reducer-1"] if option in ("reducer actors", "replicas") else []
+    faults = [
+        Fault(
+            step=rng.randrange(9),
+            delay_s=rng.uniform(0, 3 * step_s),
+            actor=rng.choice(targets),
+            frozen_s=rng.choice([None, None, None, 1.0, 5.0, 60.0]),
+        )
+        for _ in range(rng.choice([0, 1, 1, 2, 3]))
+    ]
+    if rng.random() < 0.1:
+        step, delay_s = rng.randrange(9), rng.uniform(0, 3 * step_s)
+        faults = [Fault(step, delay_s, f"learner-{i}", None) for i in range(learners)]
+    return Schedule(
+        seed=seed,
+        option=option,
+        work=work,
+        settings=settings,
+        faults=tuple(faults),
+        step_s=step_s,
+        latency_s=rng.choice([1e-4, 2e-3]),
+        batch_bytes=rng.choice([2**10, 2**10, 2**22, 2**25]),
+    )
+
+
+def execute(schedule, place):
+    """Return the summary and the journal of a schedule."""
+    built = plan(small_config(place, *schedule.work, *schedule.settings, text=CONFIG))
+    cluster = SimulatedCluster(
+        random.Random(schedule.seed),
+        step_s=schedule.step_s,
+        latency_s=schedule.latency_s,
+        batch_bytes=schedule.batch_bytes,
+        limit_s=600.0,
+    )
+    planned = [*schedule.faults]
+
+    def inject(fault):
+        if fault.frozen_s is None:
+            cluster.crash(cluster.actors[fault.actor])
+        else:
+            cluster.freeze(fault.actor, fault.frozen_s)
+
+    def on_turn():
+        for fault in [fault for fault in planned if run.training.steps >= fault.step]:
+            planned.remove(fault)
+            cluster.at(cluster.now + fault.delay_s, partial(inject, fault))
+
+    with pytest.MonkeyPatch.context() as patch:
+        for module in timed_modules():
+            patch.setattr(module, "time", cluster)
+        patch.setattr(peer_learner, "make_transport", cluster.make_transport)
+        patch.setattr(checkpointer, "ThreadPoolExecutor", Immediate)
+        patch.setattr("os.fsync", lambda file: None)
+        folder = make_run_folder(place / "run", "")
+        run = SimulatedRun(built, folder, cluster, on_turn)
+        try:
+            return run.go(), [*read_journal(folder)]
+        except Stuck:
+            raise AssertionError(f"the run is stuck after {run.training.steps} steps") from None
+
+
+@cache
+def timed_modules():
+    packages = ("driver", "training", "aggregation", "ingest", "runtime")
+    prefixes = (*(f"workflow.{name}." for name in packages), "learners.peers.learner")
+    found = [module for name, module in [*sys.modules.items()] if name.startswith(prefixes)]
+    return [module for module in found if vars(module).get("time") is time]
+
+
+@cache
+def clean_run(work):
+    """Return the summary of a plain inline run with one learner."""
+    with tempfile.TemporaryDirectory() as place:
+        built = plan(small_config(Path(place), *work, "learners.count=1", text=CONFIG))
+        summary = Run(built, make_run_folder(Path(place, "run"), ""), inline=True).go()
+    assert (summary["status"], summary["samples"]) == ("ended", SAMPLES), summary["reason"]
+    return summary
+
+
+def check(seed):
+    """Run the schedule of a seed and return its summary. A failure names the seed."""
+    schedule = draw(seed)
+    clean = clean_run(schedule.work)
+    try:
+        with tempfile.TemporaryDirectory() as place:
+            summary, events = execute(schedule, Path(place))
+        assert summary["status"] == "ended", summary["reason"]
+        assert summary["ledger_closed"], summary["ledger"]["open"]
+        steps = [event["step"] for event in events if event["event"] == "reduce/update"]
+        assert steps == [*range(clean["training_steps"])], "steps are missing or repeated"
+        assert summary["weights_agree"], "the learners' weights differ"
+        attackers = {"learner-0"} if "with" in schedule.option else set()
+        assert set(summary["suspects"]) <= attackers, summary["suspects"]
+        assert summary["loss_last"] is not None, "the final validation is missing"
+        if "median" not in schedule.option and not summary["steps_redrawn"]:
+            assert summary["weights_digest"] == clean["weights_digest"], "the weights are wrong"
+            assert summary["ledger"]["drawn"] == clean["ledger"]["drawn"], "rows are miscounted"
+    except Exception as error:
+        raise AssertionError(f"seed {seed}: {error}\n{schedule}") from error
+    return summary
+
+
+if __name__ == "__main__":
+    logging.disable(logging.ERROR)
+    first, last = map(int, sys.argv[1:])
+    failures = 0
+    for seed in range(first, last):
+        try:
+            check(seed)
+        except AssertionError as error:
+            failures += 1
+            print(traceback.format_exc() if last == first + 1 else error, flush=True)
+    print(f"{failures} of {last - first} schedules failed")
+    sys.exit(bool(failures))

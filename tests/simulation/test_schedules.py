@@ -1,0 +1,40 @@
+"""Under seeded delays, kills and freezes, a run takes its steps and ends with the right weights."""
+
+import tempfile
+from pathlib import Path
+
+import pytest
+
+from tests.simulation.schedules import check, clean_run, draw, execute
+from workflow.driver import summary
+from workflow.training.batch_scheduler import BatchScheduler
+
+SCHEDULES, BATCH = 300, 50
+
+
+@pytest.mark.parametrize("first", range(0, SCHEDULES, BATCH))
+def test_schedules(first):
+    summaries = [check(seed) for seed in range(first, first + BATCH)]
+    assert any(one["restarts"] for one in summaries)
+    assert any(one["steps_lost"] for one in summaries)
+
+
+def test_a_seed_gives_the_same_run_every_time():
+    def events(seed):
+        with tempfile.TemporaryDirectory() as place:
+            _, journal = execute(draw(seed), Path(place))
+        ordered = ("learner/", "reduce/", "shard/", "checkpoint/")
+        return [(e["event"], e.get("step")) for e in journal if e["event"].startswith(ordered)]
+
+    assert [*map(events, range(5))] == [*map(events, range(5))]
+
+
+def test_it_finds_a_scheduler_that_ignores_steps_still_due(monkeypatch):
+    schedules = [draw(seed) for seed in range(BATCH)]
+    large = [schedule for schedule in schedules if schedule.batch_bytes > 2**24]
+    for schedule in large:
+        clean_run(schedule.work)
+    monkeypatch.setattr(BatchScheduler, "idle", lambda feed: not feed._prepared)
+    monkeypatch.setattr(summary, "_steps_owed", lambda run, balance: run.training.steps)
+    with pytest.raises(AssertionError, match=r"seed \d+: steps are missing"):
+        [check(schedule.seed) for schedule in large]
