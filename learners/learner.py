@@ -62,6 +62,18 @@ log = logging.getLogger(__name__)
 EVALUATION_ROWS = 32  # rows evaluated at once: bounds the memory
 LAST_STEP = "optimizer/last_step"  # state key: training step of the last applied update
 SKIPPED = "optimizer/skipped"  # state key: earlier steps without an update, if there were any
+# Methods that blocks bypass or define themselves.
+RESERVED = (
+    "gradient",
+    "vote",
+    "basis",
+    "apply",
+    "describe",
+    "listen",
+    "connect",
+    "train",
+    "roll_back",
+)
 
 
 class TorchLearner:
@@ -126,6 +138,12 @@ class TorchLearner:
                 f"learners.model: {type(model).__name__} cannot be built, or is incompatible with "
                 f"learners.optimizer: {describe_error(e)}"
             ) from e
+
+    @classmethod
+    def runs_blocks(cls) -> bool:
+        """Return whether this class can train in blocks, which call `backward` and `step`."""
+        own = [base for base in cls.__mro__ if base not in TorchLearner.__mro__]
+        return not any(name in vars(base) for base in own for name in RESERVED)
 
     # ------------------------------------------------------------ construction
 

@@ -56,7 +56,9 @@ def measure(*, quick: bool) -> list[dict[str, Any]]:
     counts = (2,) if quick else (2, 4)
     rows = [one for n in counts for case in (SMALL, LARGE) for one in against_ddp(case, n)]
     if not quick:
-        rows += [compare(case) for compare in (median_rule, votes) for case in (SMALL, LARGE)]
+        rows += [
+            compare(case) for compare in (median_rule, nan_attack, votes) for case in (SMALL, LARGE)
+        ]
     return [*rows, first_step()]
 
 
@@ -75,6 +77,13 @@ def against_ddp(case: Case, learners: int) -> list[dict[str, Any]]:
 def median_rule(case: Case) -> dict[str, Any]:
     robust, mean = billow(case, 5, "reducer.rule=median"), billow(case, 5)
     return row(f"median, {case.name}, 5 learners", "ms", robust.step_ms, "mean", mean.step_ms)
+
+
+def nan_attack(case: Case) -> dict[str, Any]:
+    attack = "learners.attacks={1: {use: 'learners.attacks:NotANumber'}}"
+    attacked, clean = (billow(case, 5, "reducer.rule=median", *more) for more in ([attack], []))
+    name = f"median, {case.name}, 1 of 5 learners sends NaN"
+    return row(name, "ms", attacked.step_ms, "no attacker", clean.step_ms)
 
 
 def votes(case: Case) -> dict[str, Any]:

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
 
@@ -21,10 +21,12 @@ from torch import Tensor
 from learners.peers.transport import ExchangeFailed, Messages, Transport
 from learners.reducers.angles import symmetrise
 from learners.reducers.means import mean_with_products
+from learners.reducers.mixing import reduce_tolerance
 from learners.reducers.reducer import all_finite
 from learners.reducers.rules import Mean, median_of_buffers
-from workflow.averaging.blocks import Block, Claim, Contribution, StepReport
+from workflow.averaging.blocks import NOT_FINITE, Block, Claim, Contribution, StepReport
 from workflow.digests import digest_of
+from workflow.errors import DataError
 from workflow.protocols import Rule
 from workflow.types import Array
 
@@ -104,6 +106,7 @@ class DirectAllReduce:
         self._buckets: list[list[Chunk]] = []
         self._started: list[Callable[[], Messages]] = []
         self._stacked: Array = np.empty(0, np.float32)
+        self._flags = torch.empty(0)  # see `_agree_on_finite`
         self.overlaps = len(self._ranges) > 1
         self.claims: dict[Claim, str] = {}
         self.corrupt: Callable[[Array, int], Array] | None = None  # simulates an attack
@@ -115,6 +118,7 @@ class DirectAllReduce:
         if buckets != self._buckets:
             self._buckets, self._inbox = buckets, {}
         self._verify, self.claims = block.replicas > 1, {}
+        self._screen, self._quorum = block.screen, block.quorum
 
     def begin(self, step: int, inputs: Sequence[Contribution], own: Mapping[str, Tensor]) -> None:
         """Start a step. `own` has the buffers for this learner's gradients, by name."""
@@ -132,18 +136,60 @@ class DirectAllReduce:
         self.ready(0, len(self._update))
         if self._voting:
             self._cast_votes()
-        gram = np.zeros((len(self._inputs) + 1,) * 2)
+        chunks = [chunk for bucket in self._buckets for chunk in bucket]
+        arriving, used = self._receive(), [*range(len(self._inputs))]
+        if self._screen:
+            arrived = dict(arriving)
+            arriving, used = iter(arrived.items()), self._agree_on_finite(chunks, arrived)
+            report.rejected = tuple(one.name for i, one in enumerate(self._inputs) if i not in used)
+        rule = reduce_tolerance(self._rule, len(report.rejected))
+        report.gram = np.zeros((len(used) + 1,) * 2)
+        for chunk, all_rows in arriving:
+            rows = [all_rows[i] for i in used]
+            try:
+                self._aggregate(rule, rows, chunk, report.gram)
+            except (DataError, ExchangeFailed):
+                if all(map(is_finite, rows)):
+                    raise
+                raise ExchangeFailed(NOT_FINITE) from None
+        self._gather(chunks)
+        return self._update
+
+    def _receive(self) -> Iterator[tuple[Chunk, list[Tensor]]]:
+        """Yield each chunk that this learner aggregates, with that range of every gradient."""
         for chunks, wait in zip(self._buckets, self._started, strict=True):
             received = {peer: list(tensors) for peer, tensors in wait().items()}
             for chunk in chunks:
                 if self._rank in chunk.owners:
-                    rows = [self._row(chunk, i, received) for i in range(len(self._inputs))]
-                    self._aggregate(rows, chunk, gram)
-        if not np.isfinite(gram).all():
-            raise ExchangeFailed("a gradient or the update is not finite")
-        report.gram = gram
-        self._gather([chunk for chunks in self._buckets for chunk in chunks])
-        return self._update
+                    yield chunk, [self._row(chunk, i, received) for i in range(len(self._inputs))]
+
+    def _agree_on_finite(
+        self, chunks: Sequence[Chunk], arrived: Mapping[Chunk, Sequence[Tensor]]
+    ) -> list[int]:
+        """Return the positions of the gradients that are finite in all chunks.
+
+        Every owner of a chunk flags its rows, and each learner compares the owners' flags. As one
+        of them is honest, no aggregator can have a sound gradient left out.
+        """
+        shape = len(chunks), len(self._inputs)
+        own = [
+            [not is_finite(row) for row in arrived.get(c, ())] or [False] * shape[1] for c in chunks
+        ]
+        if len(self._flags) < math.prod(shape):
+            self._flags = self._transport.allocate(math.prod(shape))
+        sent = self._flags[: math.prod(shape)].copy_(torch.tensor(own).view(-1))
+        peers = set(range(self._transport.group.size)) - {self._rank}
+        buffers = {peer: [torch.empty_like(sent)] for peer in peers}
+        received = self._transport.start({peer: [sent] for peer in peers}, buffers)()
+        flags = {peer: received[peer][0].view(shape).bool().tolist() for peer in peers}
+        flags[self._rank], rejected = own, set[int]()
+        for i, chunk in enumerate(chunks):
+            if any(flags[owner][i] != flags[chunk.owners[0]][i] for owner in chunk.owners):
+                raise ExchangeFailed("the aggregators disagree on which gradients are finite")
+            rejected |= {row for row, flag in enumerate(flags[chunk.owners[0]][i]) if flag}
+        if shape[1] - len(rejected) < self._quorum:
+            raise ExchangeFailed("too few gradients are finite")
+        return [row for row in range(shape[1]) if row not in rejected]
 
     def _scatter(self, chunks: Sequence[Chunk]) -> Callable[[], Messages]:
         send, receive = defaultdict(list), defaultdict(list)
@@ -179,24 +225,27 @@ class DirectAllReduce:
         claim = Claim(self._step, of is None, part, chunk.first, sender)
         self.claims[claim] = digest_of({"values": values.numpy()})
 
-    def _aggregate(self, rows: Sequence[Tensor], chunk: Chunk, gram: Array) -> None:
+    def _aggregate(self, rule: Rule, rows: Sequence[Tensor], chunk: Chunk, gram: Array) -> None:
         """Apply the rule to a chunk. Its sender also adds the inner products to `gram`."""
         sends = self._rank == chunk.owners[0]
         out = chunk.of(self._results if sends else self._update)
         if out.device.type != "cpu":
             products = device_mean(rows, out)
-        elif isinstance(self._rule, Mean):
+        elif isinstance(rule, Mean):
             products = mean_with_products([row.numpy() for row in rows], out.numpy())[1]
         else:
-            products = self._apply_rule([row.numpy() for row in rows], out.numpy(), measure=sends)
+            arrays = [row.numpy() for row in rows]
+            products = self._apply_rule(rule, arrays, out.numpy(), measure=sends)
         if not sends:
             return
+        if not np.isfinite(products).all():
+            raise ExchangeFailed("the update is not finite")
         gram += products
         if self.corrupt is not None:
             out.copy_(torch.tensor(self.corrupt(out.cpu().numpy(), self._step)))
         chunk.of(self._update).copy_(out)
 
-    def _apply_rule(self, rows: Sequence[Array], out: Array, *, measure: bool) -> Array:
+    def _apply_rule(self, rule: Rule, rows: Sequence[Array], out: Array, *, measure: bool) -> Array:
         from learners.reducers import kernels  # small means do not need numba
 
         height, width = len(rows) + 1, COLUMNS if self._sharded else len(out)
@@ -208,8 +257,8 @@ class DirectAllReduce:
             stacked = self._stacked[: height * len(result)].reshape(height, -1)
             for target, row in zip(stacked, rows, strict=False):
                 target[:] = row[first : first + width]
-            result[:] = np.reshape(self._rule(stacked[:-1]), result.shape)
-            median_of_buffers(self._rule, stacked[:-1], result, buffers=self._buffers)
+            result[:] = np.reshape(rule(stacked[:-1]), result.shape)
+            median_of_buffers(rule, stacked[:-1], result, buffers=self._buffers)
             if measure:
                 stacked[-1] = result
                 kernels.add_products(stacked, gram)
@@ -231,6 +280,11 @@ class DirectAllReduce:
                 target.copy_(values)  # free if the transport wrote to the target
         for chunk in chunks if self._verify else ():
             self._claim(chunk, chunk.of(self._update))
+
+
+def is_finite(values: Tensor) -> bool:
+    """Return whether a 1-D tensor has only finite values."""
+    return all_finite(values.numpy()) if values.is_cpu else bool(values.isfinite().all())
 
 
 def device_mean(rows: Sequence[Tensor], out: Tensor) -> Array:

@@ -45,6 +45,12 @@ def make_transport(group: schemes.GroupSpec, capacity: int) -> Transport:
     return transport
 
 
+def make_peer(learner: type[TorchLearner], **arguments: Any) -> PeerLearner:
+    """Construct a `PeerLearner` that also has the methods of a subclass of `TorchLearner`."""
+    both: type[PeerLearner] = type(learner.__name__, (PeerLearner, learner), {})
+    return both(**arguments)
+
+
 class PeerLearner(TorchLearner):
     """A `TorchLearner` that also takes part in an all-reduce.
 

@@ -65,10 +65,14 @@ class LocalAggregator(Aggregator):
 
     def observe(self, step: int, names: list[str], reports: Sequence[StepReport]) -> dict[str, Any]:
         """Return the metadata of a step that the learners aggregated."""
-        receipt = {"step": step, "heard": names, "missing": [], "used": names, "reason": ""}
+        rejected = reports[0].rejected
+        used = [name for name in names if name not in rejected]
+        receipt = {"step": step, "heard": names, "missing": [], "used": used, "reason": ""}
         receipt["busy_s"] = min(report.busy_s for report in reports)  # the others also waited
         if grams := [report.gram for report in reports if report.gram is not None]:
-            return {**receipt, **self._reducer.observe(step, names, sum(grams))}
+            count = (len(rejected),) if rejected else ()  # never with voting
+            receipt |= self._reducer.observe(step, used, sum(grams), *count)
+            return receipt
         return receipt | {
             "suspects": {},
             "norm": reports[0].norm,

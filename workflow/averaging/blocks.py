@@ -13,6 +13,8 @@ from typing import Any, NamedTuple
 
 from workflow.types import Array
 
+NOT_FINITE = "a gradient is not finite"  # why a block without `Block.screen` may fail
+
 
 class Contribution(NamedTuple):
     """One gradient of a step."""
@@ -43,6 +45,9 @@ class Block:
         replicas: How many of them aggregate each chunk. The first sends its result and the others
             keep their own, so a wrong result shows in the digests unless all of them lie.
         timeout_s: How long to wait for a peer.
+        screen: Agree in each step on the gradients that are not finite, and leave them out. This
+            costs one more exchange. Without it, such a gradient fails the block.
+        quorum: The block fails if fewer gradients than this are left.
     """
 
     number: int
@@ -50,6 +55,8 @@ class Block:
     aggregators: tuple[int, ...]
     replicas: int
     timeout_s: float
+    screen: bool = False
+    quorum: int = 1
 
 
 @dataclass(kw_only=True)
@@ -58,8 +65,9 @@ class StepReport:
 
     Attributes:
         losses: Loss terms and seconds of each gradient that it computed, by name.
-        gram: Inner products (k + 1, k + 1) of the gradients and the update, over the chunks that it
-            sent. None if no learner sees the individual gradients.
+        rejected: The names of the gradients that were left out because they are not finite.
+        gram: Inner products (k + 1, k + 1) of the other gradients and the update, over the chunks
+            that it sent. None if no learner sees the individual gradients.
         norms: Otherwise, the norms of its own gradients by name.
         norm: Otherwise, the norm of the update.
         density: Fraction of each gradient that compression kept.
@@ -69,6 +77,7 @@ class StepReport:
     """
 
     losses: dict[str, tuple[dict[str, float], float]] = field(default_factory=dict)
+    rejected: tuple[str, ...] = ()
     gram: Array | None = None
     norms: dict[str, float] = field(default_factory=dict)
     norm: float = 0.0

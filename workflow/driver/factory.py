@@ -39,7 +39,7 @@ from workflow.training.sharded_optimizer import ShardedOptimizer
 SURVEY = "producers.survey:PlasmaSurvey"  # loaded by name, like a plug-in
 CHECKED = "learners.reducers.replica:ReplicaReducer"
 COMPRESSING = "learners.reducers.compression:CompressingReducer"
-PEER = "learners.peers.learner:PeerLearner"
+PEER = "learners.peers.learner:make_peer"
 STEPPING = "learners.reducers.optimizer_shard:OptimizerShardReducer"
 
 
@@ -128,7 +128,8 @@ class ActorFactory:
             "compression": self._plan.compression,
             "shard_attack": self._plan.reducer_attacks.get(actor_index(name)),
         }
-        return self._host.start(name, "learner", plugins.load(PEER, "learners.use"), arguments)
+        peer = partial(plugins.load(PEER, "learners.use"), self._plan.learner)
+        return self._host.start(name, "learner", peer, arguments)
 
     def aggregator(self, driver: DriverContext, team: LearnerGroup) -> Aggregator:
         """Build the run's aggregator, and start its reducers if it has any."""

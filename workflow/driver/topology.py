@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, Protocol, runtime_checkable
 
 from workflow import plugins
 from workflow.averaging import Averaging, Cheapest, Direct
@@ -13,10 +13,16 @@ from workflow.protocols import Rule
 STANDARD_LEARNER = "learners.learner:TorchLearner"
 
 
+@runtime_checkable
+class BlockLearner(Protocol):
+    """A learner class that may be able to all-reduce with its peers."""
+
+    def runs_blocks(self) -> bool: ...
+
+
 def why_reducer_actors(config: Config, rule: Rule, learner: object) -> str:
     """Return the setting that needs reducer actors, or "" if the learners can aggregate."""
     asked = config.reducer
-    path = f"{learner.__module__}:{getattr(learner, '__name__', '')}"
     trusted = getattr(rule, "of_sums", False) and not asked.votes
     settings = {
         "reducer.count": asked.count > 1,
@@ -25,7 +31,7 @@ def why_reducer_actors(config: Config, rule: Rule, learner: object) -> str:
         "reducer.tolerance": asked.tolerance is not None,
         "a plug-in as reducer.redundancy": not isinstance(asked.redundancy, int),
         "reducer.sends with a robust rule or voting": asked.sends == "weights" and not trusted,
-        "learners.use": path != STANDARD_LEARNER,
+        "learners.use": not (isinstance(learner, BlockLearner) and learner.runs_blocks()),
         "a fault that targets the reducer": any(f.node == "reducer" for f in config.faults),
     }
     return next((setting for setting, given in settings.items() if given), "")
@@ -43,6 +49,7 @@ def check_stages(config: Config, rule: Rule, learner: object, model: Any, optimi
         "reducer.compression": asked.compression is not None,
         "reducer.averaging": asked.averaging not in ("Cheapest", "Direct"),
         "reducer.attacks": bool(asked.attacks),
+        "learners.use": learner is not plugins.load(STANDARD_LEARNER, "learners.use"),
         "learners.attacks": bool(config.learners.attacks),
         "cluster.interfaces": bool(config.cluster.interfaces),
     }

@@ -363,22 +363,8 @@ class TrainingLoop:
         if self._voting and step.digests and not self._voting.accepts(receipt):
             return
         self.team.apply(update)
-        rejected = [n for n, why in receipt["suspects"].items() if why.startswith(NON_FINITE)]
-        step.non_finite |= bool(rejected)
-        # The data or the weights are the cause if the loss, or most gradients, are not finite.
-        widespread = 2 * len(rejected) > len(step.offers)
-        honest = [n for n in rejected if widespread or not math.isfinite(step.losses.get(n, 0.0))]
-        suspects = {name: why for name, why in receipt["suspects"].items() if name not in honest}
-        suspects = self._makers(step, {**receipt, "suspects": suspects})
-        found = {"non_finite": rejected} if rejected else {}
-        if honest and not self._warned:
-            self._warned = True
-            log.warning(
-                "Step %d: the loss or gradient of %d of %d micro-batches is NaN or infinite. Such "
-                "micro-batches are left out.",
-                *(step.number, len(honest), len(step.offers)),
-            )
-        self._record(step, {**receipt, "suspects": suspects, **found})
+        makers = {name: name if self._voting else c.node.name for name, c in step.offers.items()}
+        self._record(step, {**receipt, **self._blame(step, receipt, makers)})
         if self._rewound:  # this step began before the weights were lost
             self.team.rewind()
             self._repeat_lost_steps()
@@ -409,14 +395,32 @@ class TrainingLoop:
         self.first_step_at = self.first_step_at or time.time()
         self._current, self._idle_since = None, time.monotonic()
 
-    def _makers(self, step: TrainingStep, receipt: Mapping[str, Any]) -> dict[str, str]:
-        """Return the suspects, blaming a rejected gradient on the learner that computed it."""
-        made = {} if self._voting else {name: c.node.name for name, c in step.offers.items()}
+    def _blame(
+        self, step: TrainingStep, receipt: Mapping[str, Any], makers: Mapping[str, str]
+    ) -> dict[str, Any]:
+        """Return the `suspects` and any `non_finite` gradients, given who computed each one.
+
+        Nobody is blamed if the loss, or most gradients, are not finite: the data or the weights are
+        then the cause.
+        """
+        rejected = [n for n, why in receipt["suspects"].items() if why.startswith(NON_FINITE)]
+        step.non_finite |= bool(rejected)
+        widespread = 2 * len(rejected) > len(makers)
+        honest = [n for n in rejected if widespread or not math.isfinite(step.losses.get(n, 0.0))]
+        if honest and not self._warned:
+            self._warned = True
+            log.warning(
+                "Step %d: the loss or gradient of %d of %d micro-batches is NaN or infinite. Such "
+                "micro-batches are left out.",
+                *(step.number, len(honest), len(makers)),
+            )
         usable = receipt.get("norms", {})  # a suspect among these was flagged for earlier steps
-        return {
-            name if name in usable else made.get(name, name): why
+        suspects = {
+            name if name in usable else makers.get(name, name): why
             for name, why in receipt["suspects"].items()
+            if name not in honest
         }
+        return {"suspects": suspects, **({"non_finite": rejected} if rejected else {})}
 
     def _skip(self, step: TrainingStep, why: str) -> None:
         self.skipped += 1

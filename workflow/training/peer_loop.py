@@ -2,9 +2,9 @@
 
     assign a block -> learners train -> compare their digests -> commit, or roll back
 
-If a learner dies, the others repeat the block. Any other fault, such as a contested vote, a
-non-finite gradient or a stalled learner, is left to `TrainingLoop`: the driver coordinates single
-steps for a while. Both give the same bits, so the choice does not affect the result.
+If a learner dies, the others repeat the block. After a non-finite gradient, the next blocks screen
+for them. Any other fault, such as a contested vote or a stalled learner, is left to `TrainingLoop`:
+the driver coordinates single steps for a while. Both give the same bits.
 """
 
 from __future__ import annotations
@@ -19,14 +19,21 @@ from functools import partial
 from typing import Any
 
 from workflow.aggregation.local import LocalAggregator
-from workflow.averaging.blocks import Block, BlockReport, Contribution, StepReport, first_dispute
+from workflow.averaging.blocks import (
+    NOT_FINITE,
+    Block,
+    BlockReport,
+    Contribution,
+    StepReport,
+    first_dispute,
+)
 from workflow.averaging.strategies import Averaging
 from workflow.config.loader import Config
 from workflow.protocols import Rule
 from workflow.runtime.dispatcher import DriverContext
 from workflow.runtime.executor import ActorFuture, RefList, actor_index
 from workflow.training.batch_scheduler import PreparedStep
-from workflow.training.loop import STORE_SHARE, TrainingLoop, TrainingStep
+from workflow.training.loop import NON_FINITE, STORE_SHARE, TrainingLoop, TrainingStep
 from workflow.training.peer_group import PeerGroup
 from workflow.training.voting import LEAST_S, micro_batch_name
 
@@ -36,6 +43,7 @@ BLOCK_S = 0.3  # a failure wastes at most one block
 OVERHEAD = 0.02  # blocks are longer if saving the state would exceed this share of their time
 MAX_STEPS = 64  # per block
 MAX_BACKOFF = 256  # single steps after repeated rollbacks
+SCREENED_STEPS = 1000  # after a gradient was not finite
 BARRED_STEPS = 1000  # after a learner's shard of an update was disputed
 
 
@@ -75,7 +83,7 @@ class PeerTrainingLoop(TrainingLoop):
             failed=self._rolled_back,
         )
         self._length, self._step_s = 1, math.inf  # steps per block; duration of a step
-        self._attempted = self._single_until = 0  # steps
+        self._attempted = self._single_until = self._screen_until = 0  # steps
         self._rollbacks = 0  # since the last commit
         self._barred: dict[str, int] = {}  # the step from which a learner may aggregate again
         self._digest = ""  # of the weights after the last block
@@ -207,6 +215,8 @@ class PeerTrainingLoop(TrainingLoop):
             aggregators=self._aggregators(names),
             replicas=self._replicas(),
             timeout_s=min(self._deadline_s, straggler_s),
+            screen=self.steps < self._screen_until,
+            quorum=self._quorum,
         )
         batches: list[list[Any]] = [[] for _ in names]
         for one, inputs in zip(prepared, steps.values(), strict=False):
@@ -247,6 +257,8 @@ class PeerTrainingLoop(TrainingLoop):
         names = pending.names
         if any(len(report.steps) != len(pending.block.steps) for report in reports):
             return "a learner's report is incomplete"
+        if len({tuple(step.rejected for step in report.steps) for report in reports}) > 1:
+            return "the learners left out different gradients"
         dispute = first_dispute(dict(enumerate(reports)))
         if dispute is None:
             return "the weights differ" if len({r.weights for r in reports}) > 1 else ""
@@ -264,7 +276,9 @@ class PeerTrainingLoop(TrainingLoop):
 
     def _rolled_back(self, why: str, died: bool) -> None:
         self._journal.write("reduce/rolled_back", step=self.steps, why=why)
-        if self._rollbacks or not died:
+        if why.endswith(NOT_FINITE) and not self._voting and self.steps >= self._screen_until:
+            self._screen_until = self.steps + SCREENED_STEPS
+        elif self._rollbacks or not died:
             self.feed.redraw_lost(suspected=True)
             backoff = min(MAX_BACKOFF, 2**self._rollbacks)
             self._single_until = max(self._attempted, self.steps + backoff)
@@ -318,4 +332,9 @@ class PeerTrainingLoop(TrainingLoop):
         if reports[0].lr is not None:
             write("learner/lr", value=reports[0].lr)
         receipt = self.reducers.observe(number, [*step.parts], reports)
+        if rejected := reports[0].rejected:
+            self._screen_until = number + SCREENED_STEPS
+            receipt["suspects"] |= dict.fromkeys(rejected, f"{NON_FINITE} values")
+            makers = {one.name: pending.names[one.ranks[0]] for one in inputs}
+            receipt |= self._blame(step, receipt, makers)
         self._record(step, {**receipt, "plan": self._group.schedule, "t": at})

@@ -7,6 +7,7 @@ import pytest
 import torch
 
 import billow
+from learners.learner import TorchLearner
 from learners.peers.direct import DirectAllReduce
 from learners.peers.learner import PeerLearner
 from learners.peers.shared_memory import SharedMemoryTransport
@@ -24,6 +25,7 @@ VOTES = (FIVE, "reducer.redundancy=3", "replay.micro_batches=2")
 SPARSE = "reducer.compression={use: 'learners.reducers.compression:HardThreshold', refresh: 1}"
 SHARDED = "reducer.sends=weights"
 FLIP = "{1: {use: 'learners.attacks:SignFlip'}}"
+NAN = "learners.attacks={1: {use: 'learners.attacks:NotANumber'}}"
 MESH = "reducer.averaging={use: 'workflow.averaging:Mesh', rows: 2, columns: 3}"
 
 
@@ -90,6 +92,23 @@ def test_every_algorithm_runs_on_the_learners(peers, shared, own, plan):
     finished = peers(shared, *own)
     assert in_blocks(finished) == [*range(STEPS)], finished.events("reduce/rolled_back")
     assert [e["plan"] for e in finished.events("reduce/group")] == [plan]
+
+
+class HalfSteps(TorchLearner):
+    def step(self, step, flat):
+        super().step(step, flat * 0.5 ** (step % 2))
+
+
+class OwnUpdates(TorchLearner):
+    def apply(self, update, digest=""):
+        return super().apply(update, digest)
+
+
+def test_a_subclass_runs_in_blocks_unless_they_would_bypass_it(peers, reference_run):
+    halved = peers([f"learners.use={__name__}:HalfSteps"], name="halved")
+    assert in_blocks(halved) == [*range(STEPS)]
+    assert halved.summary["weights_digest"] != reference_run(*SHORT).summary["weights_digest"]
+    assert not in_blocks(peers([], f"learners.use={__name__}:OwnUpdates", name="own"))
 
 
 def test_gradient_statistics_equal_those_of_one_reducer(peers, reference_run):
@@ -172,12 +191,30 @@ def test_an_outvoted_learner_is_excluded_and_blocks_resume(peers):
     assert STEPS - 1 in in_blocks(finished)
 
 
-@pytest.mark.parametrize("rule", ["mean", "median"])
+@pytest.mark.parametrize("rule", ["mean", "median", "trimmed_mean", "krum"])
 @pytest.mark.slow
-def test_a_gradient_that_is_not_finite_is_left_out(peers, rule):
-    attack = "learners.attacks={1: {use: 'learners.attacks:NotANumber'}}"
-    finished = peers([FOUR, f"reducer.rule={rule}", attack])
+def test_a_gradient_that_is_not_finite_is_left_out_by_the_learners(peers, reference_run, rule):
+    settings = [FOUR, f"reducer.rule={rule}", NAN]
+    finished, expected = peers(settings), reference_run(*SHORT, *settings)
     assert set(finished.summary["suspects"]) == {"learner-1"}
+    assert in_blocks(finished) == [*range(STEPS)]
+    assert len(finished.events("reduce/rolled_back")) == 1
+    assert finished.summary["ledger"] == expected.summary["ledger"]
+
+
+@pytest.mark.slow
+def test_an_aggregator_cannot_have_a_sound_gradient_left_out(peers, monkeypatch):
+    agree = DirectAllReduce._agree_on_finite
+
+    def frame_the_first(self, chunks, arrived):
+        if self._rank == 1:
+            arrived = {c: [rows[0] * float("nan"), *rows[1:]] for c, rows in arrived.items()}
+        return agree(self, chunks, arrived)
+
+    monkeypatch.setattr(DirectAllReduce, "_agree_on_finite", frame_the_first)
+    finished = peers([*MEDIAN, NAN])
+    assert set(finished.summary["suspects"]) == {"learner-1"}
+    assert "aggregators disagree" in finished.events("reduce/rolled_back")[1]["why"]
 
 
 def test_prefetched_batches_that_are_lost_are_drawn_again(run_small, monkeypatch):
