@@ -2,8 +2,8 @@
 
 The encoder applies a shared MLP to every point, pools by maximum (PointNet, Qi et al. 2017) or mean
 (Deep Sets, Zaheer et al. 2017), and has one head each for the latent mean and variance. Decoders
-are in learners/decoders.py. The loss is the cloud distance plus a weighted KL divergence from N(0,
-1) (Kelling et al. 2025, arXiv 2501.03383).
+are in learners/components/decoders.py. The loss is the cloud distance plus a weighted KL divergence
+from N(0, 1) (Kelling et al. 2025, arXiv 2501.03383).
 """
 
 from __future__ import annotations
@@ -17,9 +17,9 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
-from learners.decoders import Deconvolution, Template, perceptron
-from learners.distances import Chamfer, CloudDistance
-from learners.losses import kl_to_standard_normal
+from learners.components.decoders import Deconvolution, Template, perceptron
+from learners.components.distances import Chamfer, CloudDistance
+from learners.components.losses import kl_to_standard_normal
 from workflow.errors import ConfigError
 from workflow.plugins import MAX_PARTICLES, MAX_SIZE, at_most
 

@@ -16,8 +16,8 @@ from typing import NamedTuple, Protocol
 import torch
 from torch import Tensor, nn
 
-from learners.coupling import CouplingNetwork
-from learners.decoders import perceptron
+from learners.components.coupling import CouplingNetwork
+from learners.components.decoders import perceptron
 from workflow.errors import ConfigError
 from workflow.plugins import MAX_REPEATS, MAX_SIZE, at_most
 

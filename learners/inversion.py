@@ -25,8 +25,8 @@ from learners.autoencoder import (
     resolve_device,
     sample_latent,
 )
+from learners.components.losses import kl_to_standard_normal, mmd
 from learners.flows import Conditional, Flow, FlowNetwork, FlowOutput
-from learners.losses import kl_to_standard_normal, mmd
 from workflow.errors import ConfigError
 
 JITTER = 0.1  # standard deviation of the noise perturbation in the cycle loss

@@ -21,10 +21,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from learners.buffers import Buffers
 from learners.environment import deterministic_torch, fingerprint
 from learners.inputs import to_tensors
-from learners.layout import FlatLayout
 from learners.networks import (
     build_network,
     eval_mode,
@@ -39,8 +37,10 @@ from learners.pretrained import load_pretrained
 from learners.protocols import Model, Optimizer
 from learners.reducers.optimizer_shard import merge_shards
 from learners.reducers.replica import find_by_digest
-from learners.restrictions import check_gradients_only, refusal
-from learners.snapshots import (
+from learners.state.buffers import Buffers
+from learners.state.layout import FlatLayout
+from learners.state.restrictions import check_gradients_only, refusal
+from learners.state.snapshots import (
     OPTIMIZER,
     WEIGHTS,
     OptimizerState,
@@ -90,7 +90,7 @@ class TorchLearner:
         gradients_only: The config setting, if any, that limits updates to parameter gradients.
 
     Attributes:
-        size: Length of a flat gradient (see `learners.layout`); 0 while lazy layers await data.
+        size: Length of a flat gradient (`learners.state.layout`); 0 while lazy layers await data.
         device: The network's device.
         last_step: Training step of the last applied update.
     """

@@ -20,7 +20,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from learners.autoencoder import normal_like, resolve_device
-from learners.decoders import perceptron
+from learners.components.decoders import perceptron
 from workflow.errors import ConfigError
 from workflow.plugins import MAX_PARTICLES, MAX_SIZE, at_most
 

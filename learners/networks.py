@@ -13,7 +13,7 @@ from torch import Tensor, nn
 
 from learners.compiled import unwrap_compiled
 from learners.protocols import Model
-from learners.snapshots import remember_constants
+from learners.state.snapshots import remember_constants
 from workflow.errors import ConfigError
 
 MAX_PARAMETERS = 2**31

@@ -23,7 +23,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from learners.autoencoder import normal_like, resolve_device
-from learners.decoders import perceptron
+from learners.components.decoders import perceptron
 from learners.mixture import CloudMixture, Code, standardise
 from workflow.errors import ConfigError, DataError
 from workflow.plugins import MAX_SIZE, at_most

@@ -11,7 +11,7 @@ from safetensors.torch import load_file
 from torch import nn
 
 from learners.compiled import plain_names
-from learners.snapshots import WEIGHTS, load_weights
+from learners.state.snapshots import WEIGHTS, load_weights
 from learners.supervised import NetworkWithLoss
 from workflow.errors import ConfigError
 from workflow.plugins import expand_path, shorten

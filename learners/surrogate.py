@@ -33,7 +33,7 @@ from torch import Tensor, nn
 from learners import trust as trusted
 from learners.inputs import to_tensors
 from learners.networks import build_network, infer, loss_terms, on_available_device, on_cpu
-from learners.snapshots import WEIGHTS, with_weights
+from learners.state.snapshots import WEIGHTS, with_weights
 from workflow import plugins
 from workflow._compat import canonical_specs
 from workflow.errors import CheckpointError, ConfigError, DataError

@@ -10,9 +10,9 @@ import torch
 from torch import Tensor, nn
 
 from learners.autoencoder import resolve_device
-from learners.decoders import Template, perceptron
-from learners.distances import CloudDistance, Sliced
-from learners.legendre import LegendreMemory
+from learners.components.decoders import Template, perceptron
+from learners.components.distances import CloudDistance, Sliced
+from learners.components.legendre import LegendreMemory
 from workflow.errors import ConfigError
 from workflow.plugins import MAX_PARTICLES, MAX_REPEATS, MAX_SIZE, at_most
 

@@ -18,10 +18,10 @@ from benchmarks.common.rows import row, show
 from learners.deploy.measurement import DEVIATION, ERROR, SIZE
 from learners.deploy.reconstruction import one_thread
 from learners.networks import build_network
-from learners.snapshots import copy_weights
+from learners.state.snapshots import copy_weights
 from learners.surrogate import require_onnx
 from workflow import plugins
-from workflow.driver.export import ExportOptions, export_contents
+from workflow.evaluation.export import ExportOptions, export_contents
 
 CELLS, SAMPLES, HELD_OUT = 64, 9216, 1024
 MSE = f"{ERROR}, target (MSE)"

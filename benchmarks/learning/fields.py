@@ -12,7 +12,7 @@ from typing import Any
 import billow
 from benchmarks.common.rows import row, show
 from workflow import plugins, streams
-from workflow.driver.evaluate import evaluate
+from workflow.evaluation.evaluate import evaluate
 
 CONFIG = Path(str(files("billow") / "configs" / "khi-fields.yaml"))
 UNSEEN_SEEDS = (1001, 1002, 1003)

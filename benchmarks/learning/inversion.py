@@ -20,7 +20,7 @@ from benchmarks.common.rows import row, show
 from benchmarks.learning import inversion_cases as cases
 from benchmarks.learning.inversion_training import Lines, Recipe, checkpoints, scale_of, train
 from learners.autoencoder import PointCloudVAE
-from learners.distances import Sliced
+from learners.components.distances import Sliced
 from learners.evaluation.baselines import baselines
 from learners.evaluation.evaluator import (
     by_region,

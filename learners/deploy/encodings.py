@@ -17,7 +17,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
-from learners.snapshots import WEIGHTS
+from learners.state.snapshots import WEIGHTS
 from workflow.errors import ConfigError
 from workflow.types import Array
 

@@ -24,7 +24,7 @@ from learners.deploy.reconstruction import (
     within_memory,
 )
 from learners.deploy.skipping import every_kth, find_blocks, remove_blocks
-from learners.snapshots import WEIGHTS, copy_weights
+from learners.state.snapshots import WEIGHTS, copy_weights
 from workflow.errors import ConfigError, DataError
 from workflow.types import Array
 
@@ -46,7 +46,7 @@ class Exporter:
         about: Its header.
         replayed: The arrays of each calibration sample.
         held_out: The arrays of each validation sample.
-        options: A `workflow.driver.export.ExportOptions` with its format set.
+        options: A `workflow.evaluation.export.ExportOptions` with its format set.
 
     Attributes:
         initial: The encoded weights before calibration.

@@ -12,8 +12,8 @@ from functools import partial
 import numpy as np
 import torch
 
+from learners.components.distances import Sliced
 from learners.deploy.methods import NOISE, Output, call_methods
-from learners.distances import Sliced
 from learners.networks import infer
 from learners.surrogate import Surrogate
 from workflow.types import Array

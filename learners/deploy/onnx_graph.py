@@ -28,7 +28,7 @@ from learners.deploy.methods import NOISE, Output, call_methods
 from learners.deploy.normalisation import Scaling
 from learners.deploy.onnx_file import open_session
 from learners.deploy.onnx_kernels import prune
-from learners.snapshots import WEIGHTS
+from learners.state.snapshots import WEIGHTS
 from learners.surrogate import Surrogate
 from workflow.errors import ConfigError
 from workflow.plugins import shorten

@@ -19,7 +19,7 @@ import onnx
 from onnx import TensorProto, helper, numpy_helper
 
 from learners.deploy.encodings import ENCODED, FACTORS, Encoded, with_encoded
-from learners.snapshots import WEIGHTS
+from learners.state.snapshots import WEIGHTS
 
 MIN_WIDTH = 48  # in narrower layers, quantizing the input costs more time than it saves
 MAX_TAPS = 27  # a convolution copies its input once per tap

@@ -15,8 +15,8 @@ import numpy as np
 import torch
 
 from learners import surrogate
+from learners.components.distances import Sliced
 from learners.deploy.skipping import Blocks, StochasticSkipping, every_kth, find_blocks, skipping
-from learners.distances import Sliced
 from learners.environment import deterministic_torch
 from learners.temporal import CloudFromHistory
 from learners.trust import load_trusted

@@ -25,7 +25,7 @@ from torch.utils._pytree import tree_leaves, tree_map, tree_map_only
 from learners.deploy.encodings import Encoded, Encoding
 from learners.deploy.methods import call_methods, offered
 from learners.networks import infer, seeded_rng
-from learners.snapshots import WEIGHTS
+from learners.state.snapshots import WEIGHTS
 from learners.surrogate import Surrogate, assemble
 from workflow.types import Array
 

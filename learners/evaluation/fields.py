@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 
 from learners.networks import build_network, on_available_device
-from learners.snapshots import with_weights
+from learners.state.snapshots import with_weights
 from learners.surrogate import Surrogate
 from workflow.errors import DataError
 from workflow.types import Array

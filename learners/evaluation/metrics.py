@@ -9,7 +9,7 @@ from __future__ import annotations
 import numpy as np
 import torch
 
-from learners.distances import Chamfer, shared_quantiles
+from learners.components.distances import Chamfer, shared_quantiles
 from workflow.scores import crps
 from workflow.types import Array
 

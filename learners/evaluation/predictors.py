@@ -13,7 +13,7 @@ import numpy as np
 import torch
 
 from learners.networks import build_network, on_available_device
-from learners.snapshots import with_weights
+from learners.state.snapshots import with_weights
 from workflow.errors import ConfigError, DataError
 from workflow.protocols import Normaliser
 from workflow.types import Array, Sample

@@ -14,8 +14,8 @@ from itertools import accumulate
 import torch
 from torch import Tensor, nn
 
-from learners.layout import as_real
 from learners.peers.transport import ExchangeFailed
+from learners.state.layout import as_real
 
 Backward = Callable[[Tensor | None], tuple[dict[str, float], Tensor]]
 

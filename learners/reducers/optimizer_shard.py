@@ -20,7 +20,7 @@ import torch
 
 from learners.environment import deterministic_torch
 from learners.protocols import Optimizer
-from learners.snapshots import OPTIMIZER, WEIGHTS, OptimizerState, set_gradient
+from learners.state.snapshots import OPTIMIZER, WEIGHTS, OptimizerState, set_gradient
 from workflow.errors import DataError
 from workflow.types import Array, Update
 

@@ -12,10 +12,10 @@ from torch import Tensor, nn
 from learners.networks import build_network, on_cpu
 from learners.optimizers import clip_by_norm
 from learners.protocols import Model, Optimizer
-from learners.snapshots import OptimizerState, lazy_weights
 from learners.stages.optimizer import clip_norm, stand_ins
 from learners.stages.stage import has_separate_loss
 from learners.stages.trace import refusal
+from learners.state.snapshots import OptimizerState, lazy_weights
 from learners.supervised import LOSS
 from workflow.config.schema import StagesConfig
 from workflow.errors import ConfigError

@@ -9,15 +9,15 @@ from dataclasses import replace
 from torch import Tensor
 
 from learners.environment import deterministic_torch
-from learners.layout import as_real
 from learners.learner import TorchLearner
-from learners.snapshots import load_weights, view_weights
 from learners.stages import partition
 from learners.stages.checks import check_local_loss, compare_gradients
 from learners.stages.heads import head_shape
 from learners.stages.links import copy_message
 from learners.stages.stage import Message, Stage, head_inputs, trace_model
 from learners.stages.trace import without_weights
+from learners.state.layout import as_real
+from learners.state.snapshots import load_weights, view_weights
 from workflow.averaging.pipeline import Split
 from workflow.config.schema import StagesConfig
 from workflow.errors import BillowError, ConfigError

@@ -14,11 +14,11 @@ from learners.networks import build_network, on_available_device, on_cpu, wants_
 from learners.peers.transport import ExchangeFailed, ExchangeTimeout
 from learners.pretrained import load_pretrained
 from learners.protocols import Model, Optimizer
-from learners.snapshots import view_weights
 from learners.stages.block import BlockRunner
 from learners.stages.links import Links, TcpLinks
 from learners.stages.optimizer import StageOptimizer, State
 from learners.stages.stage import Stage
+from learners.state.snapshots import view_weights
 from workflow.averaging.blocks import Failure
 from workflow.averaging.pipeline import INLINE, NonFinite, Split, StageBlock
 from workflow.averaging.schemes import GroupSpec

@@ -10,12 +10,12 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from learners.buffers import Buffers
-from learners.layout import UNUSED, FlatLayout, as_real
 from learners.learner import LAST_STEP, SKIPPED
 from learners.protocols import Optimizer
-from learners.snapshots import OPTIMIZER, WEIGHTS, OptimizerState, copy_weights, load_weights
 from learners.stages.stage import Pass, Stage
+from learners.state.buffers import Buffers
+from learners.state.layout import UNUSED, FlatLayout, as_real
+from learners.state.snapshots import OPTIMIZER, WEIGHTS, OptimizerState, copy_weights, load_weights
 from workflow.types import Array
 
 State = Mapping[str, Array]
@@ -37,7 +37,7 @@ def stand_ins(network: nn.Module) -> dict[str, nn.Parameter]:
 
 
 class StageOptimizer:
-    """Sums a stage's gradients in flat vectors (see `learners.layout`) and applies their mean.
+    """Sums a stage's gradients in flat vectors (`learners.state.layout`) and applies their mean.
 
     Attributes:
         earlier: The weights before the latest steps, oldest first. The stale schedule needs them to

@@ -24,7 +24,7 @@ from torch._subclasses import fake_tensor
 from torch.autograd.function import BackwardCFunction
 from torch.overrides import TorchFunctionMode
 
-from learners.buffers import dense_buffers
+from learners.state.buffers import dense_buffers
 from workflow.errors import BillowError, ConfigError
 from workflow.utils.tracebacks import describe_error
 

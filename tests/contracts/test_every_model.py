@@ -8,8 +8,8 @@ import pytest
 import torch
 
 from learners.autoencoder import PointCloudVAE
-from learners.decoders import Deconvolution
-from learners.distances import Chamfer, Power, Sinkhorn, Sliced
+from learners.components.decoders import Deconvolution
+from learners.components.distances import Chamfer, Power, Sinkhorn, Sliced
 from learners.flows import Joint
 from learners.inversion import SpectrumInversion
 from learners.mixture import CloudMixture

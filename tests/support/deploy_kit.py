@@ -9,10 +9,10 @@ from torch import nn
 
 from learners import surrogate
 from learners.networks import build_network
-from learners.snapshots import copy_weights
+from learners.state.snapshots import copy_weights
 from transforms.normalise import RunningNormaliser
 from workflow import plugins
-from workflow.driver.export import ExportOptions, export_contents
+from workflow.evaluation.export import ExportOptions, export_contents
 from workflow.types import Box, Sample
 
 RUNNING = {"use": f"{RunningNormaliser.__module__}:RunningNormaliser"}

@@ -432,8 +432,8 @@ def _check(options: argparse.Namespace) -> int:
 
 def _init(options: argparse.Namespace) -> int:
     if options.source is not None:
-        from workflow.driver.inventory import take_inventory
-        from workflow.driver.suggest import suggest_config
+        from workflow.suggestion.inventory import take_inventory
+        from workflow.suggestion.suggest import suggest_config
 
         text = suggest_config(take_inventory(options.source), options.species)
     elif options.species:
@@ -446,7 +446,7 @@ def _init(options: argparse.Namespace) -> int:
 
 def _inspect(options: argparse.Namespace) -> int:
     from workflow.cli.inventory import inventory_lines
-    from workflow.driver.inventory import take_inventory
+    from workflow.suggestion.inventory import take_inventory
 
     for line in inventory_lines(take_inventory(options.source)):
         print(sanitise_text(line))

@@ -1,4 +1,4 @@
-"""Options of `billow evaluate`, which is implemented in `workflow.driver.evaluate`."""
+"""Options of `billow evaluate`, which is implemented in `workflow.evaluation.evaluate`."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def add_options(command: argparse.ArgumentParser) -> None:
 
 def run(options: argparse.Namespace) -> int:
     """Run the evaluation and return exit code 0. Errors propagate to `main`."""
-    from workflow.driver.evaluate import evaluate  # only now: it opens streams
+    from workflow.evaluation.evaluate import evaluate  # only now: it opens streams
 
     evaluate(
         options.source,

@@ -1,4 +1,4 @@
-"""Options and output of `billow export`, which is implemented in `workflow.driver.export`."""
+"""Options and output of `billow export`, which is implemented in `workflow.evaluation.export`."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def add_options(command: argparse.ArgumentParser) -> None:
 
 def run(options: argparse.Namespace) -> int:
     """Export, print the comparison and return exit code 0. Errors propagate to `main`."""
-    from workflow.driver.export import ExportOptions, export
+    from workflow.evaluation.export import ExportOptions, export
 
     given = {f.name: getattr(options, f.name) for f in dataclasses.fields(ExportOptions)}
     report = export(options.place, options.out, ExportOptions(**given))

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 
-from workflow.driver.inventory import Inventory
+from workflow.suggestion.inventory import Inventory
 from workflow.types import Unit
 
 BASE_UNITS = ("m", "kg", "s", "A", "K", "mol", "cd")

@@ -15,8 +15,8 @@ from typing import Any
 import numpy as np
 
 from workflow import streams
-from workflow.driver.evaluate import find_recordings
 from workflow.errors import IterationSkipped, StreamBroken
+from workflow.evaluation.evaluate import find_recordings
 from workflow.ingest import chain as chains
 from workflow.ingest.tiles import Tiles, tiled
 from workflow.ingest.transform_actor import merge_iteration

@@ -11,7 +11,7 @@ from learners.evaluation.regions import regions
 from workflow import plugins, streams
 from workflow.cli.app import main
 from workflow.config.loader import read_config
-from workflow.driver.evaluate import TrainedRun, make_samples
+from workflow.evaluation.evaluate import TrainedRun, make_samples
 from workflow.types import Hosting
 from workflow.utils.progress import Progress
 

@@ -11,7 +11,7 @@ import pytest
 import yaml
 from safetensors.numpy import load_file, save_file
 
-from learners.snapshots import copy_weights
+from learners.state.snapshots import copy_weights
 from learners.surrogate import load
 from tests.support.runs import SMALL, run_in
 from workflow.cli.app import main

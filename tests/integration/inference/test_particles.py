@@ -11,7 +11,7 @@ import billow
 from learners.surrogate import export
 from tests.integration.inference.cases import infer
 from workflow.cli.app import main
-from workflow.driver.evaluate import find_trained_run, make_samples
+from workflow.evaluation.evaluate import find_trained_run, make_samples
 from workflow.streams import describe
 from workflow.utils.progress import Progress
 

@@ -15,8 +15,8 @@ from transforms.phase_space import PhaseSpace
 from transforms.select import Boxes
 from transforms.subsample import Subsample, draw, draw_by_weight
 from workflow import streams
-from workflow.driver.evaluate import read_frames
 from workflow.errors import DataError
+from workflow.evaluation.evaluate import read_frames
 from workflow.ingest import chain as chains
 from workflow.ingest.tiles import tiled
 from workflow.ingest.transform_actor import TransformActor

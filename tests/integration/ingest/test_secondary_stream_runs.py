@@ -7,8 +7,8 @@ import pytest
 import yaml
 
 from tests.support import secondary_stream_kit as kit
-from workflow.driver import evaluate
 from workflow.errors import ConfigError
+from workflow.evaluation import evaluate
 from workflow.state.checkpoint import read_checkpoint
 from workflow.utils.progress import Progress
 

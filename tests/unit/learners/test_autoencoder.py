@@ -7,9 +7,9 @@ import pytest
 import torch
 
 from learners.autoencoder import PointCloudVAE, resolve_device
-from learners.decoders import Deconvolution
-from learners.distances import Chamfer
-from learners.losses import kl_to_standard_normal
+from learners.components.decoders import Deconvolution
+from learners.components.distances import Chamfer
+from learners.components.losses import kl_to_standard_normal
 from workflow.errors import ConfigError
 
 

@@ -10,7 +10,7 @@ import sys
 import pytest
 import torch
 
-from learners.distances import Chamfer, Power, Sinkhorn, Sliced, nearest
+from learners.components.distances import Chamfer, Power, Sinkhorn, Sliced, nearest
 from workflow.errors import ConfigError
 
 EVERY = [
@@ -123,7 +123,7 @@ def test_the_gradient_of_chamfer_is_that_of_finite_differences(power):
 
 PAPER_SIZE = """
 import resource, torch
-from learners.distances import Chamfer
+from learners.components.distances import Chamfer
 torch.set_num_threads(1)
 b = torch.randn(1, 30_000, 6)
 a = torch.randn(1, 4_096, 6, requires_grad=True)

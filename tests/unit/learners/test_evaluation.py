@@ -16,7 +16,7 @@ from learners.evaluation.evaluator import Evaluation, by_region, by_time, markdo
 from learners.evaluation.predictors import ModelPredictor, Scaler
 from learners.evaluation.regions import regions
 from learners.inversion import SpectrumInversion
-from learners.snapshots import copy_weights
+from learners.state.snapshots import copy_weights
 from workflow.errors import ConfigError
 from workflow.types import Box, Sample
 

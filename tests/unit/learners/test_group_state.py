@@ -3,8 +3,8 @@
 import pytest
 import torch
 
-from learners.restrictions import check_gradients_only
-from learners.snapshots import GROUPS, OptimizerState
+from learners.state.restrictions import check_gradients_only
+from learners.state.snapshots import GROUPS, OptimizerState
 from learners.torch_optim import Scheduled, from_config
 from tests.support.user_code import HERE
 from workflow.errors import CheckpointError, ConfigError

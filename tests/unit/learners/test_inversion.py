@@ -10,11 +10,11 @@ import pytest
 import torch
 
 from learners.autoencoder import PointCloudVAE
-from learners.coupling import CouplingNetwork
+from learners.components.coupling import CouplingNetwork
+from learners.components.losses import mmd
 from learners.flows import Conditional, Joint
 from learners.inversion import SpectrumInversion
 from learners.learner import TorchLearner
-from learners.losses import mmd
 from learners.optimizers import Adam
 from workflow import plugins
 from workflow.config.loader import read_config

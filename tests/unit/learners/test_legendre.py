@@ -6,7 +6,7 @@ import pytest
 import torch
 from numpy.polynomial.legendre import legval
 
-from learners.legendre import LegendreMemory, state_matrices
+from learners.components.legendre import LegendreMemory, state_matrices
 from learners.temporal import CloudFromHistory
 from workflow.errors import ConfigError
 

@@ -6,13 +6,13 @@ import torch
 from torch import nn
 from torch.utils.checkpoint import checkpoint
 
-from learners.layout import FlatLayout
 from learners.peers import direct
 from learners.peers.overlap import GradientCopier
 from learners.peers.transport import ExchangeFailed
 from learners.reducers import means
 from learners.reducers.angles import cosines
 from learners.reducers.rules import Mean, Median
+from learners.state.layout import FlatLayout
 from learners.testing.peers import local_group, together
 from workflow.averaging.blocks import Block, Contribution, StepReport
 

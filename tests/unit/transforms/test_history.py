@@ -6,9 +6,9 @@ import pytest
 from transforms.history import History
 from transforms.spectrum import LogSpectrum
 from workflow.config.loader import read_config
-from workflow.driver import evaluate
 from workflow.driver.plan import plan
 from workflow.errors import ConfigError
+from workflow.evaluation import evaluate
 from workflow.ingest import chain
 from workflow.types import Box, Frame
 from workflow.utils.progress import Progress

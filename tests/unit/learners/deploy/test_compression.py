@@ -10,11 +10,11 @@ from torch import nn
 from learners import surrogate
 from learners.deploy.encodings import Encoding, contract, modes, train_size, tt_svd
 from learners.deploy.reconstruction import partition, teacher_forcing, within_memory
-from learners.snapshots import copy_weights
+from learners.state.snapshots import copy_weights
 from tests.support.deploy_kit import Case, relative, supervised
 from workflow.digests import digest_of
-from workflow.driver.export import ExportOptions
 from workflow.errors import ConfigError
+from workflow.evaluation.export import ExportOptions
 
 
 def matrix(*shape):

@@ -12,7 +12,7 @@ from contextlib import contextmanager
 import torch
 from torch import Tensor, nn
 
-from learners.layout import as_real
+from learners.state.layout import as_real
 from workflow.errors import ConfigError
 
 

@@ -6,9 +6,9 @@ import json
 import math
 from collections.abc import Mapping
 
-from workflow.driver.inventory import Inventory
-from workflow.driver.suggest_fields import STEPS, suggest_field_config
 from workflow.errors import ConfigError
+from workflow.suggestion.inventory import Inventory
+from workflow.suggestion.suggest_fields import STEPS, suggest_field_config
 from workflow.types import MOMENTUM, Unit
 
 TEMPLATE = """\

@@ -13,19 +13,19 @@ import torch
 from torch import Tensor
 from torch.nn.parameter import is_lazy
 
-from learners.buffers import dense_buffers, same_values
 from learners.compiled import plain_names
-from learners.group_state import GroupState
-from learners.layout import FlatLayout, as_real
 from learners.optimizers import SGD, Adam
 from learners.protocols import Optimizer, OptimizerInstance
+from learners.state.buffers import dense_buffers, same_values
+from learners.state.group_state import GroupState
+from learners.state.layout import FlatLayout, as_real
 from learners.torch_optim import Scheduled, TorchOptimizer
 from workflow.errors import CheckpointError, ConfigError
 from workflow.types import Array
 
 WEIGHTS = "weights/"
 OPTIMIZER = "optimizer/"
-GROUPS = "optimizer/param_groups"  # state key; see `learners.group_state`
+GROUPS = "optimizer/param_groups"  # state key; see `learners.state.group_state`
 CONSTANTS = "_billow_constants"  # attribute of a network; see `remember_constants`
 
 

@@ -20,9 +20,9 @@ from typing import Any
 from workflow import plugins, streams
 from workflow.config.loader import Config, read_config
 from workflow.driver.adapters import build_chain
-from workflow.driver.checkpoint_samples import held_out_samples, replay_samples
-from workflow.driver.evaluate_fields import evaluate_fields, predicts_fields
 from workflow.errors import ConfigError, DataError, IterationSkipped
+from workflow.evaluation.checkpoint_samples import held_out_samples, replay_samples
+from workflow.evaluation.evaluate_fields import evaluate_fields, predicts_fields
 from workflow.ingest import chain as chains
 from workflow.ingest.tiles import Tiles, tiled
 from workflow.ingest.transform_actor import merge_iteration

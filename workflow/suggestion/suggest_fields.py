@@ -9,11 +9,11 @@ from contextlib import closing
 from itertools import pairwise
 
 from workflow import plugins, streams
-from workflow.driver.inventory import Inventory, readable_iterations
 from workflow.errors import ConfigError
 from workflow.ingest.tiles import make_tiles
 from workflow.streams.openpmd.iteration import Iteration
 from workflow.streams.openpmd.meshes import REFINED
+from workflow.suggestion.inventory import Inventory, readable_iterations
 
 STEPS = 200  # training steps that even a short series should get
 MAX_CELLS = 2**16  # of a sample; larger grids are trained on in patches

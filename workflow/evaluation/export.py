@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import Any
 
 from workflow import plugins
-from workflow.driver.checkpoint_samples import held_out_samples, replay_samples
 from workflow.errors import CheckpointError, ConfigError
+from workflow.evaluation.checkpoint_samples import held_out_samples, replay_samples
 from workflow.runtime.executor import ActorFuture, Executor, InlineExecutor
 from workflow.types import Array
 from workflow.utils.files import check_new_path

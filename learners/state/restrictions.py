@@ -12,7 +12,7 @@ import torch
 from torch import nn
 
 from learners.protocols import Optimizer
-from learners.snapshots import GROUPS, WEIGHTS, OptimizerState, view_weights
+from learners.state.snapshots import GROUPS, WEIGHTS, OptimizerState, view_weights
 from learners.torch_optim import has_scheduler
 from workflow.errors import ConfigError
 

@@ -1,4 +1,4 @@
-"""Loss functions on latents. Losses on clouds are in learners/distances.py."""
+"""Loss functions on latents. Losses on clouds are in learners/components/distances.py."""
 
 from __future__ import annotations
 

@@ -1,0 +1,1 @@
+"""Layers, losses and distances from which the built-in models are made."""

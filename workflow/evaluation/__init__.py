@@ -1,0 +1,1 @@
+"""Evaluate and export the checkpoints of a finished run."""

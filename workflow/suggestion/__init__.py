@@ -1,0 +1,1 @@
+"""Describe a simulation's output and suggest a config for it."""
