@@ -15,7 +15,14 @@ from learners.protocols import Optimizer
 from learners.stages.stage import Pass, Stage
 from learners.state.buffers import Buffers
 from learners.state.layout import UNUSED, FlatLayout, as_real
-from learners.state.snapshots import OPTIMIZER, WEIGHTS, OptimizerState, copy_weights, load_weights
+from learners.state.snapshots import (
+    GROUPS,
+    OPTIMIZER,
+    WEIGHTS,
+    OptimizerState,
+    copy_weights,
+    load_weights,
+)
 from workflow.types import Array
 
 State = Mapping[str, Array]
@@ -116,6 +123,7 @@ class StageOptimizer:
         """Return this stage's part of `TorchLearner.state`, and what only the schedule needs."""
         stage, entries = self._stage, self.optimizer.arrays()
         state = copy_weights(stage.network) | _select(entries, stage.weights)
+        state |= _shared(entries)
         state[LAST_STEP] = np.array(self._last_step, dtype=np.int64)
         if skipped := self._last_step + 1 - self._updates:
             state[SKIPPED] = np.array(skipped, dtype=np.int64)
@@ -132,7 +140,7 @@ class StageOptimizer:
         self._updates = self._last_step + 1 - int(state.get(SKIPPED, 0))
         self.optimizer.restart(self._updates)
         self.layout.clear_gradients()
-        if entries := self.optimizer.checked({**own, **extras}):
+        if entries := self.optimizer.checked({**own, **extras, **_shared(state)}):
             initial = self.optimizer.checked(self.optimizer.arrays())  # Adagrad starts with some
             self.optimizer.load(initial | entries)
             vars(self.optimizer).pop("_wanted")  # a cache as large as the optimizer's state
@@ -144,6 +152,11 @@ class StageOptimizer:
             _, i, name = key.split("/", 2)
             earlier.setdefault(int(i), {})[name] = extras[key]
         self.earlier = [earlier[i] for i in sorted(earlier)]
+
+
+def _shared(state: State) -> dict[str, Array]:
+    """Return the state in `param_groups`. It is the same in every stage."""
+    return {GROUPS: state[GROUPS]} if GROUPS in state else {}
 
 
 def _select(state: State, names: Mapping[str, Any]) -> dict[str, Array]:

@@ -6,6 +6,7 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
+import torch
 
 import billow
 from learners.replay import Shard
@@ -102,6 +103,29 @@ def test_a_run_may_be_split_and_joined_on_resume(tmp_path, unsplit):
     done = run_in(tmp_path, *BASE, "limits.max_steps=7", inline=True)
     resumed(done, *STAGED, "learners.stages.count=3", "limits.max_steps=15")
     assert digest(resumed(done, *BASE)) == digest(unsplit.summary)
+
+
+class Decaying(torch.optim.Optimizer):
+    """Counts its steps in the parameter groups."""
+
+    def __init__(self, params, lr):
+        super().__init__(params, {"lr": lr, "steps": 0})
+
+    @torch.no_grad()
+    def step(self):
+        for group in self.param_groups:
+            used = [p for p in group["params"] if p.grad is not None]
+            group["steps"] += any(p.grad.any() for p in used)
+            for p in used:
+                p -= group["lr"] / max(1, group["steps"]) * p.grad
+
+
+@pytest.mark.slow
+def test_stages_resume_with_the_state_in_parameter_groups(tmp_path):
+    optimizer = f"learners.optimizer={{use: '{__name__}:Decaying', lr: 0.1}}"
+    whole = run_in(tmp_path, *BASE, optimizer, inline=True, name="whole")
+    done = run_in(tmp_path, *STAGED, optimizer, "limits.max_steps=7", inline=True)
+    assert digest(resumed(done, *STAGED, optimizer)) == digest(whole.summary)
 
 
 @pytest.mark.slow
