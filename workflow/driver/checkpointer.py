@@ -65,6 +65,7 @@ class Checkpointer:
         self._snapshot: RunSnapshot | None = None  # snapshot that is waiting for actor states
         self._thread = ThreadPoolExecutor(max_workers=1)
         self._writing: Future[None] | None = None
+        self._verified: tuple[int, Any] | None = None  # step and state, from the writer thread
         self._refused = False  # the last checkpoint was rejected
         self.error = ""  # why the last checkpoint was not written
 
@@ -104,6 +105,9 @@ class Checkpointer:
         if self._writing is not None:
             self._writing.result()
             self._writing = None
+        if self._verified is not None:  # here, so that it cannot change during a rollback
+            self._run.team.keep(*self._verified)
+            self._verified = None
 
     def close(self) -> None:
         """Finish the current write and stop the writer thread."""
@@ -198,7 +202,7 @@ class Checkpointer:
                 raise CheckpointError(
                     f"The weights of {snapshot.source} differ from those of most learners."
                 )
-            run.team.keep(snapshot.step, run.host.keep(state))
+            self._verified = snapshot.step, run.host.keep(state)
             path = write_checkpoint(
                 run.folder / "checkpoints",
                 step=snapshot.step,
