@@ -4,6 +4,7 @@ import functools
 import threading
 from concurrent.futures import FIRST_COMPLETED, Future, ThreadPoolExecutor, wait
 
+from learners.learner import TorchLearner
 from learners.peers.learner import PeerLearner
 from workflow.driver.run import Run
 from workflow.errors import NodeLost
@@ -102,5 +103,6 @@ def use_threads(monkeypatch):
         return locked
 
     for name in EXCLUSIVE:
-        monkeypatch.setattr(PeerLearner, name, exclusive(getattr(PeerLearner, name)))
+        owner = PeerLearner if name in vars(PeerLearner) else TorchLearner
+        monkeypatch.setattr(owner, name, exclusive(getattr(owner, name)))
     monkeypatch.setattr(Run, "_make_host", lambda run: ThreadedExecutor())

@@ -400,12 +400,13 @@ class TrainingLoop:
     ) -> dict[str, Any]:
         """Return the `suspects` and any `non_finite` gradients, given who computed each one.
 
-        Nobody is blamed if the loss, or most gradients, are not finite: the data or the weights are
-        then the cause.
+        Nobody is blamed if the loss is not finite, or most learners are affected: the data or the
+        weights are then the cause.
         """
         rejected = [n for n, why in receipt["suspects"].items() if why.startswith(NON_FINITE)]
         step.non_finite |= bool(rejected)
-        widespread = 2 * len(rejected) > len(makers)
+        affected = {makers.get(name, name) for name in rejected}
+        widespread = 2 * len(affected) > min(len(makers), len(self.team.members))
         honest = [n for n in rejected if widespread or not math.isfinite(step.losses.get(n, 0.0))]
         if honest and not self._warned:
             self._warned = True
