@@ -11,9 +11,11 @@ from learners.learner import TorchLearner
 from learners.peers.direct import DirectAllReduce
 from learners.peers.learner import PeerLearner
 from learners.peers.shared_memory import SharedMemoryTransport
+from tests.support.runs import small_config
 from tests.support.threaded_executor import Killed, use_threads
 from workflow.averaging.mesh import mesh
 from workflow.cli.app import main
+from workflow.driver.plan import plan as make_plan
 from workflow.errors import ConfigError, PayloadLost
 from workflow.training import peer_loop
 
@@ -104,11 +106,11 @@ class OwnUpdates(TorchLearner):
         return super().apply(update, digest)
 
 
-def test_a_subclass_runs_in_blocks_unless_they_would_bypass_it(peers, reference_run):
+def test_a_subclass_runs_in_blocks_unless_they_would_bypass_it(peers, reference_run, tmp_path):
     halved = peers([f"learners.use={__name__}:HalfSteps"], name="halved")
     assert in_blocks(halved) == [*range(STEPS)]
     assert halved.summary["weights_digest"] != reference_run(*SHORT).summary["weights_digest"]
-    assert not in_blocks(peers([], f"learners.use={__name__}:OwnUpdates", name="own"))
+    assert not make_plan(small_config(tmp_path, f"learners.use={__name__}:OwnUpdates")).on_learners
 
 
 def test_gradient_statistics_equal_those_of_one_reducer(peers, reference_run):
