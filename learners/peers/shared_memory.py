@@ -22,6 +22,7 @@ from torch import Tensor
 
 from learners.peers.transport import ExchangeFailed, ExchangeTimeout, Messages, Transport
 from workflow.averaging.schemes import GroupSpec
+from workflow.utils.memory_files import create_memory_file
 
 RANK = struct.Struct("I")
 SLICE = struct.Struct("QQ")  # first value, count
@@ -41,7 +42,7 @@ class SharedMemoryTransport(Transport):
 
     def __init__(self, group: GroupSpec, capacity: int) -> None:
         super().__init__(group)
-        self._file = os.memfd_create("billow-gradients")
+        self._file = create_memory_file("billow-gradients")
         os.ftruncate(self._file, 4 * (capacity + PADDING))  # pages are allocated on first use
         self._own = torch.frombuffer(mmap.mmap(self._file, 0), dtype=torch.float32)
         self._allocated = 0
