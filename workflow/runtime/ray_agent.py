@@ -1,9 +1,10 @@
-"""Run one of a raylet's agents so that the kernel kills it with the raylet.
+"""Run a raylet's agent or worker so that the kernel kills it with the raylet.
 
     python -I -S ray_agent.py PROGRAM [ARGUMENT ...]
 
 An orphaned agent otherwise tries for a minute to report the raylet's death to a head that is gone
-too. Only the standard library is imported, because Ray's start waits for the agents.
+too, and a starting worker tries as long to connect. Only the standard library is imported, for a
+quick start.
 """
 
 import ctypes

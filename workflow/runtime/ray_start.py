@@ -56,7 +56,8 @@ HEALTH_CHECKS = {"period_ms": 2000, "timeout_ms": 6000, "failure_threshold": 4}
 # Despite its name, this keeps Ray's processes on any system from looking up a route to 8.8.8.8.
 # They are given their node's address anyway.
 NO_ROUTE_LOOKUP = {"RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0"}
-AGENT_OPTIONS = ("--dashboard_agent_command", "--runtime_env_agent_command")  # of the raylet
+# The raylet's options for the commands of its children.
+CHILDREN = ("--dashboard_agent_command", "--runtime_env_agent_command", "--python_worker_command")
 
 _lock = threading.Lock()
 _users = 0  # runs in this process that share the Ray which `acquire` started
@@ -214,14 +215,14 @@ def _at_address(address: str) -> AbstractContextManager[None]:
 
 
 def _configuring_processes() -> AbstractContextManager[None]:
-    """Make the processes that Ray starts look up no route, and the agents die with the raylet."""
+    """Make the processes that Ray starts look up no route, and die with the raylet."""
     original: Any = getattr(ray._private.services, "start_ray_process", None)
     script = str(Path(__file__).with_name("ray_agent.py"))
     launcher = subprocess.list2cmdline([sys.executable, "-I", "-S", script])  # as Ray quotes it
 
     def with_launcher(word: str) -> str:
         option, _, agent = word.partition("=")
-        return f"{option}={launcher} {agent}" if option in AGENT_OPTIONS and agent else word
+        return f"{option}={launcher} {agent}" if option in CHILDREN and agent else word
 
     def start(command: list[str], *arguments: Any, **options: Any) -> Any:
         options["env_updates"] = {**(options.get("env_updates") or {}), **NO_ROUTE_LOOKUP}

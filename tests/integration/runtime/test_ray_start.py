@@ -139,8 +139,8 @@ def test_no_process_of_ray_outlives_a_killed_driver(tmp_path):
         ]
         assert len(agents) == 2
         try:
-            for agent in agents:
-                agent.suspend()  # so that it cannot exit by itself, however long the test waits
+            for child in raylet.children():  # agents and workers
+                child.suspend()  # so that it cannot exit by itself, however long the test waits
             driver.kill()
             wait_for(lambda: not any(is_alive(process.pid) for process in family), "end of Ray")
         finally:
