@@ -1,7 +1,6 @@
 """An error in a model or a transform stops the run, shows its line and loses no training."""
 
 import json
-import sys
 
 import numpy as np
 import pytest
@@ -10,77 +9,36 @@ import billow
 from workflow.driver import resume
 from workflow.errors import RunFailed
 
-MODULE = """
-import os
-import torch
-from torch import nn
-from workflow.errors import DataError
-
-def broken():
-    return os.path.exists(os.path.join(os.path.dirname(__file__), "broken"))
-
-class Net(nn.Conv1d):
-    def __init__(self, fault=""):
-        super().__init__(1, 1, 3, padding=1)
-        self.fault = fault
-        self.register_buffer("calls", torch.zeros(()))
-
-    def forward(self, x):
-        self.calls += self.training
-        y = super().forward(x)
-        if self.calls < 12 or not broken():
-            return y
-        if self.fault == "shape":
-            return y[..., ::2]
-        if self.fault == "nan":
-            return y * float("nan")
-        if self.fault == "data":
-            raise DataError("no such sensor")  # here
-        if self.fault == ("train" if self.training else "validate"):
-            return {}["calibration"]  # here
-        return y
-
-def transform(frame):
-    if frame.iteration == 30 and broken():
-        return {}["calibration"]  # here
-    return frame
-
-def batch_norm():
-    first, last = nn.Conv1d(1, 8, 3, padding=1), nn.Conv1d(8, 1, 3, padding=1)
-    return nn.Sequential(first, nn.BatchNorm1d(8), nn.SiLU(), last)
-"""
 NEXT = {"use": "transforms.fields:NextStep", "records": ["u"]}
-OWN = {"use": "erring:transform"}
+OWN = {"use": "tests.support.erring:transform"}
 
 
 @pytest.fixture(scope="module")
 def place(tmp_path_factory):
     folder = tmp_path_factory.mktemp("erring")
-    (folder / "erring.py").write_text(MODULE)
     with billow.Writer(folder / "u.bp5") as writer:
         for step in range(50):
             writer.write(step, {"u": np.sin(np.arange(32) / 5 + step / 10)})
-    yield folder
-    sys.modules.pop("erring", None)
+    return folder
 
 
 @pytest.fixture
-def config(place, monkeypatch):
-    monkeypatch.chdir(place)
-    monkeypatch.syspath_prepend(place)
+def config(place):
     (place / "broken").touch()
+    flag = {"flag": str(place / "broken")}
 
-    def make(chain=(NEXT,), use="erring:Net", **network):
+    def make(chain=(NEXT,), network=None, **fault):
+        network = network or {"use": "tests.support.erring:Net", **flag, **fault}
         return {
-            "source": {"contact": "u.bp5"},
-            "transforms": {"chain": [*chain]},
+            "source": {"contact": str(place / "u.bp5")},
+            "transforms": {"chain": [stage | flag if stage is OWN else stage for stage in chain]},
             "held_out": {"evaluate_every": 5},
             "replay": {"batch_size": 4, "batches_per_sample": 2},
             "learners": {
                 "optimizer": {"use": "torch.optim:Adam", "lr": 0.01},
                 "model": {
                     "use": "learners.supervised:Supervised",
-                    "network": {"use": use, **network},
+                    "network": network,
                 },
             },
         }
@@ -117,8 +75,10 @@ ON_RAY = ("model", "data error", "transform")
     ],
 )
 def test_the_run_stops_with_a_checkpoint_and_resumes_once_the_error_is_fixed(
-    config, place, tmp_path, case, settings, inline
+    request, config, place, tmp_path, case, settings, inline
 ):
+    if not inline:
+        request.getfixturevalue("ray_session")
     summary = failed(config(**CASES[case]), tmp_path / "run", *settings, inline=inline)
     assert summary["restarts"] == 0
     assert summary["suspects"] == {}
@@ -160,7 +120,8 @@ def test_a_nan_loss_is_named_and_blames_no_learner(config, tmp_path, settings):
 def test_an_attacker_cannot_move_batch_norm_statistics(config, tmp_path, rule, settings):
     attack = "learners.attacks={1: {use: 'learners.attacks:Constant', value: -1000}}"
     settings = *settings, attack, "learners.count=3", f"reducer.rule={rule}"
-    billow.run(config(use="erring:batch_norm"), *settings, out=tmp_path / "run", inline=True)
+    network = {"use": "tests.support.erring:batch_norm"}
+    billow.run(config(network=network), *settings, out=tmp_path / "run", inline=True)
     state = resume.find(tmp_path / "run").state
     tracked, variance = (
         next(array for name, array in state.items() if name.endswith(ending))
