@@ -154,6 +154,7 @@ def test_with_all_transform_actors_dead_at_once_new_ones_take_the_stream_up(run_
 
 
 @pytest.mark.parametrize("node", ["shard-0", "reducer"])
+@pytest.mark.slow
 def test_a_killed_shard_or_reducer_is_replaced_and_the_run_goes_on(
     run_light, reference_run, node, moment
 ):

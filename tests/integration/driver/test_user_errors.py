@@ -117,6 +117,7 @@ def test_a_nan_loss_is_named_and_blames_no_learner(config, tmp_path, settings):
         (f"{{use: 'learners.reducers:AdaptiveClipping', liars: 1, rule: {MEAN}}}", ()),
     ],
 )
+@pytest.mark.slow
 def test_an_attacker_cannot_move_batch_norm_statistics(config, tmp_path, rule, settings):
     attack = "learners.attacks={1: {use: 'learners.attacks:Constant', value: -1000}}"
     settings = *settings, attack, "learners.count=3", f"reducer.rule={rule}"

@@ -105,6 +105,7 @@ def kill_all(*, at_step, between_steps=True, then=lambda run: None):
         (("reducer.count=2",), False),
     ],
 )
+@pytest.mark.slow
 def test_lost_steps_are_taken_again(run_small, reference_run, settings, between_steps):
     settings = *SHORT, *settings, "learners.checkpoint_every=6"
     clean = reference_run(*settings).summary
