@@ -23,7 +23,7 @@ from learners.reducers.angles import symmetrise
 from learners.reducers.means import mean_with_products
 from learners.reducers.mixing import reduce_tolerance
 from learners.reducers.reducer import all_finite
-from learners.reducers.rules import Mean, median_of_buffers
+from learners.reducers.rules import Mean, protect_statistics
 from workflow.averaging.blocks import NOT_FINITE, Block, Claim, Contribution, StepReport
 from workflow.digests import digest_of
 from workflow.errors import DataError
@@ -258,7 +258,7 @@ class DirectAllReduce:
             for target, row in zip(stacked, rows, strict=False):
                 target[:] = row[first : first + width]
             result[:] = np.reshape(rule(stacked[:-1]), result.shape)
-            median_of_buffers(rule, stacked[:-1], result, buffers=self._buffers)
+            protect_statistics(rule, stacked[:-1], result, buffers=self._buffers or None)
             if measure:
                 stacked[-1] = result
                 kernels.add_products(stacked, gram)

@@ -20,7 +20,7 @@ from learners.reducers.compression import SparseChunk, split_chunks, to_dense
 from learners.reducers.mixing import reduce_tolerance
 from learners.reducers.pairwise import centred_gram, distances_from_gram, squared_distances
 from learners.reducers.reducer import count_unusable, filter_gradients, label_by_sender
-from learners.reducers.rules import median_of_buffers, weighted_sum
+from learners.reducers.rules import protect_statistics, weighted_sum
 from learners.reducers.voted import distances, find_forged
 from workflow.protocols import Compression, Rule, Weighing
 from workflow.types import Array, Gradient, Update
@@ -152,11 +152,15 @@ class Averager:
         return {"busy_s": time.perf_counter() - begin}, gram, distances_from_gram(gram)
 
     def weigh(
-        self, offers: Sequence[Array], products: Sequence[Array], out: int, buffers: int = 0
+        self,
+        offers: Sequence[Array],
+        products: Sequence[Array],
+        out: int,
+        buffers: int | None = None,
     ) -> tuple[Mapping[str, Any], Array | str]:
         """Sum one chunk of the gradients, with weights from the Gram matrices of all chunks.
 
-        The last `buffers` values of the chunk are changes of buffers.
+        The last `buffers` values of the chunk are changes of buffers; None if the model has none.
 
         Returns:
             Metadata, and the update chunk or a failure reason.
@@ -167,7 +171,7 @@ class Averager:
             rule = cast(Weighing, reduce_tolerance(cast(Rule, self._rule), out))
             weights = rule.weights(np.sum(products, axis=0))
             made = weighted_sum(piece := np.concatenate(offers), weights)
-            median_of_buffers(rule, piece, made, buffers=buffers)
+            protect_statistics(rule, piece, made, buffers=buffers)
         except ValueError as e:
             made = f"rule: {e}"
         return {"busy_s": time.perf_counter() - begin}, made

@@ -19,7 +19,7 @@ from learners.reducers.bounds import guarantee
 from learners.reducers.means import mean_with_products
 from learners.reducers.mixing import reduce_tolerance
 from learners.reducers.pairwise import distances_from_gram
-from learners.reducers.rules import Mean, Median, TrimmedMean, median_of_buffers
+from learners.reducers.rules import Mean, Median, TrimmedMean, protect_statistics
 from learners.reducers.suspicion import Suspicion, find_suspects
 from workflow.errors import CheckpointError, ConfigError
 from workflow.protocols import Rule
@@ -144,7 +144,7 @@ class Reducer:
         if values is None:
             return None, gram_matrix(rows[:-1]), reason
         buffers = statistics.median_low(gradient.buffers for gradient in usable)
-        median_of_buffers(rule, rows[:-1], values, buffers=buffers)
+        protect_statistics(rule, rows[:-1], values, buffers=buffers or None)
         rows[-1] = values
         return values, gram_matrix(rows), ""
 

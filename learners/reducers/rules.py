@@ -20,6 +20,7 @@ from workflow.types import Array
 
 BLOCK = 16384  # columns
 ROOM = 2**15  # gradient values summed per block
+NEGLIGIBLE = 1000  # most gradients count as zero in a value where the update is so much larger
 MANY = 2_000_000  # total values from which loading the compiled mean pays off
 
 
@@ -104,14 +105,27 @@ class MeanAroundMedian:
         return 4 * self.liars / (offers - self.liars) * (1 + median)
 
 
-def median_of_buffers(rule: object, gradients: Array, update: Array, *, buffers: int) -> None:
-    """Set the last `buffers` values of a rule's `update` (d,) to the gradients' median, in place.
+def protect_statistics(
+    rule: object, gradients: Array, update: Array, *, buffers: int | None
+) -> None:
+    """Replace, in place, the values of a rule's `update` (d,) that could ruin a model's buffers.
 
-    A rule that compares whole gradients bounds the error relative to their spread, which can dwarf
-    a batch-norm statistic. Coordinate-wise rules need no correction.
+    A rule that compares whole gradients bounds only the norm of its error. That can dwarf a
+    batch-norm statistic, or the zero gradient of a bias before the normalisation, which Adam then
+    moves faster than the statistics follow. Such values get the median of the gradients (k, d).
+
+    Args:
+        rule: The rule. Coordinate-wise ones need no correction.
+        gradients: Its input.
+        update: Its result.
+        buffers: How many of the last values are changes of buffers; None if the model has none.
     """
-    if buffers > 0 and not getattr(rule, "by_column", False):
-        update[-buffers:] = Median()(gradients[:, -buffers:])
+    if buffers is None or getattr(rule, "by_column", False):
+        return
+    exposed = np.abs(update) > NEGLIGIBLE * Median()(np.abs(gradients))
+    exposed[len(update) - buffers :] = True
+    if exposed.any():
+        update[exposed] = Median()(gradients[:, exposed])
 
 
 def byzantine_ratio(offers: int, liars: int) -> float:

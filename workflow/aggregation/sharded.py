@@ -314,7 +314,7 @@ class ShardedAggregator(Aggregator):
         found: list[tuple[int, ...]] = []
         for piece in reversed(range(pieces)):
             here = min(left, size // pieces + (piece < size % pieces))  # as np.array_split cuts
-            found.insert(0, (here,) if here else ())
+            found.insert(0, (here,) if any(counts) else ())
             left -= here
         return found
 

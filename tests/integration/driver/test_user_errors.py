@@ -128,5 +128,8 @@ def test_an_attacker_cannot_move_batch_norm_statistics(config, tmp_path, rule, s
         next(array for name, array in state.items() if name.endswith(ending))
         for ending in ("num_batches_tracked", "running_var")
     )
+    # The normalisation cancels this bias, so only the attacker could have moved it.
+    first = next(array for name, array in state.items() if name.endswith("0.bias/exp_avg"))
+    assert abs(first).max() < 1e-4
     assert tracked == 16  # the steps of the run
     assert variance.min() > 0.9**16  # the initial variance of 1 decays no faster than this
