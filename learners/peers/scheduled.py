@@ -18,7 +18,7 @@ from learners.peers.transport import ExchangeFailed, Transport
 from learners.reducers.averager import Averager
 from learners.reducers.compression import SparseChunk, sparsify, split_chunks, to_dense
 from learners.reducers.mixing import euclidean_norm
-from workflow.averaging.blocks import Contribution, StepReport
+from workflow.averaging.blocks import NOT_FINITE, Contribution, StepReport
 from workflow.averaging.plans import AllReducePlan, Hop, after_round
 from workflow.protocols import Compression
 from workflow.types import Array
@@ -60,7 +60,7 @@ class ScheduledAllReduce:
             values = own[name].numpy()
             report.norms[name] = euclidean_norm(values)
             if not np.isfinite(report.norms[name]):
-                raise ExchangeFailed("a gradient is not finite")
+                raise ExchangeFailed(NOT_FINITE)
             if self._compression is not None:
                 key = f"compression/{part}"
                 values, report.density[name], carried[key] = sparsify(

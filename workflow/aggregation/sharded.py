@@ -306,11 +306,8 @@ class ShardedAggregator(Aggregator):
     def _buffers_by_chunk(self, attempt: AggregationAttempt) -> list[tuple[int, ...]]:
         """Return the number of buffer changes at the end of each chunk, as optional arguments."""
         counts = [n for receipt in attempt.receipts.values() for n in receipt.get("buffers", ())]
-        left, size, pieces = (
-            statistics.median_low(counts or [0]),
-            self._size or 0,
-            attempt.plan.pieces,
-        )
+        left = statistics.median_low(counts or [0])
+        size, pieces = self._size or 0, attempt.plan.pieces
         found: list[tuple[int, ...]] = []
         for piece in reversed(range(pieces)):
             here = min(left, size // pieces + (piece < size % pieces))  # as np.array_split cuts

@@ -173,7 +173,9 @@ def _plan(config: Config) -> Plan:
     _check_arrays(model, chain)
     learner = plugins.load(config.learners.use, "learners.use")
     rule = _rule(config.reducer.rule)
-    optimizer = _optimizer(config, _gradients_per_step(config, rule, learner))
+    gradients = _gradients_per_step(config, rule, learner)
+    _warn_of_unused_micro_batches(config, gradients)
+    optimizer = _optimizer(config, gradients)
     if hasattr(learner, "check"):
         learner.check(model, optimizer, **learner_options(config, learner.check))
     check_stages(config, rule, learner, model, optimizer)
@@ -219,14 +221,17 @@ def _named(spec: str | PlugIn, module: str, protocol: type[Any], where: str) -> 
     return plugin
 
 
-def _optimizer(config: Config, gradients: int) -> Any:
-    """Build the optimizer, scaled for the total batch size of a training step."""
+def _warn_of_unused_micro_batches(config: Config, gradients: int) -> None:
     if gradients < config.parts:
         log.warning(
             "replay.micro_batches: each step uses only %d of its %d micro-batches, because this "
             "rule or learner class allows one gradient per learner. Set learners.count to %d.",
             *(gradients, config.parts, config.parts),
         )
+
+
+def _optimizer(config: Config, gradients: int) -> Any:
+    """Build the optimizer, scaled for the total batch size of a training step."""
     optimizer = build_optimizer(config.learners)
     return optimizer.for_rows(min(config.parts, gradients) * config.replay.rows)
 
