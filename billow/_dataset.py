@@ -13,11 +13,11 @@ from workflow.errors import ConfigError
 def dataset(
     config: ConfigLike, *overrides: str, out: PathLike | None = None, ray: bool = False
 ) -> StreamDataset:
-    """Start reading a source, and return its normalised batches as a PyTorch IterableDataset.
+    """Return the normalised batches of a source as a PyTorch IterableDataset.
 
-    Each item is a whole batch, so pass `batch_size=None` to a DataLoader. In distributed training,
-    call this on every rank after `init_process_group`. The ranks receive different samples and
-    equally many batches.
+    Reading starts at its first use. Each item is a whole batch, so pass `batch_size=None` to a
+    DataLoader. In distributed training, call this on every rank after `init_process_group`. The
+    ranks receive different samples and equally many batches.
 
     Args:
         config: Path of a YAML file, a dict with the same keys, or the result of `load_config`.

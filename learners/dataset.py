@@ -14,12 +14,16 @@ import torch
 import torch.distributed as dist
 from torch.utils.data import IterableDataset, get_worker_info
 
-from workflow.errors import ConfigError, DataError, RunFailed
+from workflow.errors import CheckpointError, ConfigError, DataError, RunFailed
 from workflow.protocols import Normaliser
 from workflow.types import Array, Key
-from workflow.utils.messages import Channel
+from workflow.utils.messages import Arrays, Channel
 
 T = TypeVar("T")
+
+STATE_FORMAT = 1
+POSITION = {"checkpoint": str, "token": str, "position": int}  # the entries that the server reads
+ERRORS = {kind.__name__: kind for kind in (CheckpointError, ConfigError, DataError)}
 
 
 @dataclass(frozen=True)
@@ -99,7 +103,7 @@ class StreamDataset(IterableDataset[TensorBatch]):
             place = {"worker": 0, "workers": 1, "loader": None}
         else:
             place = {"worker": info.id, "workers": info.num_workers, "loader": info.seed - info.id}
-        channel, _ = self._open("iterate", **place)
+        channel, _ = self._open("iterate", None, **place)
         return self._batches(channel)
 
     def held_out(self) -> TensorBatch:
@@ -123,6 +127,45 @@ class StreamDataset(IterableDataset[TensorBatch]):
     def summary(self) -> dict[str, Any]:
         """The run's summary with its ledger; empty until the stream ends or `close` is called."""
         return dict(self._state(held_out=False)["summary"])
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the position after the batch that this rank received last.
+
+        The replay buffers and the ledger are written to `folder`, which the state refers to. Any
+        one rank can call this alone, also after the loop has ended or the dataset is closed.
+
+        Raises:
+            CheckpointError: The checkpoint could not be written.
+            DataError: The last loop used DataLoader workers, which read ahead of it.
+        """
+        if (reply := self._final) is None:
+            channel, reply = self._open("save")
+            channel.close()
+        _raise_error(reply["saved"])
+        statistics = {name: torch.tensor(array) for name, array in reply["moments"].items()}
+        return {"format": STATE_FORMAT, **reply["saved"], "statistics": statistics}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Continue with the batch that follows a `state_dict`.
+
+        Call this before any other use of the dataset, on every rank with the same state.
+
+        Raises:
+            CheckpointError: The state is invalid, or its checkpoint is missing or damaged.
+            ConfigError: The config, the number of ranks or the ranks' states do not match.
+            DataError: The dataset has already started to read.
+        """
+        if self._final is not None:
+            raise DataError("The dataset is closed. Load the state into a new one.")
+        position, *others = on_all_ranks(lambda: _position(state))
+        if any(other != position for other in others):
+            raise ConfigError("The ranks have different states. Load the same one on all ranks.")
+
+        def load() -> None:
+            moments = {name: t.cpu().numpy() for name, t in state["statistics"].items()}
+            self._open("load", {"moments": moments}, state=position)[0].close()
+
+        on_all_ranks(lambda: None if self._rank else load())
 
     def close(self) -> None:
         """Stop the run for all ranks and settle the ledger. Only iterating is then unavailable."""
@@ -159,17 +202,21 @@ class StreamDataset(IterableDataset[TensorBatch]):
         channel.close()
         return state
 
-    def _open(self, purpose: str, **fields: Any) -> tuple[Channel, dict[str, Any]]:
+    def _open(
+        self, purpose: str, arrays: Mapping[str, Arrays] | None = None, **fields: Any
+    ) -> tuple[Channel, dict[str, Any]]:
         with self._reporting_loss():
             channel = Channel.connect(self._address, self._key)
-        return channel, self._request(channel, {"purpose": purpose, "rank": self._rank, **fields})
+        message = {"purpose": purpose, "rank": self._rank, **fields}
+        return channel, self._request(channel, message, **(arrays or {}))
 
-    def _request(self, channel: Channel, message: Mapping[str, Any]) -> dict[str, Any]:
+    def _request(
+        self, channel: Channel, message: Mapping[str, Any], **arrays: Arrays
+    ) -> dict[str, Any]:
         with self._reporting_loss():
-            channel.send(message)
+            channel.send(message, **arrays)
             reply = channel.receive()
-        if "error" in reply:
-            raise DataError(reply["error"])
+        _raise_error(reply)
         if "failed" in reply:
             raise RunFailed(f"{reply['failed']} (run folder: {self.folder})", self.folder)
         return reply
@@ -185,6 +232,23 @@ class StreamDataset(IterableDataset[TensorBatch]):
                 f"reached ({e!r}). See the error output of rank 0 (run folder: {self.folder}).",
                 self.folder,
             ) from e
+
+
+def _raise_error(reply: Mapping[str, Any]) -> None:
+    if "error" in reply:
+        raise ERRORS.get(reply["kind"], DataError)(reply["error"])
+
+
+def _position(state: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the entries of a state that name its checkpoint and its next batch."""
+    kinds = {**POSITION, "statistics": Mapping}
+    valid = all(isinstance(state.get(name), kind) for name, kind in kinds.items())
+    if not valid or state.get("format") != STATE_FORMAT:
+        raise CheckpointError(
+            f"This is not a dataset state of format {STATE_FORMAT}: it has the keys {list(state)}. "
+            "Pass the result of the dataset's state_dict()."
+        )
+    return {name: state[name] for name in POSITION}
 
 
 def _detach(channel: Channel, owner: int) -> None:

@@ -31,14 +31,20 @@ class Pass:
 
 
 class BatchExchange:
-    """The thread-safe buffer between the run loop and the connections of the ranks."""
+    """The thread-safe buffer between the run loop and the connections of the ranks.
 
-    def __init__(self, ranks: int) -> None:
+    Args:
+        ranks: The number of ranks.
+        first: The number of the first step, which is above 0 after a resume.
+    """
+
+    def __init__(self, ranks: int, first: int = 0) -> None:
         self._changed = threading.Condition()
         self._passes = [Pass(rank) for rank in range(ranks)]
         self._starts: list[int] = []  # first step of each pass
-        self._waiting: list[dict[int, Any]] = [{} for _ in range(ranks)]  # batches by step
-        self._steps = self._requested = 0
+        # The steps that each rank has yet to read, with the batches of all ranks.
+        self._waiting: list[dict[int, Sequence[Any]]] = [{} for _ in range(ranks)]
+        self._first = self._steps = self._requested = first
         self._over = False
 
     def wanted(self, timeout_s: float = 0.0) -> bool:
@@ -52,11 +58,23 @@ class BatchExchange:
     def put(self, batches: Sequence[Any]) -> None:
         """Add a step, with one batch per rank."""
         with self._changed:
-            for loop, waiting, batch in zip(self._passes, self._waiting, batches, strict=True):
+            for loop, waiting in zip(self._passes, self._waiting, strict=True):
                 if loop.left < loop.workers or loop.number + 1 < len(self._starts):
-                    waiting[self._steps] = batch
+                    waiting[self._steps] = batches
             self._steps += 1
             self._changed.notify_all()
+
+    def unread(self) -> tuple[int, dict[int, Sequence[Any]]]:
+        """Return the number of steps so far, and the steps that some rank has yet to read."""
+        with self._changed:
+            return self._steps, {s: b for waiting in self._waiting for s, b in waiting.items()}
+
+    def position(self, rank: int) -> int | None:
+        """Return the step that a rank reads next, or None if DataLoader workers read ahead."""
+        with self._changed:
+            if self._passes[rank].loader is not None:
+                return None
+            return min(self._waiting[rank], default=self._steps)
 
     def end(self) -> None:
         """Declare that no step follows. Slower ranks still receive the earlier ones."""
@@ -72,7 +90,7 @@ class BatchExchange:
             if not same or worker in loop.joined:
                 loop = self._passes[rank] = Pass(rank, loop.number + 1, loader, workers)
                 if loop.number == len(self._starts):
-                    self._starts.append(self._steps)
+                    self._starts.append(self._steps if self._starts else self._first)
                 self._discard(rank, before=self._starts[loop.number])
             loop.joined.add(worker)
             return loop
@@ -92,7 +110,7 @@ class BatchExchange:
                 self._check_current(loop, step)
                 if step < self._steps:
                     self._changed.notify_all()
-                    return self._waiting[loop.rank].pop(step)
+                    return self._waiting[loop.rank].pop(step)[loop.rank]
                 if self._over:
                     return None
                 if step >= self._requested:

@@ -13,13 +13,15 @@ from typing import Any, cast
 import numpy as np
 
 from workflow.dataset.exchange import BatchExchange
-from workflow.driver import sources
+from workflow.dataset.state import DatasetCheckpoint, unread_steps, write_state
+from workflow.driver import resume, sources
 from workflow.driver.factory import ActorFactory
 from workflow.driver.plan import Plan
 from workflow.driver.run import DRAIN_S, Run
-from workflow.errors import PayloadLost
+from workflow.errors import BillowError, CheckpointError, PayloadLost
 from workflow.runtime.dispatcher import DriverContext
 from workflow.runtime.executor import ActorHandle
+from workflow.state.checkpoint import FOLDER
 from workflow.training.batch_scheduler import BatchScheduler
 from workflow.training.loop import TrainingLoop
 from workflow.types import Array, Batch, Key, Sample
@@ -74,14 +76,50 @@ class Progress:
     def idle(self) -> bool:
         return self.feed.idle()
 
+    def state(self) -> dict[str, Any]:
+        since = self.first_step_at
+        trained_s = None if since is None else time.time() - since
+        counters = {name: getattr(self, name) for name in ("steps", "skipped", "waited_s")}
+        return {**counters, "trained_s": trained_s}
+
+    def load_state(self, state: Mapping[str, Any]) -> None:
+        self.steps, self.skipped = state["steps"], state["skipped"]
+        self.waited_s = state["waited_s"]
+        if state["trained_s"] is not None:
+            self.first_step_at = time.time() - state["trained_s"]
+
 
 class DatasetRun(Run):
-    """Puts (batch, moments) pairs into `exchange` as the ranks request them."""
+    """Puts (batch, moments) pairs into `exchange` as the ranks request them.
 
-    def __init__(self, plan: Plan, folder: Path, *, ray: bool) -> None:
+    With `saved`, it continues that checkpoint, and the ranks begin with step `first`.
+    """
+
+    def __init__(
+        self,
+        plan: Plan,
+        folder: Path,
+        *,
+        ray: bool,
+        saved: resume.LoadedCheckpoint | None = None,
+        first: int = 0,
+    ) -> None:
         plan = replace(plan, shard=partial(WholeSampleShard, plan.shard))
-        super().__init__(plan, folder, inline=not ray, signals=True)
-        self.exchange = BatchExchange(plan.config.parts)
+        super().__init__(plan, folder, inline=not ray, signals=True, saved=saved)
+        self.exchange = BatchExchange(plan.config.parts, first)
+        self._checkpoint: DatasetCheckpoint | None = None  # the newest
+        if saved is not None:
+            for batches in unread_steps(saved, first=first, ranks=plan.config.parts):
+                self.exchange.put(batches)
+            token, steps = saved.facts["token"], saved.facts["step"]
+            self._checkpoint = DatasetCheckpoint(folder / FOLDER / saved.path.name, token, steps)
+        self._served = 0 if saved is None else saved.facts["step"]  # until `training` is restored
+        self._saving = threading.Condition()
+        self._save_asked = self._over = False
+        self._save_error = ""
+        self._restored = threading.Event()  # `held_out` is complete
+        if saved is None:
+            self._restored.set()
         self.closed = ""  # why the run should stop; set by another thread
         self._windows_lock = threading.Lock()
 
@@ -89,10 +127,54 @@ class DatasetRun(Run):
         """Return all validation samples, normalised. Any thread may call this."""
         if self.plan.normaliser is not None and not moments:
             return {}
+        self._restored.wait()
         with self._windows_lock:
             windows = [*self.exam.windows.arrays(moments, rows=self.config.held_out.keep).values()]
         names = windows[0] if windows else ()
         return {name: np.concatenate([window[name] for window in windows]) for name in names}
+
+    def checkpoint(self) -> DatasetCheckpoint | None:
+        """Return a checkpoint that covers every step served so far, or None if there were none.
+
+        Any thread but the run's own may call this.
+
+        Raises:
+            CheckpointError: It could not be written.
+        """
+        with self._saving:
+            steps = self._served
+            if steps and not self._covers(steps):
+                self._save_asked = True
+                self._saving.wait_for(lambda: self._over or not self._save_asked)
+            if steps and not self._covers(steps):
+                why = self._save_error or f"the run failed: {self.reason}"
+                raise CheckpointError(f"Cannot save the state of the dataset: {why}")
+            return self._checkpoint
+
+    def go(self) -> dict[str, Any]:
+        try:
+            return super().go()
+        finally:
+            self._restored.set()
+            with self._saving:
+                self._over = True
+                self._saving.notify_all()
+
+    def _covers(self, steps: int) -> bool:
+        return self._checkpoint is not None and self._checkpoint.steps >= steps
+
+    def _save(self) -> None:
+        """Write a checkpoint, unless this step has one: the ranks may hold states that name it."""
+        with self._saving:
+            try:
+                if self._served and not self._covers(self._served):
+                    with self._windows_lock:
+                        self._checkpoint = write_state(self, self.exchange)
+            except BillowError as e:
+                self._save_error = str(e)
+                self.journal.write("checkpoint/refused", why=str(e))
+            self._save_asked = False
+            self._saving.notify_all()
 
     def connecting(self) -> bool:
         """Return whether the loop may be blocked in opening the stream."""
@@ -110,6 +192,10 @@ class DatasetRun(Run):
         return []
 
     def _train(self) -> None:
+        if self._saved is not None:
+            with self._windows_lock:
+                resume.restore_data(self, self._saved)
+        self._restored.set()
         self._heartbeat.by_itself = False
         idle = 0
         while not self._finished():
@@ -128,8 +214,11 @@ class DatasetRun(Run):
         until = time.monotonic() + DRAIN_S
         while self.inbox.busy() and time.monotonic() < until:
             self.inbox.turn(POLL_S)
+        self._save()  # for a `state_dict` after the end
 
     def _turn(self) -> None:
+        if self._save_asked:
+            self._save()
         if self.exchange.wanted():
             self._deliver()
         self._stop.waiting = self.inline and not self.intake.iterations
@@ -155,6 +244,7 @@ class DatasetRun(Run):
             self.training.steps += 1
             self.training.skipped += 1
             return
+        self._served = self.training.steps + 1  # before a rank can ask for a state after it
         self.exchange.put([(batch, step.manifests[0]["moments"]) for batch in batches])
         for batch in batches:
             rows = [Key(*row) for row in batch.rows]

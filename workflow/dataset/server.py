@@ -7,6 +7,10 @@ The first message of a connection names its rank and its purpose:
     attach     stays open while the rank uses the dataset; the run stops when it ends
     iterate    each further message requests one batch
     state      returns the statistics, the summary and optionally the validation samples
+    save       returns the rank's `state_dict`
+    load       makes the run continue from a `state_dict`
+
+The run starts with the first request that needs it, so that a state can be loaded before that.
 """
 
 from __future__ import annotations
@@ -21,14 +25,18 @@ import sys
 import threading
 import time
 from collections.abc import Mapping
+from concurrent.futures import Future
 from contextlib import closing, suppress
 from multiprocessing import AuthenticationError
 from pathlib import Path
 from typing import Any
 
 from workflow.dataset.run import DatasetRun
+from workflow.dataset.state import read_state
 from workflow.driver.launch import load_plan
-from workflow.errors import DataError
+from workflow.driver.plan import Plan
+from workflow.driver.resume import LoadedCheckpoint, copy_run
+from workflow.errors import CheckpointError, ConfigError, DataError
 from workflow.state.liveness import read_summary
 from workflow.utils.messages import Arrays, Channel
 
@@ -37,15 +45,19 @@ log = logging.getLogger(__name__)
 ATTACH_S = 120.0  # for all ranks to connect
 INTERRUPT_S = 2.0  # after a stop request, before opening the stream is interrupted
 STOP_S = 90.0  # for the run to stop; then a plug-in is assumed to hang
+START = {"checkpoint": "", "token": "", "position": 0}  # the state before the first batch
 
 
 class BatchServer:
     """Answers the requests of `learners.dataset.StreamDataset`."""
 
-    def __init__(self, run: DatasetRun, key: bytes) -> None:
-        self._run, self._key = run, key
+    def __init__(self, plan: Plan, folder: Path, key: bytes, *, ray: bool) -> None:
+        self._plan, self._folder, self._key, self._ray = plan, folder, key, ray
+        self._loaded: tuple[LoadedCheckpoint, Mapping[str, Any]] | None = None
+        self._needed = threading.Event()
+        self._made: Future[DatasetRun] = Future()
         self._attached: set[int] = set()
-        self._detached = [threading.Event() for _ in range(run.config.parts)]
+        self._detached = [threading.Event() for _ in range(plan.config.parts)]
         self._newest: dict[int, tuple[int, Arrays]] = {}  # rank -> step and moments last sent
         self._lock = threading.Lock()
         self._over = threading.Event()
@@ -54,6 +66,8 @@ class BatchServer:
         """Execute the run, then keep answering until every rank has detached."""
         threading.Thread(target=self._accept, args=(listening,), daemon=True).start()
         threading.Thread(target=self._await_ranks, daemon=True).start()
+        self._needed.wait()
+        self._made.set_result(self._make_run())
         try:
             self._run.go()
         except Exception as e:  # a plug-in may raise anything; the ranks receive the reason
@@ -63,6 +77,21 @@ class BatchServer:
         self._run.exchange.end()
         for detached in self._detached:
             detached.wait()
+
+    @property
+    def _run(self) -> DatasetRun:
+        """The run, which the first access starts."""
+        with self._lock:
+            self._needed.set()
+        return self._made.result()
+
+    def _make_run(self) -> DatasetRun:
+        if self._loaded is None:
+            return DatasetRun(self._plan, self._folder, ray=self._ray)
+        (saved, state), self._loaded = self._loaded, None
+        copy_run(saved, self._folder)
+        first = state["position"]
+        return DatasetRun(self._plan, self._folder, ray=self._ray, saved=saved, first=first)
 
     def _await_ranks(self) -> None:
         time.sleep(ATTACH_S)
@@ -82,11 +111,17 @@ class BatchServer:
             closing(Channel(connected, self._key, server=True)) as channel,
         ):
             request = channel.receive()
-            handlers = {"attach": self._attach, "iterate": self._iterate, "state": self._state}
+            handlers = {
+                "attach": self._attach,
+                "iterate": self._iterate,
+                "state": self._state,
+                "save": self._save,
+                "load": self._load,
+            }
             try:
                 handlers[request["purpose"]](channel, request)
-            except DataError as e:
-                channel.send({"error": str(e)})
+            except (CheckpointError, ConfigError, DataError) as e:
+                channel.send(_refusal(e))
 
     def _attach(self, channel: Channel, request: Mapping[str, Any]) -> None:
         rank = request["rank"]
@@ -136,10 +171,51 @@ class BatchServer:
             channel.send({})
 
     def _state(self, channel: Channel, request: Mapping[str, Any]) -> None:
+        run = self._run
         _, moments = self._newest.get(request["rank"], (-1, {}))
-        summary = read_summary(self._run.folder) if self._over.is_set() else None
-        arrays = self._run.held_out(moments) if request["held_out"] else {}
-        channel.send({"summary": summary or {}}, arrays=arrays, moments=moments)
+        summary = read_summary(run.folder) if self._over.is_set() else None
+        arrays = run.held_out(moments) if request["held_out"] else {}
+        reply: dict[str, Any] = {"summary": summary or {}}
+        if request["purpose"] == "attach":  # the last reply, after which the server is gone
+            try:
+                reply["saved"] = self._state_dict(request["rank"])
+            except (CheckpointError, DataError) as e:
+                reply["saved"] = _refusal(e)
+        channel.send(reply, arrays=arrays, moments=moments)
+
+    def _save(self, channel: Channel, request: Mapping[str, Any]) -> None:
+        _, moments = self._newest.get(request["rank"], (-1, {}))
+        channel.send({"saved": self._state_dict(request["rank"])}, moments=moments)
+
+    def _state_dict(self, rank: int) -> dict[str, Any]:
+        with self._lock:
+            if not self._needed.is_set():
+                return dict(START if self._loaded is None else self._loaded[1])
+        if (position := self._run.exchange.position(rank)) is None:
+            raise DataError(
+                "The dataset does not know which batch your loop has reached, because DataLoader "
+                "workers read ahead. Use num_workers=0; a background process already prepares "
+                "the batches."
+            )
+        if (checkpoint := self._run.checkpoint()) is None or not position:
+            return dict(START)
+        return {"checkpoint": str(checkpoint.path), "token": checkpoint.token, "position": position}
+
+    def _load(self, channel: Channel, request: Mapping[str, Any]) -> None:
+        state, moments = request["state"], request["moments"]
+        with self._lock:
+            if self._needed.is_set():
+                raise DataError(
+                    "The dataset has already started to read. Call load_state_dict directly "
+                    "after billow.dataset."
+                )
+            self._loaded = (read_state(self._plan, state), state) if state["checkpoint"] else None
+            self._newest = dict.fromkeys(range(self._plan.config.parts), (-1, moments))
+        channel.send({})
+
+
+def _refusal(error: Exception) -> dict[str, str]:
+    return {"error": str(error), "kind": type(error).__name__}
 
 
 def main() -> None:
@@ -152,8 +228,8 @@ def main() -> None:
     logging.basicConfig(level=logging.WARNING, format="billow.dataset: %(message)s")
     listening = socket.socket(fileno=options.socket)
     listening.set_inheritable(False)
-    run = DatasetRun(load_plan(options.folder / "config.yaml"), options.folder, ray=options.ray)
-    BatchServer(run, sys.stdin.buffer.read()).serve(listening)
+    plan = load_plan(options.folder / "config.yaml")
+    BatchServer(plan, options.folder, sys.stdin.buffer.read(), ray=options.ray).serve(listening)
 
 
 if __name__ == "__main__":

@@ -142,18 +142,7 @@ class Checkpointer:
             ledger=self._ledger.of(run.ledger),
             held_out=run.exam.state(),
             windows=run.intake.under_way.windows_state(),
-            plain={
-                "training": run.training.state(),
-                "feed": run.feed.state(),
-                "position": run.intake.under_way.position(),
-                "unnumbered": [
-                    (stream, fate.value, why, boxes)
-                    for (stream, fate, why), boxes in run.ledger.unnumbered.items()
-                ],
-                "wall_s": time.time() - run.began,
-                "restarts": run.replaced(),
-                "journal": run.journal.size(),
-            },
+            plain=data_state(run),
         )
         snapshot.wait_s, self._due_at = time.monotonic() - (self._due_at or now), None
         snapshot.source = source.name
@@ -241,6 +230,22 @@ class Checkpointer:
         }
         arrays = {f"{part}/{name}": a for part, held in parts.items() for name, a in held.items()}
         return ResumeState(arrays=arrays, plain=snapshot.plain)
+
+
+def data_state(run: RunContext) -> dict[str, Any]:
+    """Return the counters and the stream position, the content of resume.json."""
+    return {
+        "training": run.training.state(),
+        "feed": run.feed.state(),
+        "position": run.intake.under_way.position(),
+        "unnumbered": [
+            (stream, fate.value, why, boxes)
+            for (stream, fate, why), boxes in run.ledger.unnumbered.items()
+        ],
+        "wall_s": time.time() - run.began,
+        "restarts": run.replaced(),
+        "journal": run.journal.size(),
+    }
 
 
 def batch_to_arrays(batch: Batch) -> dict[str, Array]:

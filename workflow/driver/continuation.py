@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import itertools
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -58,10 +57,7 @@ def prepare(folder: Path, plan: Plan, *, driver_dead: bool) -> resume.LoadedChec
     """
     if list_checkpoints(folder):
         saved = resume.find(folder)
-        if saved.facts["step"] == plan.config.limits.max_steps:  # only the summary is missing
-            limits = plan.config.limits.model_copy(update={"max_steps": None})
-            plan = replace(plan, config=plan.config.model_copy(update={"limits": limits}))
-        resume.check_compatible(plan, saved)
+        resume.check_continuable(plan, saved)  # at the limit, only the summary is missing
         resume.prepare_folder(saved, None, driver_dead=driver_dead)
         return saved
     if run_file(folder).exists():

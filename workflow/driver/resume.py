@@ -122,10 +122,23 @@ def prepare_folder(saved: LoadedCheckpoint, out: Path | None, *, driver_dead: bo
     folder = saved.home
     if out is not None:
         folder = make_run_folder(out, "")
-        for journal in (saved.home / "journal").glob("*.jsonl"):
-            if not journal.name.startswith("recorder-"):
-                shutil.copy(journal, folder / "journal")
-        shutil.copytree(saved.path, folder / FOLDER / saved.path.name)
+        copy_run(saved, folder)
+    else:
+        _clear_folder(saved, folder)
+    return folder
+
+
+def copy_run(saved: LoadedCheckpoint, folder: Path) -> None:
+    """Copy a checkpoint and its run's journal to a new run folder, which then continues it."""
+    for journal in (saved.home / "journal").glob("*.jsonl"):
+        if not journal.name.startswith("recorder-"):
+            shutil.copy(journal, folder / "journal")
+    shutil.copytree(saved.path, folder / FOLDER / saved.path.name)
+    _clear_folder(saved, folder)
+
+
+def _clear_folder(saved: LoadedCheckpoint, folder: Path) -> None:
+    """Remove or rename what the run did after the checkpoint."""
     retire_checkpoints(folder / FOLDER, after=saved.facts["step"])
     for old in ("stream", "replay", "tensorboard"):  # stale, or rebuilt from the journal
         shutil.rmtree(folder / old, ignore_errors=True)
@@ -134,7 +147,6 @@ def prepare_folder(saved: LoadedCheckpoint, out: Path | None, *, driver_dead: bo
     for journal in (folder / "journal").glob("producer-*.jsonl"):
         if int(journal.stem.removeprefix("producer-")) > saved.position[0]:
             journal.rename(journal.with_suffix(".undone"))  # this generation will be repeated
-    return folder
 
 
 def _set_recordings_aside(folder: Path) -> None:
@@ -224,6 +236,14 @@ def check_compatible(plan: Plan, saved: LoadedCheckpoint) -> None:
         )
 
 
+def check_continuable(plan: Plan, saved: LoadedCheckpoint) -> None:
+    """Like `check_compatible`, but accept a checkpoint that is exactly at the step limit."""
+    if saved.facts["step"] == plan.config.limits.max_steps:
+        limits = plan.config.limits.model_copy(update={"max_steps": None})
+        plan = dataclasses.replace(plan, config=plan.config.model_copy(update={"limits": limits}))
+    check_compatible(plan, saved)
+
+
 def _default_fields(plugin: Any, where: str) -> Iterator[str]:
     """Yield the dotted keys of a plug-in's fields that have their default value."""
     if not dataclasses.is_dataclass(plugin) or isinstance(plugin, type):
@@ -275,6 +295,13 @@ def is_external_live_stream(plan: Plan) -> bool:
 
 def restore(run: RunContext, saved: LoadedCheckpoint) -> None:
     """Load the state of a checkpoint into a newly built run."""
+    restore_data(run, saved)
+    run.training.reducers.load_state(partial(arrays_with_prefix, saved))
+    run.team.go_on(run.training.steps, run.host.keep(saved.state))
+
+
+def restore_data(run: RunContext, saved: LoadedCheckpoint) -> None:
+    """Load everything but the state of the learners and reducers."""
     plain, position = saved.rest.plain, saved.rest.plain["position"]
     restore_ledger(run.ledger, arrays_with_prefix(saved, "ledger"), until=saved.includes)
     for stream, fate, why, boxes in plain.get("unnumbered", ()):
@@ -292,8 +319,6 @@ def restore(run: RunContext, saved: LoadedCheckpoint) -> None:
         [arrays_with_prefix(saved, f"replay/{i}") for i in range(run.config.parts)],
     )
     run.training.load_state(plain["training"])
-    run.training.reducers.load_state(partial(arrays_with_prefix, saved))
-    run.team.go_on(run.training.steps, run.host.keep(saved.state))
     run.intake.under_way.go_on(position, remembers=chains.history_length(run.plan.chain))
     if (ordered := run.intake.under_way.ordered) is not None:
         ordered.windows.load_state(arrays_with_prefix(saved, "windows"))
