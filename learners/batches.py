@@ -1,14 +1,58 @@
 """Turn what replay sends to a learner into batches of arrays."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
+from functools import partial
 from typing import Any
 
-from workflow.types import Batch
+import numpy as np
+
+from workflow.recipes import BatchRecipe, RawRows
+from workflow.types import Array, Batch
+
+
+class GatheredArray(np.ndarray[Any, Any]):
+    """Memory that belongs to one batch, so that a model can use it without a copy."""
+
+    restore: Callable[[Array], object]
+    lent = False
+
+    def lend(self) -> Array:
+        """Return a writable view. The values are gathered again if they were lent before."""
+        if self.lent:
+            self.restore(self)
+        self.lent = True
+        return np.asarray(self)
 
 
 def gathered(items: Sequence[Any]) -> Iterator[Batch]:
-    """Yield the batch that each of ``items`` describes, in order.
+    """Yield the batch that each of ``items`` is or describes, in order.
 
-    A batch is valid until the next one is requested, because its memory may be reused.
+    A thread gathers the next batch while the caller computes. The allocator reuses the memory of
+    the batches that the caller has released.
+
+    Raises:
+        PayloadLost: A frame was lost with its machine.
     """
-    yield from items
+    if not any(isinstance(item, BatchRecipe) for item in items):
+        yield from items
+        return
+    with ThreadPoolExecutor(max_workers=1) as thread:
+        coming = [_begin(thread, items[0])]
+        for item in items[1:]:
+            coming.append(_begin(thread, item))
+            yield coming.pop(0).result()
+        yield coming.pop().result()
+
+
+def _begin(thread: ThreadPoolExecutor, item: Batch | BatchRecipe) -> Future[Batch]:
+    if isinstance(item, Batch):
+        return thread.submit(lambda: item)
+    buffers: dict[str, Any] = item.rows.buffers(GatheredArray)  # from the main thread's heap
+    for name, buffer in buffers.items():
+        buffer.restore = partial(_restore, item.rows, name)
+    return thread.submit(item.gather, buffers)
+
+
+def _restore(rows: RawRows, name: str, buffer: Array) -> None:
+    rows.gather({name: buffer})

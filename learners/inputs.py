@@ -8,6 +8,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from learners.batches import GatheredArray
 from workflow.errors import DataError
 from workflow.types import Array
 
@@ -54,7 +55,15 @@ def to_tensors(
                 "it."
             )
         counts.add(array.shape[0])
-        tensors[name] = torch.from_numpy(np.array(array, dtype=np.float32)).to(device)
+        tensors[name] = torch.from_numpy(_writable(array)).to(device)
     if len(counts) > 1:
         raise DataError(f"{where}: arrays have different numbers of rows: {sorted(counts)}.")
     return tensors
+
+
+def _writable(array: Array) -> Array:
+    """Return float32 values that a model may change in place."""
+    owner = array.base
+    if isinstance(owner, GatheredArray) and owner.shape == array.shape and array.flags.c_contiguous:
+        return owner.lend()
+    return np.array(array, dtype=np.float32)

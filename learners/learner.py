@@ -478,8 +478,10 @@ class TorchLearner:
     ) -> Mapping[str, Any]:
         """Evaluate each window; return `losses` and `rows` by window, and `busy_s`."""
         begin = time.perf_counter()
-        losses = {name: self.evaluate(arrays, state) for name, arrays in windows.items()}
-        rows = {name: len(next(iter(arrays.values()))) for name, arrays in windows.items()}
+        losses, rows = {}, {}
+        for name, arrays in windows.items():  # large ones are gathered on each access
+            losses[name] = self.evaluate(arrays, state)
+            rows[name] = len(next(iter(arrays.values())))
         return {"losses": losses, "rows": rows, "busy_s": time.perf_counter() - begin}
 
     def imagine(self, arrays: Mapping[str, Array]) -> Mapping[str, Any]:

@@ -3,6 +3,9 @@
 A sample that leaves the recent buffer becomes a candidate for the reservoir. Admission, eviction
 and sampling are set by the policies in learners/replay_policies.py. By default, the reservoir is a
 uniform random subset of all candidates and is sampled uniformly.
+
+A shard copies small samples and builds their batches. Of large ones it keeps references, and serves
+recipes that the learner completes; see `workflow.stored`.
 """
 
 from __future__ import annotations
@@ -10,6 +13,7 @@ from __future__ import annotations
 import json
 from collections import deque
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from itertools import groupby
 from pathlib import Path
 from typing import Any
@@ -24,15 +28,18 @@ from learners.protocols import (
     SamplingPolicy,
 )
 from learners.replay_policies import Uniform
-from learners.store import SampleStore
-from workflow.errors import CheckpointError, ConfigError, DataError
+from learners.store import ReferenceStore, SampleStore
+from workflow import stored
+from workflow.errors import CheckpointError, ConfigError, DataError, PayloadLost
 from workflow.protocols import Normaliser
+from workflow.recipes import BatchRecipe, RawRows
 from workflow.types import Array, Batch, Key, Sample
 
 KEEP, LATENT = 1, 2  # RNG spawn keys for admission and for latent noise
 COLUMNS = SAMPLE.names or ()
 AGES = 64  # maximum bins in the histogram of sample iterations
 CREDIT = 0.5  # fraction of a batch's loss residual attributed to its rows
+LOST = "its frames were lost with their machine"
 
 Told = tuple[Sequence[Key], float]  # rows of a batch, and its loss
 
@@ -94,7 +101,7 @@ class Shard:
         self._fraction = replayed
         self._keep, self._draw, self._evict = keep, draw, evict
         self._memory_bytes, self._folder = memory_bytes, folder
-        self._store: SampleStore | None = None  # created with the first sample
+        self._store: SampleStore | ReferenceStore | None = None  # created with the first sample
         self._clear()
 
     def _clear(self) -> None:
@@ -133,25 +140,42 @@ class Shard:
         for sample in samples:
             self._check(sample, shapes)
         if self._store is None and samples:
-            self._store = self._room(shapes)
+            self._store = self._room(shapes, samples[0].arrays)
         unseen: list[Key] = []
         refused: list[tuple[Key, str]] = []
         # Samples arrive grouped by transform actor, whose number must not affect the result.
         iterations = groupby(samples, key=lambda s: (s.stream, s.iteration))
-        for sample in [s for _, some in iterations for s in sorted(some, key=lambda s: s.key)]:
-            if reason := self._refusal(sample):
-                refused.append((sample.key, reason))
+        for given in [s for _, some in iterations for s in sorted(some, key=lambda s: s.key)]:
+            new = self._refusal(given) or self._storable(given)
+            if isinstance(new, str):
+                refused.append((given.key, new))
                 continue
             if len(self._now) == self._now_size:
                 gone = self._offer(self._now.popleft())
                 unseen += [] if gone is None else self._leave(gone)
-            self._take(sample)
+            self._take(new)
+        return self._report(unseen, refused)
+
+    def discard_lost(self) -> Mapping[str, Any]:
+        """Remove the samples whose frames died with a machine, and report as `insert` does."""
+        held = self._store.samples if isinstance(self._store, ReferenceStore) else {}
+        lost = {slot for slot, arrays in held.items() if not stored.is_intact(arrays.values())}
+        older = [slot for slot in self._reservoir[: self._taken].tolist() if slot not in lost]
+        self._now = deque(slot for slot in self._now if slot not in lost)
+        if older and not self._now:  # a batch needs a recent sample
+            self._now.append(older.pop())
+        self._taken = len(older)
+        self._reservoir[: self._taken] = older
+        return self._report([], [(key, LOST) for slot in sorted(lost) for key in self._leave(slot)])
+
+    def _report(self, unseen: list[Key], refused: list[tuple[Key, str]]) -> dict[str, Any]:
         return {
             "now": len(self._now),
             "reservoir": self._taken,
             "seen": self._seen,
             "evicted_unseen": unseen,
             "refused": refused,
+            **({"by_reference": True} if isinstance(self._store, ReferenceStore) else {}),
             **self._ages(),
         }
 
@@ -192,9 +216,18 @@ class Shard:
         if sample.key in self._slots:
             return "already in the replay buffer"
         for name in self._names:
-            if not np.isfinite(sample.arrays[name]).all():
+            if stored.count_non_finite(sample.arrays[name]):
                 return f"non-finite values in '{name}'"
         return ""
+
+    def _storable(self, sample: Sample) -> Sample | str:
+        """Return a sample with its values if they are to be copied, or why they cannot be."""
+        if isinstance(self._store, ReferenceStore) or not stored.any_stored(sample.arrays):
+            return sample
+        try:
+            return replace(sample, arrays={n: np.asarray(sample.arrays[n]) for n in self._names})
+        except PayloadLost:
+            return LOST
 
     def _take(self, sample: Sample) -> None:
         slot = self._free.pop()
@@ -207,8 +240,14 @@ class Shard:
         self._now.append(slot)
         self._seen += 1
 
-    def _room(self, shapes: Mapping[str, tuple[int, ...]]) -> SampleStore:
-        """Allocate storage for the shard's full capacity."""
+    def _room(
+        self, shapes: Mapping[str, tuple[int, ...]], example: Mapping[str, Array]
+    ) -> SampleStore | ReferenceStore:
+        """Return storage for the shard's full capacity of samples like `example`."""
+        pieces = stored.pieces_in(example[name] for name in shapes)
+        large = pieces and sum(example[name].nbytes for name in shapes) >= stored.LARGE_BYTES
+        if large and (self._memory_bytes is None or any(piece.source.spills for piece in pieces)):
+            return ReferenceStore(shapes)
         slots = self._now_size + self._reservoir_size
         return SampleStore(shapes, slots=slots, limit=self._memory_bytes, folder=self._folder)
 
@@ -239,13 +278,15 @@ class Shard:
         assert key is not None
         del self._slots[key]
         self._free.append(slot)
+        if isinstance(self._store, ReferenceStore):
+            del self._store.samples[slot]
         return [key] if self._about["drawn"][slot] == 0 else []
 
     # ------------------------------------------------------------ batches out
 
     def batch(
         self, step: int, moments: Mapping[str, Array], told: Sequence[Told] = ()
-    ) -> tuple[Mapping[str, Any], Batch]:
+    ) -> tuple[Mapping[str, Any], Any]:
         """Build the micro-batch of a step, determined by the seed, the step and the contents.
 
         A fraction `replayed` of the rows (rounded down) comes from the reservoir and the rest from
@@ -260,14 +301,18 @@ class Shard:
             told: (keys, loss) of earlier batches, for loss-based policies.
 
         Returns:
-            The manifest and the batch.
+            The manifest, and the `Batch` or its `BatchRecipe`.
         """
         for keys, loss in told:
             self._learn(keys, loss)
         rng = np.random.default_rng(np.random.SeedSequence([self._seed, self._part, step]))
         slots, from_now = self._rows_of(rng)
         self._about["drawn"] += np.bincount(slots, minlength=len(self._about))
-        arrays = {name: self._stacked(name, slots, moments) for name in self._names if len(slots)}
+        names, store = self._names if len(slots) else (), self._store
+        if isinstance(store, ReferenceStore):
+            arrays = {name: store.take(name, slots) for name in names}
+        else:
+            arrays = {name: self._stacked(name, slots, moments) for name in names}
         rows = tuple(key for s in slots if (key := self._keys[s]) is not None)
         latent = np.random.SeedSequence([self._seed, self._part, step], spawn_key=(LATENT,))
         batch = Batch(
@@ -284,9 +329,14 @@ class Shard:
             "rows": list(rows),
             "from_now": from_now,
             "bytes": sum(array.nbytes for array in arrays.values()),
-            **({"digest": batch.digest} if self._digests else {}),
         }
-        return manifest, batch
+        if isinstance(store, ReferenceStore):
+            raw = RawRows(arrays, self._normaliser, moments)
+            recipe = BatchRecipe(replace(batch, arrays={}, digest=""), raw)
+            if not self._digests:
+                return manifest | {"by_reference": True}, recipe
+            batch = recipe.gather()
+        return manifest | ({"digest": batch.digest} if self._digests else {}), batch
 
     def batches(
         self, first: int, moments: Mapping[str, Array], told: Sequence[Sequence[Told]]
@@ -320,7 +370,7 @@ class Shard:
 
     def _stacked(self, name: str, slots: Array, moments: Mapping[str, Array]) -> Array:
         """Return the normalised rows (rows, ...) in an array that is never reused."""
-        assert self._store is not None
+        assert isinstance(self._store, SampleStore)
         if self._normaliser is None:
             return self._store.take(name, slots)
         raw = self._raw[name] = self._store.take(name, slots, self._raw.get(name))
@@ -387,7 +437,8 @@ class Shard:
             )
         self._clear()
         slots = [self._free.pop() for _ in range(held)]
-        self._store = self._room({n: a.shape[1:] for n, a in data.items()}) if data else None
+        first = {name: array[0] for name, array in data.items()}
+        self._store = self._room({n: a.shape for n, a in first.items()}, first) if data else None
         for i, slot in enumerate(slots):
             assert self._store is not None
             self._store.put(slot, {name: array[i] for name, array in data.items()})

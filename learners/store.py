@@ -1,4 +1,4 @@
-"""Sample storage for a replay shard, in memory with overflow to disk."""
+"""Sample storage for a replay shard: copies of small samples, or references to large ones."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from typing import Any
 
 import numpy as np
 
+from workflow import stored
 from workflow.types import Array
 
 
@@ -64,3 +65,27 @@ class SampleStore:
             else:
                 self._disk[name].read(int(slot) - self._near, row)
         return out
+
+
+class ReferenceStore:
+    """Samples by slot whose large arrays stay in the object store; see `workflow.stored`.
+
+    Args:
+        shapes: Shape of each array of one sample.
+    """
+
+    def __init__(self, shapes: Mapping[str, tuple[int, ...]]) -> None:
+        self.shapes = dict(shapes)
+        self.samples: dict[int, dict[str, Array]] = {}
+
+    def put(self, slot: int, arrays: Mapping[str, Array]) -> None:
+        """Keep the stored arrays of a sample, and copies of the others."""
+        self.samples[slot] = {
+            n: arrays[n] if stored.is_stored(arrays[n]) else np.array(arrays[n], np.float32)
+            for n in self.shapes
+        }
+
+    def take(self, name: str, slots: Array) -> Array:
+        """Stack array `name` of the given slots into (len(slots), ...), without fetching it."""
+        rows = [self.samples[slot][name] for slot in slots.tolist()]
+        return stored.stack(rows) if rows else np.empty((0, *self.shapes[name]), np.float32)

@@ -367,7 +367,7 @@ def _examples(path: Path, names: Mapping[str, Any]) -> dict[str, Array]:
         return {}
     rows = len(next(iter(held.values()), ()))
     picked = np.linspace(0, rows - 1, min(rows, EXAMPLES)).round().astype(int)
-    return {name: held[name][picked] for name in names if name in held}
+    return {name: np.stack([held[name][i] for i in picked]) for name in names if name in held}
 
 
 def _read(path: Path) -> tuple[dict[str, Array], dict[str, Any], bytes | None]:

@@ -8,6 +8,7 @@ import numpy as np
 
 from transforms.normalise import ROUNDING, Float64, Moments, RunningNormaliser
 from workflow.errors import ConfigError, DataError
+from workflow.stored import channel_moments
 from workflow.types import Array, Sample
 
 
@@ -42,12 +43,17 @@ class ChannelNormaliser(RunningNormaliser):
         others = {name: a for name, a in sample.arrays.items() if not self._has_channels(name)}
         moments = super().measure(replace(sample, arrays=others))
         for name in filter(self._has_channels, sample.arrays):
-            array = np.atleast_1d(sample.arrays[name])
-            cells = array.reshape(len(array), -1)
-            moments[f"{name}/count"] = np.asarray(cells.shape[1], dtype=np.int64)
-            moments[f"{name}/mean"] = cells.mean(axis=1, dtype=np.float64)
-            moments[f"{name}/m2"] = cells.var(axis=1, dtype=np.float64) * cells.shape[1]
+            array = sample.arrays[name]
+            array = array if array.ndim else array[None]
+            moments[f"{name}/count"] = np.asarray(array.size // len(array), dtype=np.int64)
+            moments[f"{name}/mean"], moments[f"{name}/m2"] = channel_moments(array)
         return moments
+
+    def by_channel(self, name: str) -> bool:
+        """Return whether `channel_moments` and `scale` alone determine an array's treatment."""
+        methods = (type(self).measure, type(self).normalise)
+        unchanged = methods == (ChannelNormaliser.measure, ChannelNormaliser.normalise)
+        return unchanged and self._has_channels(name)
 
     def normalise(self, name: str, stacked: Array, moments: Moments) -> Array:
         if not self._has_channels(name):

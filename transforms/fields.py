@@ -15,17 +15,20 @@ from typing import Any, Literal
 import numpy as np
 
 from transforms import meshes
+from workflow import stored
 from workflow.errors import ConfigError
 from workflow.plugins import MAX_REPEATS, MAX_SIZE, at_most, suggest_name
 from workflow.protocols import Transform
 from workflow.types import Array, Dropped, Frame
-from workflow.windows import TimeWindows
+from workflow.windows import GIVEN, NOW, TimeWindows
 
 INPUT, TARGET = "input", "target"
 VALIDATE_EVERY = 6  # outputs per input frame, so that at least two thirds of all windows train
 
 
 class _FieldStage:
+    reads_only_needs = True
+
     def needs(self) -> tuple[str, ...]:
         return ()
 
@@ -125,13 +128,21 @@ class NextStep(_FieldStage):
     def channel_names(self, frame: Frame) -> list[str]:
         return meshes.channel_names(frame, self.records)
 
-    def apply(self, frame: Frame, rng: np.random.Generator) -> Frame | Dropped:
+    def stack(self, frame: Frame) -> dict[str, Array]:
+        """Return the arrays that `apply` needs, so that the frame's reader can compute them."""
         now = meshes.stack(frame, self.records)
+        if not self.given:
+            return {NOW: now}
+        return {NOW: now, GIVEN: meshes.stack(frame, self.needs())[len(now) :]}
+
+    def apply(self, frame: Frame, rng: np.random.Generator) -> Frame | Dropped:
+        arrays = {**frame.arrays, **({} if NOW in frame.arrays else self.stack(frame))}
+        now, given = arrays.pop(NOW), [arrays.pop(GIVEN)] if self.given else []
         window = self.windows.add(frame, now)
         if isinstance(window, str):
             return Dropped(key=frame.key, by="NextStep", reason=window)
-        given = [meshes.stack(frame, self.needs())[len(now) :]] if self.given else []
-        return _with(frame, {INPUT: np.concatenate([*window[:-1], *given]), TARGET: now})
+        earlier = stored.concatenate([*window[:-1], *given])
+        return replace(frame, arrays={**arrays, INPUT: earlier, TARGET: now})
 
 
 @dataclass(frozen=True, kw_only=True)

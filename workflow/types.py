@@ -21,6 +21,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from workflow.digests import digest_of
+from workflow.stored import is_stored
 
 Array = NDArray[Any]
 
@@ -75,6 +76,9 @@ def _freeze(arrays: Mapping[str, Array]) -> dict[str, Array]:
     """Return read-only views of the arrays; the originals stay writable."""
     frozen = {}
     for name, array in arrays.items():
+        if is_stored(array):
+            frozen[name] = array
+            continue
         view = np.asarray(array).view()
         view.flags.writeable = False
         frozen[name] = view

@@ -16,12 +16,14 @@ from typing import NamedTuple
 
 import numpy as np
 
+from workflow import stored
 from workflow.errors import CheckpointError
 from workflow.types import Array, Box, Frame
 
 log = logging.getLogger(__name__)
 
 FORMAT = 1
+NOW, GIVEN = "window:now", "window:given"  # arrays of a frame that was stacked for its window
 NO_WINDOW = "no time window"  # starts the drop reasons that are no fault
 FILLING = f"{NO_WINDOW}: too few consecutive outputs precede it"
 HELD_OUT = f"{NO_WINDOW}: its input is held out"
@@ -166,14 +168,15 @@ class TimeWindows:
         return other
 
     def state(self) -> dict[str, Array]:
-        """Return "about" (JSON bytes) and "data/<track>" (outputs, ...)."""
+        """Return "about" (JSON bytes) and "data/<track>" (outputs, ...), without lost tracks."""
+        tracks = {k: t for k, t in self._tracks.items() if stored.is_intact(o.values for o in t)}
         about = {
             "format": FORMAT,
             "stream": self._stream,
             "inferred": vars(self._inferred),
-            "tracks": [(key, [o[:3] for o in track]) for key, track in self._tracks.items()],
+            "tracks": [(key, [o[:3] for o in track]) for key, track in tracks.items()],
         }
-        data = (np.stack([o.values for o in track]) for track in self._tracks.values())
+        data = (stored.stack([o.values for o in track]) for track in tracks.values())
         return {
             "about": np.frombuffer(json.dumps(about).encode(), np.uint8),
             **{f"data/{i}": values for i, values in enumerate(data)},

@@ -12,6 +12,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from learners.batches import gathered
 from learners.environment import deterministic_torch
 from learners.learner import LAST_STEP, TorchLearner
 from learners.peers.capabilities import capabilities
@@ -185,7 +186,7 @@ class PeerLearner(TorchLearner):
             A `BlockReport` or `Failure`, followed by the outputs if there are any.
         """
         carried = dict(zip(keys, values, strict=True))
-        report = self._attempt(lambda: self._train(block, iter(batches), carried))
+        report = self._attempt(lambda: self._train(block, gathered(batches), carried))
         return (report, *(carried[key] for key in outputs)) if outputs else report
 
     def _train(

@@ -15,6 +15,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from learners.batches import gathered
 from learners.stages.links import Links
 from learners.stages.optimizer import StageOptimizer
 from learners.stages.stage import Message, Pass, Stage
@@ -89,7 +90,7 @@ class BlockRunner:
         return message
 
     def _forward(self, step: int, part: int, age: int) -> Generator[int]:
-        stage, batch = self._stage, self._batches[step, part]
+        stage, (batch,) = self._stage, gathered([self._batches[step, part]])
         message = (yield from self._receive(self._neighbour(part, -1))) if stage.index else {}
         with self._optimizer.rewound(age):
             one = stage.forward(batch, message, density=self._block.density, defer=self._defers)

@@ -13,19 +13,23 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass, field
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 from workflow.digests import digest_of_weights
 from workflow.driver import divergence, summary
 from workflow.driver.context import RunContext
 from workflow.errors import BillowError, CheckpointError
+from workflow.recipes import BatchRecipe
 from workflow.runtime.executor import ActorFuture, ActorHandle, RefList
+from workflow.state import frame_files
 from workflow.state.checkpoint import ResumeState, encode_json, write_checkpoint
 from workflow.state.ledger import LedgerTable
+from workflow.stored import Piece
 from workflow.types import Array, Batch
 
 log = logging.getLogger(__name__)
@@ -201,6 +205,7 @@ class Checkpointer:
                 | divergence.checkpoint_verdict(run.host, snapshot.losses),
                 keep=run.config.learners.keep_checkpoints,
                 rest=self._rest(snapshot),
+                save_frames=self._save_frames,
             )
         except BillowError as e:
             run.journal.write("checkpoint/refused", why=str(e))
@@ -215,6 +220,10 @@ class Checkpointer:
             wait_s=snapshot.wait_s,
             busy_s=time.monotonic() - began,
         )
+
+    def _save_frames(self, folder: Path, pieces: Sequence[Piece]) -> frame_files.Files:
+        files, _ = self._run.host.beside_driver(_save_pieces, folder.absolute(), pieces)
+        return dict(files)
 
     def _rest(self, snapshot: RunSnapshot) -> ResumeState:
         fetch = self._run.host.fetch
@@ -248,8 +257,18 @@ def data_state(run: RunContext) -> dict[str, Any]:
     }
 
 
-def batch_to_arrays(batch: Batch) -> dict[str, Array]:
+def _save_pieces(folder: Path, pieces: Sequence[Piece]) -> tuple[frame_files.Files, None]:
+    return frame_files.save_pieces(folder, pieces), None
+
+
+def batch_to_arrays(batch: Batch | BatchRecipe) -> dict[str, Array]:
     """Serialise a batch. The inverse is `workflow.driver.resume.batch_from_arrays`."""
+    if isinstance(batch, BatchRecipe):
+        return {
+            **batch_to_arrays(batch.batch),
+            **{f"raw/{name}": a for name, a in batch.rows.arrays.items()},
+            **{f"moments/{name}": a for name, a in batch.rows.moments.items()},
+        }
     names = ("step", "part", "rows", "from_now", "seed")
     about = {name: getattr(batch, name) for name in names}
     return {**{f"data/{name}": a for name, a in batch.arrays.items()}, "of": encode_json(about)}

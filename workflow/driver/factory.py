@@ -20,6 +20,7 @@ from workflow.driver.adapters import learner_options
 from workflow.driver.plan import Plan
 from workflow.driver.sources import secondary_reader
 from workflow.ingest import chain as chains
+from workflow.ingest import packing
 from workflow.ingest.cursor import MakeReader
 from workflow.ingest.secondary_actor import SecondaryStreamActor
 from workflow.ingest.stream_join import SecondaryStream
@@ -41,6 +42,12 @@ CHECKED = "learners.reducers.replica:ReplicaReducer"
 COMPRESSING = "learners.reducers.compression:CompressingReducer"
 PEER = "learners.peers.learner:make_peer"
 STEPPING = "learners.reducers.optimizer_shard:OptimizerShardReducer"
+SHARD = "learners.replay:Shard"
+
+
+def stores_frames(plan: Plan) -> bool:
+    """Return whether large frames travel by reference. Users' replay shards receive values."""
+    return plan.shard is plugins.load(SHARD, "replay.use") and packing.may_store(plan.chain)
 
 
 class ActorFactory:

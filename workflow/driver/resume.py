@@ -28,6 +28,9 @@ from workflow.driver.plan import Plan
 from workflow.ensemble.checks import design_settings
 from workflow.errors import CheckpointError, ConfigError
 from workflow.ingest import chain as chains
+from workflow.protocols import Normaliser
+from workflow.recipes import BatchRecipe, RawRows
+from workflow.runtime.executor import Executor
 from workflow.state.checkpoint import (
     FOLDER,
     ResumeState,
@@ -38,6 +41,7 @@ from workflow.state.checkpoint import (
     read_resume_state,
     retire_checkpoints,
 )
+from workflow.state.frame_files import FileSource, load_frames
 from workflow.state.journal import read_journal
 from workflow.state.ledger import BoxOutcome, ByteCounts, restore_ledger
 from workflow.state.liveness import SUMMARY, confirmed_status
@@ -302,6 +306,8 @@ def restore(run: RunContext, saved: LoadedCheckpoint) -> None:
 
 def restore_data(run: RunContext, saved: LoadedCheckpoint) -> None:
     """Load everything but the state of the learners and reducers."""
+    loaded = dataclasses.replace(saved.rest, arrays=into_store(run.host, saved.rest.arrays))
+    saved = dataclasses.replace(saved, rest=loaded)
     plain, position = saved.rest.plain, saved.rest.plain["position"]
     restore_ledger(run.ledger, arrays_with_prefix(saved, "ledger"), until=saved.includes)
     for stream, fate, why, boxes in plain.get("unnumbered", ()):
@@ -315,7 +321,7 @@ def restore_data(run: RunContext, saved: LoadedCheckpoint) -> None:
     batches = {name: arrays_with_prefix(saved, f"batches/{name}") for name in _batches(saved)}
     run.feed.load_state(
         plain["feed"],
-        {name: batch_from_arrays(arrays) for name, arrays in batches.items()},
+        {name: batch_from_arrays(arrays, run.plan.normaliser) for name, arrays in batches.items()},
         [arrays_with_prefix(saved, f"replay/{i}") for i in range(run.config.parts)],
     )
     run.training.load_state(plain["training"])
@@ -386,11 +392,20 @@ def stream_position(key: Key) -> tuple[int, int]:
     return stream_generation(key.stream), key.iteration
 
 
-def newest_replay_state(folder: Path, part: int) -> dict[str, Array]:
+def into_store(host: Executor, arrays: Mapping[str, Array]) -> dict[str, Array]:
+    """Move the stored frames among a checkpoint's arrays from its files into the object store."""
+    return load_frames(arrays, lambda file: host.share(host.beside_driver(_read_piece, file)[1]))
+
+
+def _read_piece(file: FileSource) -> tuple[None, dict[str, Array]]:
+    return None, file.read()
+
+
+def newest_replay_state(host: Executor, folder: Path, part: int) -> dict[str, Array]:
     """Return a replay shard's state in a run's newest readable checkpoint, or {} if none."""
     for path in list_checkpoints(folder):
         try:
-            return arrays_with_prefix(read(path), f"replay/{part}")
+            return into_store(host, arrays_with_prefix(read(path), f"replay/{part}"))
         except CheckpointError as e:
             log.warning("Skipping a checkpoint: %s", e)
     return {}
@@ -408,9 +423,15 @@ def _batches(saved: LoadedCheckpoint) -> set[str]:
     return {f"{step}/{index}" for _, step, index, *_ in names}
 
 
-def batch_from_arrays(arrays: Mapping[str, Array]) -> Batch:
+def batch_from_arrays(
+    arrays: Mapping[str, Array], normaliser: Normaliser | None = None
+) -> Batch | BatchRecipe:
     """Rebuild a batch from the output of `workflow.driver.checkpointer.batch_to_arrays`."""
     about = decode_json(arrays["of"])
     rows = tuple(Key(*row) for row in about.pop("rows"))
-    data = {n.removeprefix("data/"): a for n, a in arrays.items() if n.startswith("data/")}
-    return Batch(**about, rows=rows, arrays=data)
+    data, raw, moments = (
+        {n.removeprefix(prefix): a for n, a in arrays.items() if n.startswith(prefix)}
+        for prefix in ("data/", "raw/", "moments/")
+    )
+    batch = Batch(**about, rows=rows, arrays=data)
+    return BatchRecipe(batch, RawRows(raw, normaliser, moments)) if raw else batch

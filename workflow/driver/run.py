@@ -22,15 +22,17 @@ from typing import Any
 from workflow.aggregation.base import Aggregator
 from workflow.driver import ensembles, recording, resume, sources, summary
 from workflow.driver.checkpointer import Checkpointer
-from workflow.driver.factory import ActorFactory
+from workflow.driver.factory import ActorFactory, stores_frames
 from workflow.driver.plan import Plan
 from workflow.driver.scaling import Scaler
 from workflow.driver.source_restarts import SourceSupervisor
 from workflow.driver.stages import build_stage_loop
 from workflow.driver.telemetry import Telemetry, start_telemetry
 from workflow.errors import BillowError, ConfigError, DataError
+from workflow.ingest import chain as chains
+from workflow.ingest import packing
 from workflow.ingest.coordinator import IngestCoordinator
-from workflow.ingest.ordered import ordered_stages
+from workflow.ingest.ordered import OrderedStages
 from workflow.monitor.memory import MemorySampler
 from workflow.runtime.dispatcher import Dispatcher, DriverContext, RestartBudget
 from workflow.runtime.executor import (
@@ -232,7 +234,7 @@ class Run:
         # Ray is imported only by runs that use it
         from workflow.runtime.ray_executor import make_executor
 
-        return make_executor(self.config, self.journal)
+        return make_executor(self.config, self.journal, stores=stores_frames(self.plan))
 
     def _build(self, host: Executor) -> None:
         config, plan = self.config, self.plan
@@ -259,7 +261,7 @@ class Run:
             capacity=0
             if self.inline or config.replay.memory_mb
             else config.replay.now + config.replay.reservoir,
-            checkpointed=partial(resume.newest_replay_state, self.folder),
+            checkpointed=partial(resume.newest_replay_state, host, self.folder),
         )
         self._build_training(driver, nodes)
         self._build_ingest(driver, nodes)
@@ -319,9 +321,19 @@ class Run:
             partners=nodes.partners(),
             foreign=config.source.contact is not None,
         )
-        self.intake.under_way.ordered = ordered_stages(
-            self.host, plan.chain, plan.normaliser, seed=config.seed, shards=config.parts
-        )
+        under_way = self.intake.under_way
+        under_way.stores = stores_frames(plan)
+        under_way.sample_bytes = packing.sample_bytes(plan.chain)
+        if chains.time_windows(plan.chain) is not None:
+            under_way.ordered = OrderedStages(
+                driver,
+                plan.chain,
+                plan.normaliser,
+                seed=config.seed,
+                shards=config.parts,
+                actors=transforms.count,
+                silent_s=transforms.silent_s,
+            )
         self.epochs = SourceSupervisor(
             self.source, self.intake, self.training, config, self.journal
         )
@@ -486,6 +498,8 @@ class Run:
         handles = [*self._training_actors(), *self.feed.shards]
         handles += [r.node for r in self.intake.readers.values()]
         handles += [p.node for p in self.intake.matching.partners if p.node is not None]
+        if (ordered := self.intake.under_way.ordered) is not None:
+            handles += ordered.actors.values()
         here = socket.gethostname()  # a remote pid would name an unrelated local process
         return [h for h in handles if h.host == here]
 
@@ -498,6 +512,7 @@ class Run:
         """Wait for all pending calls without starting new work."""
         self._leave_stream(self.host)
         self.team.close()
+        self.feed.discard_lost()
         until = time.monotonic() + DRAIN_S
         while len(self.inbox) and time.monotonic() < until:
             if self.stop_asked and self.team.able() and not self.inbox.busy():

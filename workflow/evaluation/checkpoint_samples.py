@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
+from dataclasses import replace
 from pathlib import Path
 
 from workflow.errors import CheckpointError, ConfigError
 from workflow.state.checkpoint import read_resume_state
+from workflow.stored import fetched
 from workflow.training.held_out import HeldOutWindows
 from workflow.types import Array, Box, Sample
 
@@ -21,7 +23,7 @@ def held_out_samples(checkpoint: Path) -> list[Sample]:
             f"{checkpoint} contains no validation samples. Pass data with --on, or run for longer "
             "or with a lower validation.every."
         )
-    return windows.samples()
+    return [replace(sample, arrays=fetched(sample.arrays)) for sample in windows.samples()]
 
 
 def replay_samples(checkpoint: Path) -> list[Sample]:
@@ -40,7 +42,7 @@ def replay_samples(checkpoint: Path) -> list[Sample]:
                     iteration=iteration,
                     time_s=0.0,
                     box=Box(index=index, offset=(0,), extent=(1,)),
-                    arrays={array: rows[row] for array, rows in data.items()},
+                    arrays=fetched({array: rows[row] for array, rows in data.items()}),
                 )
             )
     return found

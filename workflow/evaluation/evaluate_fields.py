@@ -15,6 +15,7 @@ from workflow.driver import resume
 from workflow.errors import DataError
 from workflow.ingest import chain as chains
 from workflow.protocols import Transform
+from workflow.stored import fetched
 from workflow.training.held_out import HeldOutWindows
 from workflow.types import Dropped, Frame, Sample
 from workflow.utils.progress import Progress
@@ -114,7 +115,7 @@ def _validation_samples(saved: resume.LoadedCheckpoint) -> list[Sample]:
     held_out.load_state(resume.arrays_with_prefix(saved, "held_out"))
     if not len(held_out):
         raise DataError(f"{saved.path} has no validation samples. Pass data with --on.")
-    return held_out.samples()
+    return [replace(sample, arrays=fetched(sample.arrays)) for sample in held_out.samples()]
 
 
 def _transform(

@@ -16,26 +16,31 @@ Stages may define these optional methods:
     defaults(chain) -> {"section.key": value}: Defaults for config keys that the user left out.
 
 One stage may have the attribute `windows`, a `TimeWindows`. A run applies the stages before it in
-the transform actors (`prepare`), and the rest in stream order (`finish`; see `ordered`).
+the transform actors (`prepare`), and the rest in stream order (`finish`; see `ordered`). If the
+stage also defines `stack(frame)`, the transform actors call that (`stacked`), and the window holds
+only references (`add_to_window`, then `complete`). They omit the records that it stacked if all
+later stages have the attribute `reads_only_needs`.
 """
 
 from __future__ import annotations
 
 import logging
 import zlib
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
+from typing import Any
 
 import numpy as np
 
+from workflow import stored
 from workflow.errors import ConfigError, DataError
 from workflow.plugins import suggest_name
 from workflow.protocols import Transform
 from workflow.ranges import Draw, Ranges, RangeSampling, all_equal
 from workflow.types import Array, Box, Dropped, Frame, Key, Sample
 from workflow.utils.tracebacks import describe_error
-from workflow.windows import TimeWindows
+from workflow.windows import NOW, TimeWindows
 
 log = logging.getLogger(__name__)
 
@@ -282,10 +287,56 @@ def prepare(chain: Sequence[Transform], frame: Frame, *, seed: int) -> Sample | 
         return done
     if first == len(chain):
         return _sample(chain, frame, done)
+    return replace(done, arrays=_copy_used(chain, chain[first:], done), member=frame.member)
+
+
+def _copy_used(
+    chain: Sequence[Transform], later: Sequence[Transform], frame: Frame
+) -> dict[str, Array]:
     used = set(output_shapes(chain))
-    used.update(r for stage in chain[first:] for r in (*stage.needs(), *_optional(stage)))
-    arrays = {path: np.array(a) for path, a in done.arrays.items() if _is_offered(path, used)}
-    return replace(done, arrays=arrays, member=frame.member)
+    used.update(r for stage in later for r in (*stage.needs(), *_optional(stage)))
+    return {path: np.array(a) for path, a in frame.arrays.items() if _is_offered(path, used)}
+
+
+def stacks_first(chain: Sequence[Transform]) -> bool:
+    """Return whether a chain's time window has `stack`, from the same class as its `apply`."""
+    classes = (c for stage in chain[_first_ordered(chain) :][:1] for c in type(stage).__mro__)
+    return next(("stack" in vars(c) for c in classes if "apply" in vars(c)), False)
+
+
+def after_window(chain: Sequence[Transform]) -> Sequence[Transform]:
+    """Return the stages after the time window."""
+    return chain[_first_ordered(chain) + 1 :]
+
+
+@np.errstate(all="ignore")
+def stacked(chain: Sequence[Transform], frame: Frame, *, seed: int) -> Frame | Dropped:
+    """Like `prepare`, for a chain that `stacks_first`. The result is for `add_to_window`."""
+    first = _first_ordered(chain)
+    done = _apply_all(chain[:first], frame, frame_rng(seed, frame.key))
+    if isinstance(done, Dropped):
+        return done
+    window: Any = chain[first]
+    declared = all(getattr(stage, "reads_only_needs", False) for stage in chain[first + 1 :])
+    arrays = _copy_used(chain, chain[first + declared :], done)
+    return _attempt(
+        window, done, lambda f: replace(f, arrays=arrays | window.stack(f), member=frame.member)
+    )
+
+
+def add_to_window(chain: Sequence[Transform], frame: Frame, *, seed: int) -> Frame | Dropped:
+    """Apply only the time window to a `stacked` frame. Frames must come in stream order."""
+    rng = frame_rng(seed, frame.key, before="time window")
+    return _apply(chain[_first_ordered(chain)], frame, rng)
+
+
+@np.errstate(all="ignore")
+def complete(chain: Sequence[Transform], frame: Frame, *, seed: int) -> Sample | Dropped:
+    """Apply the stages after the time window to the result of `add_to_window`."""
+    done: Frame | Dropped = frame
+    if later := after_window(chain):
+        done = _apply_all(later, frame, frame_rng(seed, frame.key, before="time window"))
+    return done if isinstance(done, Dropped) else _sample(chain, frame, done)
 
 
 @np.errstate(all="ignore")
@@ -308,21 +359,25 @@ def _apply_all(
 
 
 def _apply(stage: Transform, frame: Frame, rng: np.random.Generator) -> Frame | Dropped:
+    outcome = _attempt(stage, frame, lambda frame: stage.apply(frame, rng))
+    return outcome if isinstance(outcome, Dropped) else _checked(stage, outcome)
+
+
+def _attempt(
+    stage: Transform, frame: Frame, work: Callable[[Frame], Frame | Dropped]
+) -> Frame | Dropped:
     by = _name(stage)
-    for record in _mandatory(stage):
+    for record in () if NOW in frame.arrays else _mandatory(stage):
         if not _has(frame.arrays, record):
             return Dropped(key=frame.key, by=by, reason=f"missing: {record}")
     try:
-        outcome = stage.apply(frame, rng)
+        return work(frame)
     except ConfigError:
         raise
     except (ValueError, ArithmeticError) as e:  # DataError is a ValueError
         reason = f"{type(e).__name__}: {e}"[:MAX_REASON]
         log.warning("%s: frame dropped by %s: %s", frame.key, by, describe_error(e))
         return Dropped(key=frame.key, by=by, reason=reason)
-    if isinstance(outcome, Dropped):
-        return outcome
-    return _checked(stage, outcome)
 
 
 def _checked(stage: Transform, frame: Frame) -> Frame | Dropped:
@@ -334,8 +389,7 @@ def _checked(stage: Transform, frame: Frame) -> Frame | Dropped:
         if not shapes_match(array.shape, shape):
             reason = f"'{name}': expected shape {shape}, got {array.shape}"
             return Dropped(key=frame.key, by=_name(stage), reason=reason)
-        bad = array.size - int(np.count_nonzero(np.isfinite(array)))
-        if bad:
+        if bad := stored.count_non_finite(array):
             reason = f"non-finite: {bad} of {array.size} values of '{name}'"
             return Dropped(key=frame.key, by=_name(stage), reason=reason)
     return frame
@@ -345,11 +399,12 @@ def _sample(chain: Sequence[Transform], frame: Frame, done: Frame) -> Sample | D
     """Copy the output arrays, so that a small sample does not keep a large frame alive."""
     arrays: dict[str, Array] = {}
     for name, shape in output_shapes(chain).items():
-        arrays[name] = np.array(done.arrays[name], dtype=np.float32)
+        array = done.arrays[name]
+        arrays[name] = array if stored.is_stored(array) else np.array(array, dtype=np.float32)
         if not shapes_match(arrays[name].shape, shape):
             reason = f"'{name}': expected shape {shape}, got {arrays[name].shape}"
             return Dropped(key=frame.key, by="chain", reason=reason)
-        if not np.isfinite(arrays[name]).all():
+        if stored.count_non_finite(arrays[name]):
             return Dropped(key=frame.key, by="chain", reason=f"float32 overflow: '{name}'")
     return Sample(
         stream=frame.stream,

@@ -33,7 +33,7 @@ from workflow.errors import (
     StreamBroken,
     StreamTimeout,
 )
-from workflow.ingest import readers
+from workflow.ingest import packing, readers
 from workflow.ingest.in_flight import InFlight, InFlightIteration
 from workflow.ingest.readers import LOOK_S, STUCK_S, ReaderState
 from workflow.ingest.stream_join import SecondaryStream, StreamJoin
@@ -91,6 +91,7 @@ class IngestCoordinator:
         self.contact: Contact | None = None  # connection details, once known
         self.refused = ""  # why the last attempt to open the stream failed
         self.hurt = ""  # why the writer may have hung or died before its first iteration
+        self._packs = shards + 1  # lists of samples in a result
         self._away = False
         self._warned: set[str] = set()
 
@@ -200,14 +201,12 @@ class IngestCoordinator:
             if not reader.opened or reader.call is not None or reader.held is not None:
                 continue
             if (due := self.matching.due(reader.name)) is not None:
-                payloads = self.under_way.shards + 1
-                self._ask(reader, self._took, "make", *due, payloads=payloads)
+                slots = self.under_way.slots(reader.name, due[0])
+                self._ask(reader, self._took, "make", *due, slots, payloads=self._packs + slots)
             elif reader.leaving and not self.under_way.waits_for(reader.name):
                 self._depart(reader)
             elif reader.runs_on(self.readers) and (most := self.under_way.run_on()):
-                size = {"most": most, "payloads": self.under_way.shards + 1}
-                call = self._host.gather(reader.node, "look_and_take", wait_s=LOOK_S, **size)
-                self._expect(reader, self._ran_on, call)
+                self._run_on(reader, most)
             elif reader.state is None and self.matching.may_look(reader):
                 self._ask(reader, self._looked, "look", wait_s=self.matching.patience_s())
 
@@ -365,6 +364,7 @@ class IngestCoordinator:
             reader.seen, reader.unreadable = answer["iteration"], 0
             if "receipt" in answer:
                 readers.log_survey(self._journal, answer["receipt"])
+                packs = packing.unpack(self._host, answer["receipt"], packs, self._packs)
                 self.under_way.took_all(reader.name, reader.host, answer, packs)
                 return
             reader.held, reader.held_at = answer, time.monotonic()
@@ -378,6 +378,20 @@ class IngestCoordinator:
             self.under_way.passed(reader.name, None)
             self._dispatch_reads()
             self._stream_state()
+
+    def _run_on(self, reader: ReaderState, most: int) -> None:
+        """Let the sole reader take up to `most` iterations that are as large as the last."""
+        slots = self.under_way.usual_slots
+        more: dict[str, Any] = {"arguments": (slots,)} if slots else {}
+        call = self._host.gather(
+            reader.node,
+            "look_and_take",
+            most=most,
+            payloads=self._packs + slots,
+            wait_s=LOOK_S,
+            **more,
+        )
+        self._expect(reader, self._ran_on, call)
 
     def _ran_on(self, reader: ReaderState, answers: Sequence[Mapping[str, Any]] | None) -> None:
         """Handle, in order, the iterations that the sole reader processed in one call."""
@@ -407,17 +421,9 @@ class IngestCoordinator:
                 self._ask(reader, self._took, "copy", reader.seen, boxes, waiting)
                 continue
             on = self.matching.may_look(reader) and not reader.runs_on(self.readers)
-            self._ask(
-                reader,
-                self._took,
-                "take",
-                reader.seen,
-                boxes,
-                shards,
-                held_out,
-                on,
-                payloads=self.under_way.shards + 1,
-            )
+            slots = self.under_way.slots(reader.name, reader.seen)
+            order = reader.seen, boxes, shards, held_out, on, slots
+            self._ask(reader, self._took, "take", *order, payloads=self._packs + slots)
 
     def _took(self, reader: ReaderState, receipt: Mapping[str, Any]) -> None:
         call, reader.call = reader.call, None
@@ -427,7 +433,8 @@ class IngestCoordinator:
         if call.method == "copy":
             self.under_way.has_copied(reader.name, receipt)
         else:
-            self.under_way.took(reader.name, receipt, call.payloads)
+            packs = packing.unpack(self._host, receipt, call.payloads, self._packs)
+            self.under_way.took(reader.name, receipt, packs)
         if "next" in receipt:
             self._looked(reader, receipt["next"])
 

@@ -11,16 +11,18 @@ streams are available. See `stream_join`.
 from __future__ import annotations
 
 import logging
+import math
 import time
 from bisect import bisect
 from collections import deque
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from itertools import takewhile
 from typing import Any
 
 from workflow.config.schema import TransformsConfig
-from workflow.ingest import assignments, partition
-from workflow.ingest.ordered import OrderedStages
+from workflow.ingest import assignments, packing, partition
+from workflow.ingest.ordered import OrderedResult, OrderedStages
 from workflow.ingest.reconcile import ArrivalOrder
 from workflow.ingest.transform_actor import BY_CHOICE
 from workflow.protocols import Assignment
@@ -66,10 +68,16 @@ class InFlightIteration:
     highest_before: int = -1  # highest iteration number that preceded it
     member: Member | None = None
     windows_before: TimeWindows | None = None  # what a run that rereads it must start from
+    windowed: OrderedResult | None = None  # once its frames have entered the time windows
+    slots_per_box: float = 0.0  # see `packing`
 
     def to_come(self) -> bool:
         """Return whether a reader has yet to read or copy its boxes."""
         return not self.waiting.keys() <= self.copied
+
+    def in_progress(self) -> bool:
+        """Return whether it is being read, or has been read and is not waiting for a stream."""
+        return self.to_come() or self.windowed is not None
 
     def rows_for(self, reader: str) -> list[Any]:
         """Return references to the secondary records of a reader's boxes, even reassigned ones."""
@@ -110,6 +118,9 @@ class InFlight:
         self._ahead = transforms.ahead
         self.shards, self._held_out = shards, partition.HeldOutSelector(held_out_every)
         self.ordered: OrderedStages | None = None  # set if the chain has a time window
+        self.stores = False  # whether large arrays go to the object store; see `packing`
+        self.sample_bytes: int | None = None  # if the chain determines it
+        self.usual_slots = 0  # for all boxes of the latest iteration that had usable records
         self.partnered = False  # whether boxes need records from secondary streams
         self.stream = ""
         self.begun = False  # whether any iteration of the stream was assigned
@@ -165,7 +176,7 @@ class InFlight:
         """Return the state of the time windows at `position`."""
         if self.ordered is None:
             return {}
-        before = self.ready[0].windows_before if self.ready else None
+        before = next((it.windows_before for it in (*self.ready, *self.pending())), None)
         return (before or self.ordered.windows).state()
 
     def position(self) -> dict[str, Any]:
@@ -229,8 +240,14 @@ class InFlight:
 
     def room(self) -> bool:
         """Return whether the prefetch limit allows reading another iteration."""
-        under_way = sum(it.to_come() for it in self._pending.values())
+        under_way = sum(it.in_progress() for it in self._pending.values())
         return len(self.ready) + under_way < self._ahead
+
+    def slots(self, reader: str, number: int) -> int:
+        """Return the number of objects for the large arrays of a reader's boxes."""
+        if (iteration := self._pending.get(number)) is None:
+            return 0
+        return math.ceil(len(iteration.waiting.get(reader, ())) * iteration.slots_per_box)
 
     def run_on(self) -> int:
         """Return how many iterations a sole reader may process without an assignment."""
@@ -255,6 +272,10 @@ class InFlight:
             highest_before=self._highest,
             member=answer.get("member"),
         )
+        if self.stores and boxes and (self.partnered or answer.get("usable", True)):
+            size = len(boxes) * self.sample_bytes if self.sample_bytes else answer["bytes"]
+            self.usual_slots = len(boxes) if self.partnered else packing.slots_for(len(boxes), size)
+            iteration.slots_per_box = self.usual_slots / len(boxes)
         self.order.assigned(number)
         self._taken.add(number)
         self.iterations += 1
@@ -417,27 +438,38 @@ class InFlight:
 
     def hand_on(self) -> None:
         """Move finished iterations to `ready`, oldest first."""
-        for iteration in self.pending():
-            if iteration.waiting:
-                return
+        finished = list(takewhile(lambda it: not it.waiting, self.pending()))
+        for i, iteration in enumerate(finished):
             if self.ordered is not None:
-                self._apply_ordered(self.ordered, iteration)
+                result = iteration.windowed or self._window(self.ordered, iteration)
+                if result.calls:  # window actors may work on the later ones meanwhile
+                    for later in finished[i + 1 :]:
+                        later.windowed = later.windowed or self._window(self.ordered, later)
+                    return
+                self._take_samples(iteration, result)
             del self._pending[iteration.number]
             self._recent.append(iteration.number)
             self.count_bytes(iteration.bytes, iteration.number, self.stream)
             if not iteration.alone:
                 self.ready.append(iteration)
 
-    def _apply_ordered(self, stages: OrderedStages, iteration: InFlightIteration) -> None:
-        """Replace the prepared frames of an iteration with samples."""
+    def _window(self, stages: OrderedStages, iteration: InFlightIteration) -> OrderedResult:
+        """Add the frames of an iteration to the time windows."""
         began = time.monotonic()
         iteration.windows_before = stages.windows.snapshot()
         held_out = bool(iteration.held_out)
         try:
-            result = stages.apply(iteration.packs, iteration.shards, held_out=held_out)
+            iteration.windowed = stages.apply(
+                iteration.packs, iteration.shards, held_out=held_out, done=self.hand_on
+            )
         except Exception:  # the run stops, and its checkpoint must not include this iteration
             stages.windows.load_state(iteration.windows_before.state())
             raise
+        self.compute_s += time.monotonic() - began
+        return iteration.windowed
+
+    def _take_samples(self, iteration: InFlightIteration, result: OrderedResult) -> None:
+        """Replace the prepared frames of an iteration with samples."""
         arrived = [*result.made, *(item.key for item in result.dropped)]
         for key in arrived:
             self._mark_received(iteration, key)
@@ -447,9 +479,9 @@ class InFlight:
         for key in sorted(set(iteration.made).difference(arrived)):
             self._lose_key(key, "run", "its frame was lost with the host that read it")
         iteration.made, iteration.moments = result.made, result.moments
-        iteration.packs = [result.packs] if result.made else []
+        iteration.packs = result.packs
         iteration.bytes += ByteCounts(kept=result.kept_bytes)
-        self.compute_s += time.monotonic() - began
+        self.compute_s += result.compute_s
 
     # ------------------------------------------------------------ ledger and journal
 

@@ -14,17 +14,20 @@ import dataclasses
 import time
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 from workflow.errors import BillowError, DataError, StreamError
 from workflow.ingest import chain as chains
-from workflow.ingest import partition
+from workflow.ingest import packing, partition
 from workflow.ingest.cursor import MakeReader, StreamCursor, transferred_bytes
 from workflow.ingest.tiles import TiledArrival, Tiles
 from workflow.protocols import Arrival, Normaliser, Survey, Transform
 from workflow.ranges import Draw
+from workflow.recipes import by_channel
 from workflow.streams.contact import Contact
-from workflow.types import Box, Dropped, Frame, Key, Sample
+from workflow.types import Array, Box, Dropped, Frame, Key
+from workflow.windows import GIVEN, NOW
 
 BY_CHOICE = "select"  # `Dropped.by` for boxes that the config excludes
 
@@ -70,6 +73,10 @@ class TransformActor:
         parts = chains.partial_reads(self._chain)
         self._weights = [f"{kind}/weighting" for kind, part in parts.items() if part.weighted]
         self._draw = chains.draw_ranges(self._chain, seed=seed)
+        stacks = chains.stacks_first(self._chain)
+        self._prepare = partial(chains.stacked if stacks else chains.prepare, self._chain)
+        ends_with_window = stacks and not chains.after_window(self._chain)
+        self._windowed = set(chains.output_shapes(self._chain) if ends_with_window else ())
         self._normaliser = normaliser
         self._seed = seed
         self._shards = shards
@@ -100,6 +107,7 @@ class TransformActor:
         shards: Mapping[int, int],
         held_out: bool,
         on: bool = False,
+        slots: int = 0,
     ) -> tuple[Any, ...]:
         """Read and transform boxes of the iteration that `look` found.
 
@@ -109,9 +117,10 @@ class TransformActor:
             shards: Replay shard by box index.
             held_out: Whether the samples are for validation.
             on: Include the next `look` result under "next", which saves a call.
+            slots: Number of objects for large arrays; see `packing`.
 
         Returns:
-            Result metadata, one list of samples per shard, and the list of validation samples.
+            Result metadata, one list of samples per shard, the validation samples, and the slots.
             The metadata lists the transformed, dropped and lost boxes, with reasons.
         """
         assert self._cursor.arrival is not None, "take before look"
@@ -119,7 +128,7 @@ class TransformActor:
         lacking = chains.missing_records(self._chain, offers)  # the reader names them as missing
         records = lacking or chains.offered_records(self._chain, offers)
         copied, told = self._copy(iteration, boxes, records)
-        receipt, *packs = self._make(iteration, copied, shards, held_out, told)
+        receipt, *packs = self._make(iteration, copied, shards, held_out, told, slots)
         if on:
             try:
                 receipt["next"] = self.look()
@@ -127,7 +136,7 @@ class TransformActor:
                 self._late = e  # the samples are still valid
         return (receipt, *packs)
 
-    def look_and_take(self) -> tuple[Any, ...] | None:
+    def look_and_take(self, slots: int = 0) -> tuple[Any, ...] | None:
         """Call `look`, then `take` all boxes. Used by a sole reader, which needs no assignment.
 
         The result of `look` carries the metadata of `take` under "receipt". Samples are always
@@ -135,10 +144,12 @@ class TransformActor:
         """
         answer = self.look()
         if answer is None or "iteration" not in answer:
-            return None if answer is None else (answer, *([] for _ in range(self._shards + 1)))
+            return (
+                None if answer is None else (answer, *([] for _ in range(self._shards + 1 + slots)))
+            )
         number, boxes = answer["iteration"], answer["boxes"]
         shards = partition.shards_of(self._cursor.reader.name, number, boxes, self._shards)
-        receipt, *packs = self.take(number, boxes, shards, False)
+        receipt, *packs = self.take(number, boxes, shards, False, slots=slots)
         return ({**answer, "receipt": receipt}, *packs)
 
     def copy(
@@ -163,13 +174,14 @@ class TransformActor:
         shards: Mapping[int, int],
         held_out: bool,
         partners: Sequence[Frame | Dropped],
+        slots: int = 0,
     ) -> tuple[Any, ...]:
         """Join buffered boxes with their secondary records and transform them, as in `take`."""
         copied = self._copies.pop(iteration)
         frames = merge_iteration(copied.frames, partners)
         told = {"iteration": iteration, "read_s": 0.0, "bytes": 0}
         return self._make(
-            iteration, dataclasses.replace(copied, frames=frames), shards, held_out, told
+            iteration, dataclasses.replace(copied, frames=frames), shards, held_out, told, slots
         )
 
     def close(self) -> None:
@@ -235,6 +247,7 @@ class TransformActor:
         shards: Mapping[int, int],
         held_out: bool,
         told: dict[str, Any],
+        slots: int,
     ) -> tuple[Any, ...]:
         """Apply the chain, and return the result metadata and the samples by shard."""
         began = time.monotonic()
@@ -245,14 +258,10 @@ class TransformActor:
             "lost": copied.lost,
             "moments": {},
         }
-        packs: list[list[Sample | Frame]] = [[] for _ in range(self._shards + 1)]
+        packs: packing.Packs = [[] for _ in range(self._shards + 1)]
         kept = 0
         for frame in copied.frames:
-            made = (
-                frame
-                if isinstance(frame, Dropped)
-                else chains.prepare(self._chain, frame, seed=self._seed)
-            )
+            made = frame if isinstance(frame, Dropped) else self._prepare(frame, seed=self._seed)
             if isinstance(made, Dropped):
                 receipt["dropped"].append(made)
                 continue
@@ -264,9 +273,15 @@ class TransformActor:
             if self._normaliser is not None and not held_out:
                 receipt["moments"][made.key] = self._normaliser.measure(made)
             packs[self._shards if held_out else shards[made.box.index]].append(made)
+        result = packing.pack(receipt, packs, slots, self._measured_here)
         receipt |= {"compute_s": time.monotonic() - began, "kept": kept}
         receipt["stats"] = dict(self._cursor.reader.stats())
-        return (receipt, *packs)
+        return result
+
+    def _measured_here(self, name: str, array: Array) -> bool:
+        """Return whether the driver needs an array's moments to measure its time windows."""
+        names = self._windowed if name in (NOW, GIVEN) else self._windowed & {name}
+        return any(by_channel(self._normaliser, one, array.ndim) for one in names)
 
 
 def merge_iteration(

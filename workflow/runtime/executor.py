@@ -17,6 +17,8 @@ from dataclasses import dataclass, field
 from typing import Any, Protocol
 
 from workflow.errors import BillowError, NodeLost, PayloadLost
+from workflow.recipes import invoke
+from workflow.stored import LocalSource, Source
 
 
 @dataclass(eq=False, kw_only=True)
@@ -132,14 +134,22 @@ class Executor(Protocol):
         Args:
             node: The actor.
             method: Name of the method.
-            *arguments: Values, object references or RefLists. References are resolved first.
+            *arguments: Values, object references or RefLists. References are resolved first,
+                and then `workflow.recipes.Deferred` values.
             payloads: Number of values that the method returns after the first.
             wait_s: Repeat the call for up to this many seconds while it returns None.
         """
         ...
 
     def gather(
-        self, node: ActorHandle, method: str, *, most: int, payloads: int, wait_s: float
+        self,
+        node: ActorHandle,
+        method: str,
+        *,
+        most: int,
+        payloads: int,
+        wait_s: float,
+        arguments: Sequence[Any] = (),
     ) -> ActorFuture:
         """Call a method repeatedly and collect up to `most` results in one round trip.
 
@@ -174,6 +184,22 @@ class Executor(Protocol):
 
     def keep(self, value: Any) -> Any:
         """Store a value and return a reference to it."""
+        ...
+
+    def share(self, payload: Any) -> Source:
+        """Return a reference to arrays by piece ID as a source that any actor can read."""
+        ...
+
+    def beside_driver(self, function: Callable[..., tuple[Any, Any]], *arguments: Any) -> Any:
+        """Call a function on the driver's host, keeping its arrays out of the driver's memory.
+
+        Returns:
+            Its first result, and a reference to its second.
+        """
+        ...
+
+    def nodes_lost(self) -> int:
+        """Return how many machines of the cluster are known to have died."""
         ...
 
     def kill(self, node: ActorHandle) -> None:
@@ -214,7 +240,7 @@ class InlineExecutor:
         flat, spans = flatten(arguments)
         try:
             plain = unflatten([self.fetch(a) for a in flat], spans)
-            returned = getattr(node.engine, method)(*plain)
+            returned = invoke(getattr(node.engine, method), plain)
         except Exception as e:  # deferred to `result`, as for a remote call
             return ActorFuture(
                 node=node, method=method, receipt=_Raised(e), payloads=(_Raised(e),) * payloads
@@ -223,12 +249,19 @@ class InlineExecutor:
         return ActorFuture(node=node, method=method, receipt=receipt, payloads=tuple(rest))
 
     def gather(
-        self, node: ActorHandle, method: str, *, most: int, payloads: int, wait_s: float
+        self,
+        node: ActorHandle,
+        method: str,
+        *,
+        most: int,
+        payloads: int,
+        wait_s: float,
+        arguments: Sequence[Any] = (),
     ) -> ActorFuture:
         if node in self._dead:
             return self.call(node, method, payloads=payloads)
         try:
-            returned = getattr(node.engine, method)()
+            returned = getattr(node.engine, method)(*arguments)
         except Exception as e:  # deferred to `result`, as for a remote call
             return ActorFuture(node=node, method=method, receipt=_Raised(e), payloads=())
         receipt, *rest = returned or (None,)
@@ -250,6 +283,15 @@ class InlineExecutor:
 
     def keep(self, value: Any) -> Any:
         return value
+
+    def share(self, payload: Any) -> Source:
+        return LocalSource(self.fetch(payload))
+
+    def beside_driver(self, function: Callable[..., tuple[Any, Any]], *arguments: Any) -> Any:
+        return function(*arguments)
+
+    def nodes_lost(self) -> int:
+        return 0
 
     def kill(self, node: ActorHandle) -> None:
         self._dead.add(node)

@@ -57,7 +57,7 @@ class Placer:
         if home := next((node for node in nodes if node.id == self._homes.get(name)), None):
             return home
         kinds = PAIRED if kind in PAIRED else (kind,)
-        avoided = TRAINING if kind in READERS else SIMULATION
+        avoided = TRAINING if kind in (*READERS, "window") else SIMULATION
         chosen = min(
             (node for node in nodes if self._fits(node, kinds)),
             key=lambda n: (n.role == avoided, self._counts[n.id, kind], n.role != TRAINING, n.host),

@@ -26,7 +26,8 @@ from ray.util.metrics import Counter
 
 from workflow.diagnosis import activity
 from workflow.errors import ClusterLost, ConfigError, NodeLost, PayloadLost
-from workflow.runtime import ray_start
+from workflow.recipes import invoke
+from workflow.runtime import memory, ray_start
 from workflow.runtime.executor import ActorFuture, ActorHandle, flatten, process_info, unflatten
 from workflow.runtime.head_monitor import HeadMonitor
 from workflow.runtime.placement import (
@@ -38,6 +39,8 @@ from workflow.runtime.placement import (
     Placer,
     default_gpu_share,
 )
+from workflow.runtime.ray_source import RaySource
+from workflow.stored import Source
 from workflow.streams.contact import read_contact
 from workflow.streams.routes import writer_address
 from workflow.streams.tuning import TUNABLES, reader_environment
@@ -117,16 +120,18 @@ class _Actor:
         bound = getattr(self.node, method)
         began = time.monotonic()
         until = began + wait_s
-        returned = bound(*arguments)
+        returned = invoke(bound, arguments)
         while returned is None and time.monotonic() < until:
             time.sleep(POLL_S)
             began = time.monotonic()
-            returned = bound(*arguments)
+            returned = invoke(bound, arguments)
         if self._meter is not None:
             self._meter.note(method, time.monotonic() - began)
         return returned
 
-    def gather(self, method: str, most: int, payloads: int, wait_s: float) -> tuple[Any, ...]:
+    def gather(
+        self, method: str, most: int, payloads: int, wait_s: float, arguments: Sequence[Any]
+    ) -> tuple[Any, ...]:
         if self._late is not None:
             late, self._late = self._late, None
             raise late
@@ -136,7 +141,7 @@ class _Actor:
         while len(receipts) < most:
             began = time.monotonic()
             try:
-                returned = getattr(self.node, method)()
+                returned = getattr(self.node, method)(*arguments)
             except Exception as e:
                 if not receipts:
                     raise
@@ -155,8 +160,13 @@ class _Actor:
         return (receipts or None, *found)
 
 
-def make_executor(config: Config, journal: Journal) -> RayExecutor:
-    """Create the configured executor.
+@ray.remote
+def _call(function: Callable[..., Any], arguments: Sequence[Any]) -> Any:
+    return function(*arguments)
+
+
+def make_executor(config: Config, journal: Journal, *, stores: bool = False) -> RayExecutor:
+    """Create the configured executor, with room for stored frames if the run `stores` any.
 
     A cluster that lacks resources causes only a warning, because it may grow.
 
@@ -164,9 +174,12 @@ def make_executor(config: Config, journal: Journal) -> RayExecutor:
         ConfigError: Ray is unavailable, or runs locally and lacks resources for the actors.
     """
     cluster = config.cluster
+    store_mb = cluster.object_store_mb
+    if stores:
+        store_mb += memory.frames_mb(memory.replay_budget_mb(config), besides_mb=store_mb)
     host = RayExecutor(
         address=cluster.address,
-        object_store_mb=cluster.object_store_mb,
+        object_store_mb=store_mb,
         cpus={str(kind): n for kind, n in cluster.cpus.items()},
         gpus={str(kind): n for kind, n in cluster.gpus.items()},
     )
@@ -247,6 +260,7 @@ class RayExecutor:
         self._local_writer = False
         self._spill_folder: Path | None = None
         self._fatal: ConfigError | None = None  # raised by the next `wait`
+        self._dead, self._counted_at = 0, -math.inf  # machines
         self._failed = False  # it was raised, and the run is shutting down
         self._shortage, self._shortage_at, self._listed_at = "", -math.inf, -math.inf
 
@@ -413,10 +427,17 @@ class RayExecutor:
         return ActorFuture(node=node, method=method, receipt=receipt, payloads=tuple(rest))
 
     def gather(
-        self, node: ActorHandle, method: str, *, most: int, payloads: int, wait_s: float
+        self,
+        node: ActorHandle,
+        method: str,
+        *,
+        most: int,
+        payloads: int,
+        wait_s: float,
+        arguments: Sequence[Any] = (),
     ) -> ActorFuture:
         remote = node.engine.gather.options(num_returns=1 + most * payloads)
-        receipt, *rest = remote.remote(method, most, payloads, wait_s)
+        receipt, *rest = remote.remote(method, most, payloads, wait_s, arguments)
         each = tuple(tuple(rest[i : i + payloads]) for i in range(0, len(rest), payloads))
         return ActorFuture(node=node, method=method, receipt=receipt, payloads=each)
 
@@ -475,6 +496,24 @@ class RayExecutor:
 
     def keep(self, value: Any) -> Any:
         return ray.put(value)
+
+    def share(self, payload: Any) -> Source:
+        return RaySource(payload)
+
+    def beside_driver(self, function: Callable[..., tuple[Any, Any]], *arguments: Any) -> Any:
+        place = ray_start.on_node(self._here, strict=True)
+        task: Any = _call.options(num_cpus=0, num_returns=2, max_retries=0, scheduling_strategy=place)
+        receipt, payload = task.remote(function, arguments)
+        helper = ActorHandle(name="the driver's helper", kind="helper", engine=None)
+        call = ActorFuture(node=helper, method="call", receipt=receipt, payloads=())
+        return self.result(call), payload
+
+    def nodes_lost(self) -> int:
+        watched = not self._alone and self._head is not None and not self._head.lost
+        if watched and time.monotonic() - self._counted_at > REFRESH_S:
+            self._dead = sum(not node["Alive"] for node in ray.nodes())  # type: ignore[no-untyped-call]
+            self._counted_at = time.monotonic()
+        return self._dead
 
     def kill(self, node: ActorHandle) -> None:
         if node.pid is not None and node.host == socket.gethostname():

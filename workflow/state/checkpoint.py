@@ -6,10 +6,11 @@
         moments.safetensors     the normalisation statistics that the weights were trained with
         resume.safetensors      replay, prefetched batches, held-out samples, ledger, reducer
         resume.json             counters and stream position; see workflow/driver/resume.py
+        frames.json, frames/    those of its arrays that are stored frames; see `frame_files`
         checkpoint.json         step, digest, plug-ins, the size and CRC-32 of each other file,
                                 and a CRC-32 of its own content
 
-Inference needs neither of the `resume` files.
+Inference needs neither the `resume` files nor the frames.
 """
 
 from __future__ import annotations
@@ -31,6 +32,8 @@ from safetensors import SafetensorError
 from safetensors.numpy import load_file
 
 from workflow.errors import CheckpointError
+from workflow.state import frame_files
+from workflow.stored import is_stored
 from workflow.types import Array
 from workflow.utils.files import save_arrays
 
@@ -40,8 +43,9 @@ T = TypeVar("T")
 
 FACTS, FOLDER = "checkpoint.json", "checkpoints"
 # 1 has no version key; 2 adds the iterations read ahead and unnumbered boxes; 3 packs the ledger;
-# 4 adds the checksum of checkpoint.json, the held-out loss and the optimizer's parameter groups.
-FORMAT = 4
+# 4 adds the checksum of checkpoint.json, the held-out loss and the optimizer's parameter groups;
+# 5 adds stored frames.
+FORMAT = 5
 CHECKSUM, DIVERGED = "checksum", "diverged"  # keys of checkpoint.json
 MOMENTS, RESUME = "moments", "resume"
 UNDONE = "undone-"  # prefix of a checkpoint that was rolled back
@@ -66,6 +70,7 @@ def write_checkpoint(
     facts: Mapping[str, Any],
     keep: int,
     rest: ResumeState | None = None,
+    save_frames: frame_files.Save = frame_files.save_pieces,
 ) -> Path:
     """Write a checkpoint and return its path. The previous one survives any failure or kill.
 
@@ -77,6 +82,7 @@ def write_checkpoint(
         facts: Metadata for checkpoint.json.
         keep: Number of recent checkpoints to retain. The last good one is retained as well.
         rest: The state needed for resuming, if any.
+        save_frames: Writes the stored frames of `rest` that the previous checkpoint lacks.
 
     Raises:
         CheckpointError: `state` has non-finite values, or writing failed.
@@ -91,10 +97,10 @@ def write_checkpoint(
                 "The checkpoint was not written; the last valid one is kept."
             )
     if rest is not None:
-        parts[RESUME] = dict(rest.arrays)
+        parts[RESUME] = {name: a for name, a in rest.arrays.items() if not is_stored(a)}
     final = folder / f"step-{step:06d}"
     try:
-        _write(final, parts, rest, {"format": FORMAT, "step": step, **facts})
+        _write(final, parts, rest, {"format": FORMAT, "step": step, **facts}, save_frames)
         _prune(folder, step=step, keep=keep, diverged=bool(facts.get(DIVERGED)))
     except (OSError, SafetensorError) as e:
         _clear(folder)  # on a full disk, the summary needs the space
@@ -110,6 +116,7 @@ def _write(
     parts: Mapping[str, Mapping[str, Array]],
     rest: ResumeState | None,
     facts: Mapping[str, Any],
+    save_frames: frame_files.Save,
 ) -> None:
     torn = final.with_name(f".{final.name}.{os.getpid()}")
     _clear(final.parent)
@@ -119,12 +126,25 @@ def _write(
         save_arrays(ordered, torn / f"{kind}.safetensors")
     if rest is not None:
         (torn / f"{RESUME}.json").write_text(_json(rest.plain))
-    files = {file.name: _size_and_sum(file) for file in sorted(torn.iterdir())}
+    frames: frame_files.Files = {}
+    if rest and (large := {name: a for name, a in rest.arrays.items() if is_stored(a)}):
+        earlier = _newest_files(final.parent)
+        index, frames = frame_files.write_frames(torn, large, earlier=earlier, save=save_frames)
+        (torn / frame_files.INDEX).write_text(_json(index))
+    files = {f.name: _size_and_sum(f) for f in sorted(torn.iterdir()) if f.is_file()} | frames
     facts = json.loads(json.dumps({**facts, "files": files}))  # as a reader will see them
     (torn / FACTS).write_text(json.dumps({**facts, CHECKSUM: _checksum(facts)}, indent=2) + "\n")
     _on_disk(*torn.iterdir(), torn)
     _put(torn, final)
     _on_disk(final.parent)
+
+
+def _newest_files(folder: Path) -> tuple[Path, frame_files.Files] | None:
+    """Return the newest checkpoint in a checkpoints folder and its file list, if readable."""
+    for path in sorted(folder.glob("step-*"), key=_order)[-1:]:
+        with suppress(CheckpointError):
+            return path, read_metadata(path)["files"]
+    return None
 
 
 def read_checkpoint(path: Path) -> tuple[dict[str, Array], dict[str, Array], dict[str, Any]]:
@@ -138,12 +158,22 @@ def read_checkpoint(path: Path) -> tuple[dict[str, Array], dict[str, Array], dic
 
 
 def read_resume_state(path: Path) -> ResumeState:
-    """Read the state needed to resume; raise CheckpointError if it is missing or corrupt."""
+    """Read the state needed to resume; raise CheckpointError if it is missing or corrupt.
+
+    Stored frames are read and verified when their values are used.
+    """
     facts = read_metadata(path)
     if f"{RESUME}.json" not in facts["files"]:
         raise _corrupt_error(path, "it has only weights and no state to resume from")
     plain = _checked(path, f"{RESUME}.json", facts)
-    return ResumeState(arrays=_arrays(path, RESUME, facts), plain=json.loads(plain.read_text()))
+    arrays = _arrays(path, RESUME, facts)
+    if frame_files.INDEX in facts["files"]:
+        index = _checked(path, frame_files.INDEX, facts).read_text()
+        try:
+            arrays |= frame_files.read_frames(path, json.loads(index), facts["files"])
+        except (KeyError, TypeError, ValueError) as e:
+            raise _corrupt_error(path, f"{frame_files.INDEX}: {e!r}") from e
+    return ResumeState(arrays=arrays, plain=json.loads(plain.read_text()))
 
 
 def list_checkpoints(place: Path) -> list[Path]:

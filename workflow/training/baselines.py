@@ -1,7 +1,8 @@
 """Compare the model with trivial baselines on held-out samples, as part of validation.
 
 A falling loss does not show that a model is useful. Each comparison asks one learner for its output
-and scores it, in the driver, beside predictions that need no training. Lower is better.
+and scores it beside predictions that need no training. Lower is better. The driver scores small
+samples, and the learner stored ones.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from typing import Any
 import numpy as np
 
 from workflow.protocols import Normaliser
+from workflow.recipes import Deferred
 from workflow.runtime.executor import ActorHandle, Executor, gather_results
 from workflow.scores import crps, quantiles, scored_column, split_cloud
 from workflow.state.journal import Journal
@@ -26,6 +28,7 @@ from workflow.types import Array, Sample
 
 EVENT = "validation/baselines"
 MAX_ROWS, MAX_BYTES = 64, 2**21  # of the samples in one comparison
+HUGE_BYTES = 2**24  # one such sample is enough
 INTERVAL_S = 1.0  # minimum time between comparisons
 DRAWS = 4  # posterior draws per sample
 
@@ -37,8 +40,23 @@ class Comparison:
     """A call of a learner's method with normalised arrays, and the scoring of its answer."""
 
     method: str
-    arrays: Mapping[str, Array]
-    score: Callable[[Mapping[str, Any]], Result | None]
+    arrays: Mapping[str, Array] | Deferred
+    score: Callable[[Any], Result | None]
+
+
+@dataclass(frozen=True)
+class _InLearner(Deferred):
+    """Makes and scores a comparison where the learner is. The fields are for `make_comparison`."""
+
+    model: object
+    samples: Sequence[Sample]
+    normaliser: Normaliser | None
+    moments: Mapping[str, Array]
+    method: str
+
+    def apply(self, method: Callable[[Any], Any]) -> Result | None:
+        one = make_comparison(self.model, self.samples, self.normaliser, self.moments)
+        return one.score(method(one.arrays)) if one and one.method == self.method else None
 
 
 class BaselineMonitor:
@@ -76,7 +94,15 @@ class BaselineMonitor:
                 self._take(step, one, answer)
 
     def _comparison(self, moments: Mapping[str, Array]) -> Comparison | None:
-        one = make_comparison(self._model, self._windows.samples(), self._normaliser, moments)
+        model, samples = self._model, self._windows.samples()
+        one: Comparison | None
+        if self._windows.by_reference:
+            generates = hasattr(model, "draw") or hasattr(model, "reconstruct")
+            method = "imagine" if generates and hasattr(model, "cloud") else "predict"
+            job = _InLearner(model, samples, self._normaliser, dict(moments), method)
+            one = Comparison(method, job, lambda result: result)
+        else:
+            one = make_comparison(model, samples, self._normaliser, moments)
         return one if one and hasattr(self._learner, one.method) else None
 
     def _take(self, step: int, comparison: Comparison, answer: Mapping[str, Any]) -> None:
@@ -115,7 +141,7 @@ class _HeldOut:
         self, samples: Sequence[Sample], normaliser: Normaliser | None, moments: Mapping[str, Array]
     ) -> None:
         size = sum(array.nbytes for array in samples[0].arrays.values())
-        rows = min(MAX_ROWS, max(3, MAX_BYTES // max(1, size)))
+        rows = min(MAX_ROWS, max(1 if size > HUGE_BYTES else 3, MAX_BYTES // max(1, size)))
         chosen = np.sort(np.random.default_rng(0).permutation(len(samples))[:rows])
         self.raw = {n: np.stack([samples[i].arrays[n] for i in chosen]) for n in samples[0].arrays}
         self._normaliser, self._moments = normaliser, moments

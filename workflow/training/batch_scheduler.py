@@ -14,15 +14,19 @@ from functools import partial
 from itertools import islice, takewhile
 from typing import Any
 
-from workflow.errors import BillowError
+from workflow import stored
+from workflow.errors import BillowError, PayloadLost
 from workflow.ingest.in_flight import InFlightIteration
 from workflow.protocols import Normaliser
+from workflow.recipes import BatchRecipe
 from workflow.runtime.dispatcher import DriverContext
 from workflow.runtime.executor import ActorFuture, ActorHandle, ConcatRefs, object_exists
 from workflow.state.ledger import BoxOutcome
 from workflow.training.pacing import Pacing
 from workflow.training.replay_shards import ShardCall, ShardSupervisor
-from workflow.types import Array, Batch, Key
+from workflow.types import Array, Batch, Key, Sample
+
+LOST = "its frames were lost with their machine"
 
 
 @dataclass
@@ -79,6 +83,8 @@ class BatchScheduler:
             for part in range(pacing.parts)
         ]
         self._checked = self.shards
+        self._by_reference = False  # whether any sample had stored arrays
+        self._nodes_lost = 0  # machines whose frames were discarded
 
     @property
     def shards(self) -> list[ActorHandle]:
@@ -87,6 +93,7 @@ class BatchScheduler:
 
     def turn(self, ready: deque[InFlightIteration]) -> None:
         """Insert iterations and draw batches until nothing is due or the queue is full."""
+        self.discard_lost()
         self._draw_repeated()
         if self.pacing.budget is not None:  # it decides on insertions, even if the queue is full
             if not self.pacing.holds(len(ready)):
@@ -144,11 +151,39 @@ class BatchScheduler:
         They are checked after a shard was replaced, or if a loss is `suspected`.
         """
         before, self._checked = self._checked, self.shards
+        swept = False
         for part, node in enumerate(self._checked):
             for one in self._prepared if suspected or node is not before[part] else ():
-                if part in one.batches and not object_exists(self._host, one.batches[part]):
+                if part in one.batches and not self._exists(one.batches[part]):
+                    if self._by_reference and not swept:
+                        self._discard_from_shards()
+                        swept = True
                     del one.batches[part], one.manifests[part]
                     self._request([one], part, [()])
+
+    def discard_lost(self) -> None:
+        """Remove the samples and micro-batches whose stored frames died with a machine."""
+        if self._by_reference and (lost := self._host.nodes_lost()) != self._nodes_lost:
+            self._nodes_lost = lost
+            self._discard_from_shards()
+            self.redraw_lost(suspected=True)
+
+    def _discard_from_shards(self) -> None:
+        for part, shard in enumerate(self._shards):
+            take = partial(self._discarded, part)
+            shard.call(ShardCall(method="discard_lost", arguments=[], take=take))
+
+    def _discarded(self, part: int, receipt: Mapping[str, Any], _: Sequence[Any]) -> None:
+        self._journal.write("sample/lost", node=f"shard-{part}", why=LOST)
+        self._inserted(part, receipt)
+
+    def _exists(self, payload: Any) -> bool:
+        """Return whether a micro-batch and all of its frames still exist."""
+        try:
+            batch = self._host.fetch(payload)
+        except PayloadLost:
+            return False
+        return not isinstance(batch, BatchRecipe) or stored.is_intact(batch.rows.arrays.values())
 
     @property
     def rewound(self) -> bool:
@@ -194,7 +229,10 @@ class BatchScheduler:
         return {f"{p.step}/{i}": batch for p in self._prepared for i, batch in p.batches.items()}
 
     def load_state(
-        self, state: Mapping[str, Any], batches: Mapping[str, Batch], shards: Sequence[Any]
+        self,
+        state: Mapping[str, Any],
+        batches: Mapping[str, Batch | BatchRecipe],
+        shards: Sequence[Any],
     ) -> None:
         """Restore an unused scheduler; `shards` holds the state of each replay shard."""
         self.pacing.load_state(state["pacing"])
@@ -210,6 +248,7 @@ class BatchScheduler:
             self._prepared.append(prepared)
         for part, held in enumerate(shards):
             self._shards[part].load_state(held)
+            self._by_reference |= stored.any_stored(held)
             self._shards[part].rewound = state.get("rewound", False)
 
     # ------------------------------------------------------------ internals
@@ -230,8 +269,15 @@ class BatchScheduler:
                 arguments=[steps[0].step, self.moments, *more],
                 payloads=len(steps),
                 take=partial(self._drawn, steps, part),
+                lost=partial(self._not_drawn, steps, part),
             )
         )
+
+    def _not_drawn(self, steps: Sequence[PreparedStep], part: int, error: BillowError) -> None:
+        """Draw again after a shard needed the values of a frame that was lost."""
+        self._discard_from_shards()
+        if part not in steps[0].manifests:  # otherwise a replacement was only repeating the call
+            self._request(steps, part, [()] * len(steps))
 
     def _drawn(
         self, steps: Sequence[PreparedStep], part: int, result: Any, batches: Sequence[Any]
@@ -241,7 +287,18 @@ class BatchScheduler:
             prepared.manifests[part] = manifest
             if manifest["rows"]:
                 prepared.batches[part] = batch
-                self.step_bytes = manifest.get("bytes", 0) * self.pacing.parts
+                self.step_bytes = self._bytes_held(manifest) * self.pacing.parts
+
+    def _bytes_held(self, manifest: Mapping[str, Any]) -> int:
+        """Return the memory that a micro-batch takes besides the replay buffer.
+
+        A recipe keeps alive only those samples that are evicted while it waits.
+        """
+        size = int(manifest.get("bytes", 0))
+        if not manifest.get("by_reference"):
+            return size
+        uses = len(manifest["rows"]) * self.pacing.batches_per_sample
+        return int(size / max(1.0, uses))
 
     def _insert(self, ready: deque[InFlightIteration]) -> None:
         """Insert iterations, oldest first, until a batch is due. Uses one call per shard."""
@@ -255,7 +312,15 @@ class BatchScheduler:
         for part, count in enumerate(self.pacing.per_shard if packs else ()):
             self._give(part, [pack[part] for pack in packs], count - before[part])
 
+    def _intact(self, part: int, samples: list[Sample]) -> list[Sample]:
+        """Return the samples whose frames were not lost before their insertion."""
+        lost = {sample.key for sample in samples if not stored.is_intact(sample.arrays.values())}
+        self._ledger.untrained(sorted(lost), by=f"shard-{part}", why=LOST)
+        return [sample for sample in samples if sample.key not in lost]
+
     def _give(self, part: int, packs: Sequence[Any], count: int) -> None:
+        if self._nodes_lost:
+            packs = [self._intact(part, p) if isinstance(p, list) else p for p in packs]
         self._shards[part].call(
             ShardCall(
                 method="insert",
@@ -301,6 +366,9 @@ class BatchScheduler:
         )
 
     def _inserted(self, part: int, receipt: Mapping[str, Any]) -> None:
+        if receipt.get("by_reference"):
+            self._by_reference = True
+            self._shards[part].snapshot_often(receipt["now"] + receipt["reservoir"])
         self._journal.write(
             "replay/fill",
             value=receipt["reservoir"],

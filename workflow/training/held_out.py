@@ -18,10 +18,14 @@ from typing import Any
 
 import numpy as np
 
+from workflow import stored
 from workflow.errors import CheckpointError
 from workflow.protocols import Normaliser
+from workflow.recipes import LazyWindows, RawRows
 from workflow.runtime.executor import Executor, object_exists
 from workflow.types import Array, Box, Member, Sample
+
+PART, PART_BYTES = "|", 2**26  # stored samples are evaluated in parts "<window>|<index>"
 
 
 @dataclass(frozen=True)
@@ -44,6 +48,12 @@ class HeldOutWindows:
         self._windows: list[HeldOutWindow] = []  # oldest first
         self._stride, self._offered = 1, 0
         self._members: dict[int, int] = {}  # running member -> steps between its kept outputs
+        self._nodes_lost = 0
+
+    @property
+    def by_reference(self) -> bool:
+        """Whether the samples have stored arrays, which only learners should fetch."""
+        return any(stored.any_stored(window.samples[0].arrays) for window in self._windows)
 
     def __len__(self) -> int:
         return len(self._windows)
@@ -93,23 +103,35 @@ class HeldOutWindows:
         """Fetch the samples of new held-out iterations to the driver, emptying `iterations`."""
         while iterations:
             packs = [host.fetch(p) for p in iterations.pop(0) if object_exists(host, p)]
-            self.add([sample for pack in packs for sample in pack])
+            self.add([s for pack in packs for s in pack if stored.is_intact(s.arrays.values())])
+        if self.by_reference and (lost := host.nodes_lost()) != self._nodes_lost:
+            self._nodes_lost = lost
+            left = (
+                tuple(s for s in window.samples if stored.is_intact(s.arrays.values()))
+                for window in self._windows
+            )
+            self._windows = [HeldOutWindow(samples) for samples in left if samples]
 
-    def arrays(self, moments: Mapping[str, Array], *, rows: int) -> dict[str, dict[str, Array]]:
+    def arrays(self, moments: Mapping[str, Array], *, rows: int) -> Mapping[str, dict[str, Array]]:
         """Return stacked, normalised arrays by window, oldest first.
 
         `rows` is the budget for all windows together. The same samples are selected on every call.
         """
         each = max(1, rows // self._limit)
-        return {w.name: self._stacked(_spread(w.samples, each), moments) for w in self._windows}
+        chosen = {window.name: _spread(window.samples, each) for window in self._windows}
+        if not self.by_reference:
+            return {name: self._stacked(samples, moments) for name, samples in chosen.items()}
+        parts = {}
+        for name, samples in chosen.items():
+            count = max(1, PART_BYTES // sum(a.nbytes for a in samples[0].arrays.values()))
+            for first in range(0, len(samples), count):
+                raw = _stack(samples[first : first + count])
+                parts[f"{name}{PART}{first}"] = RawRows(raw, self._normaliser, moments)
+        return LazyWindows(parts)
 
-    def newest(
-        self, moments: Mapping[str, Array]
-    ) -> tuple[str, dict[str, Array], dict[str, Array]]:
-        """Return the newest window's name, raw arrays and normalised arrays."""
-        window = self._windows[-1]
-        raw = {n: np.stack([s.arrays[n] for s in window.samples]) for n in window.samples[0].arrays}
-        return window.name, raw, self._stacked(window.samples, moments)
+    def newest(self) -> HeldOutWindow:
+        """Return the newest window."""
+        return self._windows[-1]
 
     def _stacked(self, samples: Sequence[Sample], moments: Mapping[str, Array]) -> dict[str, Array]:
         stacked = {name: np.stack([s.arrays[name] for s in samples]) for name in samples[0].arrays}
@@ -128,7 +150,7 @@ class HeldOutWindows:
             [names, sizes, [_sample_metadata(sample) for sample in samples]]
         ).encode()
         return {
-            **{f"data/{name}": np.stack([s.arrays[name] for s in samples]) for name in names},
+            **{f"data/{name}": rows for name, rows in _stack(samples).items()},
             "about": np.frombuffer(about, dtype=np.uint8),
             **({"members": np.array([*self._members.items()], np.int64)} if self._members else {}),
             "counts": np.array([self._stride, self._offered], dtype=np.int64),
@@ -155,6 +177,26 @@ class HeldOutWindows:
         self._members = {int(i): int(n) for i, n in state.get("members", ())}
 
 
+def losses_by_window(told: Mapping[str, Any]) -> dict[str, float]:
+    """Return the total loss of each window from a learner's losses on `HeldOutWindows.arrays`."""
+    parts: dict[str, list[str]] = {}
+    for name in told["losses"]:
+        window, mark, index = name.rpartition(PART)
+        parts.setdefault(window if mark and index.isdecimal() else name, []).append(name)
+    losses, rows = told["losses"], told["rows"]
+    return {
+        window: losses[names[0]]["total"]
+        if len(names) == 1
+        else sum(rows[n] * losses[n]["total"] for n in names) / sum(rows[n] for n in names)
+        for window, names in parts.items()
+    }
+
+
+def _stack(samples: Sequence[Sample]) -> dict[str, Array]:
+    names = samples[0].arrays if samples else ()
+    return {name: stored.stack([sample.arrays[name] for sample in samples]) for name in names}
+
+
 def _spread(samples: Sequence[Sample], most: int) -> tuple[Sample, ...]:
     """Select up to `most` evenly spaced samples."""
     if len(samples) <= most:
@@ -164,7 +206,8 @@ def _spread(samples: Sequence[Sample], most: int) -> tuple[Sample, ...]:
 
 def _copy_sample(sample: Sample) -> Sample:
     """Copy a sample's arrays, so that they do not keep a larger shared buffer alive."""
-    return replace(sample, arrays={name: a.copy() for name, a in sample.arrays.items()})
+    arrays = {name: a if stored.is_stored(a) else a.copy() for name, a in sample.arrays.items()}
+    return replace(sample, arrays=arrays)
 
 
 def _sample_metadata(sample: Sample) -> list[Any]:

@@ -5,21 +5,28 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
+import numpy as np
+
+from workflow import stored
 from workflow.errors import DataError
 from workflow.monitor.field_previews import EVENT, field_previews
 from workflow.monitor.thumbnails import LEARNT, MISSING, momentum_thumbnails
 from workflow.protocols import Normaliser
+from workflow.recipes import Deferred, RawRows
 from workflow.state.journal import Journal
 from workflow.training.held_out import HeldOutWindows
-from workflow.types import Array
+from workflow.types import Array, Sample
 
 log = logging.getLogger(__name__)
 
 Arrays = Mapping[str, Array]
+Pictures = list[tuple[str, Mapping[str, Any]]]  # journal events with their fields
 
+UNSUITABLE = "unsuitable"  # instead of an event, if the output cannot be shown
 MIN_INTERVAL_S = 5.0
 INTERVAL_SHARE = 0.15  # of the time so far, so that the number of previews grows logarithmically
 
@@ -62,47 +69,72 @@ class Previews:
 
     def request(
         self, step: int, windows: HeldOutWindows, moments: Arrays
-    ) -> tuple[Arrays, Callable[[Any], None]]:
+    ) -> tuple[Arrays | Deferred, Callable[[Any], None]]:
         """Return the argument for `method` from the newest window, and a handler for its result."""
         now = time.monotonic()
         self._due = now + max(MIN_INTERVAL_S, INTERVAL_SHARE * (now - self._began))
-        window, raw, ready = windows.newest(moments)
-        if self._fields:
-            ready = {name: rows[:1] for name, rows in ready.items()}
-        show = self._show_fields if self._fields else self._show_particles
-        return ready, partial(show, step, window, raw, dict(moments))
+        window = windows.newest()
+        samples = window.samples[:1] if self._fields else window.samples
+        preview = Preview(window.name, samples, self._fields, self._normaliser, dict(moments))
+        if windows.by_reference:
+            return preview, partial(self._show, step)
+        return preview.arrays(), lambda answer: self._show(step, preview.pictures(answer))
 
-    def _show_fields(
-        self, step: int, window: str, raw: Arrays, moments: Arrays, predicted: Arrays
-    ) -> None:
-        for name in [name for name in self._fields if name in predicted and name in raw]:
-            try:
-                output = self._physical(name, predicted[name], moments)
-                events = field_previews(raw[name][0], output[0], records=self._fields[name])
-            except (ValueError, DataError) as e:  # such as a mean and a variance per channel
-                log.warning("The live page will not show predictions of '%s': %s", name, e)
+    def _show(self, step: int, pictures: Pictures) -> None:
+        for event, fields in pictures:
+            if event == UNSUITABLE:
+                log.warning("The live page will not show predictions of %s", fields["why"])
                 self.method = ""
-                return
-            for event in events:
-                self._journal.write(EVENT, step=step, window=window, **event)
+            else:
+                self._journal.write(event, **({} if event == MISSING else {"step": step}), **fields)
 
-    def _show_particles(
-        self, step: int, window: str, raw: Arrays, moments: Arrays, told: Mapping[str, Any]
-    ) -> None:
+
+@dataclass(frozen=True)
+class Preview(Deferred):
+    """The input of one preview, and the encoding of its output. Large ones run in the learner."""
+
+    window: str
+    samples: Sequence[Sample]
+    fields: Mapping[str, Sequence[str]]
+    normaliser: Normaliser | None
+    moments: Arrays
+
+    def apply(self, method: Callable[[Any], Any]) -> Pictures:
+        return self.pictures(method(self.arrays()))
+
+    def arrays(self) -> Arrays:
+        """Return the normalised rows."""
+        raw = {n: stored.stack([s.arrays[n] for s in self.samples]) for n in self.samples[0].arrays}
+        return RawRows(raw, self.normaliser, self.moments).gather()
+
+    def pictures(self, answer: Mapping[str, Any]) -> Pictures:
+        """Return the journal events for a learner's answer."""
+        return self._of_fields(answer) if self.fields else self._of_particles(answer)
+
+    def _of_fields(self, predicted: Arrays) -> Pictures:
+        raw, pictures = self.samples[0].arrays, Pictures()
+        for name in [name for name in self.fields if name in predicted and name in raw]:
+            try:
+                output = self._physical(name, predicted[name])
+                events = field_previews(np.asarray(raw[name]), output[0], records=self.fields[name])
+            except (ValueError, DataError) as e:  # such as a mean and a variance per channel
+                return [*pictures, (UNSUITABLE, {"why": f"'{name}': {e}"})]
+            pictures += [(EVENT, {"window": self.window, **event}) for event in events]
+        return pictures
+
+    def _of_particles(self, told: Mapping[str, Any]) -> Pictures:
         if "clouds" not in told:
-            self._journal.write(MISSING, value="model", why=told["way"])
-            return
+            return [(MISSING, {"value": "model", "why": told["way"]})]
         name = told["array"]
         try:
-            clouds = self._physical(name, told["clouds"], moments)
-            pictures = momentum_thumbnails(raw[name], clouds, window=window, way=told["way"])
+            raw = np.stack([sample.arrays[name] for sample in self.samples])
+            clouds = self._physical(name, told["clouds"])
+            pictures = momentum_thumbnails(raw, clouds, window=self.window, way=told["way"])
         except (ValueError, LookupError, ArithmeticError) as e:  # unsupported cloud layout
-            self._journal.write(MISSING, value="model", why=str(e))
-            return
-        for picture in pictures:
-            self._journal.write(LEARNT, step=step, **picture)
+            return [(MISSING, {"value": "model", "why": str(e)})]
+        return [(LEARNT, picture) for picture in pictures]
 
-    def _physical(self, name: str, values: Array, moments: Arrays) -> Array:
-        if self._normaliser is None:
+    def _physical(self, name: str, values: Array) -> Array:
+        if self.normaliser is None:
             return values
-        return self._normaliser.denormalise(name, values, moments)
+        return self.normaliser.denormalise(name, values, self.moments)

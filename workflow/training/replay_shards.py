@@ -18,6 +18,7 @@ from workflow.runtime.executor import ActorFuture, ActorHandle
 from workflow.types import Array
 
 MAX_LOG = 2000  # insertions and batches between two snapshots
+OFTEN = 8  # snapshots while a shard of references receives as many samples as it holds
 
 REPEAT_S = 0.2  # allowed for each of them when a replacement repeats them
 
@@ -60,6 +61,7 @@ class ShardSupervisor:
         self._samples = self._calls = 0  # since the last snapshot was requested
         self._backlog = 0  # repeated work that precedes new calls
         self._generation = 0  # results from earlier generations are ignored
+        self._restorable = bool(capacity)  # whether the snapshot and the log are complete
         self.rewound = False  # whether it ever went back to a checkpoint
         self.node = self._spawn()
 
@@ -73,11 +75,20 @@ class ShardSupervisor:
         self._log.append(call)
         self._send(call)
 
+    def snapshot_often(self, held: int) -> None:
+        """Adapt to a shard that holds `held` samples by reference.
+
+        Its snapshots are small, but they and the log keep evicted frames alive.
+        """
+        if not self._capacity:
+            self._calls = MAX_LOG  # the log is incomplete, so take a snapshot at once
+        self._capacity = max(1, held // OFTEN)
+
     def load_state(self, state: Mapping[str, Array]) -> None:
         """Load a checkpoint's state, and then repeat the calls since the last snapshot."""
         self._snapshot = self._driver.host.keep(state)
         self._restore()
-        if not self._capacity:
+        if not self._restorable:
             self._snapshot = None
 
     def lose(self, node: ActorHandle, error: BillowError) -> None:
@@ -88,7 +99,7 @@ class ShardSupervisor:
         self._driver.journal.write("shard/lost", node=node.name, why=str(error))
         self._driver.restarts.note(node.name, str(error))
         self.node = self._spawn()
-        if self._capacity or not self._rewind():
+        if self._restorable or not self._rewind():
             self._restore()
 
     def _spawn(self) -> ActorHandle:
@@ -141,7 +152,7 @@ class ShardSupervisor:
         if isinstance(result, NodeLost) and not gone:
             self.lose(future.node, result)
             return
-        if call in self._log and (gone or not self._capacity):
+        if call in self._log and (gone or not (self._restorable or call.snapshot is not None)):
             self._log.remove(call)
         if gone and call.lost is not None:
             call.lost(result)
@@ -152,6 +163,7 @@ class ShardSupervisor:
             raise result
         if call.snapshot is not None and call in self._log:  # calls run in order: it is complete
             self._snapshot, call.snapshot = call.snapshot, None
+            self._restorable = True
             del self._log[: self._log.index(call)]
         take, call.take = call.take, None
         if take is not None:

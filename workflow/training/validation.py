@@ -20,7 +20,7 @@ from workflow.runtime.executor import RESULT_TIMEOUT_S, ActorHandle, Executor, g
 from workflow.state.forgetting import ForgettingMatrix
 from workflow.state.journal import Journal
 from workflow.training.baselines import BaselineMonitor
-from workflow.training.held_out import HeldOutWindows
+from workflow.training.held_out import HeldOutWindows, losses_by_window
 from workflow.training.learner_group import LearnerGroup
 from workflow.training.previews import Previews
 from workflow.types import Array
@@ -109,7 +109,7 @@ class Validator:
     def _take(self, step: int, told: Mapping[str, Any]) -> None:
         terms = mean_losses(told)
         self._journal.write("learner/heldout_loss", step=step, value=terms["total"], terms=terms)
-        losses = {window: terms["total"] for window, terms in told["losses"].items()}
+        losses = losses_by_window(told)
         self.matrix.add(step, losses)
         self.busy_s += told["busy_s"]
         self._taken = step // self._config.evaluate_every

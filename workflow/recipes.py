@@ -1,0 +1,129 @@
+"""Arguments that an actor completes on its own machine, from stored arrays."""
+
+from __future__ import annotations
+
+import importlib
+import math
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Any
+
+import numpy as np
+
+from workflow import stored
+from workflow.protocols import Normaliser
+from workflow.types import Array, Batch
+
+
+class Deferred(ABC):
+    """An argument of an actor's method that the executor replaces just before the call."""
+
+    @abstractmethod
+    def apply(self, method: Callable[[Any], Any]) -> Any:
+        """Call `method` with the actual argument, and return what the caller is to receive."""
+
+
+def invoke(method: Callable[..., Any], arguments: Sequence[Any]) -> Any:
+    """Call a method, completing its `Deferred` arguments. Those inside lists are left to it."""
+    i = next((i for i, value in enumerate(arguments) if isinstance(value, Deferred)), None)
+    if i is None:
+        return method(*arguments)
+    before, after = arguments[:i], arguments[i + 1 :]
+    return arguments[i].apply(lambda value: invoke(method, [*before, value, *after]))
+
+
+def by_channel(normaliser: Normaliser | None, name: str, ndim: int) -> bool:
+    """Return whether each piece of a sample's array can be measured and normalised on its own."""
+    asked = getattr(normaliser, "by_channel", None)
+    return ndim > 1 and asked is not None and bool(asked(name))
+
+
+@dataclass(frozen=True)
+class RawRows:
+    """Stacked samples (rows, ...) by name, some of them stored, and their normalisation."""
+
+    arrays: Mapping[str, Array]
+    normaliser: Normaliser | None
+    moments: Mapping[str, Array]
+
+    def buffers(self, allocate: Callable[..., Array] = np.empty) -> dict[str, Array]:
+        """Return uninitialised arrays for `gather`, made by `allocate(shape, dtype)`."""
+        return {name: allocate(array.shape, array.dtype) for name, array in self.arrays.items()}
+
+    def gather(self, out: dict[str, Array] | None = None) -> dict[str, Array]:
+        """Fill `out`, or new arrays, with the normalised rows.
+
+        Raises:
+            PayloadLost: A frame was lost with its machine.
+        """
+        out = self.buffers() if out is None else out
+        values = stored.fetch(stored.pieces_in(self.arrays[name] for name in out))
+        for name, buffer in out.items():
+            array: Any = self.arrays[name]
+            if not isinstance(array, stored.StoredArray):
+                buffer[...] = self._normalised(name, array)
+                continue
+            parts = [values[piece.id].reshape(-1) for piece in array.pieces]
+            if by_channel(self.normaliser, name, array.ndim - 1):
+                self._scale_channels(name, parts, buffer)
+                continue
+            np.concatenate(parts, out=buffer.reshape(-1))
+            if self.normaliser is not None:
+                buffer[...] = self._normalised(name, np.asarray(buffer))
+        return out
+
+    def _normalised(self, name: str, rows: Array) -> Array:
+        if self.normaliser is None:
+            return rows
+        return self.normaliser.normalise(name, rows, self.moments)
+
+    def _scale_channels(self, name: str, parts: Sequence[Array], out: Array) -> None:
+        """Copy and normalise in one pass, with the same bits as the normaliser."""
+        kernels = importlib.import_module("workflow.kernels")  # only large runs load numba
+        scale: Any = self.normaliser
+        mean, std = (np.ravel(a) for a in scale.scale(name, out, self.moments))
+        channels, first = np.asarray(out).reshape(-1, math.prod(out.shape[2:])), 0
+        for part in parts:
+            source = part.reshape(-1, channels.shape[1])
+            kernels.standardise(source, mean, std, first, channels)
+            first += len(source)
+
+
+@dataclass(frozen=True)
+class BatchRecipe(Deferred):
+    """A micro-batch whose learner gathers it. `batch` has everything but the arrays."""
+
+    batch: Batch
+    rows: RawRows
+
+    @property
+    def step(self) -> int:
+        return self.batch.step
+
+    @property
+    def part(self) -> int:
+        return self.batch.part
+
+    def gather(self, out: dict[str, Array] | None = None) -> Batch:
+        """Return the micro-batch; see `RawRows.gather`."""
+        return replace(self.batch, arrays=self.rows.gather(out), digest="")
+
+    def apply(self, method: Callable[[Any], Any]) -> Any:
+        return method(self.gather())
+
+
+class LazyWindows(Mapping[str, dict[str, Array]]):
+    """Normalised arrays by validation window, gathered on each access to bound the memory."""
+
+    def __init__(self, windows: Mapping[str, RawRows]) -> None:
+        self._windows = windows
+
+    def __getitem__(self, name: str) -> dict[str, Array]:
+        return self._windows[name].gather()
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._windows)
+
+    def __len__(self) -> int:
+        return len(self._windows)

@@ -1,0 +1,66 @@
+"""The memory that a run may use on this node, and the size of its object store."""
+
+from __future__ import annotations
+
+import os
+import shutil
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import psutil
+
+if TYPE_CHECKING:
+    from workflow.config.loader import Config
+
+MIB = 2**20
+REPLAY_SHARE = 0.4  # of a node's memory, for stored frames unless replay.memory_mb is set
+CGROUPS = Path("/sys/fs/cgroup")
+
+
+def node_bytes() -> int:
+    """Return the memory of this machine, or the lower limit of its container or Slurm job."""
+    limits = [psutil.virtual_memory().total, *_cgroup_limits()]
+    with suppress(KeyError, ValueError):
+        limits.append(int(os.environ["SLURM_MEM_PER_NODE"]) * MIB)
+    with suppress(KeyError, ValueError):
+        cpus = int(os.environ["SLURM_CPUS_ON_NODE"])
+        limits.append(int(os.environ["SLURM_MEM_PER_CPU"]) * cpus * MIB)
+    return min(limit for limit in limits if limit > 0)  # Slurm's 0 means all
+
+
+def _cgroup_limits() -> list[int]:
+    """Return the limits of this process's control groups and their parents, version 1 or 2."""
+    files = []
+    with suppress(OSError):
+        for line in Path("/proc/self/cgroup").read_text().splitlines():
+            _, controllers, group = line.split(":", 2)
+            name = "memory.limit_in_bytes" if controllers else "memory.max"
+            own = Path(group.lstrip("/"))
+            files += [CGROUPS / controllers / folder / name for folder in (own, *own.parents)]
+    limits = []
+    for file in files:
+        with suppress(OSError, ValueError):  # absent, or "max"
+            limits.append(int(file.read_text()))
+    return limits
+
+
+def replay_budget_mb(config: Config) -> int | None:
+    """Return the configured MiB for the samples of all replay shards, or None."""
+    each = config.replay.memory_mb
+    return None if each is None else int(each * config.parts)
+
+
+def frames_mb(budget_mb: int | None, *, besides_mb: int) -> int:
+    """Return the MiB of this node's object store for stored frames; the rest spills to disk.
+
+    Args:
+        budget_mb: The configured budget, or None for a share of the node.
+        besides_mb: The part of the store that holds other objects.
+    """
+    node = node_bytes()
+    room = [REPLAY_SHARE * node if budget_mb is None else budget_mb * MIB]
+    room.append(0.8 * min(node, psutil.virtual_memory().available) - besides_mb * MIB)
+    with suppress(OSError):
+        room.append(0.9 * shutil.disk_usage("/dev/shm").free - besides_mb * MIB)
+    return max(0, int(min(room) / MIB))

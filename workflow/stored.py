@@ -1,0 +1,222 @@
+"""Arrays whose values stay in the object store or in a checkpoint until they are needed.
+
+A large frame is stored once, as immutable pieces. A `StoredArray` lists pieces, so time windows,
+replay, batches and checkpoints share them and pass on only references. `np.asarray` fetches the
+values. A piece is freed with the last reference to it.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+from bisect import bisect_left
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from functools import cached_property
+from itertools import accumulate
+from typing import Any, NamedTuple, Protocol, cast
+
+import numpy as np
+from numpy.typing import NDArray
+
+Array = NDArray[Any]
+
+LARGE_BYTES = 2**17  # below this, a reference costs more than a copy
+
+
+class Source(Protocol):
+    """An immutable object that holds the values of some pieces. It can be sent to any actor."""
+
+    @property
+    def spills(self) -> bool:
+        """Whether it moves to disk when memory is short."""
+        ...
+
+    def exists(self) -> bool:
+        """Return False if it was lost with its machine. This transfers no values."""
+        ...
+
+    @staticmethod
+    def fetch(sources: Sequence[Any]) -> list[Mapping[str, Array]]:
+        """Return the values by piece ID of several sources of this class, or raise PayloadLost."""
+        ...
+
+
+@dataclass(frozen=True, eq=False)
+class LocalSource:
+    """A `Source` in the memory of the process that uses it."""
+
+    arrays: Mapping[str, Array]
+    spills = False
+
+    def exists(self) -> bool:
+        return True
+
+    @staticmethod
+    def fetch(sources: Sequence[LocalSource]) -> list[Mapping[str, Array]]:
+        return [source.arrays for source in sources]
+
+
+class Piece(NamedTuple):
+    """One C-ordered array in a source.
+
+    Attributes:
+        id: Unique among all runs, and kept in checkpoints.
+        shape: Its shape.
+        source: Where the values are.
+        non_finite: How many of them are NaN or infinite.
+        moments: `channel_moments` as bytes, if they were measured.
+    """
+
+    id: str
+    shape: tuple[int, ...]
+    source: Source
+    non_finite: int = 0
+    moments: bytes = b""
+
+
+@dataclass(frozen=True, eq=False)
+class StoredArray:
+    """The values of `pieces`, one after the other, in C order."""
+
+    pieces: tuple[Piece, ...]
+    shape: tuple[int, ...]
+    dtype: np.dtype[Any]
+
+    @property
+    def ndim(self) -> int:
+        return len(self.shape)
+
+    @property
+    def size(self) -> int:
+        return math.prod(self.shape)
+
+    @property
+    def nbytes(self) -> int:
+        return self.size * self.dtype.itemsize
+
+    def __len__(self) -> int:
+        return self.shape[0]
+
+    def __iter__(self) -> Iterator[Array]:
+        return (self[row] for row in range(len(self)))
+
+    def __getitem__(self, row: int) -> Array:
+        """Return a row, which remains stored if it consists of whole pieces."""
+        size, starts = math.prod(self.shape[1:]), self._starts
+        begin = range(len(self))[row] * size
+        first, last = bisect_left(starts, begin), bisect_left(starts, begin + size)
+        if (starts[first], starts[last]) != (begin, begin + size):
+            return cast(Array, np.asarray(self)[row])
+        return cast(Array, StoredArray(self.pieces[first:last], self.shape[1:], self.dtype))
+
+    @cached_property
+    def _starts(self) -> list[int]:
+        return [0, *accumulate(math.prod(piece.shape) for piece in self.pieces)]
+
+    def __array__(self, dtype: Any = None, copy: bool | None = None) -> Array:
+        values = fetch(self.pieces)
+        if len(self.pieces) == 1 and not copy:
+            whole = values[self.pieces[0].id]
+        else:
+            whole = np.concatenate([values[piece.id].reshape(-1) for piece in self.pieces])
+        return np.asarray(whole.reshape(self.shape), dtype)
+
+
+def is_stored(array: object) -> bool:
+    """Return whether an array is a `StoredArray`."""
+    return isinstance(array, StoredArray)
+
+
+def any_stored(arrays: Mapping[str, Any]) -> bool:
+    """Return whether any of these arrays is stored."""
+    return any(map(is_stored, arrays.values()))
+
+
+def pieces_in(arrays: Iterable[Any]) -> list[Piece]:
+    """Return the distinct pieces of those arrays that are stored."""
+    stored = (array for array in arrays if isinstance(array, StoredArray))
+    return list({piece.id: piece for array in stored for piece in array.pieces}.values())
+
+
+def is_intact(arrays: Iterable[Any]) -> bool:
+    """Return whether no piece of these arrays was lost with its machine."""
+    return all(source.exists() for source in {piece.source for piece in pieces_in(arrays)})
+
+
+def fetch(pieces: Iterable[Piece]) -> dict[str, Array]:
+    """Return the values of pieces by ID, without a copy if they are on this machine.
+
+    Raises:
+        PayloadLost: A piece was lost with its machine.
+    """
+    by_class: dict[type[Source], dict[Source, None]] = {}
+    for piece in pieces:
+        by_class.setdefault(type(piece.source), {})[piece.source] = None
+    found = (kind.fetch([*sources]) for kind, sources in by_class.items())
+    return {name: array for some in found for arrays in some for name, array in arrays.items()}
+
+
+def fetched(arrays: Mapping[str, Array]) -> dict[str, Array]:
+    """Return ordinary arrays in place of stored ones."""
+    return {name: np.asarray(array) for name, array in arrays.items()}
+
+
+def in_memory(array: Array) -> StoredArray:
+    """Return an ordinary array as one local piece, and a stored array as it is."""
+    if is_stored(array):
+        return cast(StoredArray, array)
+    name, values = os.urandom(12).hex(), np.asarray(array, order="C").view()
+    values.flags.writeable = False
+    piece = Piece(name, values.shape, LocalSource({name: values}), count_non_finite(values))
+    return StoredArray((piece,), values.shape, values.dtype)
+
+
+def concatenate(arrays: Sequence[Array]) -> Array:
+    """Join arrays along their first axis. The result is stored if any of them is."""
+    if not any(map(is_stored, arrays)):
+        return np.concatenate(arrays)
+    return _joined(arrays, (sum(map(len, arrays)), *arrays[0].shape[1:]))
+
+
+def stack(arrays: Sequence[Array]) -> Array:
+    """Stack arrays along a new first axis. The result is stored if any of them is."""
+    if not any(map(is_stored, arrays)):
+        return np.stack(arrays)
+    return _joined(arrays, (len(arrays), *arrays[0].shape))
+
+
+def _joined(arrays: Sequence[Array], shape: tuple[int, ...]) -> Array:
+    if len({(a.shape[1:], a.dtype) for a in arrays}) > 1 or math.prod(shape) != sum(
+        a.size for a in arrays
+    ):
+        raise ValueError(f"arrays of different shapes or types: {[a.shape for a in arrays]}")
+    pieces = tuple(piece for array in arrays for piece in in_memory(array).pieces)
+    return cast(Array, StoredArray(pieces, shape, arrays[0].dtype))
+
+
+def count_non_finite(array: Array | StoredArray) -> int:
+    """Return the number of NaN and infinite values, without fetching a stored array."""
+    if isinstance(array, StoredArray):
+        return sum(piece.non_finite for piece in array.pieces)
+    return array.size - int(np.count_nonzero(np.isfinite(array)))
+
+
+def channel_moments(array: Array | StoredArray) -> NDArray[np.float64]:
+    """Return each channel's mean and sum of squared deviations, (2, channels).
+
+    Of a stored array (channels, *grid), only pieces that were not yet measured are fetched.
+    """
+    if isinstance(array, StoredArray):
+        return np.hstack(
+            [
+                np.frombuffer(piece.moments).reshape(2, -1)
+                if piece.moments
+                else channel_moments(fetch([piece])[piece.id])
+                for piece in array.pieces
+            ]
+        )
+    cells = array.reshape(len(array), -1)
+    mean = cells.mean(axis=1, dtype=np.float64)
+    variance = cells.var(axis=1, dtype=np.float64, mean=mean[:, None])
+    return np.stack([mean, variance * cells.shape[1]])
