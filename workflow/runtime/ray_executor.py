@@ -502,7 +502,9 @@ class RayExecutor:
 
     def beside_driver(self, function: Callable[..., tuple[Any, Any]], *arguments: Any) -> Any:
         place = ray_start.on_node(self._here, strict=True)
-        task: Any = _call.options(num_cpus=0, num_returns=2, max_retries=0, scheduling_strategy=place)
+        task: Any = _call.options(
+            num_cpus=0, num_returns=2, max_retries=0, scheduling_strategy=place
+        )
         receipt, payload = task.remote(function, arguments)
         helper = ActorHandle(name="the driver's helper", kind="helper", engine=None)
         call = ActorFuture(node=helper, method="call", receipt=receipt, payloads=())
