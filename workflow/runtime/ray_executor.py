@@ -130,7 +130,7 @@ class _Actor:
         return returned
 
     def gather(
-        self, method: str, most: int, payloads: int, wait_s: float, arguments: Sequence[Any]
+        self, method: str, most: int, payloads: int, wait_s: float, arguments: Sequence[Any] = ()
     ) -> tuple[Any, ...]:
         if self._late is not None:
             late, self._late = self._late, None
