@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import shlex
+import shutil
 import sys
 import time
 from collections import Counter
@@ -22,16 +23,16 @@ from workflow.config.loader import Config
 from workflow.diagnosis.report import stored_diagnosis
 from workflow.driver.estimate import MIB, estimate, iteration_bytes
 from workflow.driver.plan import Plan
-from workflow.errors import DataError
+from workflow.errors import CheckpointError, DataError
 from workflow.ingest import chain as chains
 from workflow.monitor import tensorboard
+from workflow.monitor.overview_reader import EVERY_BYTES, OverviewReader
 from workflow.monitor.run_stats import sanitise
-from workflow.monitor.watch import LiveView
 from workflow.scores import verdict
-from workflow.state.checkpoint import FOLDER, list_checkpoints
+from workflow.state.checkpoint import FOLDER, list_checkpoints, read_metadata
 from workflow.state.journal import Event
-from workflow.state.journal_reader import tail
-from workflow.state.ledger import ByteCounts
+from workflow.state.journal_reader import journal_sizes
+from workflow.state.ledger import ByteCounts, format_bytes
 from workflow.streams.copier import MISSING
 
 if TYPE_CHECKING:
@@ -39,19 +40,23 @@ if TYPE_CHECKING:
 
 REFRESH_S = 0.5
 LINE_S = 5.0  # interval between progress lines without a terminal
-SHARE = 0.2  # maximum fraction of time spent reading the journal, which is long after a resume
-LONG = 2**26  # journal size in bytes above which the page needs a cache to open quickly
+MOST_LINES = 40  # of a row of the summary
+SHARE = 0.2  # maximum fraction of time spent reading the journal
+BACKLOG_BYTES = 2**26  # of the journal; the display skips a longer backlog
 
 
 class RunDisplay:
     """Displays a live run from its journal and exports the events to TensorBoard."""
 
     def __init__(self, folder: Path, *, plain: bool) -> None:
-        self._folder, self._long = folder, False
         self._console = Console(stderr=False)
-        self._view = LiveView(folder)
-        self._tail = tail(folder)
-        self._new: Iterator[Event] | None = None  # backlog of unprocessed events
+        earlier = journal_sizes(folder)
+        if sum(earlier.values()) <= EVERY_BYTES:  # export all of it again, without undone steps
+            shutil.rmtree(folder / tensorboard.FOLDER, ignore_errors=True)
+            earlier = {}
+        self._reader = OverviewReader(folder, known=earlier)
+        self._view = self._reader.view
+        self._new: Iterator[tuple[Event, str | None, bool]] | None = None  # the backlog
         self._mirror = tensorboard.make_exporter(folder)
         self._live: Live | None = None
         self._plain = plain or not self._console.is_terminal
@@ -87,29 +92,28 @@ class RunDisplay:
         if now - self._last >= self._every_s:
             self._show(now, within_s=SHARE * self._every_s)
 
-    def _events(self, within_s: float) -> Iterator[Event]:
-        """Yield new journal events for at most `within_s` seconds."""
-        until = time.monotonic() + within_s
-        self._new = self._new or self._tail.each()
-        for event in self._new:
-            yield event
-            if time.monotonic() > until:
-                return
-        self._new = None
-
     def _show(self, now: float, *, within_s: float) -> None:
         self._last = now
-        for event in self._events(within_s):
-            note = self._view.feed(event)
-            if note is not None and self._live is None:
+        if self._reader.limit_backlog(BACKLOG_BYTES):
+            self._new = None
+            if skipped := self._reader.skipped_bytes:
+                self._console.print(
+                    f"The counts shown omit {format_bytes(skipped)} of the journal. The summary "
+                    "and `billow watch` cover the whole run."
+                )
+        until = time.monotonic() + within_s
+        self._new = self._new or self._reader.each()
+        for event, note, new in self._new:
+            if new and note is not None and self._live is None:
                 print(f"  {note}")
-            if self._mirror is not None:
+            if new and self._mirror is not None:
                 self._mirror.feed(event)
-        if not self._long and self._tail.size() > LONG:
-            self._long = True
-            from workflow.page.server_main import start_cache_updater  # only long runs need it
-
-            start_cache_updater(self._folder)
+            if time.monotonic() > until:
+                break
+        else:
+            self._new = None
+        if self._mirror is not None:
+            self._mirror.save_counters()
         if self._live is not None:
             self._live.update(self._view.render(), refresh=True)
         else:
@@ -140,8 +144,7 @@ def print_summary(summary: Mapping[str, Any], folder: Path) -> None:
             f"{told['state'] or 'running'}"
             for name, told in summary["partners"].items()
         },
-        "weights": f"{summary['weights_digest']} in {summary['learners_alive']} learners"
-        + (" (NOT equal in all of them)" if summary["weights_agree"] is False else ""),
+        "weights": _weights(summary, folder),
         "faults": f"{summary['restarts']} restarts, {summary['updates_skipped']} updates skipped, "
         f"suspects: {', '.join(summary['suspects']) or 'none'}",
         **_lost_steps(summary),
@@ -162,8 +165,20 @@ def print_summary(summary: Mapping[str, Any], folder: Path) -> None:
             rows["to resume"] = f"billow run --resume {good} learners.optimizer.lr=LOWER"
     width = max(map(len, rows))
     for name, text in rows.items():  # not a table, which would cut long paths short
-        line = f"[bold]{escape(name):{width}}[/bold]  {escape(sanitise(text, 2000))}"
+        lines = (sanitise(line, 2000) for line in text.split("\n", MOST_LINES))
+        indented = f"\n{'':{width}}  ".join(lines)
+        line = f"[bold]{escape(name):{width}}[/bold]  {escape(indented)}"
         console.print(line, soft_wrap=True, highlight=False, emoji=False)
+
+
+def _weights(summary: Mapping[str, Any], folder: Path) -> str:
+    if summary["weights_digest"] is not None:
+        unequal = " (NOT equal in all of them)" if summary["weights_agree"] is False else ""
+        return f"{summary['weights_digest']} in {summary['learners_alive']} learners{unequal}"
+    for path in list_checkpoints(folder):  # the run ended without asking its learners
+        with suppress(CheckpointError, KeyError):
+            return f"{read_metadata(path)['weights_digest']} in the checkpoint {path.name}"
+    return "none were saved"
 
 
 def _baselines(found: Mapping[str, Any] | None) -> dict[str, str]:

@@ -150,8 +150,8 @@ def _required_job(options: argparse.Namespace) -> Job:
 
 
 def _status(options: argparse.Namespace) -> int:
+    from workflow.monitor.overview_reader import read_overview
     from workflow.monitor.terminal import LiveView
-    from workflow.state.journal_reader import tail
 
     folder, started = options.folder, run_file(options.folder).exists()
     try:
@@ -162,8 +162,7 @@ def _status(options: argparse.Namespace) -> int:
             raise
         log.warning("%s", e)
         job = status = None
-    view = LiveView(folder)
-    view.take(tail(folder).each() if started else ())
+    view = read_overview(folder).view if started else LiveView(folder)
     state = view.state(time.time())
     if options.json:
         run = {"state": state.state, "why": state.why, "steps": view.tally.steps}

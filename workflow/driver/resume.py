@@ -11,7 +11,8 @@ import dataclasses
 import json
 import logging
 import shutil
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from itertools import pairwise
@@ -28,6 +29,7 @@ from workflow.driver.plan import Plan
 from workflow.ensemble.checks import design_settings
 from workflow.errors import CheckpointError, ConfigError
 from workflow.ingest import chain as chains
+from workflow.monitor import overview_reader, tensorboard
 from workflow.protocols import Normaliser
 from workflow.recipes import BatchRecipe, RawRows
 from workflow.runtime.executor import Executor
@@ -42,7 +44,7 @@ from workflow.state.checkpoint import (
     retire_checkpoints,
 )
 from workflow.state.frame_files import FileSource, load_frames
-from workflow.state.journal import read_journal
+from workflow.state.journal_reader import events_reversed
 from workflow.state.ledger import BoxOutcome, ByteCounts, restore_ledger
 from workflow.state.liveness import SUMMARY, confirmed_status
 from workflow.types import Array, Batch, Key
@@ -94,10 +96,17 @@ class LoadedCheckpoint:
             return key.iteration not in position["ahead"]
         return stream_position(key) <= self.position
 
+    def includes_all(self, stream: str, first: int, last: int) -> bool:
+        """Return whether `includes` holds for all boxes of the iterations `first` to `last`."""
+        position = self.rest.plain["position"]
+        if stream == position["stream"] and "ahead" in position:
+            return not any(first <= iteration <= last for iteration in position["ahead"])
+        return (stream_generation(stream), last) <= self.position
+
 
 def find(place: Path) -> LoadedCheckpoint:
     """Load the newest complete checkpoint of a run, skipping damaged ones with a warning."""
-    return read_newest_valid(place, read)
+    return read_newest_valid(place, read, reads_all=True)
 
 
 def read(path: Path) -> LoadedCheckpoint:
@@ -138,13 +147,17 @@ def copy_run(saved: LoadedCheckpoint, folder: Path) -> None:
         if not journal.name.startswith("recorder-"):
             shutil.copy(journal, folder / "journal")
     shutil.copytree(saved.path, folder / FOLDER / saved.path.name)
+    for name in (overview_reader.FOLDER, tensorboard.FOLDER):  # slow to rebuild from a long journal
+        if (saved.home / name).is_dir() and not (saved.home / name).is_symlink():
+            with suppress(OSError):  # the original may be running
+                shutil.copytree(saved.home / name, folder / name, symlinks=True)
     _clear_folder(saved, folder)
 
 
 def _clear_folder(saved: LoadedCheckpoint, folder: Path) -> None:
     """Remove or rename what the run did after the checkpoint."""
     retire_checkpoints(folder / FOLDER, after=saved.facts["step"])
-    for old in ("stream", "replay", "tensorboard"):  # stale, or rebuilt from the journal
+    for old in ("stream", "replay"):  # stale
         shutil.rmtree(folder / old, ignore_errors=True)
     (folder / SUMMARY).unlink(missing_ok=True)  # the run is no longer finished
     _set_recordings_aside(folder)
@@ -288,8 +301,12 @@ def first_generation(plan: Plan, saved: LoadedCheckpoint | None, journal: Path) 
     """Return the initial generation: the checkpoint's, or a new one for an external live stream."""
     if saved is None or not is_external_live_stream(plan):
         return 1 if saved is None else saved.position[0]
-    events = read_journal(journal, undone=True)
-    return 1 + max((e["value"] for e in events if e["event"] == "stream/reach"), default=0)
+    plain = saved.rest.plain
+    streams = decode_json(saved.rest.arrays["ledger/streams"])
+    streams += [stream for stream, *_ in plain.get("unnumbered", ())]
+    later = events_reversed(journal, ["stream/reach"], start=plain["journal"])
+    reached = [event["value"] for _, event in later]
+    return 1 + max([saved.position[0], *map(stream_generation, streams), *reached])
 
 
 def is_external_live_stream(plan: Plan) -> bool:
@@ -309,13 +326,14 @@ def restore_data(run: RunContext, saved: LoadedCheckpoint) -> None:
     loaded = dataclasses.replace(saved.rest, arrays=into_store(run.host, saved.rest.arrays))
     saved = dataclasses.replace(saved, rest=loaded)
     plain, position = saved.rest.plain, saved.rest.plain["position"]
-    restore_ledger(run.ledger, arrays_with_prefix(saved, "ledger"), until=saved.includes)
+    ledger = arrays_with_prefix(saved, "ledger")
+    ahead = restore_ledger(run.ledger, ledger, until=saved.includes, accepts_all=saved.includes_all)
     for stream, fate, why, boxes in plain.get("unnumbered", ()):
         if stream_generation(stream) < run.source.first:  # the others are read and counted again
             run.ledger.unnumbered[stream, BoxOutcome(fate), why] = boxes
     run.ledger.bytes -= ByteCounts(**position["bytes_ahead"])
     if is_external_live_stream(run.plan):
-        drop_unfinished_boxes(run, saved)
+        drop_unfinished_boxes(run, saved, ahead)
     run.exam.load_state(arrays_with_prefix(saved, "held_out"))
     run.feed.moments = saved.moments
     batches = {name: arrays_with_prefix(saved, f"batches/{name}") for name in _batches(saved)}
@@ -345,19 +363,30 @@ def resume_event_fields(saved: LoadedCheckpoint) -> dict[str, Any]:
     }
 
 
-def drop_unfinished_boxes(run: RunContext, saved: LoadedCheckpoint) -> None:
-    """Count as lost the boxes of a live stream that were seen but are not in the checkpoint."""
-    for event in read_journal(run.journal.path, undone=True):
-        if event["event"] == "stream/iteration":
-            boxes = [box for boxes in event["deal"].values() for box in boxes]
-        elif event["event"] == "frame/dropped":  # may be logged before the assignment
-            boxes = event["boxes"]
-        else:
-            continue
-        for key in (Key(event["stream"], event["step"], box) for box in boxes):
-            if key not in run.ledger.entries:
-                run.ledger.produced(key)
-                run.ledger.end(key, BoxOutcome.LOST, by="run", why=FORGOTTEN)
+def drop_unfinished_boxes(
+    run: RunContext, saved: LoadedCheckpoint, ahead: Iterable[Key] = ()
+) -> None:
+    """Count as lost the boxes of a live stream that were seen but are not in the checkpoint.
+
+    These are the boxes `ahead` of it, which its ledger has, and those that only the journal has.
+    """
+    keys, position = set(ahead), saved.rest.plain["position"]
+    unseen = {(position["stream"], iteration) for iteration in position.get("ahead", ())}
+    for at, event in events_reversed(run.journal.path, ["stream/iteration", "frame/dropped"]):
+        assigned = event["event"] == "stream/iteration"  # a drop may be logged before that
+        boxes = (
+            [box for some in event["deal"].values() for box in some] if assigned else event["boxes"]
+        )
+        keys.update(Key(event["stream"], event["step"], box) for box in boxes)
+        if assigned:
+            covered = saved.includes(Key(event["stream"], event["step"], 0))
+            if covered and not unseen and at < saved.rest.plain["journal"]:
+                break
+            unseen.discard((event["stream"], event["step"]))
+    for key in sorted(keys):
+        if key not in run.ledger.entries:
+            run.ledger.produced(key)
+            run.ledger.end(key, BoxOutcome.LOST, by="run", why=FORGOTTEN)
 
 
 def count_gap(run: RunContext) -> None:
@@ -369,17 +398,17 @@ def count_gap(run: RunContext) -> None:
     if not is_external_live_stream(run.plan):
         return
     under_way = run.intake.under_way
-    keys = [key for key in run.ledger.entries if key.stream != under_way.stream]
+    entries = run.ledger.entries
+    earlier = {stream for stream, _, _ in entries.counted()} - {under_way.stream}
     dealt = {it.number for it in (*under_way.ready, *under_way.pending())}
     # Include iterations that were already dropped.
-    dealt |= {key.iteration for key in run.ledger.entries if key.stream == under_way.stream}
-    first = min(dealt)
-    numbers = sorted({key.iteration for key in keys})
+    first = min(dealt.union(entries.iterations(under_way.stream).tolist()))
+    numbers = sorted({n for stream in earlier for n in entries.iterations(stream)[-5:].tolist()})
     if len(numbers) < 2:
         return
     last, period = numbers[-1], min(b - a for a, b in pairwise(numbers[-5:]))
     missed = range(last + period, first, period) if (first - last) % period == 0 else ()
-    for seen in [key for key in keys if key.iteration == last]:
+    for seen in [Key(s, last, box) for s in sorted(earlier) for box in entries.boxes(s, last)]:
         for iteration in missed:
             key = seen._replace(iteration=iteration)
             run.ledger.produced(key)

@@ -21,6 +21,7 @@ from typing import Any
 
 from workflow.aggregation.base import Aggregator
 from workflow.driver import ensembles, recording, resume, sources, summary
+from workflow.driver.caches import CacheStarter
 from workflow.driver.checkpointer import Checkpointer
 from workflow.driver.factory import ActorFactory, stores_frames
 from workflow.driver.plan import Plan
@@ -123,6 +124,7 @@ class Run:
         self._faults = FaultInjector(self.config.faults, self.journal, self._pid)
         self.keeper: Checkpointer | None = None
         self._telemetry: Telemetry | None = None
+        self._caches = CacheStarter(folder, self.journal)
         self._memory = MemorySampler(
             self.journal, lambda: {h.pid: h.kind for h in self._local_actors() if h.pid}
         )
@@ -137,6 +139,7 @@ class Run:
     def _execute(self) -> dict[str, Any]:
         if self._saved is not None:
             self.journal.write(RESUME, **resume.resume_event_fields(self._saved))
+            self.journal.size()  # flushes, so that the console omits the undone events
         self.journal.write(
             "run/start", **process_identity(), name=self.config.name, inline=self.inline
         )
@@ -443,6 +446,7 @@ class Run:
         self._watch_drops()
         self.exam.windows.collect(self.host, self.feed.held_out)
         self._memory.turn()
+        self._caches.turn()
 
     def _finished(self) -> bool:
         """Return whether the run is over, and set its status and reason."""

@@ -11,10 +11,8 @@ from typing import get_args, get_type_hints
 
 from prometheus_client import Metric, generate_latest
 
+from workflow.monitor.overview_reader import OverviewReader
 from workflow.monitor.run_stats import RunStats
-from workflow.monitor.terminal import LiveView
-from workflow.state.journal import ROLLBACKS
-from workflow.state.journal_reader import tail
 from workflow.state.liveness import RunStatus
 from workflow.types import StreamState
 
@@ -74,22 +72,13 @@ class MetricsEndpoint:
     def __init__(self, folder: Path) -> None:
         self._folder = Path(folder)
         self._lock = threading.Lock()
-        self._begin()
-
-    def _begin(self) -> None:
-        self._view, self._tail = LiveView(self._folder), tail(self._folder)
+        self._reader = OverviewReader(self._folder)
 
     def answer(self) -> str:
         with self._lock:
-            known = self._view.tally.first_t is not None
-            for event in self._tail.each():
-                if known and event["event"] in ROLLBACKS:
-                    self._begin()  # a rollback invalidates some events already counted
-                    self._view.take(self._tail.each())
-                    break
-                self._view.feed(event)
-            run = self._folder.resolve().name
-            return format_metrics(self._view.tally, self._view.state(time.time()), run=run)
+            self._reader.read()
+            view, run = self._reader.view, self._folder.resolve().name
+            return format_metrics(view.tally, view.state(time.time()), run=run)
 
 
 def _samples(tally: RunStats, state: RunStatus) -> Iterator[tuple[str, Labels, float]]:

@@ -14,21 +14,18 @@ from html import escape
 from pathlib import Path
 from typing import Any
 
-import numpy as np
-
 from workflow.monitor import svg
-from workflow.monitor.run_data import EventTable, RunData
+from workflow.monitor.overview import RunOverview
+from workflow.monitor.overview_reader import read_overview
+from workflow.monitor.run_data import RunData
 from workflow.monitor.run_stats import sanitise
 from workflow.monitor.terminal import LiveView
 from workflow.monitor.thumbnails import decode_thumbnail, parse_axis, to_png
 from workflow.state.divergence import describe_divergence
 from workflow.state.journal import number
-from workflow.state.journal_reader import iter_events
 from workflow.state.ledger import BoxOutcome
 
-MOST_NOTES = 400
 MOST_CONFIG = 200_000  # characters
-FAULTS = ("learner/lost", "transform/lost", "shard/lost", "reducer/lost", "producer/lost")
 TITLES = {
     "density": "Density", "field": "B_z", "truth": "Phase space, held-out particles",
     "model": "Phase space, the model's particles",
@@ -64,23 +61,23 @@ img-src data:">
 
 def render_report(run: RunData) -> str:
     """Return the report as an HTML document."""
-    view = LiveView(run.folder)
-    notes = [note for note in map(view.feed, iter_events(run.folder)) if note is not None]
+    reader = read_overview(run.folder)
+    view, overview = reader.view, reader.overview
     name = sanitise(run.config.get("name") or run.folder.resolve().name)
     parts = {
         "": _table(view.rows()),
-        "Curves": "".join(render_curves(run)) or "<p>Nothing was measured yet.</p>",
-        "Physics": "".join(render_physics(run.tables)) or "<p>No iteration was previewed.</p>",
+        "Curves": "".join(render_curves(overview)) or "<p>Nothing was measured yet.</p>",
+        "Physics": "".join(render_physics(overview)) or "<p>No iteration was previewed.</p>",
         "Ledger": render_ledger(run.summary),
         "Forgetting": render_matrix(view.tally.forgetting.as_dict()),
-        "Events": _notes(notes),
+        "Events": f"<ul>{''.join(f'<li>{escape(note)}</li>' for note in overview.notes())}</ul>",
         "Config": f"<pre>{escape(_text_of(run.folder / 'config.yaml'))}</pre>",
     }
     made = time.strftime("%Y-%m-%d %H:%M %Z")
     return "\n".join(
         [
             f"{HEAD}<title>{escape(name)}</title><style>{STYLE}{svg.STYLE}</style></head><body>",
-            f"<h1>{escape(name)}</h1><p>{escape(render_outcome(run, view))}</p>",
+            f"<h1>{escape(name)}</h1><p>{escape(render_outcome(run, view, reader.broken))}</p>",
             *(f"{f'<h2>{title}</h2>' if title else ''}{part}" for title, part in parts.items()),
             f"<p><small>Written by <code>billow report</code>, {made}. All times use this zone.",
             "</small></p></body></html>\n",
@@ -88,8 +85,8 @@ def render_report(run: RunData) -> str:
     )
 
 
-def render_outcome(run: RunData, view: LiveView) -> str:
-    """Summarise the outcome of the run in a paragraph."""
+def render_outcome(run: RunData, view: LiveView, broken: int = 0) -> str:
+    """Summarise the outcome of the run in a paragraph; `broken` counts unreadable lines."""
     tally = view.tally
     lasted = (tally.last_t or 0.0) - (tally.first_t or 0.0)
     told = [
@@ -108,50 +105,35 @@ def render_outcome(run: RunData, view: LiveView) -> str:
         told.append(f"{tally.restarts} of its processes were lost and replaced.")
     if tally.suspects:
         told.append(f"Suspected Byzantine learners: {', '.join(sorted(tally.suspects))}.")
-    if run.broken:
-        told.append(f"{run.broken} lines of its journal could not be read.")
+    if broken:
+        told.append(f"{broken} lines of its journal could not be read.")
     return " ".join(told)
 
 
-def render_curves(run: RunData) -> Iterator[str]:
+def render_curves(overview: RunOverview) -> Iterator[str]:
     """Yield charts of the losses and of stream progress."""
-    tables = run.tables
-    losses = [*_lines_by(tables.get("learner/loss"), "learner")]
-    held_out = tables.get("learner/heldout_loss")
-    if held_out is not None:
-        losses.append(_line("held out", held_out, "step", "value"))
+    losses = sorted(_lines(overview, "learner/loss"), key=lambda line: line.name)
     yield _titled(
         "Loss of each learner, and on held-out data",
-        losses,
+        [*losses, *_lines(overview, "learner/heldout_loss")],
         x="training step",
         y="loss",
-        marks=[*_faults(tables)],
+        marks=overview.faults,
     )
-    windows = tables.get("forgetting/loss")
-    if windows is not None:
-        names = [name for name in windows if name.startswith("terms/")]
-        lines = [_line(name.removeprefix("terms/"), windows, "step", name) for name in names]
-        yield _titled(
-            "Loss on each held-out window of simulation time", lines, x="training step", y="loss"
-        )
-    came = [*_lines_by(tables.get("stream/iteration"), "stream", x="run_s", y="step")]
+    windows = _lines(overview, "forgetting/loss")
+    yield _titled(
+        "Loss on each held-out window of simulation time", windows, x="training step", y="loss"
+    )
+    came = _lines(overview, "stream/iteration")
     yield _titled("Latest iteration received", came, x="time since the start [s]", y="iteration")
 
 
-def render_physics(tables: Mapping[str, EventTable]) -> Iterator[str]:
+def render_physics(overview: RunOverview) -> Iterator[str]:
     """Yield the field energy chart and the latest image of each kind."""
-    fields = tables.get("physics/fields")
-    parts = [c for c in fields or () if c.startswith("terms/")]
-    lines = [_line(c.removeprefix("terms/"), fields, "step", c) for c in parts if fields]
+    lines = _lines(overview, "physics/fields")
     yield _titled("Field energy", lines, x="iteration", y="mean energy density [J/m³]")
     for name in ("physics/picture", "learner/picture"):
-        table = tables.get(name)
-        if table is None or "name" not in table:
-            continue
-        newest = {str(what): row for row, what in enumerate(table["name"])}
-        for what, row in sorted(newest.items())[:4]:
-            columns = table.columns.items()
-            event = {column: values[row : row + 1].tolist()[0] for column, values in columns}
+        for what, event in sorted(overview.pictures.get(name, {}).items()):
             if decode_thumbnail(event) is not None:
                 yield _picture(TITLES.get(what, what), event)
 
@@ -225,32 +207,9 @@ def _cell(loss: float | None, low: float, high: float) -> str:
     return f'<td class="n" style="{style}">{loss:.4g}</td>'
 
 
-def _lines_by(
-    table: EventTable | None, field: str, x: str = "step", y: str = "value"
-) -> Iterator[svg.Line]:
-    """Yield one line per distinct value of `field`."""
-    if table is None or not {field, x, y} <= set(table):
-        return
-    for name in sorted({str(value) for value in table[field]}):
-        yield _line(name, table.where(**{field: name}), x, y)
-
-
-def _line(name: str, table: EventTable, x: str, y: str) -> svg.Line:
-    """Return two columns as a line, which is empty unless both are numeric."""
-    if not {x, y} <= set(table) or any(table[c].dtype.kind not in "if" for c in (x, y)):
-        return svg.Line(name=name, x=np.zeros(0), y=np.zeros(0))
-    order = np.argsort(table[x], kind="stable")
-    return svg.Line(name=sanitise(name, 60), x=table[x][order], y=table[y][order])
-
-
-def _faults(tables: Mapping[str, EventTable]) -> Iterator[tuple[float, str]]:
-    """Yield (training step, label) for process failures."""
-    for name in FAULTS:
-        table = tables.get(name)
-        if table is not None and "step" in table and table["step"].dtype.kind in "if":
-            who = table["learner"] if "learner" in table else [""] * len(table)
-            for step, learner in zip(table["step"][:100], who, strict=False):
-                yield float(step), sanitise(f"{name.replace('/', ' ')} {learner}")
+def _lines(overview: RunOverview, event: str) -> list[svg.Line]:
+    points = {name: curve.points() for name, curve in overview.curves.get(event, {}).items()}
+    return [svg.Line(name=name, x=x, y=y) for name, (x, y) in points.items()]
 
 
 def _titled(title: str, lines: Sequence[svg.Line], **axes: Any) -> str:
@@ -264,18 +223,6 @@ def _table(rows: Iterable[tuple[str, str]]) -> str:
         for name, text in rows
     )
     return f"<table>{''.join(cells)}</table>"
-
-
-def _notes(notes: Sequence[str]) -> str:
-    """Render the event list, omitting the middle of a long one."""
-    half = MOST_NOTES // 2
-    left_out = len(notes) - MOST_NOTES
-    shown = (
-        notes
-        if left_out <= 0
-        else [*notes[:half], f"... {left_out} more, in the journal ...", *notes[-half:]]
-    )
-    return f"<ul>{''.join(f'<li>{escape(note)}</li>' for note in shown)}</ul>"
 
 
 def _text_of(file: Path) -> str:

@@ -27,13 +27,16 @@ from typing import Any
 import numpy as np
 import yaml
 
+from workflow.errors import DataError
+from workflow.monitor.overview_reader import read_overview
 from workflow.monitor.run_stats import RunStats, sanitise
 from workflow.state.journal import Event
-from workflow.state.journal_reader import EventBatches, iter_events, require_journal_files
+from workflow.state.journal_reader import EventBatches, require_journal_files
 from workflow.state.liveness import read_summary, run_status
 from workflow.types import Array
 
 NOT_FINITE = ("NaN", "Infinity", "-Infinity")  # the journal's encoding of non-finite numbers
+EAGER_BYTES = 2**23  # a longer journal is read when a table is first used
 MOST_NAMES = 64  # dicts with more keys are not expanded into columns
 
 log = logging.getLogger(__name__)
@@ -251,7 +254,8 @@ class RunData:
         why: The evidence for `state`.
         summary: Contents of summary.json; empty if the run is in progress or was killed.
         config: The resolved config; empty if it cannot be read.
-        tables: Events by name. `run.tables["learner/loss"]` is also `run.learner.loss`.
+        tables: Events by name. `run.tables["learner/loss"]` is also `run.learner.loss`. Those
+            of a long run are read on first access.
         tally: The statistics that `billow watch` shows, including the forgetting matrix. They are
             read from the journal on first access.
         broken: Number of unreadable journal lines.
@@ -260,42 +264,67 @@ class RunData:
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
-        self.broken = self.torn = 0
-        with _gc_disabled():
-            self.tables = self._read()
+        self._sizes = {file: file.stat().st_size for file in require_journal_files(folder)}
+        if sum(self._sizes.values()) <= EAGER_BYTES:
+            _ = self._journal
         found = run_status(folder, time.time())
         self.state, self.why = found.state, found.why
         self.summary = read_summary(folder) or {}
         self.config = _config(folder)
-        self._areas: dict[str, dict[str, EventTable]] = defaultdict(dict)
-        for name, table in self.tables.items():
-            area, _, quantity = name.partition("/")
-            self._areas[identifier(area)][identifier(quantity)] = table
+
+    @property
+    def tables(self) -> dict[str, EventTable]:
+        return self._journal[0]
+
+    @property
+    def broken(self) -> int:
+        return self._journal[1]
+
+    @property
+    def torn(self) -> int:
+        return self._journal[2]
 
     @cached_property
     def tally(self) -> RunStats:
-        tally = RunStats()
-        for event in iter_events(self.folder):
-            tally.add(event)
-        return tally
+        return read_overview(self.folder).overview.tally
 
-    def _read(self) -> dict[str, EventTable]:
+    @cached_property
+    def _journal(self) -> tuple[dict[str, EventTable], int, int]:
+        """The tables and the counts of broken and torn lines, as of the snapshot."""
+        try:
+            with _gc_disabled():
+                return self._read()
+        except FileNotFoundError as e:
+            raise DataError(f"{e.filename} has been moved or deleted. Load the run again.") from e
+
+    @cached_property
+    def _areas(self) -> dict[str, dict[str, EventTable]]:
+        areas: dict[str, dict[str, EventTable]] = defaultdict(dict)
+        for name, table in self.tables.items():
+            area, _, quantity = name.partition("/")
+            areas[identifier(area)][identifier(quantity)] = table
+        return areas
+
+    def _read(self) -> tuple[dict[str, EventTable], int, int]:
         texts: dict[str, str] = {}
         columns: dict[str, TableBuilder] = {}
         began_t: list[float] = []  # of each file
-        for file in require_journal_files(self.folder):
-            batches = EventBatches(file)
+        broken = torn = 0
+        for file, size in self._sizes.items():
+            batches = EventBatches(file, size=size)
             for i, batch in enumerate(batches):
                 began_t += [batch[0]["t"]] if batch and not i else []
                 for name, events in _by_name(batch).items():
                     columns.setdefault(name, TableBuilder(name, texts)).add(events)
-            self.broken += batches.broken
-            self.torn += batches.torn
+            broken += batches.broken
+            torn += batches.torn
         began = min(began_t, default=0.0)
-        return {name: columns[name].table(began) for name in sorted(columns)}
+        return {name: columns[name].table(began) for name in sorted(columns)}, broken, torn
 
     def __getattr__(self, area: str) -> TableGroup:
-        areas = self.__dict__.get("_areas", {})
+        # Copying and notebooks probe for special methods, which must not read the journal.
+        special = area.startswith("_") and area.endswith("_")
+        areas = {} if special or "_sizes" not in self.__dict__ else self._areas
         if area not in areas:
             raise AttributeError(f"The run has no '{area}' events. Available: {', '.join(areas)}")
         return TableGroup(area, areas[area])

@@ -130,6 +130,16 @@ class RunStats:
         self.notes.append(note)
         return note
 
+    def withdraw(self, event: Event) -> None:
+        """Subtract an event of an iteration that a resumed run reads again."""
+        alone = RunStats()
+        alone.add({**event, "t": 0.0})
+        self.seen -= alone.seen
+        self.lost -= alone.lost
+        self.bytes -= alone.bytes
+        for who, boxes in alone.dropped.items():
+            self.dropped -= Counter({who if who in self.dropped else "others": boxes})
+
     # ------------------------------------------------------------ formatting
 
     def stream_words(self) -> str:
@@ -373,6 +383,11 @@ def sanitise(text: object, limit: int = 200) -> str:
     return _cleaned(str(text)[: limit + 1], limit)
 
 
+def one_line(message: object) -> str:
+    """Like `sanitise`, but join the lines of a message with spaces."""
+    return sanitise(" ".join(line.strip() for line in str(message)[:1000].split("\n")))
+
+
 @lru_cache(maxsize=1024)  # names repeat in every event
 def _cleaned(shown: str, limit: int) -> str:
     if not shown.isprintable():
@@ -454,7 +469,7 @@ def _clock(t: Any, *, with_day: bool) -> str:
 
 
 def _reason(event: Event) -> str:
-    return sanitise(event.get("why") or event.get("reason") or "")
+    return one_line(event.get("why") or event.get("reason") or "")
 
 
 def _actor_name(event: Event) -> str:

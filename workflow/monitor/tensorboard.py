@@ -7,6 +7,7 @@ values, so an error only disables the export and the run continues.
 
 from __future__ import annotations
 
+import json
 import logging
 import os
 import re
@@ -14,6 +15,7 @@ import socket
 import time
 from collections import Counter
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from functools import lru_cache
 from importlib.util import find_spec
 from pathlib import Path
@@ -25,6 +27,7 @@ from workflow.utils.install import install_command
 log = logging.getLogger(__name__)
 
 FOLDER = "tensorboard"  # in the run folder
+COUNTERS = "counters.json"  # in FOLDER
 FLUSH_S = 2.0
 SIDE_FIELDS = ("norm", "busy_s", "wait_s", "blocked_s", "bytes")  # exported in addition to `value`
 
@@ -73,7 +76,7 @@ class TensorBoardExporter:
     def __init__(self, folder: Path) -> None:
         self._folder = Path(folder) / FOLDER
         self._files: dict[str, ScalarFile] = {}
-        self._steps: Counter[tuple[str, str]] = Counter()  # counters for events without a step
+        self._steps = _read_counters(self._folder / COUNTERS)  # for events without a step
         self._flushed = time.monotonic()
         self._off = False
 
@@ -104,6 +107,13 @@ class TensorBoardExporter:
         for file in self._files.values():
             file.flush()
 
+    def save_counters(self) -> None:
+        """Let a resumed run number its events on; TensorBoard hides those that it repeats."""
+        rows = [[*key, count] for key, count in self._steps.items()]
+        with suppress(OSError):
+            (self._folder / COUNTERS).unlink(missing_ok=True)
+            (self._folder / COUNTERS).write_text(json.dumps(rows))
+
     def close(self) -> None:
         """Flush and release the event files, logging any write error."""
         try:
@@ -123,6 +133,13 @@ class TensorBoardExporter:
         for tag, value in numbers:
             self._steps[name, tag] += 1
             yield self._steps[name, tag] - 1, [(tag, value)]
+
+
+def _read_counters(file: Path) -> Counter[tuple[str, str]]:
+    try:
+        return Counter({(name, tag): int(n) for name, tag, n in json.loads(file.read_bytes())})
+    except (OSError, ValueError, TypeError):
+        return Counter()
 
 
 def make_exporter(folder: Path) -> TensorBoardExporter | None:

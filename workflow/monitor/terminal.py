@@ -12,7 +12,7 @@ from rich.table import Table
 from rich.text import Text
 
 from workflow.monitor.curve import Sparkline
-from workflow.monitor.run_stats import RunStats, sanitise
+from workflow.monitor.run_stats import RunStats, one_line, sanitise
 from workflow.state.divergence import describe_divergence
 from workflow.state.journal import Event
 from workflow.state.liveness import LivenessMonitor, RunStatus, read_summary
@@ -90,7 +90,7 @@ class LiveView:
         tally, state = self.tally, self.state(time.time())
         yield (
             "state",
-            f"{state.state}: {sanitise(state.why)}" + _format_duration(tally.first_t, tally.last_t),
+            f"{state.state}: {one_line(state.why)}" + _format_duration(tally.first_t, tally.last_t),
         )
         summary = read_summary(self._folder) if state.over else None
         yield "stream", ("last known: " if state.over else "") + tally.stream_words()

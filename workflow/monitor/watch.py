@@ -13,8 +13,8 @@ from pathlib import Path
 from rich.console import Console
 from rich.live import Live
 
+from workflow.monitor.overview_reader import OverviewReader
 from workflow.monitor.terminal import LiveView
-from workflow.state.journal_reader import JournalTail, tail
 from workflow.state.liveness import RunStatus
 
 __all__ = ["LiveView", "watch"]
@@ -35,32 +35,33 @@ def watch(
 ) -> RunStatus:
     """Show a run and return its status. With `follow`, continue until it ends or Ctrl-C."""
     console = console or Console()
-    view, follower = LiveView(folder), tail(folder)
+    follower = OverviewReader(folder)
+    view = follower.view
     try:
         if not console.is_terminal:
             _lines(view, follower, console, follow=follow, refresh_s=refresh_s, line_s=line_s)
         elif follow:
             _live(view, follower, console, refresh_s)
         else:
-            view.take(follower.each())
+            follower.read()
             console.print(view.render())
     except KeyboardInterrupt:
         log.debug("stopped watching %s", folder)
     return view.state(time.time())
 
 
-def _live(view: LiveView, follower: JournalTail, console: Console, refresh_s: float) -> None:
-    view.take(follower.each())
+def _live(view: LiveView, follower: OverviewReader, console: Console, refresh_s: float) -> None:
+    follower.read()
     with Live(view.render(), console=console, auto_refresh=False) as live:
         while not view.state(time.time()).over:
             time.sleep(refresh_s)
-            view.take(follower.each())
+            follower.read()
             live.update(view.render(), refresh=True)
 
 
 def _lines(
     view: LiveView,
-    follower: JournalTail,
+    follower: OverviewReader,
     console: Console,
     *,
     follow: bool,
@@ -68,7 +69,7 @@ def _lines(
     line_s: float,
 ) -> None:
     """Print progress and events as plain lines, then the final state."""
-    view.take(follower.each())
+    follower.read()
     if follow and not view.state(time.time()).over:  # otherwise printed with the final state
         for note in view.tally.notes:
             _print_line(console, note)
@@ -79,9 +80,9 @@ def _lines(
             _print_line(console, line)
             shown, said_at = line, time.monotonic()
         time.sleep(refresh_s)
-        for note in view.take(follower.each()):
+        for note in follower.read():
             _print_line(console, note)
-    view.take(follower.each())
+    follower.read()
     for line in view.lines():
         _print_line(console, line)
 

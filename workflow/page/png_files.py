@@ -10,9 +10,10 @@ from typing import Any
 
 from workflow.errors import ConfigError
 from workflow.monitor.thumbnails import decode_thumbnail
+from workflow.page import cache
 from workflow.page.charts import UNITS_OF_X, WIDEST, Chart, Told
 from workflow.page.state import PageState
-from workflow.state.journal_reader import iter_events
+from workflow.state.journal_reader import tail
 from workflow.utils.install import install_command
 
 COLOURS = ("#0067b0", "#c24e00", "#00835c", "#a8408a", "#7a6a00", "#2f8fc4", "#6b4fc8", "#5b6472")
@@ -22,8 +23,9 @@ def write_png(folder: Path, out: Path) -> list[Path]:
     """Write each non-empty chart to `out` in the light theme, and return the paths."""
     if importlib.util.find_spec("matplotlib") is None:
         raise ConfigError(f"--png: matplotlib is not installed. Run: {install_command('plot')}")
-    known = PageState(folder)
-    for event in iter_events(folder):
+    follower = tail(folder)
+    known = cache.load(folder, follower) or PageState(folder)
+    for event in follower.each():
         known.take(event)
     out.mkdir(parents=True, exist_ok=True)
     return [

@@ -17,13 +17,12 @@ from workflow.monitor.csv_files import format_cell
 from workflow.page import cache
 from workflow.page.charts import WIDEST, Told
 from workflow.page.state import PageState
-from workflow.state.journal import ROLLBACKS
 from workflow.state.journal_reader import sample_events, tail
 
 log = logging.getLogger(__name__)
 
 AT_ONCE = 2000  # events processed per lock acquisition
-KEEP_BYTES = 2**25  # save the cache once the journal has grown by this much and by 5 %
+KEEP_BYTES = 2**25  # save the cache once the journal has grown by this much and by its size
 EVERY_S = 0.5  # polling interval
 BYTES_OF_EVENT = 220  # approximate
 LOOKED_AT = ("learning/", "fields/", "forgetting/", "physics/", "reducer/")  # work on a sample
@@ -44,9 +43,8 @@ class PageReader:
         self._asked = threading.Event()
         self._begin()
         self._over = False
-        self._kept_size = 0  # journal bytes covered by the cache
+        self._cache_bytes = 0
         self._thread: threading.Thread | None = None
-        self._tried = False  # whether loading the cache was attempted
         self._ends = False  # stop after the current read
         self.asked_at: float | None = None  # monotonic
 
@@ -54,6 +52,8 @@ class PageReader:
         """Reset the state. Browsers reload when `life` changes."""
         self._picture, self._tail = PageState(self._folder), tail(self._folder)
         self._life = time.time()
+        self._tried = False  # whether loading the cache was attempted
+        self._kept_size = 0  # journal bytes covered by the cache
         self._first = True  # the journal was not read to its end yet
         self._look: PageState | None = None  # preview shown during the first read
 
@@ -143,7 +143,8 @@ class PageReader:
             self._thread.join()
         if self._tail.size() + self._tail.unread() > KEEP_BYTES:
             self._read()
-            self._keep(self._tail.size())
+            if self._tail.size() > self._kept_size:
+                self._keep()
 
     def _read(self) -> None:
         if not self._tried:
@@ -154,9 +155,6 @@ class PageReader:
             if self._tail.unread() > 4 * KEEP_BYTES:
                 self._glance()
         self._read_new()
-        size = self._tail.size()
-        if size - self._kept_size > max(KEEP_BYTES, size // 20):
-            self._keep(size)
 
     def _glance(self) -> None:
         """Build a preview to show while the full journal is read."""
@@ -166,12 +164,12 @@ class PageReader:
         with self._lock:
             self._look = look
 
-    def _keep(self, size: int) -> None:
+    def _keep(self) -> None:
         """Save the cache so that the next viewer need not read the full journal."""
-        self._kept_size = size
+        self._kept_size = self._tail.size()
         with self._lock:
             try:
-                cache.save(self._folder, self._picture, self._tail)
+                self._cache_bytes = cache.save(self._folder, self._picture, self._tail)
             except OSError as e:  # a read-only folder or a full disk
                 log.debug("%s: cannot save the page cache: %s", self._folder, e)
 
@@ -179,11 +177,13 @@ class PageReader:
         events = self._tail.each()
         while some := list(islice(events, AT_ONCE)):
             with self._lock:
-                if not self._first and any(event["event"] in ROLLBACKS for event in some):
+                if self._tail.outdated:
                     self._begin()  # a rollback invalidates some events already read
                     return
                 for event in some:
                     self._picture.take(event)
+            if self._tail.size() - self._kept_size > max(KEEP_BYTES, self._cache_bytes):
+                self._keep()
             time.sleep(0.0005)  # let request threads acquire the lock
             if self._over:
                 return

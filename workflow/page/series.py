@@ -5,9 +5,7 @@ from __future__ import annotations
 import itertools
 import math
 from array import array
-from collections.abc import Mapping
 from math import isfinite
-from typing import Any
 
 import numpy as np
 
@@ -47,15 +45,6 @@ class DownsampledSeries:
             self.newest = x
         self._x.append(self.newest)
         self._y.append(y)
-
-    def state(self) -> dict[str, Any]:
-        """Return the full state, with the points as NumPy arrays."""
-        return {**vars(self), "_x": np.array(self._x), "_y": np.array(self._y)}
-
-    def load_state(self, state: Mapping[str, Any]) -> None:
-        """Restore the result of `state`."""
-        arrays = {name: array("d", state[name].tobytes()) for name in ("_x", "_y")}
-        vars(self).update({**state, **arrays})
 
     def _fold(self) -> None:
         x, y = np.array(self._x), np.array(self._y)

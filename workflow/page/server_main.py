@@ -2,11 +2,12 @@
 
 The run opens the socket, so the URL is known immediately. The subprocess reads nothing until a
 browser connects or the journal grows long, and exits once the run has ended and no viewers remain.
-For a long run without a page, it only maintains the cache; see `workflow.page.cache`.
+For a long run without a page, it only maintains the caches; see `workflow.monitor.snapshots`.
 """
 
 from __future__ import annotations
 
+import itertools
 import logging
 import os
 import socket
@@ -14,10 +15,15 @@ import subprocess
 import sys
 import threading
 import time
+from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 
-from workflow.page.reader import PageReader
+from workflow.monitor.overview_reader import read_overview
+from workflow.page.reader import KEEP_BYTES, PageReader
 from workflow.page.server import HERE, PageServer, listen, read_assets
+from workflow.state.journal_reader import journal_sizes
+from workflow.state.liveness import SUMMARY
 from workflow.utils.processes import PYTHON, python_environment
 
 log = logging.getLogger(__name__)
@@ -25,6 +31,7 @@ log = logging.getLogger(__name__)
 URL = "page.url"  # exists in the run folder while the page is served
 LOG = "logs/page.log"
 LOOKED_S = 90.0  # viewer timeout; background tabs poll once a minute
+OVERVIEW_S = 30  # interval between updates of the overview's snapshots
 NO_PAGE = -1  # in place of a socket
 
 
@@ -88,7 +95,8 @@ def serve(listening: socket.socket, folder: Path, run: int) -> None:
     """Serve until the parent process `run` has exited and no viewers remain."""
     with PageServer(listening, folder, keeps_up=True) as server:
         threading.Thread(target=server.serve_forever, daemon=True).start()
-        while os.getppid() == run or _has_viewers(server):
+        _keep_overview(folder, lambda: os.getppid() == run)
+        while _has_viewers(server):
             time.sleep(1.0)
         server.shutdown()
         server.reader.finish()
@@ -98,12 +106,24 @@ def serve(listening: socket.socket, folder: Path, run: int) -> None:
 
 
 def update_cache(folder: Path, run: int) -> None:
-    """Maintain the page cache until the parent process `run` exits."""
+    """Maintain the caches until the run ends or its process, the parent `run`, exits."""
     reader = PageReader(folder, keeps_up=True)
     reader.start()
-    while os.getppid() == run:
-        time.sleep(1.0)
+    _keep_overview(folder, lambda: os.getppid() == run and not (folder / SUMMARY).exists())
     reader.finish()
+
+
+def _keep_overview(folder: Path, running: Callable[[], bool]) -> None:
+    """Save snapshots of a long run's overview, unless its console has, until the run ends."""
+    for second in itertools.count():
+        over = not running()
+        if over or second % OVERVIEW_S == 0:
+            with suppress(OSError):  # a folder that is being moved or removed
+                if sum(journal_sizes(folder).values()) > KEEP_BYTES:
+                    read_overview(folder)
+        if over:
+            return
+        time.sleep(1.0)
 
 
 def _has_viewers(server: PageServer) -> bool:

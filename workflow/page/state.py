@@ -11,7 +11,7 @@ from typing import Any
 
 from workflow.diagnosis.report import stored_diagnosis
 from workflow.errors import DataError
-from workflow.monitor.run_stats import as_int, numbers, sanitise, step_of
+from workflow.monitor.run_stats import as_int, numbers, one_line, sanitise, step_of
 from workflow.monitor.terminal import LiveView
 from workflow.page import fields, plasma
 from workflow.page.charts import (
@@ -97,6 +97,17 @@ class PageState:
         if name in _TAKE:
             _TAKE[name](self, event, t)
 
+    def withdraw(self, event: Event) -> None:
+        """Subtract an event of an iteration that a resumed run reads again; its points remain."""
+        self._view.tally.withdraw(event)
+        if event["event"] == "stream/iteration":
+            self._received -= 1
+            if event.get("held_out") is True:
+                self._held_out -= int(_number_or_zero(number(event.get("value"))))
+        elif event["event"].startswith("frame/"):
+            reason, boxes = self._reason(event)
+            self._reasons -= Counter({reason: boxes})
+
     def _note(self, t: float, lane: str, text: str) -> None:
         self._notes.append({"n": self.events, "t": t, "kind": lane, "text": text})
         self._add("events/times", lane, t, 0.0)
@@ -126,7 +137,7 @@ class PageState:
             "times": [tally.first_t, now if tally.first_t and not state.over else tally.last_t],
             "state": state.state,
             "diverged": bool(describe_divergence(summary)),
-            "why": sanitise(state.why),
+            "why": one_line(state.why),
             "over": state.over,
             "words": words,
             "ledger": self._settled(summary) if summary else self._under_way(),
@@ -259,14 +270,17 @@ class PageState:
             self._add("stream/lag", "behind", t, len(self._unread))
 
     def _not_used(self, event: Event, t: float) -> None:
+        reason, boxes = self._reason(event)
+        self._reasons[reason] += boxes
+
+    def _reason(self, event: Event) -> tuple[tuple[str, str, str], int]:
+        """Return the entry of `_reasons` for boxes that were not used, and their number."""
         what = {"frame/dropped": "dropped", "frame/lost": "lost"}.get(event["event"], "missed")
         why = sanitise(event.get("why") or "no reason given").partition(":")[0]
         reason = (what, sanitise(event.get("by") or event["source"], 40), why)
         full = len(self._reasons) >= REASONS and reason not in self._reasons
         count = number(event.get("value", 1))
-        self._reasons[(what, "others", "other reasons") if full else reason] += int(
-            _number_or_zero(count)
-        )
+        return (what, "others", "other reasons") if full else reason, int(_number_or_zero(count))
 
     def _filled(self, event: Event, t: float) -> None:
         part = int(_number_or_zero(number(event.get("part"))))

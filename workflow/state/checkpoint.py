@@ -184,15 +184,16 @@ def list_checkpoints(place: Path) -> list[Path]:
     return sorted(found, key=_order, reverse=True)
 
 
-def read_newest_valid(place: Path, read: Callable[[Path], T]) -> T:
+def read_newest_valid(place: Path, read: Callable[[Path], T], *, reads_all: bool = False) -> T:
     """Return `read(path)` for the newest intact checkpoint that raises no CheckpointError.
 
-    If none is intact, one is accepted whose damage is in files that `read` does not need.
+    If none is intact, one is accepted whose damage is in files that `read` does not need. With
+    `reads_all`, `read` verifies every file itself.
     """
     found, damaged = list_checkpoints(place), []
     for path in found:
         try:
-            if len(found) > 1:
+            if len(found) > 1 and not reads_all:
                 damaged.append(path)
                 verify_checkpoint(path)
                 damaged.pop()

@@ -26,7 +26,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path, PurePath
 from types import TracebackType
-from typing import Any, BinaryIO
+from typing import Any
 
 import numpy as np
 import orjson
@@ -298,36 +298,49 @@ RESUMED = encode({"event": "run/re"})[1:-3]  # occurs in every line of ROLLBACKS
 
 
 class RollbackFilter:
-    """Identifies the lines of a file that were rolled back. Feed it every line, in order."""
+    """Identifies the lines of a file that were rolled back."""
 
-    def __init__(self, resumes: Sequence[tuple[int, Event]] = ()) -> None:
-        self._resumes = resumes  # (byte offset, event)
+    def __init__(self, rollbacks: Sequence[tuple[int, Event]] = ()) -> None:
+        self.rollbacks = rollbacks  # (byte offset, event)
         self._at = 0
 
     @classmethod
-    def of(cls, file: Path) -> RollbackFilter:
-        found, at = [], 0
+    def of(cls, file: Path, *, start: int = 0, end: int | None = None) -> RollbackFilter:
+        """Find the rollbacks from the line at byte `start` up to byte `end`."""
+        found = []
         with file.open("rb") as lines:
-            # Most files have no resume, and a block search is five times faster than reading lines.
-            if not file_contains(lines, RESUMED):
-                return cls()
-            lines.seek(0)
-            for line in lines:
-                event = decode(line)[0] if RESUMED in line else None
-                names = ("step",) if event and event["event"] == REPEAT else ("since", "after")
-                said = [event.get(name) for name in names] if event else [None]
-                if event is not None and all(isinstance(place, int) for place in said):
-                    found.append((at, event))
-                at += len(line)
+            lines.seek(at := start)
+            # Rollbacks are rare, and a block search is five times faster than reading lines.
+            while block := lines.read(1 << 20) + lines.readline():
+                line_end = 0
+                while (place := block.find(RESUMED, line_end)) >= 0:
+                    begin = block.rfind(b"\n", 0, place) + 1
+                    line_end = block.find(b"\n", place) + 1 or len(block)
+                    event = decode(block[begin:line_end])[0]
+                    if event and is_rollback(event) and (end is None or at + line_end <= end):
+                        found.append((at + begin, event))
+                at += len(block)
+                if not block.endswith(b"\n"):
+                    break  # the rest of this line is still being written
         return cls(found)
 
     def __bool__(self) -> bool:
-        return bool(self._resumes)
+        return bool(self.rollbacks)
+
+    def undoes(self, at: int, event: Event | None) -> bool:
+        """Return whether the line at byte `at` was rolled back."""
+        return any(at < to and _supersedes(rollback, event, at) for to, rollback in self.rollbacks)
 
     def passes(self, line: bytes, event: Event | None) -> bool:
-        """Advance by one line and return True if that line was rolled back."""
+        """Like `undoes`, for a caller that feeds every line of the file, in order."""
         at, self._at = self._at, self._at + len(line)
-        return any(at < to and _supersedes(rollback, event, at) for to, rollback in self._resumes)
+        return self.undoes(at, event)
+
+
+def is_rollback(event: Event) -> bool:
+    """Return whether an event supersedes earlier ones and has the fields that say which."""
+    names = ("step",) if event["event"] == REPEAT else ("since", "after")
+    return event["event"] in ROLLBACKS and all(isinstance(event.get(name), int) for name in names)
 
 
 def _supersedes(rollback: Event, event: Event | None, at: int) -> bool:
@@ -344,16 +357,6 @@ def _is_of(event: Event | None, resume: Event) -> bool:
         return False
     step, until = number(event.get("step")), number(resume.get("step"))
     return step is not None and until is not None and step < until
-
-
-def file_contains(file: BinaryIO, text: bytes) -> bool:
-    """Return whether `text` occurs in the rest of a file."""
-    end = b""
-    while block := file.read(1 << 20):
-        if text in end + block:
-            return True
-        end = block[-len(text) :]
-    return False
 
 
 def _is_ahead(event: Event | None, resume: Event) -> bool:

@@ -9,11 +9,12 @@ from __future__ import annotations
 import heapq
 import itertools
 import logging
+import math
 import os
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from operator import itemgetter
 from pathlib import Path
-from typing import Any
+from typing import Any, BinaryIO
 
 import numpy as np
 import orjson
@@ -21,13 +22,15 @@ import orjson
 from workflow.errors import DataError
 from workflow.state.journal import (
     MAX_T,
-    RESUMED,
+    ROLLBACKS,
+    RUN,
     Event,
     RollbackFilter,
     decode,
-    file_contains,
+    is_rollback,
     journal_files,
 )
+from workflow.state.rollback_marks import RollbackMarks
 
 log = logging.getLogger(__name__)
 
@@ -38,57 +41,110 @@ BATCH_BYTES = 1 << 18  # fits the CPU cache; four times as much is slower
 class JournalTail:
     """Follows a run's journal. `new()` returns the events since the last call, in time order.
 
-    An incomplete line is left for a later call. Corrupt lines are skipped and counted in `broken`.
+    An incomplete line is left for a later call. Corrupt lines are skipped.
+
+    Attributes:
+        broken: The number of corrupt lines.
+        outdated: Whether a rollback has since undone some of the events that were returned.
     """
 
     def __init__(self, folder: Path) -> None:
         self.folder = Path(folder)
         self.broken = 0
-        self._read: dict[Path, int] = {}  # bytes of each file that were read
-        self._undone: dict[Path, RollbackFilter] = {}
+        self.outdated = False
+        self._read: dict[str, int] = {}  # bytes of each file that were read
+        self._size = 0  # their sum
+        self._last = ""  # the file of the latest event
+        self._undone: dict[str, RollbackFilter] = {}
+        self._marks = RollbackMarks()
 
     def new(self) -> list[Event]:
         return list(self.each())
 
     def each(self) -> Iterator[Event]:
-        """Iterate over new events in bounded memory. The iterator must be exhausted."""
-        return heapq.merge(*map(self._new_of, journal_files(self.folder)), key=itemgetter("t"))
+        """Iterate over new events in bounded memory."""
+        files = map(self._new_of, journal_files(self.folder))
+        for _, name, start, end, event in heapq.merge(*files, key=itemgetter(0)):
+            self._size += end - self._read.get(name, 0)
+            self._read[name], self._last = end, name
+            if name == RUN:
+                self._marks.add(event)
+            if event["event"] in ROLLBACKS and is_rollback(event):
+                self.outdated |= all(at != start for at, _ in self._undone[name].rollbacks)
+            yield event
 
     def size(self) -> int:
         """Return the number of bytes read so far."""
-        return sum(self._read.values())
+        return self._size
 
     def unread(self) -> int:
         """Return the number of bytes not yet read."""
-        return sum(f.stat().st_size for f in journal_files(self.folder)) - self.size()
+        return sum(journal_sizes(self.folder).values()) - self._size
 
-    def places(self) -> dict[str, list[Any]]:
-        """Return each file's offset and the preceding bytes that identify it, for `go_on`."""
-        return {f.name: [at, _before(f, at).decode("latin-1")] for f, at in self._read.items()}
+    def offsets(self) -> dict[str, int]:
+        """Return the bytes read of each file, by name."""
+        return dict(self._read)
 
-    def go_on(self, places: Mapping[str, Sequence[Any]]) -> bool:
-        """Continue reading from the offsets returned by `places`.
+    def is_before(self, offsets: Mapping[str, int]) -> bool:
+        """Return whether the latest event lies within the given bytes of its file."""
+        return self._read[self._last] <= offsets.get(self._last, 0)
 
-        Returns False and changes nothing if the journal differs or the run has since been resumed.
+    def skip(self) -> None:
+        """Move to the end of the journal without reading it."""
+        for file in journal_files(self.folder):
+            with file.open("rb") as text:
+                blocks = lines_reversed(text, 0, os.fstat(text.fileno()).st_size)
+                self._move(file.name, next((at + len(lines) for at, lines in blocks), 0))
+            self._undone[file.name] = RollbackFilter()
+
+    def places(self) -> dict[str, Any]:
+        """Return the JSON-compatible position, with bytes that identify each file, for `go_on`."""
+        files = {
+            file.name: [at, _before(file, at).decode("latin-1")]
+            for file in journal_files(self.folder)
+            if (at := self._read.get(file.name))
+        }
+        return {"files": files, "broken": self.broken, "marks": self._marks.state()}
+
+    def go_on(self, places: Mapping[str, Any], withdraw: Callable[[Event], None]) -> bool:
+        """Continue reading from the position returned by `places`.
+
+        If the run has since been resumed, `withdraw` receives the earlier events of iterations
+        that it reads again. Returns False and changes nothing if the journal differs, or a rollback
+        has undone other events before the position.
         """
         files = {file.name: file for file in journal_files(self.folder)}
-        for name, (place, before) in places.items():
-            file = files.get(name)
-            if file is None or _before(file, place) != before.encode("latin-1"):
+        read: dict[str, int] = {}
+        for name, (place, before) in places["files"].items():
+            if name in files and _before(files[name], place) == before.encode("latin-1"):
+                read[name] = int(place)
+            elif not name.startswith("recorder-"):  # a resume moves these aside
                 return False
-            with file.open("rb") as lines:
-                lines.seek(place)
-                if file_contains(lines, RESUMED):
+        undone = {name: RollbackFilter.of(files[name], start=at) for name, at in read.items()}
+        marks, broken, withdrawn = RollbackMarks(places["marks"]), int(places["broken"]), []
+        for name, later in undone.items():
+            for _, rollback in later.rollbacks:
+                if name != RUN or (events := marks.roll_back(rollback, offset=read[name])) is None:
                     return False
-        self._read = {files[name]: int(place) for name, (place, _) in places.items()}
-        self._undone = {file: RollbackFilter() for file in self._read}
+                withdrawn += events
+        for event in withdrawn:
+            withdraw(event)
+        self._read, self._size, self._undone = read, sum(read.values()), undone
+        self._marks, self.broken = marks, broken
         return True
 
-    def _new_of(self, file: Path) -> Iterator[Event]:
-        position = self._read.get(file, 0)
-        if file not in self._undone:
-            self._undone[file] = RollbackFilter.of(file)
-        undone, torn = self._undone[file], False
+    def _move(self, name: str, position: int) -> None:
+        self._size += position - self._read.get(name, 0)
+        self._read[name] = position
+
+    def _new_of(self, file: Path) -> Iterator[tuple[float, str, int, int, Event]]:
+        """Yield the time, file name, first byte, end and content of each new event."""
+        name, torn = file.name, False
+        position = self._read.get(name, 0)
+        if name not in self._undone:
+            self._undone[name] = RollbackFilter.of(file)
+        undone = self._undone[name]
+        last_rollback = max((at for at, _ in undone.rollbacks), default=0)
         with file.open("rb") as text:
             if os.fstat(text.fileno()).st_size < position:
                 position = 0  # the file was replaced
@@ -97,15 +153,21 @@ class JournalTail:
                 torn = not lines[-1].endswith(b"\n")
                 lines = lines[:-1] if torn else lines
                 for line, event in zip(lines, _decoded(lines), strict=True):
-                    position += len(line)
-                    if undone and undone.passes(line, event):
+                    start, position = position, position + len(line)
+                    if start < last_rollback and undone.undoes(start, event):
                         continue
                     if event is None:
                         self.broken += 1
+                        self._move(name, position)
                         log.warning("%s: skipping a corrupt line: %r", file, line[:60])
                     else:
-                        yield event
-        self._read[file] = position
+                        yield event["t"], name, start, position, event
+        self._move(name, position)
+
+
+def journal_sizes(folder: Path) -> dict[str, int]:
+    """Return the size in bytes of each journal file, by name."""
+    return {file.name: file.stat().st_size for file in journal_files(folder)}
 
 
 def tail(folder: Path) -> JournalTail:
@@ -131,6 +193,43 @@ def sample_events(folder: Path, *, places: int = 512, size: int = 2**15) -> list
     return events
 
 
+def lines_reversed(text: BinaryIO, begin: int, end: int) -> Iterator[tuple[int, bytes]]:
+    """Yield (offset, complete lines) blocks, from `end` back to `begin`.
+
+    An incomplete last line is omitted; a later call reads it once it is complete.
+    """
+    rest = b""  # tail of a line that starts in the preceding block
+    while end > begin:
+        start = max(begin, end - BATCH_BYTES)
+        text.seek(start)
+        block = text.read(end - start) + rest
+        whole = block.rfind(b"\n") + 1
+        first = block.find(b"\n") + 1 if start > begin else 0
+        if whole:
+            yield start + first, block[first:whole]
+        end, rest = start, block[:first] if whole else block
+
+
+def events_reversed(
+    file: Path, names: Sequence[str], *, start: int = 0
+) -> Iterator[tuple[int, Event]]:
+    """Yield (offset, event) for the events with these names, from the end back to byte `start`.
+
+    Events that were rolled back are included.
+    """
+    texts = [orjson.dumps(name) for name in names]
+    with file.open("rb") as text:
+        for at, block in lines_reversed(text, start, os.fstat(text.fileno()).st_size):
+            if not any(wanted in block for wanted in texts):
+                continue
+            at += len(block)
+            for line in reversed(block.splitlines(keepends=True)):
+                at -= len(line)
+                event = decode(line)[0] if any(wanted in line for wanted in texts) else None
+                if event is not None and event["event"] in names:
+                    yield at, event
+
+
 def _before(file: Path, place: int) -> bytes:
     """Return up to 200 bytes that precede an offset."""
     with file.open("rb") as text:
@@ -139,17 +238,23 @@ def _before(file: Path, place: int) -> bytes:
 
 
 class EventBatches:
-    """Iterates over a file's events in ordered batches, omitting rolled-back events."""
+    """Iterates over a file's events in ordered batches, omitting rolled-back events.
 
-    def __init__(self, file: Path) -> None:
-        self.file = file
+    With `size`, it reads the file as it was when it had so many bytes.
+    """
+
+    def __init__(self, file: Path, *, size: int | None = None) -> None:
+        self.file, self._size = file, size
         self.broken = 0  # complete lines that are not valid events
         self.torn = False  # the last line is incomplete: its writer was killed or is still writing
 
     def __iter__(self) -> Iterator[list[Event]]:
-        undone = RollbackFilter.of(self.file)
+        undone = RollbackFilter.of(self.file, end=self._size)
+        left = math.inf if self._size is None else self._size
         with self.file.open("rb") as file:
-            while lines := file.readlines(BATCH_BYTES):
+            while left > 0 and (lines := file.readlines(BATCH_BYTES)):
+                if (left := left - sum(map(len, lines))) < 0:
+                    lines = b"".join(lines)[: int(left)].splitlines(keepends=True)
                 if not lines[-1].endswith(b"\n"):
                     self.torn = True
                     lines.pop()

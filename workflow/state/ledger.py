@@ -23,16 +23,17 @@ from __future__ import annotations
 
 import enum
 from collections import Counter, OrderedDict
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
-from functools import cache
+from functools import cache, partial
+from itertools import repeat
 from typing import Any
 
 import numpy as np
 
 from workflow.errors import CheckpointError
 from workflow.state.checkpoint import decode_json, encode_json
-from workflow.state.packed_map import PackedMap, stored_rows
+from workflow.state.packed_map import PackedMap
 from workflow.types import Array, Key
 
 # Checkpoints store this text as a key of `Ledger.unnumbered`, so it must not change.
@@ -94,7 +95,13 @@ class LedgerEntries(Mapping[Key, LedgerEntry]):
         return self._count
 
     def __iter__(self) -> Iterator[Key]:
-        return (key for key, _ in self.scan())
+        names, make = [*self.streams], partial(tuple.__new__, Key)  # thrice as fast as Key()
+        for columns in self.packed.pages():
+            streams, iterations, boxes = columns[:3].tolist()
+            yield from map(
+                make, zip(map(names.__getitem__, streams), iterations, boxes, strict=True)
+            )
+        yield from (key for key in self.recent if key not in self._loaded)
 
     def __getitem__(self, key: Key) -> LedgerEntry:
         if key in self.recent:
@@ -103,13 +110,61 @@ class LedgerEntries(Mapping[Key, LedgerEntry]):
             raise KeyError(key)
         return self._from_value(value)
 
-    def scan(self) -> Iterator[tuple[Key, LedgerEntry]]:
-        """Yield the same pairs as `items`, but faster. Do not edit entries meanwhile."""
+    def select(self, wanted: Callable[[LedgerEntry], object]) -> Iterator[tuple[Key, LedgerEntry]]:
+        """Yield the wanted entries, decoding only their pages. Do not edit entries meanwhile."""
         names, shared = [*self.streams], cache(self._from_value)
-        for stream, iteration, box, value in self.packed.rows():
-            if (key := Key(names[stream], iteration, box)) not in self.recent:
+        fits = cache(lambda value: bool(wanted(shared(value))))
+        for stream, iteration, box, value in self.packed.rows(lambda group: fits(group.value)):
+            if fits(value) and (key := Key(names[stream], iteration, box)) not in self.recent:
                 yield key, shared(value)
-        yield from self.recent.items()
+        yield from ((key, entry) for key, entry in self.recent.items() if wanted(entry))
+
+    def counted(self) -> Iterator[tuple[str, LedgerEntry, int]]:
+        """Yield (stream, entry, number of boxes that have it), which cover every box once."""
+        names, counts = [*self.streams], Counter[tuple[str, int]]()
+        for group in self.packed.groups():
+            counts[names[group.stream], group.value] += group.rows
+        counts -= Counter((key.stream, value) for key, value in self._loaded.items())
+        yield from ((stream, self._from_value(value), n) for (stream, value), n in counts.items())
+        yield from ((key.stream, entry, 1) for key, entry in self.recent.items())
+
+    def iterations(self, stream: str, *, received: bool = False) -> Array:
+        """Return the sorted iteration numbers of a stream's boxes, or of the received ones."""
+        number, flag = self.streams.get(stream), RECEIVED * received
+        recent = (key for key, entry in self.recent.items() if entry.received or not received)
+        found = [np.array([key.iteration for key in recent if key.stream == stream], np.int64)]
+        for columns in self.packed.pages(lambda group: group.stream == number):
+            some = columns[1, (columns[0] == number) & (columns[3] & flag == flag)]
+            found.append(some[np.diff(some, prepend=some[:1] - 1) != 0])
+        return np.unique(np.concatenate(found))
+
+    def boxes(self, stream: str, iteration: int) -> list[int]:
+        """Return the sorted box indices of one iteration."""
+        number = self.streams.get(stream)
+        rows = self.packed.rows(lambda g: g.stream == number and g.first <= iteration <= g.last)
+        packed = {row[2] for row in rows if row[:2] == [number, iteration]}
+        return sorted(packed | {key.box for key in self.recent if key[:2] == (stream, iteration)})
+
+    def is_produced(self, key: Key) -> bool:
+        """Return whether a box is known and was produced, without making its entry a recent one."""
+        if (entry := self.recent.get(key)) is not None:
+            return entry.produced
+        return bool((self._packed_value(key) or 0) & PRODUCED)
+
+    def load_packed(
+        self, state: Mapping[str, Array], streams: list[str], ends: list[tuple[Outcome, ...]]
+    ) -> None:
+        """Take over the packed entries of a checkpoint, with the tables that they refer to."""
+        self.streams, self.ends = {name: i for i, name in enumerate(streams)}, ends
+        self._end_numbers = {end: i for i, end in enumerate(ends)}
+        self.drawn, self.replayed = state["draws"].tolist()
+        self.packed.load_state(state)
+        self._count = sum(boxes for _, _, boxes in self.counted())
+
+    def remove_packed(self, keys: Collection[Key]) -> None:
+        """Remove packed entries that are not recent."""
+        self.packed.remove((self.streams[key.stream], key.iteration, key.box) for key in keys)
+        self._count -= len(keys)
 
     def edit(self, key: Key) -> LedgerEntry:
         """Return a box's entry, creating it if needed. It can be changed until the next call."""
@@ -249,7 +304,8 @@ class Ledger:
 
     def published(self, key: Key) -> None:
         """Enter a box from its producer's journal. Call this in the order of the stream."""
-        self.produced(key)
+        if not self.entries.is_produced(key):
+            self.produced(key)
         places = self._published.setdefault(key.stream, {})
         places.setdefault(key.iteration, len(places))
 
@@ -262,7 +318,9 @@ class Ledger:
 
         Call this before entering the producer's journal, which would fill the holes.
         """
-        known = Counter(key.stream for key in self.entries)
+        known = Counter[str]()
+        for stream, _, boxes in self.entries.counted():
+            known[stream] += boxes
         for (stream, fate, _), boxes in self.unnumbered.items():
             known[stream] += boxes if fate is BoxOutcome.DROPPED else 0  # no reader saw the others
         self._mismatches = [
@@ -323,7 +381,7 @@ class Ledger:
 
     def without_end(self) -> list[Key]:
         """Return the boxes that have no outcome yet."""
-        return [key for key, entry in self.entries.scan() if not entry.fates]
+        return [key for key, _ in self.entries.select(lambda entry: not entry.fates)]
 
     def settle(
         self,
@@ -344,12 +402,14 @@ class Ledger:
         """
         first: dict[str, int] = {}
         last: dict[str, int] = {}
-        for key, entry in self.entries.scan():
-            if entry.received:
-                place = self._place(key)
-                first[key.stream] = min(first.get(key.stream, place), place)
-                last[key.stream] = max(last.get(key.stream, place), place)
-        for key in self.without_end():
+        keys = self.without_end()
+        for stream in {key.stream for key in keys if not self.entries[key].received}:
+            received = self.entries.iterations(stream, received=True).tolist()
+            if (places := self._published.get(stream)) is not None:
+                received = [*map(places.get, received, repeat(len(places)))]
+            if received:
+                first[stream], last[stream] = min(received), max(received)
+        for key in keys:
             entry, place = self.entries[key], self._place(key)
             gap = place < last.get(key.stream, place)
             fate, why = self._told.get(key, (BoxOutcome.LOST, ""))
@@ -387,16 +447,16 @@ class Ledger:
             if why and boxes:
                 reasons[f"{fate.value}: stream: {why}"] += boxes
         produced, received, transformed = self.unnumbered.total(), 0, 0
-        for key, entry in self.entries.scan():
-            produced += entry.produced
-            received += entry.received
-            transformed += entry.transformed
+        for _, entry, boxes in self.entries.counted():
+            produced += boxes * entry.produced
+            received += boxes * entry.received
+            transformed += boxes * entry.transformed
             for fate, by, why in entry.fates:
-                fates[fate.value] += 1
+                fates[fate.value] += boxes
                 if by or why:
-                    reasons[f"{fate.value}: {by}: {why}"] += 1
-            if problem := _problem(entry):
-                wrong.append(f"{key.stream} iteration {key.iteration} box {key.box}: {problem}")
+                    reasons[f"{fate.value}: {by}: {why}"] += boxes
+        for key, entry in self.entries.select(_problem):
+            wrong.append(f"{key.stream} iteration {key.iteration} box {key.box}: {_problem(entry)}")
         recent = self.entries.recent.values()
         return Balance(
             produced=produced,
@@ -458,20 +518,37 @@ class LedgerTable:
 
 
 def restore_ledger(
-    ledger: Ledger, state: Mapping[str, Array], *, until: Callable[[Key], bool]
-) -> None:
-    """Load `LedgerTable.of` arrays into an empty ledger, keeping boxes that `until` accepts."""
+    ledger: Ledger,
+    state: Mapping[str, Array],
+    *,
+    until: Callable[[Key], bool],
+    accepts_all: Callable[[str, int, int], bool] = lambda stream, first, last: False,
+) -> set[Key]:
+    """Load `LedgerTable.of` arrays into an empty ledger, and return the boxes that were left out.
+
+    Args:
+        ledger: The ledger to fill.
+        state: The arrays.
+        until: Whether to keep a box.
+        accepts_all: Whether `until` is certain to keep every box in a range of iterations.
+    """
     try:
         streams, ends = decode_json(state["streams"]), decode_json(state["ends"])
-        fates = [[(BoxOutcome(fate), by, why) for fate, by, why in end] for end in ends]
+        fates = [tuple((BoxOutcome(fate), by, why) for fate, by, why in end) for end in ends]
+        left_out: set[Key] = set()
         if "draws" in state:  # since checkpoint format 3
-            ledger.entries.drawn, ledger.entries.replayed = state["draws"].tolist()
-            for stream, iteration, box, value in stored_rows(state):
-                if until(key := Key(streams[stream], iteration, box)):
-                    ledger.enter(key, _unpack(value % FLAG_VALUES, fates[value // FLAG_VALUES]))
+            ledger.entries.load_packed(state, streams, fates)
+            rows = ledger.entries.packed.rows(
+                lambda group: not accepts_all(streams[group.stream], group.first, group.last)
+            )
+            keys = (Key(streams[stream], iteration, box) for stream, iteration, box, _ in rows)
+            left_out = {key for key in keys if not until(key)}
+            ledger.entries.remove_packed(left_out)
         for stream, iteration, box, flags, drawn, replayed, end in state["boxes"].tolist():
             if until(key := Key(streams[stream], iteration, box)):
                 ledger.enter(key, _unpack(flags, fates[end], drawn, replayed))
+            else:
+                left_out.add(key)
         ledger.bytes = ByteCounts(
             **dict(zip(vars(ByteCounts()), state["bytes"].tolist(), strict=True))
         )
@@ -480,3 +557,4 @@ def restore_ledger(
             "Cannot restore the ledger: one of its arrays is missing or "
             f"invalid (found {sorted(state)}; {e!r}). Use a checkpoint from this Billow version."
         ) from e
+    return left_out

@@ -12,12 +12,12 @@ import os
 import socket
 import threading
 import time
-from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, BinaryIO, Literal
+from typing import Any, Literal
 
 from workflow.state.journal import HEARTBEAT, Event, Journal, decode, run_file
+from workflow.state.journal_reader import lines_reversed
 from workflow.utils.processes import is_alive, machine_id, process_identity
 
 log = logging.getLogger(__name__)
@@ -30,7 +30,6 @@ END = "run/end"
 SIGNS = (HEARTBEAT, "run/start", END)
 NAMES = [name.encode() for name in SIGNS]
 MOST = 2**26  # bytes at the end of a journal that are searched for a heartbeat
-BLOCK = 2**18  # bytes per read
 LISTEN_S = 5.0  # how long to wait for a heartbeat from another machine
 
 EVERY_S = 1.0
@@ -174,30 +173,13 @@ def _newest_heartbeat(file: Path, begin: int) -> tuple[HeartbeatRecord | None, i
             size = os.fstat(text.fileno()).st_size
             begin = begin if begin <= size else 0  # it was replaced
             end = 0
-            for place, lines in _lines_reversed(text, max(begin, size - MOST), size):
+            for place, lines in lines_reversed(text, max(begin, size - MOST), size):
                 end = max(end, place + len(lines))
                 if (sign := _last_heartbeat(lines)) is not None:
                     return sign, end
             return None, max(begin, end)
     except OSError:
         return None, 0
-
-
-def _lines_reversed(text: BinaryIO, begin: int, end: int) -> Iterator[tuple[int, bytes]]:
-    """Yield (offset, complete lines) blocks, from `end` back to `begin`.
-
-    An incomplete last line is omitted; a later call reads it once it is complete.
-    """
-    rest = b""  # tail of a line that starts in the preceding block
-    while end > begin:
-        start = max(begin, end - BLOCK)
-        text.seek(start)
-        block = text.read(end - start) + rest
-        whole = block.rfind(b"\n") + 1
-        first = block.find(b"\n") + 1 if start > begin else 0
-        if whole:
-            yield start + first, block[first:whole]
-        end, rest = start, block[:first] if whole else block
 
 
 def _last_heartbeat(lines: bytes) -> HeartbeatRecord | None:

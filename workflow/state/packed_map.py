@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import zlib
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache
 from itertools import groupby
+from typing import NamedTuple
 
 import numpy as np
 
@@ -20,13 +21,24 @@ PAGE_ROWS = 1024
 Index = tuple[int, int, int]
 
 
+class Group(NamedTuple):
+    """The rows of a page that have one stream and one value."""
+
+    stream: int
+    value: int
+    rows: int
+    first: int  # iteration
+    last: int
+
+
 class PackedMap:
     """Maps (stream, iteration, box) numbers to integers. Rows can be added in any order."""
 
     def __init__(self) -> None:
         self._pages: list[bytes] = []
         self._firsts: list[Index] = []  # the smallest key of each page
-        self._lasts: dict[int, Index] = {}  # the largest key of each stream
+        self._groups: list[list[Group] | None] = []  # of each page, once they were needed
+        self._lasts: dict[int, Index] = {}  # no key of a stream is larger
 
     def get(self, key: Index) -> int | None:
         """Return the value of a key, or None."""
@@ -52,13 +64,33 @@ class PackedMap:
                 columns = columns[:, np.lexsort(columns[2::-1])]  # stable, so new rows come first
                 columns = columns[:, np.append(True, np.diff(columns[:3]).any(axis=0))]
             parts = np.array_split(columns, max(1, columns.shape[1] // PAGE_ROWS), axis=1)
-            self._pages[page : page + 1] = map(_encode, parts)
-            self._firsts[page : page + 1] = [tuple(part[:3, 0].tolist()) for part in parts]
+            self._replace(page, parts)
 
-    def rows(self) -> Iterator[list[int]]:
-        """Yield [stream, iteration, box, value] in ascending order."""
-        for page in self._pages:
-            yield from _decode(page).T.tolist()
+    def remove(self, keys: Iterable[Index]) -> None:
+        """Remove rows, rewriting each affected page once."""
+        groups = [(page, {*some}) for page, some in groupby(sorted(keys), self._page_of)]
+        for page, some in reversed(groups):
+            columns = _decode(self._pages[page])
+            kept = columns[:, [tuple(key) not in some for key in columns[:3].T.tolist()]]
+            self._replace(page, [kept] if kept.size else [])
+        if not self._pages:
+            self._lasts.clear()
+
+    def groups(self) -> Iterator[Group]:
+        """Yield the groups of every page. Only the first call after a change decodes a page."""
+        for page in range(len(self._pages)):
+            yield from self._groups_of(page)
+
+    def pages(self, wanted: Callable[[Group], bool] | None = None) -> Iterator[Array]:
+        """Yield the columns (4, rows) of all pages, or of those that have a wanted group."""
+        for page, packed in enumerate(self._pages):
+            if wanted is None or any(map(wanted, self._groups_of(page))):
+                yield _decode(packed)
+
+    def rows(self, wanted: Callable[[Group], bool] | None = None) -> Iterator[list[int]]:
+        """Yield [stream, iteration, box, value] for every row of `pages`, in ascending order."""
+        for columns in self.pages(wanted):
+            yield from columns.T.tolist()
 
     def state(self) -> dict[str, Array]:
         """Return the concatenated "pages" and their sizes, "page_bytes"."""
@@ -67,20 +99,43 @@ class PackedMap:
             "page_bytes": np.fromiter(map(len, self._pages), np.int64),
         }
 
+    def load_state(self, state: Mapping[str, Array]) -> None:
+        """Fill an empty map from `state`. Raise ValueError if it is damaged."""
+        *pages, rest = np.split(state["pages"], np.cumsum(state["page_bytes"]))
+        if len(rest):
+            raise ValueError(f"{len(rest)} bytes belong to no page")
+        for page in pages:
+            try:
+                columns = _decode(packed := page.tobytes())
+            except zlib.error as e:
+                raise ValueError(str(e)) from e
+            self._pages.append(packed)
+            self._firsts.append(tuple(columns[:3, 0].tolist()))
+            self._groups.append(_grouped(columns))
+            ends = np.append(columns[0, 1:] != columns[0, :-1], True)
+            self._lasts |= {key[0]: tuple(key) for key in columns[:3, ends].T.tolist()}
+
+    def _replace(self, page: int, parts: Sequence[Array]) -> None:
+        self._pages[page : page + 1] = map(_encode, parts)
+        self._firsts[page : page + 1] = [tuple(part[:3, 0].tolist()) for part in parts]
+        self._groups[page : page + 1] = [None] * len(parts)
+
+    def _groups_of(self, page: int) -> list[Group]:
+        if (groups := self._groups[page]) is None:
+            groups = self._groups[page] = _grouped(_decode(self._pages[page]))
+        return groups
+
     def _page_of(self, key: Index) -> int:
         return max(0, bisect_right(self._firsts, key) - 1)
 
 
-def stored_rows(state: Mapping[str, Array]) -> Iterator[list[int]]:
-    """Yield the rows of a `PackedMap.state`. Raise ValueError if it is damaged."""
-    *pages, rest = np.split(state["pages"], np.cumsum(state["page_bytes"]))
-    if len(rest):
-        raise ValueError(f"{len(rest)} bytes belong to no page")
-    try:
-        for page in pages:
-            yield from _decode(page.tobytes()).T.tolist()
-    except zlib.error as e:
-        raise ValueError(str(e)) from e
+def _grouped(columns: Array) -> list[Group]:
+    stream, iteration, _, value = columns[:, np.lexsort((columns[3], columns[0]))]  # stable
+    changes = (stream[1:] != stream[:-1]) | (value[1:] != value[:-1])
+    firsts = np.flatnonzero(np.append(True, changes))
+    lasts = np.append(firsts[1:], len(value)) - 1
+    fields = stream[firsts], value[firsts], lasts - firsts + 1, iteration[firsts], iteration[lasts]
+    return [Group(*group) for group in np.array(fields).T.tolist()]
 
 
 def _encode(columns: Array) -> bytes:

@@ -5,6 +5,8 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Mapping
 
+import numpy as np
+
 
 class Progressions(Mapping[int, int]):
     """An insert-only mapping of integers, stored as arithmetic progressions; also usable as a set.
@@ -15,9 +17,15 @@ class Progressions(Mapping[int, int]):
     def __init__(self, keys: Iterable[int] = ()) -> None:
         self._runs: list[tuple[range, int, int]] = []  # keys, first value, step of the values
         self._others: dict[int, int] = {}
-        self._count = 0
-        for key in sorted(keys):
-            self.add(key)
+        ordered = np.unique(np.fromiter(keys, np.int64))
+        self._count, start = len(ordered), 0
+        turns = np.flatnonzero(np.diff(ordered, 2)) + 1  # keys after which the spacing changes
+        for end in [*turns.tolist(), len(ordered) - 1]:
+            if end > start or end == start == len(ordered) - 1:
+                first, last = int(ordered[start]), int(ordered[end])
+                gap = (last - first) // (end - start) if end > start else 1
+                self._runs.append((range(first, last + 1, gap), 0, 0))
+                start = end + 1
 
     def add(self, key: int, value: int = 0) -> None:
         """Insert a key, unless it is present."""

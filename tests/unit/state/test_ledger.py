@@ -182,3 +182,22 @@ def test_a_stored_ledger_of_format_3_opens_and_still_detects_a_second_outcome():
     assert len(restored(state, lambda box: box.iteration != 50).entries) == 2996
     with pytest.raises(CheckpointError, match="Cannot restore the ledger"):
         restored({**state, "pages": state["pages"][:-9]})
+
+
+def test_a_restore_looks_only_at_the_pages_that_may_be_ahead(monkeypatch):
+    monkeypatch.setattr("workflow.state.ledger.RECENT", 64)
+    monkeypatch.setattr("workflow.state.packed_map.PAGE_ROWS", 16)
+    state, asked, ledger = LedgerTable().of(long_ledger(2000, 4)), [], Ledger()
+    ahead = restore_ledger(
+        ledger,
+        state,
+        until=lambda box: asked.append(box) or box.iteration < 50 * 470,
+        accepts_all=lambda stream, first, last: last < 50 * 470,
+    )
+    assert (len(ahead), len(ledger.entries), len(set(ledger.entries))) == (120, 1880, 1880)
+    assert len(asked) < 160
+    assert ledger.balance().fates == long_ledger(1880, 4).balance().fates
+    assert ledger.entries.iterations("s").tolist() == [*range(0, 50 * 470, 50)]
+    assert ledger.entries.boxes("s", 100) == [0, 1, 2, 3]
+    ledger.produced(key(50 * 470))
+    assert ledger.without_end() == [key(50 * 470)]

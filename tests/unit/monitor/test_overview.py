@@ -1,0 +1,173 @@
+"""Readers that start from a snapshot agree with a reading of the whole journal."""
+
+import copy
+import random
+
+import numpy as np
+import pytest
+
+from workflow.cli import console
+from workflow.monitor import overview_reader, run_data
+from workflow.monitor.envelope import BUCKETS, Envelope
+from workflow.monitor.overview import RunOverview
+from workflow.monitor.overview_reader import OverviewReader, read_overview
+from workflow.monitor.report_html import render_report
+from workflow.page import cache
+from workflow.page.state import PageState
+from workflow.state.journal import Journal, read_journal
+from workflow.state.journal_reader import events_reversed, tail
+
+EVERY_BYTES = 4000
+AHEAD = 30  # iterations that are read before training reaches them
+
+
+@pytest.fixture(autouse=True)
+def _frequent_snapshots(monkeypatch):
+    monkeypatch.setattr(overview_reader, "EVERY_BYTES", EVERY_BYTES)
+    monkeypatch.setattr(console, "EVERY_BYTES", EVERY_BYTES)
+
+
+@pytest.fixture
+def journal(tmp_path):
+    with Journal(tmp_path / "journal/run.jsonl", "run") as journal:
+        read_ahead(journal, range(AHEAD))
+        yield journal
+
+
+def read_ahead(journal, iterations):
+    for step in iterations:
+        journal.write("stream/iteration", stream="s", step=step, value=2, held_out=step % 5 == 0)
+        journal.write("stream/bytes", stream="s", step=step, terms={"read": 100})
+        if step % 7 == 0:
+            journal.write("frame/dropped", stream="s", step=step, value=1, by="cut", why="short")
+
+
+def train(journal, steps, *, reads=True):
+    for step in steps:
+        read_ahead(journal, [step + AHEAD] if reads else [])
+        journal.write("sample/insert", step=step, value=2)
+        journal.write("learner/loss", learner="a", step=step, value=random.random())
+        journal.write("reduce/update", step=step)
+
+
+def resume(journal, step, since):
+    ahead = [*range(step, step + AHEAD)]
+    journal.write("run/resume", step=step, since=since, stream="s", after=step - 1, ahead=ahead)
+    read_ahead(journal, ahead)
+
+
+def facts(overview):
+    tally = overview.tally
+    counts = tally.steps, tally.seen, tally.samples, tally.dropped, tally.bytes, tally.loss.points
+    return (
+        counts,
+        overview.notes(),
+        np.array(overview.curves["learner/loss"]["a"].points()).tolist(),
+    )
+
+
+def from_the_start(folder):
+    overview = RunOverview()
+    for event in read_journal(folder):
+        overview.take(event)
+    return overview
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_snapshots_survive_any_sequence_of_rollbacks(tmp_path, journal, seed):
+    rng, step, follower = random.Random(seed), 0, OverviewReader(tmp_path)
+    for _ in range(6):
+        train(journal, range(step, step := step + rng.randrange(1, 40)))
+        since, lost = journal.size(), rng.randrange(1, 40)
+        train(journal, range(step, step + lost))
+        follower.read()
+        if rng.random() < 0.5:
+            resume(journal, step, since)
+        else:
+            journal.write("run/repeat", step=step)
+            train(journal, range(step, step := step + lost), reads=False)
+        expected = facts(from_the_start(tmp_path))
+        assert facts(read_overview(tmp_path).overview) == expected
+        assert len(follower.read()) <= 1  # earlier events are not announced again
+        assert facts(follower.overview) == expected
+
+
+def test_a_resumed_long_run_is_read_from_near_its_checkpoint(tmp_path, journal):
+    train(journal, range(600))
+    since = journal.size()
+    train(journal, range(600, 620))
+    read_overview(tmp_path)
+    assert len([*(tmp_path / "snapshots").iterdir()]) < 15 < journal.size() / EVERY_BYTES / 4
+    resume(journal, 600, since)
+    reader = OverviewReader(tmp_path)
+    assert len([*reader.each()]) < 250 < len([*read_journal(tmp_path)]) / 10
+    assert facts(reader.overview) == facts(from_the_start(tmp_path))
+
+
+def test_the_page_goes_on_from_an_earlier_snapshot_after_a_resume(tmp_path, journal):
+    page, follower = PageState(tmp_path), tail(tmp_path)
+    for steps in (range(50), range(50, 60)):
+        since = journal.size()
+        train(journal, steps)
+        for event in follower.each():
+            page.take(event)
+        cache.save(tmp_path, page, follower)
+    resume(journal, 50, since)
+    follower, whole = tail(tmp_path), PageState(tmp_path)
+    page = cache.load(tmp_path, follower)
+    assert follower.size() == since
+    for state, events in ((page, follower.each()), (whole, read_journal(tmp_path))):
+        for event in events:
+            state.take(event)
+    for part in ("ledger", "reasons", "words"):
+        assert page.news(0, 0.0)[part] == whole.news(0, 0.0)[part]
+
+
+def test_a_report_reads_no_tables_and_later_tables_are_those_of_the_snapshot(
+    tmp_path, journal, monkeypatch
+):
+    monkeypatch.setattr(run_data, "EAGER_BYTES", 0)
+    train(journal, range(100))
+    run = run_data.load_run(tmp_path)
+    assert "took 100 training steps" in render_report(run)
+    assert "_journal" not in vars(copy.copy(run))
+    journal.write("run/repeat", step=50)
+    train(journal, range(50, 60))
+    assert run.learner.loss.step.tolist() == [*range(100)]
+
+
+def test_the_console_skips_a_long_backlog_and_saves_nothing_wrong(
+    tmp_path, journal, monkeypatch, capsys
+):
+    monkeypatch.setattr(console, "BACKLOG_BYTES", 5 * EVERY_BYTES)
+    train(journal, range(200))
+    with console.RunDisplay(tmp_path, plain=True) as display:
+        display.turn()
+        train(journal, range(200, 220))
+    printed = capsys.readouterr().out
+    assert "counts shown omit" in printed
+    assert "samples 40 | steps 220" in printed
+    assert read_overview(tmp_path).overview.tally.samples == 440
+    with console.RunDisplay(tmp_path, plain=True):
+        train(journal, range(220, 221))
+    assert "samples 442 | steps 221" in capsys.readouterr().out
+
+
+def test_events_are_found_from_the_end(journal):
+    since = journal.size()
+    train(journal, range(1000))
+    found = [*events_reversed(journal.path, ["reduce/update"], start=since)]
+    assert [event["step"] for _, event in found] == [*reversed(range(1000))]
+    assert b'"step":500' in journal.path.read_bytes()[found[499][0] :].partition(b"\n")[0]
+
+
+def test_an_envelope_is_even_and_keeps_spikes():
+    envelope, values = Envelope(), np.random.default_rng(0).random(20 * BUCKETS)
+    values[[5, 30_000]] = 9.0, -9.0
+    for x, y in enumerate(values.tolist()):
+        envelope.add(x, y)
+    x, y = envelope.points()
+    assert len(x) <= 2 * BUCKETS
+    assert np.diff(x).max() < 64
+    assert {5, 30_000} <= set(x)
+    np.testing.assert_array_equal(y, values[x.astype(int)])

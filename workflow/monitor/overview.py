@@ -1,0 +1,102 @@
+"""What the terminal, the metrics and the report show of a run, in a size that does not grow."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+
+from workflow.monitor.envelope import Envelope
+from workflow.monitor.run_stats import RunStats, numbers, sanitise, step_of
+from workflow.state.journal import Event, number
+
+CURVES = 64  # per chart
+FAULTS = ("learner/lost", "transform/lost", "shard/lost", "reducer/lost", "producer/lost")
+MARKS = 500  # faults that are marked in the loss chart
+NOTES = 200  # kept from the start of a run, and as many from its end
+PICTURES = 4  # kinds of image per event name
+
+
+class RunOverview:
+    """Feed it events in time order; malformed values are tolerated.
+
+    Attributes:
+        tally: The counters.
+        curves: By event name, then by learner, stream or term.
+        pictures: The latest event of each kind of image, by event name and image name.
+        faults: The training step and a description of each process failure.
+    """
+
+    def __init__(self) -> None:
+        self.tally = RunStats()
+        self.curves: dict[str, dict[str, Envelope]] = {}
+        self.pictures: dict[str, dict[str, Event]] = {}
+        self.faults: list[tuple[float, str]] = []
+        self._first_notes: list[str] = []
+        self._last_notes: deque[str] = deque(maxlen=NOTES)
+        self._notes = 0
+
+    def take(self, event: Event) -> str | None:
+        """Process an event, and return a line to display if it is notable."""
+        if (note := self.tally.add(event)) is not None:
+            (self._first_notes if self._notes < NOTES else self._last_notes).append(note)
+            self._notes += 1
+        if (take := _TAKE.get(event["event"])) is not None:
+            take(self, event)
+        return note
+
+    def withdraw(self, event: Event) -> None:
+        """Subtract an event of an iteration that a resumed run reads again."""
+        self.tally.withdraw(event)
+
+    def notes(self) -> list[str]:
+        """Return the notable events, omitting the middle of a long list."""
+        left_out = self._notes - len(self._first_notes) - len(self._last_notes)
+        gap = [f"... {left_out} more, in the journal ..."] if left_out else []
+        return [*self._first_notes, *gap, *self._last_notes]
+
+    def _add(self, event: Event, name: object, x: float | None, y: float | None) -> None:
+        if x is None or y is None or name is None:
+            return
+        curves, name = self.curves.setdefault(event["event"], {}), sanitise(name, 60)
+        if name in curves:
+            curves[name].add(x, y)
+        elif len(curves) < CURVES:
+            curves.setdefault(name, Envelope()).add(x, y)
+
+    def _loss(self, event: Event) -> None:
+        self._add(event, event.get("learner"), step_of(event), number(event.get("value")))
+
+    def _held_out_loss(self, event: Event) -> None:
+        self._add(event, "held out", step_of(event), number(event.get("value")))
+
+    def _terms(self, event: Event) -> None:
+        for term, value in numbers(event.get("terms")).items():
+            self._add(event, term, step_of(event), value)
+
+    def _iteration(self, event: Event) -> None:
+        since_s = event["t"] - (self.tally.first_t or 0.0)
+        self._add(event, event.get("stream"), since_s, step_of(event))
+
+    def _picture(self, event: Event) -> None:
+        if "name" in event:
+            pictures = self.pictures.setdefault(event["event"], {})
+            pictures[str(event["name"])] = event
+            if len(pictures) > PICTURES:
+                del pictures[max(pictures)]
+
+    def _fault(self, event: Event) -> None:
+        if (step := step_of(event)) is not None and len(self.faults) < MARKS:
+            words = f"{event['event'].replace('/', ' ')} {event.get('learner', '')}"
+            self.faults.append((float(step), sanitise(words)))
+
+
+_TAKE: dict[str, Callable[[RunOverview, Event], None]] = {
+    "learner/loss": RunOverview._loss,
+    "learner/heldout_loss": RunOverview._held_out_loss,
+    "forgetting/loss": RunOverview._terms,
+    "physics/fields": RunOverview._terms,
+    "stream/iteration": RunOverview._iteration,
+    "physics/picture": RunOverview._picture,
+    "learner/picture": RunOverview._picture,
+    **dict.fromkeys(FAULTS, RunOverview._fault),
+}
