@@ -787,6 +787,7 @@ NAMES: dict[str, str] = {
     "workflow.state.checkpoint:set_aside": "retire_checkpoints",
     "workflow.state.forgetting:Row": "ForgettingRow",
     "workflow.state.journal:Undone": "RollbackFilter",
+    "workflow.state.journal:has": "file_contains",
     "workflow.state.journal_reader:Batches": "EventBatches",
     "workflow.state.journal_reader:Tail": "JournalTail",
     "workflow.state.journal_reader:events_of": "iter_events",

@@ -17,7 +17,7 @@ from typing import Any
 from workflow.monitor import svg
 from workflow.monitor.overview import RunOverview
 from workflow.monitor.overview_reader import read_overview
-from workflow.monitor.run_data import RunData
+from workflow.monitor.run_data import EventTable, RunData
 from workflow.monitor.run_stats import sanitise
 from workflow.monitor.terminal import LiveView
 from workflow.monitor.thumbnails import decode_thumbnail, parse_axis, to_png
@@ -66,8 +66,8 @@ def render_report(run: RunData) -> str:
     name = sanitise(run.config.get("name") or run.folder.resolve().name)
     parts = {
         "": _table(view.rows()),
-        "Curves": "".join(render_curves(overview)) or "<p>Nothing was measured yet.</p>",
-        "Physics": "".join(render_physics(overview)) or "<p>No iteration was previewed.</p>",
+        "Curves": "".join(_curves(overview)) or "<p>Nothing was measured yet.</p>",
+        "Physics": "".join(_physics(overview)) or "<p>No iteration was previewed.</p>",
         "Ledger": render_ledger(run.summary),
         "Forgetting": render_matrix(view.tally.forgetting.as_dict()),
         "Events": f"<ul>{''.join(f'<li>{escape(note)}</li>' for note in overview.notes())}</ul>",
@@ -110,8 +110,24 @@ def render_outcome(run: RunData, view: LiveView, broken: int = 0) -> str:
     return " ".join(told)
 
 
-def render_curves(overview: RunOverview) -> Iterator[str]:
+def render_curves(run: RunData) -> Iterator[str]:
     """Yield charts of the losses and of stream progress."""
+    return _curves(read_overview(run.folder).overview)
+
+
+def render_physics(tables: Mapping[str, EventTable]) -> Iterator[str]:
+    """Yield the field energy chart and the latest image of each kind."""
+    overview = RunOverview()
+    for name in tables.keys() & {"physics/fields", "physics/picture", "learner/picture"}:
+        columns = {column: values.tolist() for column, values in tables[name].columns.items()}
+        for values in zip(*columns.values(), strict=True):
+            row = dict(zip(columns, values, strict=True))
+            terms = {c.removeprefix("terms/"): row[c] for c in row if c.startswith("terms/")}
+            overview.take({**row, "event": name, "terms": terms})
+    return _physics(overview)
+
+
+def _curves(overview: RunOverview) -> Iterator[str]:
     losses = sorted(_lines(overview, "learner/loss"), key=lambda line: line.name)
     yield _titled(
         "Loss of each learner, and on held-out data",
@@ -128,8 +144,7 @@ def render_curves(overview: RunOverview) -> Iterator[str]:
     yield _titled("Latest iteration received", came, x="time since the start [s]", y="iteration")
 
 
-def render_physics(overview: RunOverview) -> Iterator[str]:
-    """Yield the field energy chart and the latest image of each kind."""
+def _physics(overview: RunOverview) -> Iterator[str]:
     lines = _lines(overview, "physics/fields")
     yield _titled("Field energy", lines, x="iteration", y="mean energy density [J/m³]")
     for name in ("physics/picture", "learner/picture"):

@@ -26,7 +26,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path, PurePath
 from types import TracebackType
-from typing import Any
+from typing import Any, BinaryIO
 
 import numpy as np
 import orjson
@@ -300,8 +300,8 @@ RESUMED = encode({"event": "run/re"})[1:-3]  # occurs in every line of ROLLBACKS
 class RollbackFilter:
     """Identifies the lines of a file that were rolled back."""
 
-    def __init__(self, rollbacks: Sequence[tuple[int, Event]] = ()) -> None:
-        self.rollbacks = rollbacks  # (byte offset, event)
+    def __init__(self, resumes: Sequence[tuple[int, Event]] = ()) -> None:
+        self.rollbacks = resumes  # (byte offset, event)
         self._at = 0
 
     @classmethod
@@ -357,6 +357,16 @@ def _is_of(event: Event | None, resume: Event) -> bool:
         return False
     step, until = number(event.get("step")), number(resume.get("step"))
     return step is not None and until is not None and step < until
+
+
+def file_contains(file: BinaryIO, text: bytes) -> bool:
+    """Return whether `text` occurs in the rest of a file."""
+    end = b""
+    while block := file.read(1 << 20):
+        if text in end + block:
+            return True
+        end = block[-len(text) :]
+    return False
 
 
 def _is_ahead(event: Event | None, resume: Event) -> bool:

@@ -1,6 +1,7 @@
 """Readers that start from a snapshot agree with a reading of the whole journal."""
 
 import copy
+import json
 import random
 
 import numpy as np
@@ -14,11 +15,19 @@ from workflow.monitor.overview_reader import OverviewReader, read_overview
 from workflow.monitor.report_html import render_report
 from workflow.page import cache
 from workflow.page.state import PageState
+from workflow.state.checkpoint import write_checkpoint
 from workflow.state.journal import Journal, read_journal
 from workflow.state.journal_reader import events_reversed, tail
 
 EVERY_BYTES = 4000
 AHEAD = 30  # iterations that are read before training reaches them
+SUMMARY = r"""{
+    "status": "failed", "reason": "ValueError: no\n  in model.py\u001b", "ledger_closed": true,
+    "ledger": {"produced": 0, "reasons": {}}, "loss_first": null, "loss_last": null, "samples": 9,
+    "training_steps": 7, "first_step_s": 1, "wall_s": 2, "bytes": {}, "partners": {}, "restarts": 0,
+    "weights_digest": null, "weights_agree": null, "learners_alive": 0, "updates_skipped": 0,
+    "suspects": {}, "recording": []
+}"""
 
 
 @pytest.fixture(autouse=True)
@@ -171,3 +180,16 @@ def test_an_envelope_is_even_and_keeps_spikes():
     assert np.diff(x).max() < 64
     assert {5, 30_000} <= set(x)
     np.testing.assert_array_equal(y, values[x.astype(int)])
+
+
+def test_a_failed_run_prints_its_error_in_lines_and_names_its_weights(tmp_path, capsys):
+    summary = json.loads(SUMMARY)
+    facts = {"weights_digest": "abc123"}
+    write_checkpoint(tmp_path / "checkpoints", step=7, state={}, moments={}, facts=facts, keep=1)
+    console.print_summary(summary, tmp_path)
+    first, second, *rest = capsys.readouterr().out.splitlines()
+    assert first.split() == ["status", "failed", "(ValueError:", "no"]
+    assert second.split() == ["in", "model.py?)"]
+    assert "weights abc123 in the checkpoint step-000007" in [" ".join(s.split()) for s in rest]
+    note = RunOverview().take({"t": 0, "source": "run", "event": "run/end", "why": "a:\n  b\x1b"})
+    assert note.endswith("run/end: a: b?")

@@ -8,7 +8,9 @@ import sys
 import numpy as np
 import pytest
 
+from workflow.driver import resume
 from workflow.errors import CheckpointError
+from workflow.state import checkpoint
 from workflow.state.checkpoint import (
     ResumeState,
     list_checkpoints,
@@ -204,3 +206,15 @@ def test_weights_are_usable_if_no_checkpoint_has_its_resume_files(tmp_path):
     for step in (1, 2):
         (write(tmp_path, step, rest=ResumeState()) / "resume.safetensors").unlink()
     assert newest_step(tmp_path) == 2
+
+
+def test_a_resume_checksums_each_file_once(tmp_path, monkeypatch):
+    for step in (1, 2):
+        parts = {"state": {"weights/w": np.ones(3)}, "moments": {}, "rest": ResumeState()}
+        write_checkpoint(tmp_path / "checkpoints", step=step, facts={}, keep=2, **parts)
+    read, original = [], checkpoint._size_and_sum
+    monkeypatch.setattr(checkpoint, "_size_and_sum", lambda f: read.append(f) or original(f))
+    saved = resume.find(tmp_path)
+    assert sorted(file.name for file in read) == sorted(saved.facts["files"])
+    (saved.path / "optimizer.safetensors").write_bytes(b"")
+    assert resume.find(tmp_path).facts["step"] == 1
