@@ -9,9 +9,11 @@ from __future__ import annotations
 
 import json
 import logging
+import math
 import os
 import re
 import socket
+import struct
 import time
 from collections import Counter
 from collections.abc import Iterable, Iterator
@@ -19,6 +21,8 @@ from contextlib import suppress
 from functools import lru_cache
 from importlib.util import find_spec
 from pathlib import Path
+
+import google_crc32c
 
 from workflow.monitor.run_stats import step_of
 from workflow.state.journal import Event, number
@@ -30,44 +34,72 @@ FOLDER = "tensorboard"  # in the run folder
 COUNTERS = "counters.json"  # in FOLDER
 FLUSH_S = 2.0
 SIDE_FIELDS = ("norm", "busy_s", "wait_s", "blocked_s", "bytes")  # exported in addition to `value`
+_WALL_TIME = struct.Struct("<Bd")  # the first field of an event
 
 
 class ScalarFile:
-    """One event file. Scalars are buffered until `flush`. Needs the `tensorboard` extra."""
+    """One event file. Scalars are buffered until `flush`.
+
+    The driver exports every step, so the protocol buffers and their TFRecord frames are encoded
+    here, which is several times faster than TensorBoard's writer.
+    """
 
     def __init__(self, folder: Path) -> None:
-        from tensorboard.compat.proto import event_pb2
-        from tensorboard.summary.writer.record_writer import RecordWriter
-
-        self._event, self._writer = event_pb2.Event, RecordWriter
         folder.mkdir(parents=True, exist_ok=True)
         name = f"events.out.tfevents.{time.time_ns()}.{socket.gethostname()}.{os.getpid()}"
         self._path = folder / name
-        self._events = [self._event(wall_time=time.time(), file_version="brain.Event:2")]
+        self._events = [_WALL_TIME.pack(0x09, time.time()) + _field(3, b"brain.Event:2")]
         self._path.touch()
 
     def add(self, numbers: Iterable[tuple[str, float]], *, step: int, t: float) -> None:
         """Add (tag, value) pairs for one step at Unix time `t`."""
-        event = self._event(wall_time=t, step=step)
-        for tag, value in numbers:
-            event.summary.value.add(
-                tag=tag.encode(errors="replace"),
-                tensor={"dtype": "DT_FLOAT", "tensor_shape": {}, "float_val": [value]},
-                metadata={
-                    "plugin_data": {"plugin_name": "scalars"},
-                    "data_class": "DATA_CLASS_SCALAR",
-                },
-            )
-        self._events.append(event)
+        summary = b"".join([_scalar(tag) + _float32(value) for tag, value in numbers])
+        head = _WALL_TIME.pack(0x09, t) + b"\x10" + _varint(step % 2**64)
+        self._events.append(head + _field(5, summary))
 
     def flush(self) -> None:
         """Append the buffered events to the file. Raises OSError if that fails."""
         events, self._events = self._events, []
         if events:
             with self._path.open("ab") as file:
-                writer = self._writer(file)
-                for event in events:
-                    writer.write(event.SerializeToString())
+                file.write(b"".join([_length(len(e)) + e + _checksum(e) for e in events]))
+
+
+def _varint(number: int) -> bytes:
+    if number < 128:
+        return bytes((number,))
+    return bytes((number & 127 | 128,)) + _varint(number >> 7)
+
+
+def _field(number: int, content: bytes) -> bytes:
+    return bytes((number << 3 | 2,)) + _varint(len(content)) + content
+
+
+@lru_cache(maxsize=4096)
+def _scalar(tag: str) -> bytes:
+    """Return a Summary.Value without its last four bytes, which are the number."""
+    metadata = _field(1, _field(1, b"scalars")) + b"\x20\x01"  # plug-in, and DATA_CLASS_SCALAR
+    tensor = b"\x08\x01" + _field(2, b"") + _field(5, bytes(4))  # DT_FLOAT, no axes, the number
+    value = _field(1, tag.encode(errors="replace")) + _field(9, metadata) + _field(8, tensor)
+    return _field(1, value)[:-4]
+
+
+def _float32(value: float) -> bytes:
+    try:
+        return struct.pack("<f", value)
+    except OverflowError:
+        return struct.pack("<f", value * math.inf)
+
+
+@lru_cache(maxsize=1024)
+def _length(size: int) -> bytes:
+    length = size.to_bytes(8, "little")
+    return length + _checksum(length)
+
+
+def _checksum(data: bytes) -> bytes:
+    crc = int(google_crc32c.value(data))
+    return (((crc >> 15 | crc << 17) + 0xA282EAD8) % 2**32).to_bytes(4, "little")
 
 
 class TensorBoardExporter:
@@ -164,8 +196,7 @@ def scalars(event: Event) -> Iterator[tuple[str, float]]:
                 yield f"{name}/{term}", value
     area = name.partition("/")[0]
     for field in SIDE_FIELDS:
-        value = number(event.get(field))
-        if value is not None:
+        if field in event and (value := number(event[field])) is not None:
             yield f"{area}/{field}", value
 
 
