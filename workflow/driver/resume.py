@@ -106,7 +106,7 @@ class LoadedCheckpoint:
 
 def find(place: Path) -> LoadedCheckpoint:
     """Load the newest complete checkpoint of a run, skipping damaged ones with a warning."""
-    return read_newest_valid(place, read, reads_all=True)
+    return read_newest_valid(place, read)
 
 
 def read(path: Path) -> LoadedCheckpoint:

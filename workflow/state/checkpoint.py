@@ -22,6 +22,7 @@ import shutil
 import zlib
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
+from contextvars import ContextVar, copy_context
 from dataclasses import dataclass, field
 from itertools import islice
 from pathlib import Path
@@ -51,6 +52,7 @@ MOMENTS, RESUME = "moments", "resume"
 UNDONE = "undone-"  # prefix of a checkpoint that was rolled back
 ASIDE = ".old"  # suffix of a checkpoint being replaced by another of the same step
 CHUNK = 2**20  # bytes
+_VERIFIED: ContextVar[Path | None] = ContextVar("verified", default=None)  # by `read_newest_valid`
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -184,20 +186,21 @@ def list_checkpoints(place: Path) -> list[Path]:
     return sorted(found, key=_order, reverse=True)
 
 
-def read_newest_valid(place: Path, read: Callable[[Path], T], *, reads_all: bool = False) -> T:
+def read_newest_valid(place: Path, read: Callable[[Path], T]) -> T:
     """Return `read(path)` for the newest intact checkpoint that raises no CheckpointError.
 
-    If none is intact, one is accepted whose damage is in files that `read` does not need. With
-    `reads_all`, `read` verifies every file itself.
+    If none is intact, one is accepted whose damage is in files that `read` does not need.
     """
     found, damaged = list_checkpoints(place), []
     for path in found:
         try:
-            if len(found) > 1 and not reads_all:
+            if len(found) > 1:
                 damaged.append(path)
                 verify_checkpoint(path)
                 damaged.pop()
-            return read(path)
+            context = copy_context()
+            context.run(_VERIFIED.set, path if len(found) > 1 else None)
+            return context.run(read, path)
         except CheckpointError as e:
             log.warning("Skipping a checkpoint: %s", e)
     for path in damaged:
@@ -370,6 +373,8 @@ def _arrays(path: Path, kind: str, facts: Mapping[str, Any]) -> dict[str, Array]
 def _checked(path: Path, name: str, facts: Mapping[str, Any]) -> Path:
     """Verify the size and CRC-32 of a checkpoint file and return its path."""
     wanted = facts["files"].get(name)
+    if wanted is not None and _VERIFIED.get() == path:
+        return path / name
     try:
         got = _size_and_sum(path / name)
     except OSError as e:
