@@ -50,6 +50,7 @@ from learners.state.snapshots import (
     view_weights,
     with_weights,
 )
+from workflow.averaging.blocks import GradientShape
 from workflow.diagnosis import activity
 from workflow.digests import digest_of
 from workflow.errors import ConfigError, DataError
@@ -62,18 +63,7 @@ log = logging.getLogger(__name__)
 EVALUATION_ROWS = 32  # rows evaluated at once: bounds the memory
 LAST_STEP = "optimizer/last_step"  # state key: training step of the last applied update
 SKIPPED = "optimizer/skipped"  # state key: earlier steps without an update, if there were any
-# Methods that blocks bypass or define themselves.
-RESERVED = (
-    "gradient",
-    "vote",
-    "basis",
-    "apply",
-    "describe",
-    "listen",
-    "connect",
-    "train",
-    "roll_back",
-)
+WRAPPERS = ("gradient", "vote", "basis", "apply")  # of `backward` and `step`
 
 
 class TorchLearner:
@@ -140,10 +130,10 @@ class TorchLearner:
             ) from e
 
     @classmethod
-    def runs_blocks(cls) -> bool:
-        """Return whether this class can train in blocks, which call `backward` and `step`."""
+    def works_in_place(cls) -> bool:
+        """Return whether training may call `backward` and `step` directly, which saves copies."""
         own = [base for base in cls.__mro__ if base not in TorchLearner.__mro__]
-        return not any(name in vars(base) for base in own for name in RESERVED)
+        return not any(name in vars(base) for base in own for name in WRAPPERS)
 
     # ------------------------------------------------------------ construction
 
@@ -236,6 +226,16 @@ class TorchLearner:
                 self._buffers.add(flat[layout.buffer_offset :])
         self.last_step = step
         self._updates += 1
+
+    @property
+    def shape(self) -> GradientShape:
+        """The layout of a flat gradient."""
+        layout = self._layout
+        return GradientShape(self.size, layout.gradient_size, self.size - layout.buffer_offset)
+
+    def parameters(self) -> list[torch.nn.Parameter]:
+        """Return the network's parameters, in the order of a flat gradient."""
+        return [*self._parameters.values()]
 
     @property
     def lr(self) -> float | None:

@@ -33,8 +33,8 @@ from learners.reducers import mean
 from learners.reducers.averager import Averager
 from learners.testing.averaging import SimulatedPeers
 from learners.testing.voting import StepFaults
-from workflow.aggregation.base import StepGradients
-from workflow.aggregation.sharded import ShardedAggregator
+from workflow._legacy.aggregation.base import StepGradients
+from workflow._legacy.aggregation.sharded import ShardedAggregator
 from workflow.averaging import Averaging, Direct, Grid, Mesh, Ring
 from workflow.averaging.plans import LinkCosts, traffic
 from workflow.runtime.dispatcher import Dispatcher, DriverContext, RestartBudget

@@ -17,7 +17,8 @@ import numpy as np
 import torch
 
 from benchmarks.common.rows import row, show
-from learners.peers.direct import DirectAllReduce, bucket_ranges
+from learners.peers.chunks import bucket_ranges
+from learners.peers.direct import DirectAllReduce
 from learners.peers.transport import Transport
 from learners.reducers.rules import Mean
 from learners.testing.peers import local_group, together

@@ -1,86 +1,54 @@
-"""The direct all-reduce: each learner applies the rule to one chunk of all gradients.
+"""The direct all-reduce: each aggregator applies the rule to one chunk of all gradients.
 
-    gradient chunks -> their aggregators -> rule -> update chunks -> all learners
+    gradient chunks -> their aggregators -> rule -> update chunks -> all ranks -> confirmation
 
 A chunk's result depends only on the gradients and their order. The update is therefore bitwise
-independent of the number of learners, and equal to that of a single reducer.
+independent of the number of aggregators.
 """
 
 from __future__ import annotations
 
-import math
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
-from itertools import pairwise
+from collections.abc import Callable, Mapping, Sequence
+from typing import NamedTuple
 
 import numpy as np
 import torch
 from torch import Tensor
 
-from learners.peers.transport import ExchangeFailed, Messages, Transport
-from learners.reducers.angles import symmetrise
-from learners.reducers.means import mean_with_products
+from learners.peers.agreement import AllGather, confirm, own_losses, quorum_reason
+from learners.peers.chunks import Chunk, ChunkAggregator, bucket_ranges, is_finite, split
+from learners.peers.transport import ExchangeFailed, Exchanges, Messages, Transport, complete
 from learners.reducers.mixing import reduce_tolerance
-from learners.reducers.reducer import all_finite
-from learners.reducers.rules import Mean, protect_statistics
-from workflow.averaging.blocks import NOT_FINITE, Block, Claim, Contribution, StepReport
+from learners.reducers.reducer import UNLOOKED
+from workflow.averaging.blocks import Block, Claim, Contribution, StepReport
+from workflow.averaging.traits import RuleTraits
 from workflow.digests import digest_of
-from workflow.errors import DataError
 from workflow.protocols import Rule
 from workflow.types import Array
 
-BUCKET = 2**20  # values from which a separate transfer pays off
-MAX_BUCKETS = 8
-COLUMNS = 2**15  # stacked at a time, so that they stay in the cache
+Rows = Mapping[Chunk, Sequence[Tensor]]  # that range of every gradient
+Owners = tuple[int, ...]
 
 
-@dataclass(frozen=True)
-class Chunk:
-    """A range of the flat gradient and the ranks that aggregate it. The first sends the result."""
+class Finding(NamedTuple):
+    """What an aggregator found in its chunks."""
 
-    first: int
-    last: int
-    owners: tuple[int, ...]
-
-    def of(self, flat: Tensor) -> Tensor:
-        return flat[self.first : self.last]
-
-
-def bucket_ranges(size: int, parameters: int) -> list[tuple[int, int]]:
-    """Split a flat gradient in the order in which the backward pass completes it.
-
-    The values after the first `parameters`, such as changes of buffers, are complete last.
-    """
-    count = min(MAX_BUCKETS, math.ceil(parameters / BUCKET))
-    if count < 2:
-        return [(0, size)]
-    edges = [parameters * i // count for i in range(count + 1)]
-    return [*reversed([*pairwise(edges)]), (parameters, size)]
-
-
-def split(first: int, last: int, block: Block, count: int) -> list[Chunk]:
-    """Divide a range into at most `count` chunks and assign them to the aggregators."""
-    edges = [first + (last - first) * i // count for i in range(count + 1)]
-    ring = 2 * block.aggregators
-    return [
-        Chunk(a, b, ring[i : i + block.replicas])
-        for i, (a, b) in enumerate(pairwise(edges))
-        if a < b
-    ]
+    unusable: frozenset[int]  # positions of gradients
+    failure: str = ""  # of the rule
 
 
 class DirectAllReduce:
     """Aggregates gradients of `size` values, of which the first `parameters` are derivatives.
 
-    For each step, call `begin`, optionally `ready` during the backward pass, and then `finish`.
+    For each step, call `begin`, optionally `ready` during the backward pass, and then `run`.
 
     Args:
         transport: The connections to the group.
         rule: Aggregation rule. It is sharded if it works coordinate by coordinate.
         size: Values per gradient.
         parameters: See `bucket_ranges`.
-        voting: Whether to report digests of the gradients.
+        voting: Whether to compare digests of the gradients.
         buffers: How many of the last values are changes of buffers.
     """
 
@@ -94,35 +62,38 @@ class DirectAllReduce:
         voting: bool,
         buffers: int = 0,
     ) -> None:
-        self._buffers = buffers
-        self._transport, self._rule, self._voting = transport, rule, voting
-        self._rank = transport.group.rank
-        self._sharded = getattr(rule, "by_column", False)
-        overlap = transport.overlaps and self._sharded
+        self._transport, self._configured, self._voting = transport, rule, voting
+        self._rank, self._size, self._buffers = transport.group.rank, size, buffers
+        overlap = transport.overlaps and RuleTraits.of(rule).by_column
         self._ranges = bucket_ranges(size, parameters) if overlap else [(0, size)]
         self._results = transport.allocate(size)  # peers read it while the optimizer uses _update
         self._update = transport.allocate(size)
         self._inbox: dict[tuple[int, int], Tensor] = {}  # by gradient position and first value
         self._buckets: list[list[Chunk]] = []
-        self._started: list[Callable[[], Messages]] = []
-        self._stacked: Array = np.empty(0, np.float32)
-        self._flags = torch.empty(0)  # see `_agree_on_finite`
+        self._apply, self._all_gather = ChunkAggregator(), AllGather(transport)
+        self._rejected: Sequence[str] = ()  # in the previous step
         self.overlaps = len(self._ranges) > 1
-        self.claims: dict[Claim, str] = {}
         self.corrupt: Callable[[Array, int], Array] | None = None  # simulates an attack
+        self.corrupt_replicas = False  # also the chunks that it does not send
 
     def prepare(self, block: Block) -> None:
         """Assign the chunks for a block."""
-        count = len(block.aggregators) if self._sharded else 1
+        self._block, self._rule = block, block.rule or self._configured
+        count = len(block.aggregators) if self._sharded() else 1
         buckets = [some for a, b in self._ranges if (some := split(a, b, block, count))]
         if buckets != self._buckets:
             self._buckets, self._inbox = buckets, {}
-        self._verify, self.claims = block.replicas > 1, {}
-        self._screen, self._quorum = block.screen, block.quorum
+        self._chunks: dict[Owners, list[Chunk]] = defaultdict(list)
+        for chunk in (chunk for bucket in buckets for chunk in bucket):
+            self._chunks[chunk.owners].append(chunk)
+
+    def _sharded(self) -> bool:
+        return RuleTraits.of(self._rule).by_column
 
     def begin(self, step: int, inputs: Sequence[Contribution], own: Mapping[str, Tensor]) -> None:
-        """Start a step. `own` has the buffers for this learner's gradients, by name."""
-        self._step, self._inputs, self._own, self._started = step, inputs, own, []
+        """Start a step. `own` has the buffers for this rank's gradients, by name."""
+        self._step, self._inputs, self._own = step, inputs, own
+        self._started: list[Callable[[], Messages]] = []
 
     def ready(self, first: int, last: int) -> None:
         """Start sending the next buckets, as far as they lie in a completed range of values."""
@@ -131,70 +102,55 @@ class DirectAllReduce:
                 return
             self._started.append(self._scatter(chunks))
 
-    def finish(self, report: StepReport) -> Tensor:
-        """Return the update (size,), which is valid until the next step."""
-        self.ready(0, len(self._update))
-        if self._voting:
-            self._cast_votes()
-        chunks = [chunk for bucket in self._buckets for chunk in bucket]
-        arriving, used = self._receive(), [*range(len(self._inputs))]
-        if self._screen:
-            arrived = dict(arriving)
-            arriving, used = iter(arrived.items()), self._agree_on_finite(chunks, arrived)
-            report.rejected = tuple(one.name for i, one in enumerate(self._inputs) if i not in used)
-        rule = reduce_tolerance(self._rule, len(report.rejected))
-        report.gram = np.zeros((len(used) + 1,) * 2)
-        for chunk, all_rows in arriving:
-            rows = [all_rows[i] for i in used]
-            try:
-                self._aggregate(rule, rows, chunk, report.gram)
-            except (DataError, ExchangeFailed):
-                if all(map(is_finite, rows)):
-                    raise
-                raise ExchangeFailed(NOT_FINITE) from None
-        self._gather(chunks)
-        return self._update
+    def run(self, report: StepReport, spare: Tensor | None = None) -> Exchanges[Tensor | None]:
+        """Return the update (size,), or None if the step is skipped.
 
-    def _receive(self) -> Iterator[tuple[Chunk, list[Tensor]]]:
-        """Yield each chunk that this learner aggregates, with that range of every gradient."""
-        for chunks, wait in zip(self._buckets, self._started, strict=True):
-            received = {peer: list(tensors) for peer, tensors in wait().items()}
-            for chunk in chunks:
-                if self._rank in chunk.owners:
-                    yield chunk, [self._row(chunk, i, received) for i in range(len(self._inputs))]
+        The aggregators leave out the gradients that were unusable in the previous step, and report
+        those that are unusable now. Only if these differ do they aggregate a second time.
 
-    def _agree_on_finite(
-        self, chunks: Sequence[Chunk], arrived: Mapping[Chunk, Sequence[Tensor]]
-    ) -> list[int]:
-        """Return the positions of the gradients that are finite in all chunks.
-
-        Every owner of a chunk flags its rows, and each learner compares the owners' flags. As one
-        of them is honest, no aggregator can have a sound gradient left out.
+        Args:
+            report: Receives the step's metrics.
+            spare: One of the rank's gradient buffers, which may be overwritten with the update.
         """
-        shape = len(chunks), len(self._inputs)
-        own = [
-            [not is_finite(row) for row in arrived.get(c, ())] or [False] * shape[1] for c in chunks
-        ]
-        if len(self._flags) < math.prod(shape):
-            self._flags = self._transport.allocate(math.prod(shape))
-        sent = self._flags[: math.prod(shape)].copy_(torch.tensor(own).view(-1))
-        peers = set(range(self._transport.group.size)) - {self._rank}
-        buffers = {peer: [torch.empty_like(sent)] for peer in peers}
-        received = self._transport.start({peer: [sent] for peer in peers}, buffers)()
-        flags = {peer: received[peer][0].view(shape).bool().tolist() for peer in peers}
-        flags[self._rank], rejected = own, set[int]()
-        for i, chunk in enumerate(chunks):
-            if any(flags[owner][i] != flags[chunk.owners[0]][i] for owner in chunk.owners):
-                raise ExchangeFailed("the aggregators disagree on which gradients are finite")
-            rejected |= {row for row, flag in enumerate(flags[chunk.owners[0]][i]) if flag}
-        if shape[1] - len(rejected) < self._quorum:
-            raise ExchangeFailed("too few gradients are finite")
-        return [row for row in range(shape[1]) if row not in rejected]
+        self.ready(0, self._size)
+        yield
+        rows, inputs = self._receive(), self._inputs
+        left_out = frozenset(i for i, one in enumerate(inputs) if one.name in self._rejected)
+        for again in (False, True):
+            own = yield from self._aggregate(rows, left_out, report)
+            found, received = yield from self._gather(own, report)
+            unusable = frozenset[int]().union(*(one.unusable for one in found.values()))
+            if again or unusable == left_out:
+                break
+            left_out = unusable
+        self._rejected = report.rejected = tuple(inputs[i].name for i in sorted(left_out))
+        report.skipped = quorum_reason(len(inputs) - len(left_out), self._block.quorum)
+        if not report.skipped and any(one.failure for one in found.values()):
+            report.skipped = next((one.failure for one in own.values() if one.failure), "rule")
+        distrusted = self._voting or self._block.replicas > 1
+        claims = self._gradient_claims(rows) if self._voting else {}
+        update = self._update if spare is None or self._transport.overlaps else spare
+        for owners, chunks in self._chunks.items() if not report.skipped else ():
+            for i, chunk in enumerate(chunks):  # a copy is free if the transport wrote to `update`
+                mine = self._rank in owners
+                chunk.of(update).copy_(chunk.of(self._results) if mine else received[owners[0]][i])
+        if distrusted:
+            claims |= self._update_claims(None if report.skipped else update, found | own)
+            yield from confirm(self._all_gather, claims)
+        return None if report.skipped else update
+
+    def finish(self, report: StepReport) -> Tensor:
+        """Like `run`, blocking. Raises ExchangeFailed if the step is skipped."""
+        if (update := complete(self.run(report))) is None:
+            raise ExchangeFailed(report.skipped)
+        return update
+
+    # ------------------------------------------------------------ gradients
 
     def _scatter(self, chunks: Sequence[Chunk]) -> Callable[[], Messages]:
         send, receive = defaultdict(list), defaultdict(list)
         for i, chunk in ((i, c) for c in chunks for i in range(len(self._inputs))):
-            name, _, ranks = self._inputs[i]
+            name, _, ranks, _ = self._inputs[i]
             if self._rank == ranks[0]:
                 for owner in set(chunk.owners) - set(ranks):
                     send[owner].append(chunk.of(self._own[name]))
@@ -204,94 +160,124 @@ class DirectAllReduce:
                 receive[ranks[0]].append(self._inbox[i, chunk.first])
         return self._transport.start(send, receive)
 
-    def _cast_votes(self) -> None:
-        for one in self._inputs:
-            for chunks in self._buckets if self._rank in one.ranks else ():
-                for chunk in chunks:
-                    self._claim(chunk, chunk.of(self._own[one.name]), one)
+    def _receive(self) -> Rows:
+        rows = {}
+        for chunks, wait in zip(self._buckets, self._started, strict=True):
+            received = {peer: list(tensors) for peer, tensors in wait().items()}
+            for chunk in chunks:
+                if self._rank in chunk.owners:
+                    rows[chunk] = [self._row(chunk, i, received) for i in range(len(self._inputs))]
+        return rows
 
     def _row(self, chunk: Chunk, i: int, received: Mapping[int, list[Tensor]]) -> Tensor:
         one = self._inputs[i]
         if self._rank in one.ranks:
             return chunk.of(self._own[one.name])
         row = received[one.ranks[0]].pop(0)
-        if self._voting:  # the sender could change shared memory after it was hashed
-            row = self._inbox[i, chunk.first].copy_(row)
-            self._claim(chunk, row, one)
-        return row
+        # A voter could change shared memory between its use and its hashing.
+        return self._inbox[i, chunk.first].copy_(row) if self._voting else row
 
-    def _claim(self, chunk: Chunk, values: Tensor, of: Contribution | None = None) -> None:
-        part, sender = (0, chunk.owners[0]) if of is None else (of.part, of.ranks[0])
-        claim = Claim(self._step, of is None, part, chunk.first, sender)
-        self.claims[claim] = digest_of({"values": values.numpy()})
+    # ------------------------------------------------------------ the update
 
-    def _aggregate(self, rule: Rule, rows: Sequence[Tensor], chunk: Chunk, gram: Array) -> None:
-        """Apply the rule to a chunk. Its sender also adds the inner products to `gram`."""
-        sends = self._rank == chunk.owners[0]
-        out = chunk.of(self._results if sends else self._update)
-        if out.device.type != "cpu":
-            products = device_mean(rows, out)
-        elif isinstance(rule, Mean):
-            products = mean_with_products([row.numpy() for row in rows], out.numpy())[1]
-        else:
-            arrays = [row.numpy() for row in rows]
-            products = self._apply_rule(rule, arrays, out.numpy(), measure=sends)
-        if not sends:
-            return
-        if not np.isfinite(products).all():
-            raise ExchangeFailed("the update is not finite")
-        gram += products
-        if self.corrupt is not None:
+    def _aggregate(
+        self, rows: Rows, left_out: frozenset[int], report: StepReport
+    ) -> Exchanges[dict[Owners, Finding]]:
+        """Write this rank's chunks to `_results`. Their sender also measures inner products."""
+        used = [i for i in range(len(self._inputs)) if i not in left_out]
+        rule = yield from self._fit_rule(rows, used)
+        findings: dict[Owners, Finding] = {}
+        report.gram = None
+        for chunk, all_rows in rows.items():
+            sends = self._rank == chunk.owners[0]
+            unusable, failure = findings.get(chunk.owners, Finding(frozenset()))
+            # With these rules, a non-finite row shows in the inner products, which saves a pass.
+            unchecked = used if sends and isinstance(rule, UNLOOKED) else []
+            bad = {i for i, row in enumerate(all_rows) if i not in unchecked and not is_finite(row)}
+            products = None
+            if len(used) >= self._block.quorum and bad <= left_out:
+                try:
+                    products = self._reduce(rule, [all_rows[i] for i in used], chunk)
+                except ValueError as e:  # plug-ins may raise a plain ValueError
+                    failure = f"rule: {e}"
+            if products is None:
+                bad.update(i for i in unchecked if not is_finite(all_rows[i]))
+            elif sends:
+                report.gram = products if report.gram is None else report.gram + products
+            failure = failure or ("" if bad <= left_out else "rule: a gradient changed")
+            findings[chunk.owners] = Finding(unusable | bad, failure)
+        return findings
+
+    def _fit_rule(self, rows: Rows, used: Sequence[int]) -> Exchanges[Rule]:
+        yield from ()
+        rule: Rule = reduce_tolerance(self._rule, len(self._inputs) - len(used))
+        return rule
+
+    def _reduce(self, rule: Rule, rows: Sequence[Tensor], chunk: Chunk) -> Array:
+        out, sends = chunk.of(self._results), self._rank == chunk.owners[0]
+        tail = min(len(out), max(0, chunk.last - self._size + self._buffers))
+        with np.errstate(invalid="ignore", over="ignore"):
+            buffers = tail if self._buffers else None
+            products = self._apply(rule, rows, out, buffers=buffers, measure=sends)
+        self._attack(chunk)
+        return products
+
+    def _attack(self, chunk: Chunk) -> None:
+        if self.corrupt is not None and (self.corrupt_replicas or self._rank == chunk.owners[0]):
+            out = chunk.of(self._results)
             out.copy_(torch.tensor(self.corrupt(out.cpu().numpy(), self._step)))
-        chunk.of(self._update).copy_(out)
 
-    def _apply_rule(self, rule: Rule, rows: Sequence[Array], out: Array, *, measure: bool) -> Array:
-        from learners.reducers import kernels  # small means do not need numba
+    def _gather(
+        self, own: Mapping[Owners, Finding], report: StepReport
+    ) -> Exchanges[tuple[dict[Owners, Finding], Messages]]:
+        """Exchange results, findings and losses. Return the senders' findings and chunks."""
+        send, receive, count = {}, {}, len(self._inputs)
+        header = np.zeros(2 * count + 1)  # losses, unusable gradients, failure
+        header[:count] = own_losses(self._inputs, report)
+        for owners, chunks in self._chunks.items():
+            if self._rank == owners[0]:
+                header[[count + i for i in own[owners].unusable]] = 1
+                header[-1] = bool(own[owners].failure)
+                peers = set(range(self._transport.group.size)) - set(owners)
+                results = [chunk.of(self._results) for chunk in chunks]
+                send = dict.fromkeys(peers, results)
+            elif self._rank not in owners:
+                receive[owners[0]] = [chunk.of(self._update) for chunk in chunks]
+        table, received = yield from self._all_gather(header, send, receive)
+        headers = table.tolist()
+        report.totals = [headers[one.ranks[0]][i] for i, one in enumerate(self._inputs)]
+        found = {}
+        for owners in self._chunks:
+            *flags, failed = headers[owners[0]][count:]
+            unusable = frozenset(i for i, flag in enumerate(flags) if flag)
+            found[owners] = Finding(unusable, "rule" if failed else "")
+        return found, received
 
-        height, width = len(rows) + 1, COLUMNS if self._sharded else len(out)
-        if len(self._stacked) < height * width:
-            self._stacked = np.empty(height * width, np.float32)
-        gram = np.zeros((height, height))
-        for first in range(0, len(out), width):
-            result = out[first : first + width]
-            stacked = self._stacked[: height * len(result)].reshape(height, -1)
-            for target, row in zip(stacked, rows, strict=False):
-                target[:] = row[first : first + width]
-            result[:] = np.reshape(rule(stacked[:-1]), result.shape)
-            protect_statistics(rule, stacked[:-1], result, buffers=self._buffers or None)
-            if measure:
-                stacked[-1] = result
-                kernels.add_products(stacked, gram)
-            elif not all_finite(result):  # the sender may have concealed it
-                raise ExchangeFailed("the update is not finite")
-        return symmetrise(gram, [*rows, out]) if measure else gram
+    # ------------------------------------------------------------ confirmation
 
-    def _gather(self, chunks: Sequence[Chunk]) -> None:
-        send, receive = defaultdict(list), defaultdict(list)
-        for chunk in chunks:
-            if self._rank == chunk.owners[0]:
-                for peer in set(range(self._transport.group.size)) - set(chunk.owners):
-                    send[peer].append(chunk.of(self._results))
-            elif self._rank not in chunk.owners:
-                receive[chunk.owners[0]].append(chunk.of(self._update))
-        received = self._transport.start(send, receive)()
-        for peer, targets in receive.items():
-            for target, values in zip(targets, received[peer], strict=True):
-                target.copy_(values)  # free if the transport wrote to the target
-        for chunk in chunks if self._verify else ():
-            self._claim(chunk, chunk.of(self._update))
+    def _gradient_claims(self, rows: Rows) -> dict[Claim, str]:
+        """Hash the gradients that this rank computed, and the chunks of them that it received."""
+        claims = {}
+        for i, one in enumerate(self._inputs):
+            for owners, chunks in self._chunks.items() if not one.digest else ():
+                if self._rank in one.ranks:
+                    digest = _hash([chunk.of(self._own[one.name]) for chunk in chunks])
+                else:
+                    digest = _hash([rows[c][i] for c in chunks]) if self._rank in owners else ""
+                claims[Claim(one.part, owners)] = digest
+        return claims
+
+    def _update_claims(
+        self, update: Tensor | None, findings: Mapping[Owners, Finding]
+    ) -> dict[Claim, str]:
+        """Hash the findings too, so that no aggregator can have a sound gradient left out."""
+        return {
+            Claim(None, owners): _hash(
+                [] if update is None else [chunk.of(update) for chunk in chunks],
+                f"{sorted(findings[owners].unusable)} {bool(findings[owners].failure)}",
+            )
+            for owners, chunks in self._chunks.items()
+        }
 
 
-def is_finite(values: Tensor) -> bool:
-    """Return whether a 1-D tensor has only finite values."""
-    return all_finite(values.numpy()) if values.is_cpu else bool(values.isfinite().all())
-
-
-def device_mean(rows: Sequence[Tensor], out: Tensor) -> Array:
-    """Like `mean_with_products`, in PyTorch. Only the inner products leave the device."""
-    total = torch.zeros_like(out, dtype=torch.float64)
-    for row in rows:
-        total += row
-    out.copy_(total / total.new_tensor(len(rows)))  # a Python divisor would be inverted on a GPU
-    stacked = torch.stack([*rows, out])
-    return (stacked @ stacked.T).double().cpu().numpy()
+def _hash(tensors: Sequence[Tensor], label: str = "") -> str:
+    return digest_of({str(i): tensor.numpy() for i, tensor in enumerate(tensors)}, label=label)

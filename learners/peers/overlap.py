@@ -24,7 +24,7 @@ class GradientCopier:
     """Fills flat buffers with the gradients of the given parameters."""
 
     def __init__(self, parameters: Sequence[nn.Parameter], *, overlap: bool = True) -> None:
-        self._parameters, self._device = parameters, parameters[0].device
+        self.parameters, self._device = parameters, parameters[0].device
         self._offsets = [0, *accumulate(as_real(p).numel() for p in parameters)]
         self._side = None
         if self._device.type == "cuda":
@@ -41,10 +41,10 @@ class GradientCopier:
             backward: Computes the loss terms and the flat gradient, in a given tensor if any.
             ready: If given, is called with each longer range of `out` that is complete.
         """
-        self._seen = [not p.requires_grad for p in self._parameters]
-        self._first = len(self._parameters)  # the parameters from here on are in `out`
+        self._seen = [not p.requires_grad for p in self.parameters]
+        self._first = len(self.parameters)  # the parameters from here on are in `out`
         with ExitStack() as hooks:
-            for i, parameter in enumerate(self._parameters if ready and self.overlap else ()):
+            for i, parameter in enumerate(self.parameters if ready and self.overlap else ()):
                 if parameter.requires_grad:
                     hook = partial(self._arrived, out, ready, i)
                     hooks.enter_context(parameter.register_post_accumulate_grad_hook(hook))  # type: ignore[no-untyped-call]
@@ -65,7 +65,7 @@ class GradientCopier:
         while self._first and self._seen[self._first - 1]:
             self._first -= 1
             target = out[self._offsets[self._first] : self._offsets[self._first + 1]]
-            if (gradient := self._parameters[self._first].grad) is None:
+            if (gradient := self.parameters[self._first].grad) is None:
                 target.zero_()
             else:
                 self._copy(as_real(gradient.to_dense()).reshape(-1), target)

@@ -7,8 +7,8 @@ driver forms a new group. Only raw values travel: both sides know all sizes in a
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Mapping, Sequence
-from typing import Any
+from collections.abc import Callable, Generator, Mapping, Sequence
+from typing import Any, TypeVar
 
 import torch
 from torch import Tensor
@@ -18,6 +18,20 @@ from workflow.diagnosis import activity
 from workflow.errors import BillowError
 
 Messages = Mapping[int, Sequence[Tensor]]  # contiguous 1-D tensors by peer rank; may be empty
+
+Result = TypeVar("Result")
+# Work that yields before it waits for peers, so that the ranks of an inline run can take turns.
+Exchanges = Generator[None, None, Result]
+
+
+def complete(work: Exchanges[Result]) -> Result:
+    """Run exchanges to their end, and return the result."""
+    try:
+        while True:
+            next(work)
+    except StopIteration as end:
+        result: Result = end.value
+        return result
 
 
 class ExchangeFailed(BillowError):
@@ -81,3 +95,13 @@ class Transport(ABC):
     def events(self) -> list[tuple[str, dict[str, Any]]]:
         """Return the journal events since the last call, as (name, fields); "peer" is a rank."""
         return []
+
+
+def exchange_into(transport: Transport, send: Messages, receive: Messages) -> Exchanges[None]:
+    """Exchange tensors, and fill the given buffers even if the transport returns views."""
+    wait = transport.start(send, receive)
+    yield
+    received = wait()
+    for peer, targets in receive.items():
+        for target, values in zip(targets, received[peer], strict=True):
+            target.copy_(values)

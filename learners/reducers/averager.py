@@ -1,9 +1,9 @@
 """The reducer actor for sharded aggregation.
 
-Each reducer sums its own gradients and chunks from other reducers, as scheduled by
-workflow/aggregation/sharded.py. Sums are computed and sent in float64. They are exact while a
-coordinate's values are within a factor of a million of each other, so the update is then
-independent of the summation order and the number of reducers.
+Each reducer sums its own gradients and chunks from other reducers, as scheduled by an all-reduce
+plan. Sums are computed and sent in float64. They are exact while a coordinate's values are within a
+factor of a million of each other, so the update is then independent of the summation order and the
+number of reducers.
 """
 
 from __future__ import annotations

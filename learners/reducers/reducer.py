@@ -121,13 +121,19 @@ class Reducer:
         return receipt, update
 
     def observe(
-        self, step: int, names: Sequence[str], gram: Array, rejected: int = 0
+        self,
+        step: int,
+        names: Sequence[str],
+        gram: Array,
+        rejected: int = 0,
+        rule: Rule | None = None,
     ) -> dict[str, Any]:
         """Return the `suspects` and `gradient_stats` of a step that was aggregated elsewhere.
 
         `names` are the gradients that were used, and `rejected` is the number of the others.
         """
-        measured = gradient_stats(names, gram, reduce_tolerance(self._rule, rejected), made=True)
+        applied = reduce_tolerance(rule or self._rule, rejected)
+        measured = gradient_stats(names, gram, applied, made=True)
         self._remember(step, measured["agreement"])
         return {"suspects": {k: v for k, v in self.opponents().items() if k in names}, **measured}
 

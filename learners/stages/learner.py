@@ -11,6 +11,7 @@ import torch
 
 from learners.environment import deterministic_torch
 from learners.networks import build_network, on_available_device, on_cpu, wants_gpu
+from learners.peers.capabilities import interface_address
 from learners.peers.transport import ExchangeFailed, ExchangeTimeout
 from learners.pretrained import load_pretrained
 from learners.protocols import Model, Optimizer
@@ -19,7 +20,7 @@ from learners.stages.links import Links, TcpLinks
 from learners.stages.optimizer import StageOptimizer, State
 from learners.stages.stage import Stage
 from learners.state.snapshots import view_weights
-from workflow.averaging.blocks import Failure
+from workflow.averaging.blocks import Fault, FaultKind
 from workflow.averaging.pipeline import INLINE, NonFinite, Split, StageBlock
 from workflow.averaging.schemes import GroupSpec
 from workflow.digests import digest_of
@@ -64,6 +65,10 @@ class StageLearner:
         self._finished: tuple[int, Any] | None = None  # first step of a block, and its result
         import torch._dynamo as _  # noqa: F401  # tracing needs it; peers should not wait for that
 
+    def address(self, interface: str) -> str:
+        """Return the address of one of this host's network interfaces."""
+        return interface_address(interface)
+
     def load(self, split: Split, batch: Batch, state: State, extras: State) -> None:
         """Restore the stage, and trace it for batches like the given one."""
         self.roll_back()
@@ -87,7 +92,7 @@ class StageLearner:
         return self._links.endpoint
 
     def connect(self, endpoints: Sequence[Any]) -> Any:
-        """Join the group. May return a `Failure`."""
+        """Join the group. May return a `Fault`."""
         return self._attempt(lambda links: links.connect(endpoints))
 
     def roll_back(self, number: int = 0) -> None:
@@ -104,7 +109,7 @@ class StageLearner:
         """Run a block on the micro-batches that are routed through this actor.
 
         Returns:
-            A `StageReport` or `Failure`, followed by the two parts of `StageOptimizer.state`.
+            A `StageReport` or `Fault`, followed by the two parts of `StageOptimizer.state`.
             Inline, the report is None while the actor waits for a peer; call all of them again.
 
         Raises:
@@ -115,7 +120,7 @@ class StageLearner:
             return self._finished[1]
         with deterministic_torch(self._threads):
             result = self._attempt(lambda links: self._train(links, block, batches))
-        return (result, None, None) if result is None or isinstance(result, Failure) else result
+        return (result, None, None) if result is None or isinstance(result, Fault) else result
 
     def _train(self, links: Links, block: StageBlock, batches: Sequence[Batch]) -> Any:
         assert self._stage is not None
@@ -142,7 +147,8 @@ class StageLearner:
         except Exception as e:
             self.roll_back()
             if isinstance(e, ExchangeFailed | StreamError):
-                return Failure(str(e), isinstance(e, ExchangeTimeout))
+                late = isinstance(e, ExchangeTimeout)
+                return Fault(FaultKind.TIMEOUT if late else FaultKind.EXCHANGE, str(e))
             if isinstance(e, NonFinite | ConfigError):
                 raise
             raise ConfigError(f"Stage {self._index} failed: {describe_error(e)}") from e

@@ -8,8 +8,8 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from typing import TypeVar
 
-from learners.peers.learner import make_transport
 from learners.peers.transport import Transport
+from learners.peers.worker import make_transport
 from workflow.averaging.schemes import GroupSpec
 
 Member = TypeVar("Member")

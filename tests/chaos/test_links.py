@@ -12,11 +12,11 @@ from contextlib import closing
 import numpy as np
 import psutil
 import pytest
+from learners.peers.learner import PeerLearner
 
 from learners.autoencoder import PointCloudVAE
 from learners.optimizers import Adam
 from learners.peers import multi_link
-from learners.peers.learner import PeerLearner
 from learners.peers.transport import ExchangeFailed
 from learners.reducers.rules import Mean
 from tests.support import members as m

@@ -264,20 +264,17 @@ class SimulatedTransport(Transport):
             self._send(rank, peer, tensors)
 
         def wait():
-            until = cluster.now + self.timeout_s
-            for rank, peer in self._peers.items():
-                inbox = self.inbox[rank]
-                cluster.block(lambda inbox=inbox: inbox, until)
-                if not inbox:
-                    closed = peer.closed and peer.actor.frozen_until <= cluster.now
-                    raise (
-                        ExchangeFailed("a peer disconnected") if closed else ExchangeTimeout("late")
-                    )
-                if (tensors := inbox.popleft()) is None:
-                    raise ExchangeFailed("a peer disconnected")
-                for target, tensor in zip(receive.get(rank, ()), tensors, strict=True):
-                    target.copy_(tensor)
-            return receive
+            inboxes = [self.inbox[rank] for rank in self._peers]
+
+            def closed():
+                return any(inbox and inbox[0] is None for inbox in inboxes)
+
+            cluster.block(lambda: all(inboxes) or closed(), cluster.now + self.timeout_s)
+            if closed():
+                raise ExchangeFailed("a peer disconnected")
+            if not all(inboxes):
+                raise ExchangeTimeout("late")
+            return {rank: self.inbox[rank].popleft() for rank in self._peers}
 
         return wait
 

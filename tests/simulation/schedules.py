@@ -18,7 +18,7 @@ import numpy as np
 import pytest
 import torch
 
-from learners.peers import learner as peer_learner
+from learners.peers import worker
 from tests.simulation.cluster import SimulatedCluster, Stuck
 from tests.support.runs import small_config
 from workflow.driver import checkpointer, sources
@@ -194,7 +194,7 @@ def execute(schedule, place):
     with pytest.MonkeyPatch.context() as patch:
         for module in timed_modules():
             patch.setattr(module, "time", cluster)
-        patch.setattr(peer_learner, "make_transport", cluster.make_transport)
+        patch.setattr(worker, "make_transport", cluster.make_transport)
         patch.setattr(checkpointer, "ThreadPoolExecutor", Immediate)
         patch.setattr("os.fsync", lambda file: None)
         folder = make_run_folder(place / "run", "")
@@ -207,8 +207,8 @@ def execute(schedule, place):
 
 @cache
 def timed_modules():
-    packages = ("driver", "training", "aggregation", "ingest", "runtime")
-    prefixes = (*(f"workflow.{name}." for name in packages), "learners.peers.learner")
+    packages = ("driver", "training", "ingest", "runtime")
+    prefixes = (*(f"workflow.{name}." for name in packages), "learners.peers.worker")
     found = [module for name, module in [*sys.modules.items()] if name.startswith(prefixes)]
     return [module for module in found if vars(module).get("time") is time]
 

@@ -7,9 +7,9 @@ import numpy as np
 
 from learners.reducers.averager import Averager
 from tests.support.fake_clock import FakeClock
-from workflow.aggregation import sharded
-from workflow.aggregation.base import StepGradients
-from workflow.aggregation.sharded import AggregationAttempt, ShardedAggregator
+from workflow._legacy.aggregation import sharded
+from workflow._legacy.aggregation.base import StepGradients
+from workflow._legacy.aggregation.sharded import AggregationAttempt, ShardedAggregator
 from workflow.averaging import Direct
 from workflow.errors import NodeLost
 from workflow.runtime.dispatcher import Dispatcher, DriverContext, RestartBudget

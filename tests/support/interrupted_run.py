@@ -18,7 +18,7 @@ from workflow.driver.folder import describe_run, make_run_folder
 from workflow.driver.plan import plan
 from workflow.driver.run import make_run
 from workflow.state.checkpoint import list_checkpoints
-from workflow.training import peer_loop
+from workflow.training.planners import data_parallel
 
 
 def strike(config, folder, number, *, step, inline):
@@ -39,7 +39,7 @@ def strike(config, folder, number, *, step, inline):
     before = {n: signal.getsignal(n) for n in (signal.SIGINT, signal.SIGTERM)}
     run = make_run(built, folder, inline=inline, on_turn=turn, saved=saved)
     try:
-        with mock.patch.object(peer_loop, "MAX_STEPS", 1):  # a longer block could pass `step`
+        with mock.patch.object(data_parallel, "MAX_STEPS", 1):  # a longer block could pass `step`
             run.go()
     finally:
         for name, handler in before.items():

@@ -10,12 +10,12 @@ from typing import Any
 import pytest
 import yaml
 
-from workflow.aggregation import sharded
 from workflow.config.loader import Config, read_config
 from workflow.driver.folder import describe_run, make_run_folder
 from workflow.driver.plan import plan
 from workflow.driver.run import Run
 from workflow.state.journal import read_journal
+from workflow.training import stragglers
 
 SMALL = """
 name: small
@@ -114,5 +114,5 @@ def run_in(
     run = Run(built, folder, inline=inline, on_turn=lambda: on_turn(run))
     with pytest.MonkeyPatch.context() as patch:
         if inline:  # an inline reducer cannot freeze, but on a busy machine it can appear late
-            patch.setattr(sharded, "LEAST_S", sharded.FIRST_S)
+            patch.setattr(stragglers, "LEAST_S", stragglers.FIRST_S)
         return Finished(folder, run.go(), run)

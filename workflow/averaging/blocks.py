@@ -1,19 +1,28 @@
-"""Blocks: consecutive training steps that the learners run without the driver.
+"""Blocks: consecutive training steps that the ranks of a group run without the driver.
 
-A block is a transaction. Each learner saves its state, runs the steps and reports digests of what
-it saw. The driver commits the block if all reports agree, and otherwise has it rolled back.
+A rank is a learner, or a reducer, which computes no gradient. It applies an update only once that
+is complete and, if any rank is distrusted, confirmed by all. After a fault the ranks therefore
+differ by at most one step, and the driver commits the steps that they finished.
 """
 
 from __future__ import annotations
 
+import enum
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
+from workflow.protocols import Rule
 from workflow.types import Array
 
-NOT_FINITE = "a gradient is not finite"  # why a block without `Block.screen` may fail
+
+class GradientShape(NamedTuple):
+    """The layout of a flat gradient."""
+
+    size: int
+    parameters: int  # the leading values, which are derivatives
+    buffers: int  # the last values, which are changes of buffers
 
 
 class Contribution(NamedTuple):
@@ -21,22 +30,29 @@ class Contribution(NamedTuple):
 
     name: str  # the learner that it is credited to or, with voting, its micro-batch
     part: int  # index of the micro-batch
-    ranks: tuple[int, ...]  # the learners that compute it; the first one sends it
+    ranks: tuple[int, ...]  # the ranks that compute it; the first one sends it
+    digest: str = ""  # if it won a vote: the ranks load it instead, and check this digest
 
 
 class Claim(NamedTuple):
-    """Identifies a chunk that several learners hash, and the rank that sent it."""
+    """Identifies values that several ranks hash."""
 
-    step: int
-    is_update: bool  # otherwise a gradient
-    part: int
-    first: int  # index of its first value
-    sender: int
+    part: int | None  # the micro-batch of a gradient; None for the update
+    owners: tuple[int, ...]  # the ranks that aggregate these values
+
+
+class Summand(NamedTuple):
+    """Gradients that one rank adds up, and compresses, before a scheduled all-reduce."""
+
+    name: str
+    key: str  # of its compression state
+    rank: int
+    inputs: Sequence[Contribution]
 
 
 @dataclass(frozen=True, kw_only=True)
 class Block:
-    """The work that all learners of a group receive.
+    """The work that all ranks of a group receive.
 
     Attributes:
         number: Distinguishes this attempt from all others.
@@ -45,9 +61,13 @@ class Block:
         replicas: How many of them aggregate each chunk. The first sends its result and the others
             keep their own, so a wrong result shows in the digests unless all of them lie.
         timeout_s: How long to wait for a peer.
-        screen: Agree in each step on the gradients that are not finite, and leave them out. This
-            costs one more exchange. Without it, such a gradient fails the block.
-        quorum: The block fails if fewer gradients than this are left.
+        idle_timeout_s: The same for ranks that compute no gradient, if it is longer.
+        quorum: A step with fewer finite gradients is skipped, which ends the block.
+        unverified: The gradients of a vote that too few learners computed.
+        rule: Replaces the configured rule, if that does not tolerate so many faults.
+        reducers: The configured number of reducers that share the work, or 0.
+        shards: The number of optimizer shards, or 0 if each learner runs the whole optimizer.
+        atomic: The block changes state that only one rank holds, so a fault undoes all its steps.
     """
 
     number: int
@@ -55,63 +75,102 @@ class Block:
     aggregators: tuple[int, ...]
     replicas: int
     timeout_s: float
-    screen: bool = False
+    idle_timeout_s: float = 0.0
     quorum: int = 1
+    unverified: tuple[str, ...] = ()
+    rule: Rule | None = None
+    reducers: int = 0
+    shards: int = 0
+    atomic: bool = False
+
+    def owner(self, shard: int) -> int:
+        """Return the rank that holds an optimizer shard, or a reducer's share of the gradients."""
+        return self.aggregators[shard % len(self.aggregators)]
+
+    def summands(self, inputs: Sequence[Contribution]) -> list[Summand]:
+        """Group a step's gradients: by reducer if there are any, otherwise each by itself."""
+        if not self.reducers:
+            return [Summand(c.name, f"compression/{c.part}", c.ranks[0], [c]) for c in inputs]
+        names = sorted(one.name for one in inputs)
+        shares: dict[int, list[Contribution]] = defaultdict(list)
+        for one in inputs:
+            shares[names.index(one.name) % self.reducers].append(one)
+        return [
+            Summand(f"share-{i}", f"compression/{i}", self.owner(i), some)
+            for i, some in sorted(shares.items())
+        ]
 
 
 @dataclass(kw_only=True)
 class StepReport:
-    """One learner's metrics of one step.
+    """One rank's metrics of one step.
 
     Attributes:
         losses: Loss terms and seconds of each gradient that it computed, by name.
-        rejected: The names of the gradients that were left out because they are not finite.
+        totals: The total loss of every gradient, so that none is lost with its learner.
+        rejected: The names of the gradients that were left out.
+        problems: Why, where this rank knows of another cause than non-finite values.
+        skipped: Why the step has no update, or "".
         gram: Inner products (k + 1, k + 1) of the other gradients and the update, over the chunks
-            that it sent. None if no learner sees the individual gradients.
-        norms: Otherwise, the norms of its own gradients by name.
-        norm: Otherwise, the norm of the update.
-        density: Fraction of each gradient that compression kept.
+            that it sent. None if it sent none, or no rank sees the individual gradients.
+        metrics: Otherwise, its fields of the `reduce/update` event.
         lr: The learning rate, if known.
         busy_s: Time spent on exchange and aggregation.
         ended_s: Time from the start of the block to the end of the step.
     """
 
     losses: dict[str, tuple[dict[str, float], float]] = field(default_factory=dict)
+    totals: Sequence[float] = ()
     rejected: tuple[str, ...] = ()
+    problems: dict[str, str] = field(default_factory=dict)
+    skipped: str = ""
     gram: Array | None = None
-    norms: dict[str, float] = field(default_factory=dict)
-    norm: float = 0.0
-    density: dict[str, float] = field(default_factory=dict)
+    metrics: dict[str, Any] = field(default_factory=dict)
     lr: float | None = None
     busy_s: float = 0.0
     ended_s: float = 0.0
 
 
+class FaultKind(enum.Enum):
+    """Why a rank gave up, from the most to the least telling."""
+
+    ERROR = enum.auto()  # in user code; the rank's `reraise` raises it
+    UPDATE_ERROR = enum.auto()  # the same, while its state was being changed
+    FORGED = enum.auto()  # a gradient does not match the digest that won the vote
+    DISPUTE = enum.auto()  # the ranks' digests differ
+    TIMEOUT = enum.auto()
+    EXCHANGE = enum.auto()  # usually the consequence of another rank's fault
+
+
+@dataclass(frozen=True)
+class Fault:
+    """A rank's reason for leaving its group."""
+
+    kind: FaultKind
+    why: str
+    names: tuple[str, ...] = ()  # of forged gradients
+    claims: Mapping[Claim, str] = field(default_factory=dict)  # its digests in a dispute
+
+
 @dataclass(frozen=True, kw_only=True)
 class BlockReport:
-    """One learner's result of a block."""
+    """One rank's result of a block. `steps` are those that it finished."""
 
-    steps: Sequence[StepReport]
-    weights: str  # digest after the last step
-    claims: Mapping[Claim, str]
-    sent_bytes: int
-    total_s: float
-    overhead_s: float  # for saving the state and hashing the weights
-    events: Sequence[tuple[str, Mapping[str, Any]]]
-
-
-class Failure(NamedTuple):
-    """Why a learner gave up."""
-
-    why: str
-    timeout: bool = False
+    steps: Sequence[StepReport] = ()
+    fault: Fault | None = None
+    weights: str = ""  # digest after the last of them
+    sent_bytes: int = 0
+    total_s: float = 0.0
+    overhead_s: float = 0.0  # for hashing the weights, and for saving them in an atomic block
+    events: Sequence[tuple[str, Mapping[str, Any]]] = ()
 
 
-def first_dispute(reports: Mapping[int, BlockReport]) -> tuple[Claim, dict[int, str]] | None:
-    """Return the earliest chunk on which learners differ, and its digests by rank."""
+def first_dispute(faults: Mapping[int, Fault]) -> tuple[Claim, dict[int, str]] | None:
+    """Return values on which ranks differ, gradients first, and their digests by rank."""
     seen: dict[Claim, dict[int, str]] = defaultdict(dict)
-    for rank, report in reports.items():
-        for claim, digest in report.claims.items():
+    for rank, fault in faults.items():
+        for claim, digest in fault.claims.items():
             seen[claim][rank] = digest
-    first = min((claim for claim, by in seen.items() if len(set(by.values())) > 1), default=None)
+    disputed = [claim for claim, by in seen.items() if len(set(by.values())) > 1]
+    first = min(disputed, key=lambda claim: (claim.part is None, claim.owners), default=None)
     return None if first is None else (first, seen[first])

@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
 NCCL, SHARED_MEMORY, MULTI_LINK, GLOO = "nccl", "shared_memory", "multi_link", "gloo"
+IN_PROCESS = "in_process"  # for inline runs
 
 
 @dataclass(frozen=True, kw_only=True)

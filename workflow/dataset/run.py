@@ -23,7 +23,7 @@ from workflow.runtime.dispatcher import DriverContext
 from workflow.runtime.executor import ActorHandle
 from workflow.state.checkpoint import FOLDER
 from workflow.training.batch_scheduler import BatchScheduler
-from workflow.training.loop import TrainingLoop
+from workflow.training.protocols import Trainer
 from workflow.types import Array, Batch, Key, Sample
 
 POLL_S = 0.005
@@ -61,7 +61,7 @@ class WholeSampleShard:
 
 @dataclass
 class Progress:
-    """The part of `TrainingLoop` that the source supervisor and the summary read."""
+    """The part of `Trainer` that the source supervisor and the summary read."""
 
     feed: BatchScheduler
     steps: int = 0
@@ -186,7 +186,7 @@ class DatasetRun(Run):
         return sources.make_source(self.plan, self.folder, inline=inline)
 
     def _build_training(self, driver: DriverContext, nodes: ActorFactory) -> None:
-        self.training = cast(TrainingLoop, Progress(self.feed))
+        self.training = cast(Trainer, Progress(self.feed))
 
     def _training_actors(self) -> list[ActorHandle]:
         return []

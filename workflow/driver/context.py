@@ -16,7 +16,7 @@ from workflow.state.journal import Journal
 from workflow.state.ledger import Ledger
 from workflow.training.batch_scheduler import BatchScheduler
 from workflow.training.learner_group import LearnerGroup
-from workflow.training.loop import TrainingLoop
+from workflow.training.protocols import Trainer
 from workflow.training.validation import Validator
 
 
@@ -43,7 +43,7 @@ class RunContext(Protocol):
     intake: IngestCoordinator
     feed: BatchScheduler
     team: LearnerGroup
-    training: TrainingLoop
+    training: Trainer
     exam: Validator
     losses: dict[str, dict[str, float]]
     digests: dict[str, str]

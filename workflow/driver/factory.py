@@ -1,4 +1,4 @@
-"""Create the actors and the gradient aggregator of a run from its plan.
+"""Create the actors of a run from its plan.
 
 Actor names end in their index, as in "learner-2". Secondary stream readers are named after their
 stream.
@@ -6,16 +6,13 @@ stream.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 from workflow import plugins
-from workflow.aggregation.base import Aggregator, SingleAggregator
-from workflow.aggregation.local import LocalAggregator
-from workflow.aggregation.replicated import ReplicaGroupAggregator, ReplicatedAggregator
-from workflow.aggregation.sharded import ShardedAggregator
+from workflow.averaging.traits import RuleTraits
 from workflow.driver.adapters import learner_options
 from workflow.driver.plan import Plan
 from workflow.driver.sources import secondary_reader
@@ -25,8 +22,7 @@ from workflow.ingest.cursor import MakeReader
 from workflow.ingest.secondary_actor import SecondaryStreamActor
 from workflow.ingest.stream_join import SecondaryStream
 from workflow.ingest.transform_actor import TransformActor
-from workflow.protocols import Weighing
-from workflow.runtime.dispatcher import DriverContext
+from workflow.protocols import Attack
 from workflow.runtime.executor import (
     ActorFuture,
     ActorHandle,
@@ -34,14 +30,9 @@ from workflow.runtime.executor import (
     InlineExecutor,
     actor_index,
 )
-from workflow.training.learner_group import LearnerGroup
-from workflow.training.sharded_optimizer import ShardedOptimizer
 
 SURVEY = "producers.survey:PlasmaSurvey"  # loaded by name, like a plug-in
-CHECKED = "learners.reducers.replica:ReplicaReducer"
-COMPRESSING = "learners.reducers.compression:CompressingReducer"
-PEER = "learners.peers.learner:make_peer"
-STEPPING = "learners.reducers.optimizer_shard:OptimizerShardReducer"
+WORKER = "learners.peers.worker"
 SHARD = "learners.replay:Shard"
 
 
@@ -57,14 +48,14 @@ class ActorFactory:
         self, host: Executor, plan: Plan, make_reader: MakeReader, folder: Path | None = None
     ) -> None:
         self._host, self._plan, self._config = host, plan, plan.config
-        self._make_reader = make_reader
+        self.make_reader = make_reader
         self._folder = folder  # the run folder
-        self.peers = plan.on_learners and not isinstance(host, InlineExecutor)
+        self.inline = isinstance(host, InlineExecutor)
 
     def transform(self, name: str) -> tuple[ActorHandle, ActorFuture]:
         arguments = {
             "name": name,
-            "make_reader": self._make_reader,
+            "make_reader": self.make_reader,
             "chain": self._plan.chain,
             "normaliser": self._plan.normaliser,
             "seed": self._config.seed,
@@ -126,89 +117,42 @@ class ActorFactory:
             "threads": self._config.learners.threads,
             **learner_options(self._config, self._plan.learner),
         }
-        if not self.peers:
-            return self._host.start(name, "learner", self._plan.learner, arguments)
-        arguments |= {
-            "rule": self._plan.rule,
-            "gradients": self._plan.gradients,
-            "voting": self._config.reducer.votes,
-            "compression": self._plan.compression,
-            "shard_attack": self._plan.reducer_attacks.get(actor_index(name)),
-        }
-        peer = partial(plugins.load(PEER, "learners.use"), self._plan.learner)
-        return self._host.start(name, "learner", peer, arguments)
-
-    def aggregator(self, driver: DriverContext, team: LearnerGroup) -> Aggregator:
-        """Build the run's aggregator, and start its reducers if it has any."""
-        config, compressed = self._config, self._plan.compression is not None
-        if not (self.peers or (self._plan.on_learners and compressed)):
-            return make_aggregator(self._plan, driver, self.reducer, team)
-        kind, arguments = self._stepping_reducer("reducer")
-        return LocalAggregator(
-            driver,
-            kind(**arguments),
-            residuals=config.parts if compressed else 0,
-            shards=config.learners.count if config.reducer.sends == "weights" else 0,
-            learner_state=team.state,
-        )
+        attacks = {} if self._plan.reducer_ranks else self._plan.reducer_attacks
+        return self._worker(name, "learner", self._plan.learner, arguments, attacks)
 
     def reducer(self, name: str) -> tuple[ActorHandle, ActorFuture]:
-        return self._host.start(name, "reducer", *self._stepping_reducer(name))
-
-    def _stepping_reducer(self, name: str) -> tuple[Callable[..., Any], dict[str, Any]]:
-        """Like `_reducer`, with the sharded optimizer if it is configured."""
-        kind, arguments = self._reducer(name)
-        if self._config.reducer.sends == "weights":
-            arguments |= {
-                "use": kind,
-                "optimizer": self._plan.optimizer,
-                "threads": self._config.learners.threads,
-            }
-            kind = plugins.load(STEPPING, "reducer.sends")
-        return kind, arguments
-
-    def _reducer(self, name: str) -> tuple[Callable[..., Any], dict[str, Any]]:
-        """Return a reducer's class and constructor arguments."""
-        plan, wanted = self._plan, self._config.reducer
+        plan = self._plan
+        use = plan.reducer if self._config.reducer.use else None
         arguments = {"rule": plan.rule, "quorum": plan.configured_quorum}
-        if wanted.count > 1:
-            sums = getattr(plan.rule, "of_sums", False)
-            arguments = {"rule": None if sums else plan.rule, "compression": plan.compression}
-        elif plan.compression is not None:
-            arguments["compression"] = plan.compression
-            return plugins.load(COMPRESSING, "reducer.compression"), arguments
-        if wanted.copies > 1:
-            attack = plan.reducer_attacks.get(actor_index(name))
-            arguments |= {"use": plan.reducer, "attack": attack}
-            return plugins.load(CHECKED, "reducer.replicas"), arguments
-        return plan.reducer, arguments
+        return self._worker(name, "reducer", use, arguments, plan.reducer_attacks)
 
-
-def make_aggregator(
-    plan: Plan,
-    driver: DriverContext,
-    start: Callable[[str], tuple[ActorHandle, ActorFuture]],
-    team: LearnerGroup,
-) -> Aggregator:
-    """Build a single, sharded or replicated aggregator, with a sharded optimizer if configured."""
-    wanted = plan.config.reducer
-    reducers: Aggregator
-    if wanted.count == 1 and wanted.copies > 1:
-        reducers = ReplicatedAggregator(driver, start=start, copies=wanted.copies)
-    elif wanted.count == 1:
-        reducers = SingleAggregator(driver, start=start)
-    else:
-        crew = partial(
-            ShardedAggregator,
-            driver,
-            start=start,
-            count=wanted.count,
-            averaging=plan.averaging,
-            compressed=plan.compression is not None,
-            sums=getattr(plan.rule, "of_sums", False),
-            compares=isinstance(plan.rule, Weighing),
-            quorum=plan.configured_quorum,
+    def _worker(
+        self,
+        name: str,
+        kind: str,
+        use: Callable[..., Any] | None,
+        arguments: Mapping[str, Any],
+        attacks: Mapping[int, Attack],
+    ) -> tuple[ActorHandle, ActorFuture]:
+        plan, wanted = self._plan, self._config.reducer
+        aggregation = plugins.load(f"{WORKER}:Aggregation", "learners.use")(
+            rule=plan.rule,
+            gradients=plan.gradients,
+            voting=wanted.votes,
+            compression=plan.compression,
+            weighing=wanted.count > 1 and RuleTraits.of(plan.rule).weighs,
+            plugin=wanted.use is not None,
+            optimizer=plan.optimizer,
+            threads=self._config.learners.threads,
         )
-        crews = [crew(first=i * wanted.count) for i in range(wanted.copies)]
-        reducers = ReplicaGroupAggregator(driver, crews) if wanted.copies > 1 else crews[0]
-    return ShardedOptimizer(driver, reducers, team) if wanted.sends == "weights" else reducers
+        options = {
+            "use": use,
+            "arguments": arguments,
+            "inline": self.inline,
+            "name": name,
+            "aggregation": aggregation,
+            "reducer": kind == "reducer",
+            "shard_attack": attacks.get(actor_index(name)),
+        }
+        start = plugins.load(f"{WORKER}:start_worker", "learners.use")
+        return self._host.start(name, kind, start, options)

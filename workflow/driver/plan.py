@@ -23,7 +23,7 @@ from workflow.diagnosis.models import load_classifier
 from workflow.driver.adapters import build_chain, build_optimizer, learner_options
 from workflow.driver.chain_defaults import with_chain_defaults
 from workflow.driver.source_schema import SourceSchema, infer_source_schema
-from workflow.driver.topology import check_stages, check_topology, why_reducer_actors
+from workflow.driver.topology import InPlaceLearner, check_stages, check_topology, why_reducers
 from workflow.ensemble.checks import first_member
 from workflow.errors import ConfigError, DataError
 from workflow.ingest import chain as chains
@@ -113,9 +113,14 @@ class Plan:
         return _works_on_sums(self.rule)
 
     @property
-    def on_learners(self) -> bool:
-        """Whether the learners aggregate their gradients themselves when they run on Ray."""
-        return not why_reducer_actors(self.config, self.rule, self.learner)
+    def reducer_ranks(self) -> bool:
+        """Whether the run has reducers. Otherwise the learners aggregate their gradients."""
+        return bool(why_reducers(self.config, self.rule))
+
+    @property
+    def works_in_place(self) -> bool:
+        """Whether training bypasses the learner class's `gradient`, `vote` and `apply`."""
+        return isinstance(self.learner, InPlaceLearner) and self.learner.works_in_place()
 
     @property
     def stand_in(self) -> bool:
@@ -181,7 +186,7 @@ def _plan(config: Config) -> Plan:
     check_stages(config, rule, learner, model, optimizer)
     _check_rule(rule, config.offers)
     averaging = _averaging(config, rule)
-    check_topology(config, rule, learner, averaging)
+    check_topology(config, rule, averaging)
     return Plan(
         config=config,
         producer=producer,

@@ -12,7 +12,6 @@ from workflow.diagnosis.report import Incident
 from workflow.driver.context import RunContext
 from workflow.errors import NodeLost
 from workflow.runtime.executor import ActorHandle
-from workflow.training.peer_loop import PeerTrainingLoop
 
 if TYPE_CHECKING:
     from workflow.runtime.ray_executor import RayExecutor
@@ -44,7 +43,7 @@ class Remedies:
             training, interface = self._run.training, incident.nodes[0].partition(":")[2]
             if "/" in interface:
                 return "None: it is unknown whether the run uses this InfiniBand port."
-            if isinstance(training, PeerTrainingLoop) and training.avoid_interface(interface):
+            if training.avoid_interface(interface):
                 return f"Gradients no longer use {interface}."
             hosts = [h for node in incident.nodes if (h := node.partition(":")[0]) != self._driver]
             if not hosts:

@@ -19,7 +19,6 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from workflow.aggregation.base import Aggregator
 from workflow.driver import ensembles, recording, resume, sources, summary
 from workflow.driver.caches import CacheStarter
 from workflow.driver.checkpointer import Checkpointer
@@ -27,8 +26,8 @@ from workflow.driver.factory import ActorFactory, stores_frames
 from workflow.driver.plan import Plan
 from workflow.driver.scaling import Scaler
 from workflow.driver.source_restarts import SourceSupervisor
-from workflow.driver.stages import build_stage_loop
 from workflow.driver.telemetry import Telemetry, start_telemetry
+from workflow.driver.training import build_trainer
 from workflow.errors import BillowError, ConfigError, DataError
 from workflow.ingest import chain as chains
 from workflow.ingest import packing
@@ -49,14 +48,9 @@ from workflow.state.ledger import Ledger
 from workflow.state.liveness import Heartbeat
 from workflow.state.step_log import StepLog
 from workflow.training.batch_scheduler import BatchScheduler
-from workflow.training.learner_group import LearnerGroup
-from workflow.training.loop import TrainingLoop
 from workflow.training.pacing import make_pacing
-from workflow.training.peer_loop import PeerTrainingLoop
 from workflow.training.previews import predicted_fields
-from workflow.training.stage_loop import StageTrainingLoop
 from workflow.training.validation import Validator
-from workflow.training.voting import VoteCoordinator
 from workflow.types import StreamState
 from workflow.utils.processes import process_identity
 from workflow.utils.signals import StopRequests, StopWaiting, handling
@@ -260,7 +254,7 @@ class Run:
             prepare=config.replay.prepare,
             lag=plan.lag,
             on_loss=ensembles.loss_listener(config, self.journal),
-            bulk=nodes.peers and hasattr(plan.shard, "batches"),
+            bulk=not self.inline and hasattr(plan.shard, "batches"),
             capacity=0
             if self.inline or config.replay.memory_mb
             else config.replay.now + config.replay.reservoir,
@@ -270,39 +264,8 @@ class Run:
         self._build_ingest(driver, nodes)
 
     def _build_training(self, driver: DriverContext, nodes: ActorFactory) -> None:
-        config, plan = self.config, self.plan
-        if config.learners.stages is not None:
-            self.training: TrainingLoop = build_stage_loop(driver, plan, self.feed)
-            self.team: LearnerGroup = self.training.team
-            return
-        self.team = LearnerGroup(
-            driver,
-            start=nodes.learner,
-            names=[f"learner-{i}" for i in range(config.learners.count)],
-            silent_s=config.learners.silent_s,
-            compare_weights=not config.reducer.votes,
-        )
-        reducers = nodes.aggregator(driver, self.team)
-        loop: Callable[..., TrainingLoop] = TrainingLoop
-        if nodes.peers:
-            loop = partial(
-                PeerTrainingLoop, config=config, rule=plan.rule, averaging=plan.averaging
-            )
-        self.training = loop(
-            driver,
-            feed=self.feed,
-            team=self.team,
-            reducers=reducers,
-            quorum=plan.quorum,
-            deadline_s=config.reducer.deadline_s,
-            max_skipped=config.reducer.max_skipped,
-            stand_in=plan.stand_in,
-            past=self._past,
-            rotate=bool(plan.attacks) or not plan.stand_in,
-            mean=plan.mean,
-            store_bytes=config.cluster.object_store_mb * 2**20,
-            voting=self._voting(driver, reducers) if config.reducer.votes else None,
-        )
+        self.training = build_trainer(driver, self.plan, nodes, self.feed, self._past)
+        self.team = self.training.learners
 
     def _build_ingest(self, driver: DriverContext, nodes: ActorFactory) -> None:
         config, plan = self.config, self.plan
@@ -341,24 +304,6 @@ class Run:
             self.source, self.intake, self.training, config, self.journal
         )
         self.epochs.begin()
-
-    def _voting(
-        self, driver: DriverContext, reducers: Aggregator
-    ) -> Callable[[dict[str, str]], VoteCoordinator]:
-        """Return a factory for the vote coordinator; the training loop supplies the suspects."""
-        config = self.plan.config
-        return lambda suspects: VoteCoordinator(
-            driver,
-            team=self.team,
-            redundancy=self.plan.redundancy,
-            placement=self.plan.placement,
-            tolerance=config.reducer.tolerance,
-            compare=reducers.compare,
-            liars=config.reducer.most_liars(config.learners.count),
-            seed=config.seed,
-            deadline_s=config.reducer.deadline_s,
-            suspects=suspects,
-        )
 
     # ------------------------------------------------------------ the loop
 
@@ -408,8 +353,7 @@ class Run:
             self._stop.waiting = self.inline and fresh
             self.epochs.produce()
             if scaler.turn() and not self.keeper.due():
-                if isinstance(self.training, PeerTrainingLoop):
-                    self.training.turn()  # the learners need not wait while batches are requested
+                self.training.turn()  # the learners need not wait while batches are requested
                 self.feed.turn(self.intake.ready)
                 self.training.turn()
             self.intake.turn()
@@ -573,8 +517,8 @@ class Run:
         if not self.team.prepared():
             return ""
         self.digests = summary.collect_digests(self.host, learners)
-        if self.digests and isinstance(self.training, StageTrainingLoop):
-            names = self.training.learners.in_step() or [*self.digests]
+        if self.digests and self.config.learners.stages:
+            names = [node.name for node in self.training.reducers.nodes] or [*self.digests]
             self.digests = dict.fromkeys(names, *self.digests.values())  # of the joined stages
         if self.team.initial_state is None:
             return ""

@@ -9,7 +9,7 @@ from pathlib import Path
 from workflow.driver.plan import Plan
 from workflow.plugins import MAX_REPEATS
 from workflow.state.scale_request import LearnerRange
-from workflow.training.loop import TrainingLoop
+from workflow.training.protocols import Trainer
 
 POLL_S = 1.0
 
@@ -36,7 +36,7 @@ def learner_range(plan: Plan) -> LearnerRange:
 class Scaler:
     """Carries out the requests of `billow scale` between two training steps."""
 
-    def __init__(self, plan: Plan, folder: Path, training: TrainingLoop) -> None:
+    def __init__(self, plan: Plan, folder: Path, training: Trainer) -> None:
         self._folder, self._training, self._range = folder, training, learner_range(plan)
         self._wanted, self._polled_at = self._range.count, -math.inf
         self._range.publish(folder)
@@ -46,7 +46,7 @@ class Scaler:
         if time.monotonic() - self._polled_at >= POLL_S:
             self._polled_at = time.monotonic()
             self._wanted = self._range.requested(self._folder) or self._wanted
-        team = self._training.team
+        team = self._training.learners
         if len(team.members) == self._wanted or not self._training.between_steps():
             return True
         return team.resize(self._wanted)

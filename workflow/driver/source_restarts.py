@@ -20,7 +20,7 @@ from workflow.ingest.coordinator import IngestCoordinator
 from workflow.state.journal import Journal
 from workflow.streams.contact import Contact
 from workflow.streams.series_files import resolve_source
-from workflow.training.loop import TrainingLoop
+from workflow.training.protocols import Progress
 from workflow.types import StreamState
 
 log = logging.getLogger(__name__)
@@ -36,7 +36,7 @@ class SourceSupervisor:
         self,
         source: Source,
         intake: IngestCoordinator,
-        training: TrainingLoop,
+        training: Progress,
         config: Config,
         journal: Journal,
     ) -> None:

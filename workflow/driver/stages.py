@@ -9,15 +9,19 @@ from workflow.driver.plan import Plan
 from workflow.runtime.dispatcher import DriverContext
 from workflow.runtime.executor import ActorFuture, ActorHandle, actor_index
 from workflow.training.batch_scheduler import BatchScheduler
+from workflow.training.engine import StepEngine
+from workflow.training.group import RankGroup
 from workflow.training.learner_group import LearnerGroup
+from workflow.training.planners.pipeline import PipelinePlanner
 from workflow.training.stage_group import EVALUATOR, EvaluatorGroup, StageStates
-from workflow.training.stage_loop import StageTrainingLoop
 from workflow.types import Batch
 
 WHERE = "learners.stages"
 
 
-def build_stage_loop(driver: DriverContext, plan: Plan, feed: BatchScheduler) -> StageTrainingLoop:
+def build_pipeline(
+    driver: DriverContext, plan: Plan, feed: BatchScheduler, *, inline: bool
+) -> StepEngine:
     """Start the stages and the evaluator, and return their training loop."""
     config, stages = plan.config, plan.config.learners.stages
     assert stages is not None
@@ -32,19 +36,20 @@ def build_stage_loop(driver: DriverContext, plan: Plan, feed: BatchScheduler) ->
     names = [f"learner-{i}" for i in range(config.nodes["learner"])]
     learners = LearnerGroup(driver, start=start, names=names, silent_s=config.learners.silent_s)
     states = StageStates(driver, learners, stages.count)
-    return StageTrainingLoop(
+    evaluator = EvaluatorGroup(driver, states, start=start, silent_s=config.learners.silent_s)
+    group = RankGroup(driver, config, learners)
+    planner = PipelinePlanner(
         driver,
-        config=config,
-        rule=plan.rule,
-        averaging=plan.averaging,
+        config,
         feed=feed,
-        team=EvaluatorGroup(driver, states, start=start, silent_s=config.learners.silent_s),
-        reducers=states,
+        states=states,
+        evaluator=evaluator,
+        group=group,
         quorum=plan.quorum,
-        deadline_s=config.reducer.deadline_s,
-        max_skipped=config.reducer.max_skipped,
-        stand_in=True,
-        store_bytes=config.cluster.object_store_mb * 2**20,
+        inline=inline,
+    )
+    return StepEngine(
+        driver, config, feed=feed, learners=evaluator, group=group, planner=lambda _: planner
     )
 
 

@@ -6,6 +6,7 @@ from typing import Any, Protocol, runtime_checkable
 
 from workflow import plugins
 from workflow.averaging import Averaging, Cheapest, Direct
+from workflow.averaging.traits import RuleTraits
 from workflow.config.loader import Config
 from workflow.errors import ConfigError
 from workflow.protocols import Rule
@@ -14,27 +15,34 @@ STANDARD_LEARNER = "learners.learner:TorchLearner"
 
 
 @runtime_checkable
-class BlockLearner(Protocol):
-    """A learner class that may be able to all-reduce with its peers."""
+class InPlaceLearner(Protocol):
+    """See `TorchLearner.works_in_place`."""
 
-    def runs_blocks(self) -> bool: ...
+    def works_in_place(self) -> bool: ...
 
 
-def why_reducer_actors(config: Config, rule: Rule, learner: object) -> str:
-    """Return the setting that needs reducer actors, or "" if the learners can aggregate."""
+def why_reducers(config: Config, rule: Rule) -> str:
+    """Return the setting that needs reducers, or "" if the learners aggregate."""
     asked = config.reducer
-    trusted = getattr(rule, "of_sums", False) and not asked.votes
+    trusted = RuleTraits.of(rule).of_sums and not asked.votes
     settings = {
         "reducer.count": asked.count > 1,
         "reducer.replicas": asked.copies > 1,
         "reducer.use": asked.use is not None,
         "reducer.tolerance": asked.tolerance is not None,
-        "a plug-in as reducer.redundancy": not isinstance(asked.redundancy, int),
         "reducer.sends with a robust rule or voting": asked.sends == "weights" and not trusted,
-        "learners.use": not (isinstance(learner, BlockLearner) and learner.runs_blocks()),
         "a fault that targets the reducer": any(f.node == "reducer" for f in config.faults),
     }
     return next((setting for setting, given in settings.items() if given), "")
+
+
+def why_stepwise(config: Config, averaging: Averaging) -> str:
+    """Return the settings that need the training loop of earlier releases, or ""."""
+    asked = config.reducer
+    if asked.count > 1 and asked.use is not None:
+        return "reducer.use with reducer.count"
+    scheduled = not isinstance(averaging, Cheapest | Direct)
+    return "reducer.averaging with reducer.replicas" if scheduled and asked.copies > 1 else ""
 
 
 def check_stages(config: Config, rule: Rule, learner: object, model: Any, optimizer: Any) -> None:
@@ -43,7 +51,7 @@ def check_stages(config: Config, rule: Rule, learner: object, model: Any, optimi
         return
     asked = config.reducer
     settings = {
-        "a reducer.rule other than mean": not getattr(rule, "of_sums", False),
+        "a reducer.rule other than mean": not RuleTraits.of(rule).of_sums,
         "reducer.redundancy": asked.votes,
         "reducer.sends": asked.sends != "update",
         "reducer.compression": asked.compression is not None,
@@ -51,10 +59,9 @@ def check_stages(config: Config, rule: Rule, learner: object, model: Any, optimi
         "reducer.attacks": bool(asked.attacks),
         "learners.use": learner is not plugins.load(STANDARD_LEARNER, "learners.use"),
         "learners.attacks": bool(config.learners.attacks),
-        "cluster.interfaces": bool(config.cluster.interfaces),
     }
     given = (setting for setting, is_set in settings.items() if is_set)
-    if setting := next(given, why_reducer_actors(config, rule, learner)):
+    if setting := next(given, why_reducers(config, rule)):
         raise ConfigError(
             f"learners.stages cannot be combined with {setting}: stages trust each other, and "
             "average their gradients over their own connections. Remove one of the two."
@@ -67,9 +74,9 @@ def check_stages(config: Config, rule: Rule, learner: object, model: Any, optimi
     plugins.load("learners.stages.checks:check_model", "learners.stages")(model, optimizer, stages)
 
 
-def check_topology(config: Config, rule: Rule, learner: object, averaging: Averaging) -> None:
+def check_topology(config: Config, rule: Rule, averaging: Averaging) -> None:
     """Raise ConfigError if an option would have no effect, or could not be verified."""
-    asked, actors = config.reducer, why_reducer_actors(config, rule, learner)
+    asked, actors = config.reducer, why_reducers(config, rule)
     if asked.attacks and asked.copies == 1:
         if actors:
             raise ConfigError(f"reducer.attacks needs reducer.replicas when used with {actors}.")

@@ -1,8 +1,8 @@
 """Learner membership: start learners, keep them in sync and replace those that fail.
 
 All learners hold bitwise equal weights. They are initialised from the same seed and apply the same
-updates in the same order. A replacement copies a peer's weights and optimizer state; the copy falls
-between two steps because an actor executes calls in submission order.
+updates in the same order. A replacement, or a learner that missed a step, copies a peer's weights
+and optimizer state between two blocks.
 """
 
 from __future__ import annotations
@@ -10,18 +10,25 @@ from __future__ import annotations
 import logging
 import time
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence, Set
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-from workflow.aggregation.base import UpdateBroadcast, WeightShards
 from workflow.digests import digest_of_weights
 from workflow.errors import BillowError, PayloadLost, QuorumError
 from workflow.runtime.dispatcher import DriverContext, on_actor_lost
-from workflow.runtime.executor import ActorFuture, ActorHandle
+from workflow.runtime.executor import ActorFuture, ActorHandle, RefList
 
 log = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True, kw_only=True)
+class WeightShards:
+    """The weights after a step, if the optimizer is sharded."""
+
+    step: int
+    shares: Sequence[Any]  # object references
 
 
 @dataclass
@@ -32,7 +39,8 @@ class LearnerMember:
     node: ActorHandle
     address: str = "127.0.0.1"  # of its node
     starting: bool = True
-    active: bool = False  # updates are sent to it
+    active: bool = False  # it has the current weights, or is loading them
+    loading: bool = False
     # Set after a timeout or while it loads a state. It gets no work until this call returns.
     behind: ActorFuture | None = None
 
@@ -51,13 +59,13 @@ class LearnerGroup:
     ) -> None:
         """Start the learners. Turn `compare_weights` off where voting already compares them."""
         self._compare_weights = compare_weights
-        self.diverged: set[ActorHandle] = set()  # their gradients must not be used
         self._host, self._inbox, self._journal = driver.host, driver.inbox, driver.journal
         self._restarts, self._start, self._silent_s = driver.restarts, start, silent_s
         self.initial_state: Any = None  # reference to the state before the first step
         self._saved: tuple[int, Any] = (0, None)  # (step, reference) of the newest checkpoint
         self._resumed: Any = None  # reference to the state to resume from
-        self._newest: WeightShards | None = None  # set if reducers send weights
+        self.newest: WeightShards | None = None  # these outlive the learners
+        self.digest = ""  # of the current weights, if known
         self.members: dict[str, LearnerMember] = {}
         self._doubted: set[str] = set()  # learners no longer used as a source of state
         # Last applied update and resulting weight digest by learner, including dead learners.
@@ -157,45 +165,60 @@ class LearnerGroup:
     def call(self, name: str, method: str, *arguments: Any, payloads: int = 0) -> ActorFuture:
         return self._host.call(self.members[name].node, method, *arguments, payloads=payloads)
 
-    def apply(self, update: Any) -> None:
-        """Send an update (a reference, ReplicatedUpdate or WeightShards) to every learner."""
-        self.steps += 1
-        if isinstance(update, WeightShards):
-            self._newest = update
-        sent = UpdateBroadcast(
-            update=update, step=self.steps, waiting={m.name for m in self.able()}
-        )
-        sent.in_sync = set(self.in_step())
-        for member in self.able():
-            self._send(member, sent)
-
     def hold(self) -> None:
-        """Keep replacements from copying weights that may yet be rolled back."""
+        """Keep learners from copying a peer's weights while a block may change them."""
         self._held = self._held or []
 
     def release(self) -> None:
-        """Let the replacements join that have started since `hold`."""
+        """Let the learners join that have waited since `hold`."""
         held, self._held = self._held or [], None
         for member in held:
             if self.members.get(member.name) is member:
                 self._heal(member)
 
-    def advance(
-        self, steps: int, names: Sequence[str], digest: str, shards: WeightShards | None
-    ) -> None:
-        """Record that the named learners took steps by themselves and reached equal weights."""
-        self.steps, self._newest = self.steps + steps, shards
-        for name in names:
-            self._said[name] = self.steps, digest
-            self._journal.write("weights/digest", step=self.steps - 1, learner=name, value=digest)
+    def loading(self) -> bool:
+        """Return whether a learner is copying a peer's state. It would miss any new step."""
+        return any(member.loading for member in self.members.values())
 
-    def _send(self, member: LearnerMember, sent: UpdateBroadcast) -> None:
-        call = self._host.call(member.node, *sent.order())
-        self._inbox.expect(
-            call,
-            partial(self._applied, sent, member),
-            partial(self._not_applied, sent, member, call),
-        )
+    def advance(self, steps: int, digests: Mapping[str, str]) -> None:
+        """Record that some learners took steps, given their weights' digests. Others rejoin.
+
+        Raises:
+            QuorumError: The weights differ and there is no majority.
+        """
+        self.steps += steps
+        self.invalidate(self.members.keys() - digests)
+        self.digest, count = Counter(digests.values()).most_common(1)[0]
+        step = self.steps - 1
+        for name, digest in digests.items():
+            self._said[name] = self.steps, digest
+            self._journal.write("weights/digest", step=step, learner=name, value=digest)
+        if count == len(digests) or not self._compare_weights:
+            return
+        if 2 * count <= len(digests):
+            why = ", ".join(f"{name} has {digest[:8]}" for name, digest in sorted(digests.items()))
+            self._journal.write("learner/diverged", step=step, why=why)
+            raise QuorumError(
+                f"The learners' weights diverged at step {step} and no majority agrees ({why}). "
+                "Check that the model and optimizer are deterministic and change weights only in "
+                "the optimizer step. On mixed hardware, set reducer.sends=weights."
+            )
+        for name in [name for name, digest in digests.items() if digest != self.digest]:
+            self.replace_diverged(name, step, "its weights diverged from those of the majority")
+
+    def replace_diverged(self, name: str, step: int, why: str) -> None:
+        """Replace a learner that computed something else than the majority."""
+        self._journal.write("learner/diverged", learner=name, step=step, why=why)
+        self._said.pop(name, None)
+        if (member := self.members.get(name)) is not None and member.active:
+            self.lose(member.node, QuorumError(why))
+
+    def invalidate(self, names: Set[str]) -> None:
+        """Have learners copy a peer's state, as soon as they respond, before they train again."""
+        for member in [member for member in self.able() if member.name in names]:
+            member.active = False
+            if member.behind is None:
+                self._rejoin(member)
 
     def evaluate(
         self, windows: Any, take: Callable[[Any], None], *, method: str = "evaluate_windows"
@@ -342,38 +365,38 @@ class LearnerGroup:
         member.address = about.get("address", member.address)
         if self.initial_state is None:
             self._join(member, "")
-        elif self._held is not None:
+        else:
+            self._rejoin(member)
+
+    def _rejoin(self, member: LearnerMember) -> None:
+        if self._held is not None:
             self._held.append(member)
         else:
             self._heal(member)
 
     def _heal(self, member: LearnerMember) -> None:
         """Copy a peer's state to a learner; retry with another if the majority disagrees."""
-        told: dict[str, str] = {}
+        digests: dict[str, str] = {}
         source = self.source(but=member)
         if source is not None:
             state = self._host.call(source.node, "state").receipt
-            self.agreed(partial(self._told, member, source, told, "most"))
+            self.agreed(partial(self._copied, member, source, digests, "majority"))
         else:
-            state, told["most"] = self._of_nobody(member), ""
-        member.active = True  # updates queue up behind the state
+            state, digests["majority"] = self._of_nobody(member), ""
+        member.active = member.loading = True
         member.behind = self._inbox.expect(
             self._host.call(member.node, "load_state", state),
-            partial(self._told, member, source, told, "loaded"),
+            partial(self._copied, member, source, digests, "loaded"),
             partial(self.lose, member.node),
         )
-        if source is None and self._newest is not None:
-            newest = UpdateBroadcast(update=self._newest)
-            self._inbox.expect(
-                self._host.call(member.node, *newest.order()),
-                partial(self._applied, newest, member),
-                partial(self._not_there, member),
-            )
+        if source is None and (newest := self.newest) is not None:
+            call = self._host.call(member.node, "take_weights", newest.step, RefList(newest.shares))
+            self._inbox.expect(call, lambda _: None, partial(self._not_there, member))
 
     def _not_there(self, member: LearnerMember, error: BillowError) -> None:
         """Handle a failed transfer of the newest weights; if they are lost, roll back."""
         if isinstance(error, PayloadLost):
-            self._newest = None
+            self.newest = None
             self._report_rewound(member.name)
         else:
             self.lose(member.node, error)
@@ -391,29 +414,29 @@ class LearnerGroup:
         self._said.clear()
         for other in [m for m in self.able() if m is not member]:
             self.lose(other.node, QuorumError("no trusted learner can confirm its weights"))
-        if self._newest is None:
+        if self.newest is None:
             self._report_rewound(member.name)
         return self._saved[1]
 
-    def _told(
+    def _copied(
         self,
         member: LearnerMember,
         source: LearnerMember | None,
-        told: dict[str, str],
-        what: str,
+        digests: dict[str, str],
+        whose: str,
         digest: str,
     ) -> None:
-        told[what] = digest
-        if len(told) < 2 or self.members.get(member.name) is not member:
+        digests[whose] = digest
+        if len(digests) < 2 or self.members.get(member.name) is not member:
             return
-        if source is not None and told["most"] not in ("", told["loaded"]):
+        if source is not None and digests["majority"] not in ("", digests["loaded"]):
             self.doubt(source.name)
             self._heal(member)
             return
-        self._healed(member, told["loaded"])
+        self._healed(member, digests["loaded"])
 
     def _healed(self, member: LearnerMember, digest: str) -> None:
-        member.behind = None
+        member.behind, member.loading, self.digest = None, False, digest
         self._join(member, digest)
 
     def _join(self, member: LearnerMember, digest: str) -> None:
@@ -429,80 +452,5 @@ class LearnerGroup:
 
     def _caught_up(self, member: LearnerMember, digest: str) -> None:
         member.behind = None
-
-    def _applied(
-        self, sent: UpdateBroadcast, member: LearnerMember, receipt: Mapping[str, Any]
-    ) -> None:
-        self._journal.write(
-            "weights/digest", step=receipt["step"], learner=member.name, value=receipt["digest"]
-        )
-        if not sent.applied and receipt.get("lr") is not None:
-            self._journal.write("learner/lr", step=receipt["step"], value=receipt["lr"])
-        sent.applied = True
-        if sent.step:
-            self._said[member.name] = sent.step, receipt["digest"]
-        if member.name in sent.again:
-            member.behind = None
-        if self._compare_weights and member.name in sent.in_sync and member.behind is None:
-            sent.digests[member.node] = receipt["digest"]
-        self._settle(sent, member)
-
-    def _check_divergence(self, sent: UpdateBroadcast) -> None:
-        """Replace learners whose weights differ from the majority's after an update.
-
-        Raises:
-            QuorumError: The weights differ and there is no majority.
-        """
-        counts = Counter(sent.digests.values())
-        if len(counts) < 2:
-            return
-        (most, count), outstanding = counts.most_common(1)[0], sent.waiting & sent.in_sync
-        step = sent.step - 1
-        if 2 * count > len(sent.digests) + len(outstanding):
-            why = "its weights diverged from those of the majority"
-            for node in {n for n, digest in sent.digests.items() if digest != most} - self.diverged:
-                self.diverged.add(node)
-                self._journal.write("learner/diverged", learner=node.name, step=step, why=why)
-                self._said.pop(node.name, None)
-                self.lose(node, QuorumError(why))
-        elif not outstanding:
-            why = ", ".join(sorted(f"{n.name} has {d[:8]}" for n, d in sent.digests.items()))
-            self._journal.write("learner/diverged", step=step, why=why)
-            raise QuorumError(
-                f"The learners' weights diverged at step {step} and no majority agrees ({why}). "
-                "Check that the model and optimizer are deterministic and change weights only in "
-                "the optimizer step. On mixed hardware, set reducer.sends=weights."
-            )
-
-    def _not_applied(
-        self, sent: UpdateBroadcast, member: LearnerMember, call: ActorFuture, error: BillowError
-    ) -> None:
-        """Handle a learner that died, or an update that was lost before it arrived."""
-        if not isinstance(error, PayloadLost):
-            self.lose(member.node, error)
-        elif sent.step == self.steps and sent.left_for(member.name, self._host):
-            member.behind = call  # until then its gradients use stale weights
-            self._send(member, sent)
-            return
-        else:
-            member.behind = call
-            sent.missed.append(member)
-        self._settle(sent, member)
-
-    def _settle(self, sent: UpdateBroadcast, member: LearnerMember) -> None:
-        """Resynchronise the learners that missed an update, once all have replied.
-
-        If all of them missed it, their weights are still equal and the update is skipped.
-        """
-        sent.waiting.discard(member.name)
-        self._check_divergence(sent)
-        missed: list[LearnerMember] = [m for m in sent.missed if m in self.members.values()]
-        if sent.waiting or not missed:
-            return
-        if not sent.applied:
-            self._journal.write("update/lost", step=self.steps)
-        for one in missed:
-            if sent.applied:
-                self._heal(one)
-            else:
-                one.behind = None
+        if not member.active:
+            self._rejoin(member)

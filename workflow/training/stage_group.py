@@ -6,34 +6,22 @@ validation and checkpoints all read it from there, so no stage holds a second co
 
 from __future__ import annotations
 
-import secrets
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any
 
-from workflow.aggregation.base import Aggregator, StepGradients
-from workflow.averaging.pipeline import INLINE, TCP, NonFinite
-from workflow.averaging.schemes import GroupSpec
 from workflow.errors import BillowError, PayloadLost
 from workflow.runtime.dispatcher import DriverContext, on_actor_lost
-from workflow.runtime.executor import (
-    ActorFuture,
-    ActorHandle,
-    InlineExecutor,
-    RefList,
-    actor_index,
-    object_exists,
-)
+from workflow.runtime.executor import ActorFuture, ActorHandle, RefList, object_exists
 from workflow.training.learner_group import LearnerGroup, LearnerMember
-from workflow.training.peer_group import GroupCall, PeerGroup
 from workflow.types import Array
 
 EVALUATOR = "evaluator"
 PATIENCE = 10  # times learners.silent_s: calls queue behind a validation, which runs on the CPU
 
 
-class StageStates(Aggregator):
-    """The stages, which aggregate by themselves, as the checkpointer sees them.
+class StageStates:
+    """The stages, which aggregate by themselves, as the checkpointer sees them: `Auxiliaries`.
 
     Attributes:
         learners: The actors that hold the stages.
@@ -42,7 +30,7 @@ class StageStates(Aggregator):
     """
 
     def __init__(self, driver: DriverContext, learners: LearnerGroup, stages: int) -> None:
-        self.driver, self.learners, self.nodes = driver, learners, []
+        self.driver, self.learners = driver, learners
         self.copies: list[list[Sequence[Any]]] = [[(None, {})] for _ in range(stages)]
         self.restore_extras = False
 
@@ -56,19 +44,15 @@ class StageStates(Aggregator):
         self.copies = [[c for c in some if all(map(exists, c))] for some in self.copies]
         return all(self.copies)
 
-    def reduce(self, offered: StepGradients) -> None:
-        raise TypeError("Stages send no gradients to the driver.")
+    @property
+    def nodes(self) -> list[ActorHandle]:
+        return [self.learners.members[name].node for name in self.learners.in_step()]
 
     def shares(self) -> Sequence[Any]:
         return [some[0][0] for some in self.copies if some[0][0] is not None]
 
     def lose(self, node: ActorHandle, error: BillowError) -> None:
         self.learners.lose(node, error)
-        self.watch()
-
-    def watch(self) -> None:
-        self.learners.watch()
-        self.nodes[:] = [self.learners.members[name].node for name in self.learners.in_step()]
 
     def state(self) -> dict[str, Any]:
         return {f"stages/{i}": some[0][1] for i, some in enumerate(self.copies)}
@@ -156,51 +140,3 @@ class EvaluatorGroup(LearnerGroup):
     def _join(self, member: LearnerMember, digest: str) -> None:
         member.active = True
         self._journal.write("evaluator/join", pid=member.node.pid, host=member.node.host)
-
-
-class StageGroup(PeerGroup):
-    """The stage actors that are connected to each other.
-
-    Attributes:
-        rejected: The (step, micro-batch) pairs that gave non-finite values.
-        errors: What the actors raised in the latest call.
-    """
-
-    def __init__(self, *arguments: Any, failed: Callable[[str, bool], None]) -> None:
-        super().__init__(*arguments, averaging=None, failed=failed)
-        self.rejected: set[tuple[int, int]] = set()
-        self.errors: list[BillowError] = []
-
-    def form(self, nodes: Sequence[ActorHandle], states: Sequence[Sequence[Any]]) -> None:
-        """Have each actor load its state, and connect them."""
-        self.nodes = list(nodes)
-        addresses = [self._team.members[node.name].address for node in nodes]
-        place = partial(
-            GroupSpec,
-            scheme=INLINE if isinstance(self._driver.host, InlineExecutor) else TCP,
-            size=len(nodes),
-            timeout_s=self._config.reducer.deadline_s,
-            secret=secrets.token_bytes(32),
-            members=tuple(actor_index(node.name) for node in nodes),
-        )
-        capacity = self._config.nodes["learner"] + 2  # more than 1F1B ever has under way
-        places = [
-            (place(rank=rank, addresses=(own if len({*addresses}) > 1 else "127.0.0.1",)), capacity)
-            for rank, own in enumerate(addresses)
-        ]
-
-        def listen(_: Any) -> None:
-            self.call("listen", places, connect)
-
-        def connect(endpoints: Sequence[Any]) -> None:
-            self.call("connect", [(endpoints,)] * len(endpoints), lambda _: None)
-
-        self.call("load", states, listen)
-
-    def _answered(self, group: GroupCall, call: ActorFuture, result: Any) -> None:
-        if isinstance(result, BillowError):
-            self.errors.append(result)
-        if isinstance(result, NonFinite):
-            step, *parts = result.args
-            self.rejected |= {(step, part) for part in parts}
-        super()._answered(group, call, result)

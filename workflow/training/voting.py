@@ -17,12 +17,12 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
-from workflow.aggregation.sharded import REMEMBERED, straggler_timeout
 from workflow.errors import BillowError, ConfigError, NodeLost, PayloadLost, QuorumError
 from workflow.runtime.dispatcher import DriverContext
 from workflow.runtime.executor import ActorFuture, ActorHandle
 from workflow.training.batch_scheduler import PreparedStep
 from workflow.training.learner_group import LearnerGroup
+from workflow.training.stragglers import REMEMBERED, straggler_timeout
 from workflow.types import Array
 from workflow.votes.ballots import Ballot, BallotFault
 from workflow.votes.evidence import Evidence
@@ -38,7 +38,7 @@ FEW = 10  # ballots needed to estimate a timeout
 LEAST_S = 2.0  # minimum ballot timeout
 HEALED = 2  # resynchronisations allowed before a learner is excluded as Byzantine
 
-Compare = Callable[[Sequence[Any], Callable[[Array], None]], None]  # see Aggregator.compare
+Compare = Callable[[Sequence[Any], Callable[[Array], None]], None]  # references -> distances
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -205,6 +205,11 @@ class VoteCoordinator:
         self._go_on(vote)
         return False
 
+    def cancel(self) -> None:
+        """Give up the current step's vote."""
+        if (vote := self._vote) is not None:
+            vote.over, vote.round, self._vote = True, vote.round if vote.open else None, None
+
     def state(self) -> dict[str, Any]:
         """Return the evidence against learners as JSON-compatible values."""
         return self.evidence.state()
@@ -260,7 +265,7 @@ class VoteCoordinator:
         self._agree(vote)
 
     def _agree(self, vote: StepVote) -> None:
-        if vote.round is not None:
+        if vote.round is not None or vote.over:
             return
         told = {name: basis["weights"] for name, basis in vote.basis.items() if basis}
         digest, count = Counter(told.values()).most_common(1)[0] if told else ("", 0)

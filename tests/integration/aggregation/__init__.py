@@ -1,1 +1,1 @@
-"""Integration tests of `workflow.aggregation`."""
+"""Integration tests of `workflow._legacy.aggregation`."""

@@ -5,7 +5,7 @@ import signal
 import pytest
 
 from benchmarks.aggregation.averaging import COUNT, Rounds
-from workflow.aggregation.link_probe import LinkProbe
+from workflow._legacy.aggregation.link_probe import LinkProbe
 from workflow.averaging import Cheapest, Grid
 from workflow.errors import ConfigError
 from workflow.runtime.executor import InlineExecutor

@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 import billow
-from tests.support.threaded_executor import use_threads
+from tests.support.blocks import use_long_blocks
 from workflow.errors import NodeLost
 from workflow.state.journal import read_journal
 from workflow.training import step_history
@@ -65,7 +65,7 @@ def test_the_mean_counts_each_micro_batch_once(
     settings = *SHORT, "replay.micro_batches=3"
     expected = reference_run(*settings, "learners.count=3").summary
     if blocks:
-        use_threads(monkeypatch)
+        use_long_blocks(monkeypatch)
     finished = run_small(*settings, f"learners.count={learners}", inline=True)
     assert finished.summary["weights_digest"] == expected["weights_digest"], finished.explain()
     assert finished.summary["ledger"]["drawn"] == 14 * 3 * 4

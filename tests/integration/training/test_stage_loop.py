@@ -56,7 +56,7 @@ def killing(victims):
     """Return an `on_turn` that kills the named actors once their step is reached."""
 
     def on_turn(run):
-        members = run.training.learners.members | run.team.members
+        members = run.training.reducers.learners.members | run.team.members
         for step in [step for step in victims if step <= run.training.steps]:
             for name in victims.pop(step):
                 run.host.kill(members[name].node)

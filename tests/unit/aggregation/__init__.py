@@ -1,1 +1,1 @@
-"""Unit tests of `workflow.aggregation`."""
+"""Unit tests of `workflow._legacy.aggregation`."""

@@ -3,8 +3,8 @@
 from types import SimpleNamespace
 from unittest.mock import Mock
 
-from workflow.aggregation.base import StepGradients
-from workflow.aggregation.replicated import ReplicatedAggregator
+from workflow._legacy.aggregation.base import StepGradients
+from workflow._legacy.aggregation.replicated import ReplicatedAggregator
 from workflow.runtime.executor import ActorHandle
 
 

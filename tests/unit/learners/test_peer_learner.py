@@ -6,7 +6,7 @@ import torch
 from torch import nn
 from torch.utils.checkpoint import checkpoint
 
-from learners.peers import direct
+from learners.peers import chunks, direct
 from learners.peers.overlap import GradientCopier
 from learners.peers.transport import ExchangeFailed
 from learners.reducers import means
@@ -63,7 +63,7 @@ def test_overlap_is_given_up_if_a_gradient_arrives_in_two_portions():
 @pytest.mark.parametrize(("rule", "replicas"), [(Mean(), 1), (Median(), 2)])
 @pytest.mark.parametrize("size", [2, 1001])
 def test_buckets_over_gloo_give_the_bits_of_the_whole_rule(monkeypatch, rule, replicas, size):
-    monkeypatch.setattr(direct, "BUCKET", 300)
+    monkeypatch.setattr(chunks, "BUCKET", 300)
     gradients = np.random.default_rng(0).normal(size=(4, size)).astype(np.float32)
     inputs = [Contribution(str(i), i, (i % 3,)) for i in range(4)]
     block = Block(number=0, steps={}, aggregators=(0, 1, 2), replicas=replicas, timeout_s=60)
@@ -86,7 +86,7 @@ def test_buckets_over_gloo_give_the_bits_of_the_whole_rule(monkeypatch, rule, re
 def test_the_mean_on_a_device_equals_that_on_the_host(device):
     rows = np.random.default_rng(0).normal(size=(3, 999)).astype(np.float32)
     out = torch.empty(999, device=device)
-    products = direct.device_mean([*torch.tensor(rows, device=device)], out)
+    products = chunks.device_mean([*torch.tensor(rows, device=device)], out)
     mean, gram = means.mean_with_products([*rows])
     np.testing.assert_array_equal(out.cpu().numpy(), mean)
     np.testing.assert_allclose(products, gram, atol=0.01)

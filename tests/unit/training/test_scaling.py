@@ -1,12 +1,10 @@
 """`billow scale` changes who computes, and no bit of the result."""
 
 import pytest
-import torch
 
-from tests.support.threaded_executor import use_threads
+from tests.support.blocks import use_long_blocks
 from workflow.cli.app import main
 from workflow.driver import scaling
-from workflow.training import peer_loop
 
 SHORT = ("limits.max_steps=16", "replay.batches_per_sample=8", "learners.checkpoint_every=4")
 MEAN = ("learners.count=3",)
@@ -15,18 +13,11 @@ VOTES = ("learners.count=4", "reducer.redundancy=3", "replay.micro_batches=2")
 
 @pytest.mark.parametrize("peers", [False, pytest.param(True, marks=pytest.mark.slow)])
 @pytest.mark.parametrize(("settings", "least"), [(MEAN, 1), (VOTES, 3)], ids=["mean", "votes"])
-def test_shrinking_and_growing(
-    run_small, reference_run, monkeypatch, request, peers, settings, least
-):
+def test_shrinking_and_growing(run_small, reference_run, monkeypatch, peers, settings, least):
     expected = reference_run(*SHORT, *settings).summary["weights_digest"]
     monkeypatch.setattr(scaling, "POLL_S", 0)
     if peers:
-        threads, mode = torch.get_num_threads(), torch.get_deterministic_debug_mode()
-        request.addfinalizer(lambda: torch.set_num_threads(threads))
-        request.addfinalizer(lambda: torch.set_deterministic_debug_mode(mode))
-        torch.set_num_threads(1)
-        use_threads(monkeypatch)
-        monkeypatch.setattr(peer_loop, "LEAST_S", 60)
+        use_long_blocks(monkeypatch)
     requests = [(4, least - 1, 2), (4, least, 0), (8, 5, 0)]
 
     def scale(run):

@@ -17,7 +17,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
-from workflow.aggregation.base import (
+from workflow._legacy.aggregation.base import (
     Aggregator,
     StepGradients,
     drop_lost_gradients,
@@ -25,19 +25,16 @@ from workflow.aggregation.base import (
     remove_lost_reducer,
     start_reducer,
 )
-from workflow.aggregation.link_probe import LinkProbe
+from workflow._legacy.aggregation.link_probe import LinkProbe
 from workflow.averaging.plans import AllReducePlan, LinkCosts, execute_plan
 from workflow.averaging.strategies import Averaging, Direct
 from workflow.errors import BillowError, PayloadLost
 from workflow.runtime.dispatcher import DriverContext
 from workflow.runtime.executor import ActorFuture, ActorHandle, RefList, object_exists
+from workflow.training.stragglers import REMEMBERED, straggler_timeout
 from workflow.types import Array, Update
 
 FLOAT64 = 8  # bytes
-FIRST_S = 20.0  # straggler timeout for the first step
-LEAST_S = 0.5  # minimum timeout for later steps
-SPREADS = 10  # median absolute deviations allowed above the median duration
-REMEMBERED = 50  # steps
 
 
 @dataclass(eq=False)
@@ -394,19 +391,6 @@ class ShardedAggregator(Aggregator):
         for share in range(len(self.nodes)):
             if memory := saved(f"compression/{share}"):
                 self._memory[share] = self.driver.host.keep(memory)
-
-
-def straggler_timeout(took_s: Sequence[float]) -> float:
-    """Return the straggler timeout in seconds.
-
-    It is max(0.5, 1.5 * median, median + 10 * MAD) of recent durations, or 20 if there are none
-    yet. The factor 1.5 is needed because the first few durations say little about the spread.
-    """
-    if not took_s:
-        return FIRST_S
-    usual = statistics.median(took_s)
-    spread = statistics.median(abs(one - usual) for one in took_s)
-    return max(LEAST_S, 1.5 * usual, usual + SPREADS * spread)
 
 
 def submit_sum(cell: int, values: Sequence[Any]) -> Any:

@@ -15,12 +15,12 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any
 
-from workflow.aggregation.base import Aggregator, StepGradients, WeightShards
-from workflow.aggregation.sharded import REMEMBERED, straggler_timeout
+from workflow._legacy.aggregation.base import Aggregator, StepGradients, WeightShards
 from workflow.errors import BillowError, PayloadLost
 from workflow.runtime.dispatcher import DriverContext
 from workflow.runtime.executor import ActorHandle, RefList, object_exists
 from workflow.training.learner_group import LearnerGroup
+from workflow.training.stragglers import REMEMBERED, straggler_timeout
 from workflow.types import Array
 
 

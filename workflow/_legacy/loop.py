@@ -1,4 +1,4 @@
-"""Training steps that the driver coordinates one at a time. See also `peer_loop`.
+"""Training steps that the driver coordinates one at a time.
 
     BatchScheduler -> micro-batches -> LearnerGroup -> gradients -> Aggregator -> update
 
@@ -18,22 +18,20 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
-from workflow.aggregation.base import Aggregator, StepGradients
-from workflow.errors import BillowError, NodeLost, NonFiniteLoss, PayloadLost, QuorumError
+from workflow._legacy.aggregation.base import Aggregator, StepGradients
+from workflow._legacy.learner_group import UpdatedLearnerGroup
+from workflow.errors import BillowError, NodeLost, PayloadLost
 from workflow.ingest import partition
 from workflow.runtime.dispatcher import DriverContext
 from workflow.runtime.executor import ActorFuture, actor_index
-from workflow.state.journal import REPEAT
 from workflow.state.step_log import StepLog
 from workflow.training.batch_scheduler import BatchScheduler, PreparedStep
-from workflow.training.learner_group import LearnerGroup
-from workflow.training.step_history import StepHistory, StepRecord
+from workflow.training.protocols import StepResult
+from workflow.training.step_recorder import StepRecorder
 from workflow.training.voting import VoteCoordinator, VoteResult
-from workflow.types import Key
 
 log = logging.getLogger(__name__)
 
-STORE_SHARE = 1 / 8  # of Ray's object store for prefetched batches, and again for used ones
 NON_FINITE = "non-finite"  # how reducers begin this reason for rejecting a gradient
 TRIES = 3  # attempts per micro-batch; limited because the data may be what crashes learners
 
@@ -59,7 +57,7 @@ class TrainingStep:
         return self.prepared.step
 
 
-class TrainingLoop:
+class TrainingLoop(StepRecorder):
     """Runs training steps, one at a time."""
 
     def __init__(
@@ -67,7 +65,7 @@ class TrainingLoop:
         driver: DriverContext,
         *,
         feed: BatchScheduler,
-        team: LearnerGroup,
+        team: UpdatedLearnerGroup,
         reducers: Aggregator,
         quorum: int,
         deadline_s: float,
@@ -79,34 +77,27 @@ class TrainingLoop:
         mean: bool = False,
         store_bytes: int = 0,
     ) -> None:
-        self._inbox = driver.inbox
-        self._ledger, self._journal = driver.ledger, driver.journal
-        self._patience_s = driver.patience_s
-        self.feed, self.team, self.reducers = feed, team, reducers
-        self._quorum, self._deadline_s = quorum, deadline_s
-        self._max_skipped, self._past = max_skipped, past
+        super().__init__(driver, feed, max_skipped=max_skipped, store_bytes=store_bytes)
+        self._inbox, self._patience_s = driver.inbox, driver.patience_s
+        self.team = self.learners = team
+        self.reducers, self._quorum, self._deadline_s = reducers, quorum, deadline_s
+        self._past = past
         self._stand_in = stand_in  # whether learners recompute each other's micro-batches
         self._rotate = rotate  # otherwise each learner stays with the replay shard on its node
         self._mean = mean or stand_in  # then a micro-batch must not count twice
-        self._history = StepHistory(driver.ledger, budget_bytes=STORE_SHARE * store_bytes)
         self._rewound = False  # the learners have lost the steps since the checkpoint
         team.on_rewound = self._note_rewound
-        self.steps = 0  # taken
-        self.skipped = 0
-        self.last_skip = ""  # why the latest skipped step gave no update
-        self.lost = 0  # steps that were discarded with the learners' weights, and taken again
-        self.redrawn = 0  # those of them whose micro-batches had to be drawn anew
-        self.suspects: dict[str, str] = {}
         self._voting = voting(self.suspects) if voting else None
-        self.waited_s = 0.0  # idle time since the first step
-        self.first_step_at: float | None = None  # time.time()
         self._current: TrainingStep | None = None
-        self._skipped_in_row = 0
         self._warned = False  # about non-finite values
         self._short_since: float | None = None  # start of the current shortage of learners
         self._idle_since = time.monotonic()
 
     # ------------------------------------------------------------ polling
+
+    def avoid_interface(self, name: str) -> bool:
+        """Return False: gradients travel through Ray's object store."""
+        return False
 
     def between_steps(self) -> bool:
         """Return whether no training step is in progress."""
@@ -182,31 +173,12 @@ class TrainingLoop:
     # ------------------------------------------------------------ checkpoints
 
     def state(self) -> dict[str, Any]:
-        """Return the JSON-compatible counters. Call this between steps."""
-        since = self.first_step_at
-        return {
-            "steps": self.steps,
-            "skipped": self.skipped,
-            "skipped_in_row": self._skipped_in_row,
-            "lost": self.lost,
-            "redrawn": self.redrawn,
-            "suspects": {**self.suspects},
-            "waited_s": self.waited_s,
-            "trained_s": None if since is None else time.time() - since,
-            "votes": self._voting.state() if self._voting else None,
-        }
+        return super().state() | {"votes": self._voting.state() if self._voting else None}
 
     def load_state(self, state: Mapping[str, Any]) -> None:
-        """Restore the counters."""
-        self.steps, self.skipped = state["steps"], state["skipped"]
-        self._skipped_in_row = state["skipped_in_row"]
-        self.lost, self.redrawn = state.get("lost", 0), state.get("redrawn", 0)
-        self.suspects.update(state["suspects"])  # in place: shared with the vote coordinator
-        self.waited_s = state["waited_s"]
+        super().load_state(state)
         if self._voting and state.get("votes"):
             self._voting.load_state(state["votes"])
-        if state["trained_s"] is not None:
-            self.first_step_at = time.time() - state["trained_s"]
 
     # ------------------------------------------------------------ loss of all learners
 
@@ -217,21 +189,10 @@ class TrainingLoop:
 
     def _repeat_lost_steps(self) -> None:
         """Return the counters, the ledger and the batches to the checkpoint's step."""
-        if not self._rewound:
-            return
-        self._rewound, first = False, self.team.saved_step
-        steps, skipped = self._history.undo(since=first)
-        redrawn = sum(not step.requested for step in steps)
-        if steps:
-            self._journal.write(REPEAT, step=first, value=len(steps), redrawn=redrawn)
-            log.warning(
-                "The weights were lost. Repeating steps %d to %d, %d of them on new batches.",
-                *(first, self.steps - 1, redrawn),
-            )
-        self.lost, self.redrawn = self.lost + len(steps), self.redrawn + redrawn
-        self.skipped, self._skipped_in_row = self.skipped - skipped, 0
-        self.steps = self.team.steps = first
-        self.feed.repeat(steps)
+        if self._rewound:
+            self._rewound = False
+            self.repeat_from(self.team.saved_step)
+            self.team.steps = self.steps
 
     # ------------------------------------------------------------ gradients
 
@@ -371,28 +332,10 @@ class TrainingLoop:
 
     def _record(self, step: TrainingStep, receipt: Mapping[str, Any]) -> None:
         """Enter a finished step in the journal and the ledger."""
-        self.suspects |= receipt["suspects"]
-        self._journal.write("reduce/update", **receipt)
-        record = StepRecord(step=step.number, skipped=bool(receipt["reason"]))
-        if receipt["reason"]:
-            self._skip(step, receipt["reason"])
-        else:
-            self._skipped_in_row, rewound = 0, self.feed.rewound
-            for name in receipt["used"]:
-                part = step.parts[name]
-                manifest = step.prepared.manifests[part]
-                rows = [Key(*row) for row in manifest["rows"]]
-                if rewound:
-                    self._ledger.readmit(rows)
-                recent, replayed = rows[: manifest["from_now"]], rows[manifest["from_now"] :]
-                record.first_used += self._ledger.trained(recent, replayed)
-                record.drawn += len(rows)
-                record.replayed += len(replayed)
-                self.feed.tell(step.number, part, rows, step.losses[name])
-        self._history.forget(before=self.team.saved_step)
-        self._history.add(record, step.prepared, step_bytes=self.feed.step_bytes)
-        self.steps += 1
-        self.first_step_at = self.first_step_at or time.time()
+        result = StepResult(
+            receipt=receipt, parts=step.parts, losses=step.losses, non_finite=step.non_finite
+        )
+        self.record(step.prepared, result, saved_step=self.team.saved_step)
         self._current, self._idle_since = None, time.monotonic()
 
     def _blame(
@@ -422,18 +365,3 @@ class TrainingLoop:
             if name not in honest
         }
         return {"suspects": suspects, **({"non_finite": rejected} if rejected else {})}
-
-    def _skip(self, step: TrainingStep, why: str) -> None:
-        self.skipped += 1
-        self._skipped_in_row += 1
-        advice = "Start more learners, or lower reducer.quorum."
-        if step.non_finite:
-            why = f"the loss or its gradient is NaN or infinite ({why})"
-            advice = "Lower the learning rate, clip the gradients, or check the data and the loss."
-        self._journal.write("reduce/skipped", step=step.number, why=why)
-        self.last_skip = why
-        if self._skipped_in_row > self._max_skipped:
-            raise (NonFiniteLoss if step.non_finite else QuorumError)(
-                f"reducer.max_skipped: {self._skipped_in_row} consecutive training steps produced "
-                f"no update (the limit is {self._max_skipped}). Last reason: {why}. {advice}"
-            )

@@ -1,7 +1,7 @@
 """The aggregator interface, its single-reducer implementation and shared helpers.
 
 Gradients outlive the learners and the reducer, so they can be resubmitted if the reducer dies. For
-multiple reducers, see `workflow.aggregation.sharded` and `workflow.aggregation.replicated`.
+multiple reducers, see `sharded` and `replicated`.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ import numpy as np
 from workflow.errors import BillowError, PayloadLost
 from workflow.runtime.dispatcher import DriverContext, on_actor_lost
 from workflow.runtime.executor import ActorFuture, ActorHandle, Executor, RefList, object_exists
+from workflow.training.learner_group import WeightShards as WeightShards
 from workflow.types import Array
 
 
@@ -37,14 +38,6 @@ class ReplicatedUpdate:
 
     payloads: Sequence[Any]
     digest: str
-
-
-@dataclass(frozen=True, kw_only=True)
-class WeightShards:
-    """New weights from reducers that also run the optimizer step."""
-
-    step: int
-    shares: Sequence[Any]  # object references
 
 
 @dataclass(eq=False, kw_only=True)

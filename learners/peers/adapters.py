@@ -1,0 +1,109 @@
+"""How a worker obtains gradients from its learner, and gives it updates."""
+
+from __future__ import annotations
+
+import inspect
+import math
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any, Protocol
+
+import torch
+from torch import Tensor
+
+from learners.batches import gathered
+from learners.learner import TorchLearner
+from learners.peers.overlap import GradientCopier
+from workflow.averaging.blocks import GradientShape
+from workflow.types import Batch, Update
+
+Ready = Callable[[int, int], None]  # see `GradientCopier.fill`
+
+
+class Adapter(Protocol):
+    device: torch.device
+
+    def shape(self, example: Any, known: GradientShape | None) -> GradientShape:
+        """Return the layout of a gradient, which may take an example batch to find."""
+
+    def gradient(
+        self, batch: Batch, name: str, out: Tensor, ready: Ready | None
+    ) -> tuple[dict[str, float], str]:
+        """Write a gradient to `out`. Return the loss terms, and why it is unusable, or ""."""
+
+    def apply(self, step: int, update: Tensor, names: Sequence[str]) -> float | None:
+        """Apply the update made from the named gradients, and return the learning rate."""
+
+
+def adapt(learner: Any, name: str, *, attacks: bool) -> Adapter:
+    """Return the adapter for an instance of a `learners.use` class."""
+    if isinstance(learner, TorchLearner) and learner.works_in_place():
+        return InPlaceAdapter(learner, attacks=attacks)
+    return ArrayAdapter(learner, name)
+
+
+class InPlaceAdapter:
+    """Lets a `TorchLearner` work in the buffers of the all-reduce."""
+
+    def __init__(self, learner: TorchLearner, *, attacks: bool) -> None:
+        self._learner, self.device = learner, learner.device
+        self._overlap = not attacks  # an attack alters the gradient after the backward pass
+        self._copier: GradientCopier | None = None
+
+    def shape(self, example: Any, known: GradientShape | None) -> GradientShape:
+        if not self._learner.size:
+            self._learner.prepare(next(gathered([example])).arrays)
+        return self._learner.shape
+
+    def gradient(
+        self, batch: Batch, name: str, out: Tensor, ready: Ready | None
+    ) -> tuple[dict[str, float], str]:
+        if ready is None and out.device == self.device:
+            return self._learner.backward(batch, out)[0], ""
+        self._learner.prepare(batch.arrays)
+        parameters = self._learner.parameters()  # loading a state may have replaced them
+        if self._copier is None or self._copier.parameters[0] is not parameters[0]:
+            self._copier = GradientCopier(parameters, overlap=self._overlap)
+        return self._copier.fill(out, partial(self._learner.backward, batch), ready), ""
+
+    def apply(self, step: int, update: Tensor, names: Sequence[str]) -> float | None:
+        self._learner.step(step, update)
+        return self._learner.lr
+
+
+class ArrayAdapter:
+    """Calls `gradient` and `apply`; see `workflow.protocols.Learner`."""
+
+    device = torch.device("cpu")
+
+    def __init__(self, learner: Any, name: str) -> None:
+        self._learner, self._name = learner, name
+        self._recomputes = "name" in inspect.signature(learner.gradient).parameters
+
+    def shape(self, example: Any, known: GradientShape | None) -> GradientShape:
+        if known is not None:
+            return known
+        _, gradient = self._learner.gradient(next(gathered([example])))
+        return GradientShape(gradient.values.size, gradient.values.size, gradient.buffers)
+
+    def gradient(
+        self, batch: Batch, name: str, out: Tensor, ready: Ready | None
+    ) -> tuple[dict[str, float], str]:
+        credited = [name] if self._recomputes and name != self._name else []
+        metrics, gradient = self._learner.gradient(batch, *credited)
+        return dict(metrics["loss"]), copy_gradient(gradient.values, out)
+
+    def apply(self, step: int, update: Tensor, names: Sequence[str]) -> float | None:
+        values = update.cpu().numpy().copy()
+        sent = Update(step=step, values=values, heard=(*names,), missing=(), suspects={}, reason="")
+        lr: float | None = self._learner.apply(sent).get("lr")
+        return lr
+
+
+def copy_gradient(values: Any, out: Tensor) -> str:
+    """Copy an array to `out`. If it does not fit, write NaN and return why."""
+    if values.shape != out.shape or values.dtype != "float32":
+        out.fill_(math.nan)
+        return f"wrong shape: expected float32 ({len(out)},), got {values.dtype} {values.shape}"
+    out.copy_(torch.tensor(values))
+    return ""

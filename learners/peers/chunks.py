@@ -1,0 +1,128 @@
+"""Divide a flat gradient into chunks, and apply a rule to one chunk of several gradients."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass
+from itertools import pairwise
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from learners.reducers.angles import symmetrise
+from learners.reducers.means import mean_with_products
+from learners.reducers.reducer import all_finite
+from learners.reducers.rules import Mean, protect_statistics
+from workflow.averaging.blocks import Block
+from workflow.averaging.traits import RuleTraits
+from workflow.protocols import Rule
+from workflow.types import Array
+
+BUCKET = 2**20  # values from which a separate transfer pays off
+MAX_BUCKETS = 8
+COLUMNS = 2**15  # stacked at a time, so that they stay in the cache
+
+
+@dataclass(frozen=True)
+class Chunk:
+    """A range of the flat gradient and the ranks that aggregate it. The first sends the result."""
+
+    first: int
+    last: int
+    owners: tuple[int, ...]
+
+    def of(self, flat: Tensor) -> Tensor:
+        return flat[self.first : self.last]
+
+
+def bucket_ranges(size: int, parameters: int) -> list[tuple[int, int]]:
+    """Split a flat gradient in the order in which the backward pass completes it.
+
+    The values after the first `parameters`, such as changes of buffers, are complete last.
+    """
+    count = min(MAX_BUCKETS, math.ceil(parameters / BUCKET))
+    if count < 2:
+        return [(0, size)]
+    edges = [parameters * i // count for i in range(count + 1)]
+    return [*reversed([*pairwise(edges)]), (parameters, size)]
+
+
+def split(first: int, last: int, block: Block, count: int) -> list[Chunk]:
+    """Divide a range into at most `count` chunks and assign them to the aggregators."""
+    edges = [first + (last - first) * i // count for i in range(count + 1)]
+    ring = 2 * block.aggregators
+    return [
+        Chunk(a, b, ring[i : i + block.replicas])
+        for i, (a, b) in enumerate(pairwise(edges))
+        if a < b
+    ]
+
+
+class ChunkAggregator:
+    """Applies rules to chunks, in reused memory."""
+
+    def __init__(self) -> None:
+        self._stacked: Array = np.empty(0, np.float32)
+
+    def __call__(
+        self, rule: Rule, rows: Sequence[Tensor], out: Tensor, *, buffers: int | None, measure: bool
+    ) -> Array:
+        """Write the rule's result to `out`. For `buffers`, see `protect_statistics`.
+
+        Returns:
+            The inner products of the rows and the result, or zeros unless they are to be measured.
+
+        Raises:
+            ValueError: The rule needs more rows, or its result is unusable.
+        """
+        if not out.is_cpu:
+            products = device_mean(rows, out)
+        elif isinstance(rule, Mean):
+            products = mean_with_products([row.numpy() for row in rows], out.numpy())[1]
+        else:
+            products = self._apply(rule, [r.numpy() for r in rows], out.numpy(), buffers, measure)
+        if not np.isfinite(products).all():
+            raise ValueError(f"{rule} returned non-finite values")
+        return products
+
+    def _apply(
+        self, rule: Rule, rows: Sequence[Array], out: Array, buffers: int | None, measure: bool
+    ) -> Array:
+        from learners.reducers import kernels  # small means do not need numba
+
+        height, width = len(rows) + 1, COLUMNS if RuleTraits.of(rule).by_column else len(out)
+        if len(self._stacked) < height * width:
+            self._stacked = np.empty(height * width, np.float32)
+        gram = np.zeros((height, height))
+        for first in range(0, len(out), width):
+            result = out[first : first + width]
+            stacked = self._stacked[: height * len(result)].reshape(height, -1)
+            for target, row in zip(stacked, rows, strict=False):
+                target[:] = row[first : first + width]
+            if np.shape(values := rule(stacked[:-1])) != result.shape:
+                raise ValueError(f"{rule} returned shape {np.shape(values)}")
+            result[:] = values
+            protect_statistics(rule, stacked[:-1], result, buffers=buffers)
+            if measure:
+                stacked[-1] = result
+                kernels.add_products(stacked, gram)
+            elif not all_finite(result):
+                raise ValueError(f"{rule} returned non-finite values")
+        return symmetrise(gram, [*rows, out]) if measure else gram
+
+
+def is_finite(values: Tensor) -> bool:
+    """Return whether a 1-D tensor has only finite values."""
+    return all_finite(values.numpy()) if values.is_cpu else bool(values.isfinite().all())
+
+
+def device_mean(rows: Sequence[Tensor], out: Tensor) -> Array:
+    """Like `mean_with_products`, in PyTorch. Only the inner products leave the device."""
+    total = torch.zeros_like(out, dtype=torch.float64)
+    for row in rows:
+        total += row
+    out.copy_(total / total.new_tensor(len(rows)))  # a Python divisor would be inverted on a GPU
+    stacked = torch.stack([*rows, out])
+    return (stacked @ stacked.T).double().cpu().numpy()

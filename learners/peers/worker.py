@@ -1,0 +1,383 @@
+"""The actor that runs blocks of training steps as one rank of a group: a learner or a reducer."""
+
+from __future__ import annotations
+
+import importlib
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from learners.batches import gathered
+from learners.peers.adapters import Adapter, adapt, copy_gradient
+from learners.peers.agreement import Disagreement
+from learners.peers.capabilities import capabilities
+from learners.peers.direct import DirectAllReduce
+from learners.peers.in_process import InProcessTransport
+from learners.peers.optimizer_shards import step_shards
+from learners.peers.reducer_ranks import PluginAllReduce, WeighingAllReduce
+from learners.peers.scheduled import ScheduledAllReduce
+from learners.peers.shared_memory import ALIGN, SharedMemoryTransport
+from learners.peers.transport import ExchangeFailed, Exchanges, ExchangeTimeout, Transport
+from learners.protocols import Optimizer
+from learners.reducers.rules import MANY, Mean
+from learners.reducers.voted import distances
+from workflow import plugins
+from workflow.averaging import schemes
+from workflow.averaging.blocks import (
+    Block,
+    BlockReport,
+    Fault,
+    FaultKind,
+    GradientShape,
+    StepReport,
+)
+from workflow.averaging.plans import AllReducePlan
+from workflow.digests import digest_of
+from workflow.errors import ConfigError, NodeLost, StreamError
+from workflow.protocols import Attack, Compression, Rule
+from workflow.streams.tuning import keep_freed_memory
+from workflow.types import Array, Gradient
+
+TRANSPORTS = {
+    schemes.GLOO: "learners.peers.distributed:GlooTransport",
+    schemes.NCCL: "learners.peers.distributed:NcclTransport",
+    schemes.MULTI_LINK: "learners.peers.multi_link:MultiLinkTransport",
+}
+
+
+def make_transport(group: schemes.GroupSpec, capacity: int) -> Transport:
+    """Start listening with a group's scheme. Buffers will total at most `capacity` values."""
+    if group.scheme == schemes.SHARED_MEMORY:
+        return SharedMemoryTransport(group, capacity)
+    if group.scheme == schemes.IN_PROCESS:
+        return InProcessTransport(group)
+    transport: Transport = plugins.load(TRANSPORTS[group.scheme], "transport")(group)
+    return transport
+
+
+@dataclass(frozen=True, kw_only=True)
+class Aggregation:
+    """How a run aggregates its gradients.
+
+    Attributes:
+        rule: Aggregation rule.
+        gradients: The most gradients in a step, over all learners.
+        voting: Whether several learners compute each gradient.
+        compression: Sparsifies the gradients.
+        weighing: Whether several reducers share a rule that compares whole gradients.
+        plugin: Whether the reducers call a `reducer.use` class.
+        optimizer: The optimizer plug-in, for its shards.
+        threads: Number of torch threads, for the same.
+    """
+
+    rule: Rule
+    gradients: int
+    voting: bool = False
+    compression: Compression | None = None
+    weighing: bool = False
+    plugin: bool = False
+    optimizer: Optimizer | None = None
+    threads: int = 1
+
+
+def start_worker(
+    *, use: Callable[..., Any] | None, arguments: Mapping[str, Any], inline: bool, **options: Any
+) -> Worker:
+    """Construct `use(**arguments)`, if given, and a `Worker` around it."""
+    if not inline:
+        keep_freed_memory()  # page faults for each step's tensors are expensive
+    return Worker(use and use(**arguments), attacks=bool(arguments.get("attack")), **options)
+
+
+class Worker:
+    """Wraps a learner, or a reducer's plug-in, to which it passes all other calls.
+
+    The driver forms a group with `describe`, `listen` and `connect`, and then calls `train`
+    repeatedly. After a fault on any rank, it calls `roll_back` on all of them.
+
+    Args:
+        wrapped: The learner, the `reducer.use` instance, or None.
+        name: Actor name.
+        aggregation: The run's settings.
+        reducer: Whether this rank computes no gradients.
+        attacks: Whether the learner has an attack.
+        shard_attack: Corrupts the chunks that this rank aggregates, for experiments.
+    """
+
+    def __init__(
+        self,
+        wrapped: Any,
+        *,
+        name: str,
+        aggregation: Aggregation,
+        reducer: bool = False,
+        attacks: bool = False,
+        shard_attack: Attack | None = None,
+    ) -> None:
+        self.wrapped, self.name = wrapped, name
+        self._aggregation, self._shard_attack = aggregation, shard_attack
+        self._learner: Adapter | None = None if reducer else adapt(wrapped, name, attacks=attacks)
+        self._transport: Transport | None = None
+        self._reduction: DirectAllReduce | ScheduledAllReduce | None = None
+        self._outgoing: list[Tensor] = []
+        self._running: Exchanges[Any] | None = None
+        self._before: tuple[int, Mapping[str, Array]] | None = None  # an atomic block, and state
+        self._error: Exception | None = None
+        self._updating = False
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(vars(self).get("wrapped"), name)
+
+    # ------------------------------------------------------------ the group
+
+    def describe(
+        self, address: str, interfaces: Sequence[str], example: Any, known: GradientShape | None
+    ) -> tuple[schemes.Capabilities, GradientShape | None]:
+        """Return this process's means of communication, and its learner's gradient layout."""
+        if self._learner is None:
+            return capabilities(torch.device("cpu"), address, interfaces), None
+        shape = self._learner.shape(example, known)
+        return capabilities(self._learner.device, address, interfaces), shape
+
+    def listen(self, group: schemes.GroupSpec, shape: GradientShape) -> Any:
+        """Leave the previous group, and return the endpoint for a new one or a `Fault`."""
+        self._disconnect()
+        self._shape, rule, count = shape, self._aggregation.rule, self._aggregation.gradients
+        if not isinstance(rule, Mean) or shape.size * count >= MANY:
+            importlib.import_module("learners.reducers.kernels")  # before peers have to wait
+            rule(np.zeros((count, 1), np.float32))
+        buffers, messages = max(count, group.size) + 2, 64 * (count + 1) * (count + group.size)
+
+        def listen() -> Any:
+            self._transport = make_transport(group, buffers * (shape.size + ALIGN) + messages)
+            return self._transport.endpoint
+
+        return self._attempt(listen)
+
+    def connect(self, endpoints: Sequence[Any], plan: AllReducePlan | None) -> Any:
+        """Join the group, using the direct all-reduce if there is no plan. May return a `Fault`."""
+        return self._attempt(lambda: self._connect(endpoints, plan))
+
+    def _connect(self, endpoints: Sequence[Any], plan: AllReducePlan | None) -> None:
+        transport, settings = self._transport, self._aggregation
+        assert transport is not None
+        transport.connect(endpoints)
+        if plan is not None:
+            self._reduction = ScheduledAllReduce(
+                transport, plan, size=self._shape.size, compression=settings.compression
+            )
+            return
+        kind = WeighingAllReduce if settings.weighing else DirectAllReduce
+        reduction = self._reduction = (PluginAllReduce if settings.plugin else kind)(
+            transport, settings.rule, voting=settings.voting, **self._shape._asdict()
+        )
+        if isinstance(reduction, PluginAllReduce):
+            reduction.plugin = self.wrapped
+        if (attack := self._shard_attack) is not None:
+            reduction.corrupt_replicas = self._learner is None
+            reduction.corrupt = lambda values, step: attack(
+                values, step=step, rng=np.random.default_rng(step)
+            )
+
+    def roll_back(self, number: int) -> None:
+        """Leave the group, and undo the block with this number if it was atomic."""
+        self._disconnect()
+        (saved, state), self._before = self._before or (None, {}), None
+        if saved == number:
+            self.wrapped.load_state(state)
+
+    def _disconnect(self) -> None:
+        if self._transport is not None:
+            self._transport.close()
+        self._transport, self._reduction, self._outgoing = None, None, []
+
+    def _attempt(self, work: Callable[[], Any]) -> Any:
+        try:
+            return work()
+        except ConfigError:
+            raise
+        except Exception as e:  # the back ends raise errors of many types
+            self._disconnect()
+            return _exchange_fault(e)
+
+    # ------------------------------------------------------------ training
+
+    def train(
+        self,
+        block: Block,
+        batches: Sequence[Any],
+        keys: Sequence[str] = (),
+        values: Sequence[Any] = (),
+        outputs: Sequence[str] = (),
+    ) -> Any:
+        """Run a block of steps.
+
+        Args:
+            block: The steps and their assignment.
+            batches: This rank's micro-batches or voted gradients, in the order of the block.
+            keys: Names of the state that passes from block to block; see `CarriedState`.
+            values: That state before the block.
+            outputs: The keys whose new values to return.
+
+        Returns:
+            A `BlockReport`, followed by the outputs if there are any. Inline, the report is None
+            while this rank waits for its peers; call all of them again.
+        """
+        if self._running is None:
+            self._carried = dict(zip(keys, values, strict=True))
+            self._running = self._train(block, batches)
+        report, inline = None, isinstance(self._transport, InProcessTransport)
+        running, self._running = self._running, None
+        try:
+            next(running)
+            while not inline:
+                next(running)
+            self._running = running
+        except StopIteration as end:
+            report = end.value
+        return (report, *(self._carried.get(key, {}) for key in outputs)) if outputs else report
+
+    def reraise(self) -> None:
+        """Raise the error of user code that ended the last block."""
+        assert self._error is not None
+        raise self._error
+
+    def _train(self, block: Block, items: Sequence[Any]) -> Exchanges[BlockReport]:
+        transport, began = self._transport, time.perf_counter()
+        if transport is None:
+            return BlockReport(fault=Fault(FaultKind.EXCHANGE, "it has left the group"))
+        transport.timeout_s = (
+            block.timeout_s if items else max(block.timeout_s, block.idle_timeout_s)
+        )
+        transport.sent_bytes, self._before = 0, None
+        if block.atomic and self._learner is not None:
+            self._before = block.number, self.wrapped.state()
+        saved_s, reports, fault = time.perf_counter() - began, [], None
+        batches = iter(items) if items and isinstance(items[0], Gradient) else gathered(items)
+        try:
+            if isinstance(self._reduction, DirectAllReduce):
+                self._reduction.prepare(block)
+            for step in block.steps:
+                report = yield from self._step(transport, block, step, batches)
+                report.ended_s = time.perf_counter() - began
+                reports.append(report)
+                if report.skipped:
+                    break
+        except Exception as e:
+            self._disconnect()  # so that no peer keeps waiting
+            fault = self._fault(e)
+        stopped = time.perf_counter()
+        weights = "" if self._learner is None else self.wrapped.digest()
+        return BlockReport(
+            steps=reports,
+            fault=fault,
+            weights=weights,
+            sent_bytes=transport.sent_bytes,
+            total_s=time.perf_counter() - began,
+            overhead_s=saved_s + time.perf_counter() - stopped,
+            events=transport.events(),
+        )
+
+    def _step(
+        self, transport: Transport, block: Block, step: int, batches: Iterator[Any]
+    ) -> Exchanges[StepReport]:
+        """Compute this rank's gradients, aggregate them with the others, and apply the update."""
+        reduction, inputs, report = self._reduction, block.steps[step], StepReport()
+        assert reduction is not None
+        mine = [one for one in inputs if transport.group.rank in one.ranks]
+        while len(self._outgoing) < len(mine):
+            self._outgoing.append(transport.allocate(self._shape.size))
+        own = {one.name: out for one, out in zip(mine, self._outgoing, strict=False)}
+        ready = None
+        if isinstance(reduction, DirectAllReduce):
+            reduction.begin(step, inputs, own)
+            ready = reduction.ready if reduction.overlaps else None
+        if mine and mine[0].digest:
+            _load_voted({one.name: one.digest for one in mine}, batches, own, report)
+        for one in (one for one in mine if not one.digest):
+            assert self._learner is not None
+            batch, began = next(batches), time.perf_counter()
+            terms, problem = self._learner.gradient(
+                batch, one.name, own[one.name], ready if one is mine[-1] else None
+            )
+            report.losses[one.name] = terms, time.perf_counter() - began
+            if problem:
+                report.problems[one.name] = problem
+        began = time.perf_counter()
+        if isinstance(reduction, DirectAllReduce):
+            update = yield from reduction.run(report, next(iter(own.values()), None))
+        else:
+            update = yield from reduction.run(block, step, own, self._carried, report)
+        report.busy_s = time.perf_counter() - began
+        if update is not None:
+            yield from self._apply(transport, block, step, update, report)
+        return report
+
+    def _apply(
+        self, transport: Transport, block: Block, step: int, update: Tensor, report: StepReport
+    ) -> Exchanges[None]:
+        settings = self._aggregation
+        if block.shards:
+            assert settings.optimizer is not None
+            weights = yield from step_shards(
+                transport, block, step, update, self._carried, settings.optimizer, settings.threads
+            )
+            if self._learner is not None:
+                self.wrapped.take_weights(step, weights)
+        elif self._learner is not None:
+            self._updating = True
+            report.lr = self._learner.apply(step, update, [one.name for one in block.steps[step]])
+            self._updating = False
+
+    def _fault(self, error: Exception) -> Fault:
+        if isinstance(error, NodeLost):
+            raise error
+        if isinstance(error, ExchangeFailed | StreamError):
+            return _exchange_fault(error)
+        self._error = error
+        kind = FaultKind.UPDATE_ERROR if self._updating else FaultKind.ERROR
+        return Fault(kind, f"{type(error).__name__}: {error}"[:300])
+
+    # ------------------------------------------------------------ ballots
+
+    def vote(self, batch: Any) -> Any:
+        """Compute a gradient and its ballot."""
+        return self.wrapped.vote(next(gathered([batch])))
+
+    def gradient(self, batch: Any, *name: str) -> Any:
+        """Compute a gradient outside a block."""
+        return self.wrapped.gradient(next(gathered([batch])), *name)
+
+    def distances(self, gradients: Sequence[Gradient]) -> Array:
+        """See `learners.reducers.voted.distances`."""
+        return distances(gradients)
+
+
+def _load_voted(
+    digests: Mapping[str, str],
+    gradients: Iterator[Gradient],
+    own: Mapping[str, Tensor],
+    report: StepReport,
+) -> None:
+    """Copy the gradients that won a vote; raise Disagreement if any has another digest."""
+    forged = []
+    for (name, digest), gradient in zip(digests.items(), gradients, strict=False):
+        if digest_of({"values": gradient.values}) != digest:
+            forged.append(name)
+        elif problem := copy_gradient(gradient.values, own[name]):
+            report.problems[name] = problem
+    if forged:
+        why = f"gradient does not match the voted digest: {', '.join(forged)}"
+        raise Disagreement(Fault(FaultKind.FORGED, why, names=tuple(forged)))
+
+
+def _exchange_fault(error: Exception) -> Fault:
+    if isinstance(error, Disagreement):
+        return error.fault
+    kind = FaultKind.TIMEOUT if isinstance(error, ExchangeTimeout) else FaultKind.EXCHANGE
+    return Fault(kind, f"{type(error).__name__}: {error}"[:300])

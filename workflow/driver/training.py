@@ -1,0 +1,152 @@
+"""Start the learners and reducers of a run, and assemble its step engine."""
+
+from __future__ import annotations
+
+from functools import partial
+
+from workflow import plugins
+from workflow.averaging import Cheapest, Direct
+from workflow.averaging.traits import RuleTraits
+from workflow.driver.factory import ActorFactory
+from workflow.driver.plan import Plan
+from workflow.driver.stages import build_pipeline
+from workflow.driver.topology import why_stepwise
+from workflow.protocols import Rule
+from workflow.runtime.dispatcher import DriverContext
+from workflow.state.step_log import StepLog
+from workflow.training.batch_scheduler import BatchScheduler
+from workflow.training.carried import CarriedState
+from workflow.training.engine import StepEngine
+from workflow.training.group import RankGroup
+from workflow.training.learner_group import LearnerGroup
+from workflow.training.planners.data_parallel import DataParallelPlanner
+from workflow.training.planners.dealing import Dealer
+from workflow.training.planners.handshake import Connector
+from workflow.training.planners.trust import Trust
+from workflow.training.planners.votes import VotePlanner
+from workflow.training.protocols import Trainer
+from workflow.training.reducer_group import ReducerGroup
+from workflow.training.voting import Compare, VoteCoordinator
+
+
+def build_trainer(
+    driver: DriverContext,
+    plan: Plan,
+    actors: ActorFactory,
+    feed: BatchScheduler,
+    past: StepLog | None,
+) -> Trainer:
+    """Return the training loop of a run. With `past`, it repeats the steps of that log."""
+    config, asked = plan.config, plan.config.reducer
+    if config.learners.stages is not None:
+        return build_pipeline(driver, plan, feed, inline=actors.inline)
+    if why_stepwise(config, plan.averaging):
+        build = plugins.load("workflow._legacy.factory:build_loop", "reducer")
+        trainer: Trainer = build(driver, plan, actors, feed, past)
+        return trainer
+    learners = LearnerGroup(
+        driver,
+        start=actors.learner,
+        names=[f"learner-{i}" for i in range(config.learners.count)],
+        silent_s=config.learners.silent_s,
+        compare_weights=not asked.votes,
+    )
+    start = actors.reducer if plan.reducer_ranks else None
+    reducers = ReducerGroup(driver, asked, start=start, carried=_carried_state(driver, plan))
+    group = RankGroup(driver, config, learners, reducers)
+    rule = RuleTraits.of(plan.rule)
+    # Partial sums cannot be verified, so with votes only trusted reducers exchange them.
+    partial_sums = asked.compression is not None or not isinstance(
+        plan.averaging, Cheapest | Direct
+    )
+    sums = (
+        rule.of_sums and asked.copies == 1 and not asked.use and (partial_sums or not asked.votes)
+    )
+
+    def planner(suspects: dict[str, str]) -> DataParallelPlanner:
+        votes = None
+        if asked.votes:
+            votes = VotePlanner(
+                make_coordinator(driver, plan, learners, reducers.compare, suspects),
+                tolerating=partial(_tolerating, plan.rule, partial_sums),
+                always_ballots=partial_sums or asked.use is not None or not plan.works_in_place,
+                past=past,
+            )
+        return DataParallelPlanner(
+            driver,
+            config,
+            learners=learners,
+            reducers=reducers,
+            group=group,
+            connector=Connector(
+                asked,
+                driver.journal,
+                averaging=plan.averaging if sums else None,
+                inline=actors.inline,
+            ),
+            dealer=Dealer(
+                parts=config.parts,
+                slots=config.learners.count,
+                quorum=plan.quorum,
+                recompute=plan.stand_in,
+                rotate=bool(plan.attacks) or not plan.stand_in,
+                mean=plan.mean,
+                past=past,
+            ),
+            votes=votes,
+            trust=Trust(
+                driver.journal,
+                learners,
+                reducers,
+                rule=rule,
+                evidence=votes.coordinator.evidence if votes else None,
+                copies=asked.copies,
+                suspects=suspects,
+            ),
+            quorum=plan.configured_quorum,
+            single_steps=actors.inline,
+        )
+
+    return StepEngine(driver, config, feed=feed, learners=learners, group=group, planner=planner)
+
+
+def make_coordinator(
+    driver: DriverContext,
+    plan: Plan,
+    learners: LearnerGroup,
+    compare: Compare,
+    suspects: dict[str, str],
+) -> VoteCoordinator:
+    """Return the coordinator of a run's ballots."""
+    config = plan.config
+    return VoteCoordinator(
+        driver,
+        team=learners,
+        redundancy=plan.redundancy,
+        placement=plan.placement,
+        tolerance=config.reducer.tolerance,
+        compare=compare,
+        liars=config.reducer.most_liars(config.learners.count),
+        seed=config.seed,
+        deadline_s=config.reducer.deadline_s,
+        suspects=suspects,
+    )
+
+
+def _carried_state(driver: DriverContext, plan: Plan) -> CarriedState:
+    config, reducers = plan.config, plan.config.reducer.count if plan.reducer_ranks else 0
+    observer = plugins.load("learners.reducers.reducer:Reducer", "reducer")
+    return CarriedState(
+        driver,
+        observer(rule=plan.rule, quorum=plan.configured_quorum),
+        residuals=(reducers or config.parts) if plan.compression is not None else 0,
+        shards=(reducers or config.learners.count) if config.reducer.sends == "weights" else 0,
+    )
+
+
+def _tolerating(rule: Rule, partial_sums: bool, gradients: int, faults: int) -> Rule | None:
+    if partial_sums and faults:
+        return None
+    choose = plugins.load("learners.reducers.voted:rule_tolerating", "reducer.rule")
+    chosen: Rule | None = choose(rule, offers=gradients, liars=faults)
+    return chosen

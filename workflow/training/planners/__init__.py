@@ -1,0 +1,1 @@
+"""Planners decide what each block contains; see `workflow.training.protocols.Planner`."""

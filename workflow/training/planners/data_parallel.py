@@ -1,0 +1,301 @@
+"""Plan blocks in which every learner holds the whole model, and review their reports."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+from workflow.averaging.blocks import Block, BlockReport, Contribution, FaultKind
+from workflow.config.loader import Config
+from workflow.runtime.dispatcher import DriverContext
+from workflow.runtime.executor import ActorHandle, RefList, actor_index
+from workflow.training.batch_scheduler import PreparedStep
+from workflow.training.group import RankGroup, Replies, Request
+from workflow.training.learner_group import LearnerGroup
+from workflow.training.planners.dealing import Dealer
+from workflow.training.planners.handshake import Connector
+from workflow.training.planners.reports import Assignment, ReportReader, skipped_step
+from workflow.training.planners.trust import Trust
+from workflow.training.planners.votes import VotePlanner
+from workflow.training.protocols import Review, StepResult
+from workflow.training.reducer_group import ReducerGroup
+from workflow.training.voting import LEAST_S, VoteResult
+
+MAX_STEPS = 64  # per block
+
+
+class DataParallelPlanner:
+    """Implements `Planner` for the mean, robust rules, votes and reducers.
+
+    Args:
+        driver: The run's shared services.
+        config: The run's config.
+        learners: Learner membership.
+        reducers: Reducer membership, and the state of aggregation.
+        group: The connected ranks.
+        connector: Forms that group.
+        dealer: Assigns micro-batches, unless there are `votes`.
+        votes: Assigns them with voting.
+        trust: Chooses the aggregators.
+        quorum: The number of gradients that `reducer.quorum` asks for.
+        single_steps: Whether each block has one step, so that no result depends on timing.
+    """
+
+    block_s = 0.3
+
+    def __init__(
+        self,
+        driver: DriverContext,
+        config: Config,
+        *,
+        learners: LearnerGroup,
+        reducers: ReducerGroup,
+        group: RankGroup,
+        connector: Connector,
+        dealer: Dealer,
+        votes: VotePlanner | None,
+        trust: Trust,
+        quorum: int,
+        single_steps: bool,
+    ) -> None:
+        self._driver, self._config, self._learners, self._group = driver, config, learners, group
+        self.reducers, self._carried, self._connector = reducers, reducers.carried, connector
+        self._dealer, self._votes, self._trust, self._quorum = dealer, votes, trust, quorum
+        self._reader = ReportReader(driver.journal, self._carried.observer, learners)
+        self.max_steps = 1 if single_steps else MAX_STEPS
+        self._short_since: float | None = None  # start of the current shortage of learners
+        self._skipped_in_row = self._timeouts = 0
+
+    # ------------------------------------------------------------ planning
+
+    def plan(self, steps: Sequence[PreparedStep], step_s: float) -> Request | StepResult | None:
+        first, names = steps[0], sorted(self._learners.in_step(), key=actor_index)
+        self.reducers.step = first.step
+        if not names or not self._enough(names) or not self._carried.prepare(self._learners):
+            return None
+        if not first.batches:  # every replay shard has lost its samples
+            return skipped_step(first.step, self._quorum)
+        if (past := self._dealer.past) is not None and first.step in past.rewound:
+            past.rewound.remove(first.step)
+            self._learners.rewind()
+        nodes = [*(self._learners.members[name].node for name in names), *self.reducers.ready()]
+        if (roles := self._trust.roles(nodes, first.step)) is None:
+            return None
+        if not self._group.connects(nodes):
+            self._connect(nodes, first)
+            return None
+        block = Block(
+            number=self._group.attempt + 1,
+            steps={},
+            aggregators=roles[0],
+            replicas=roles[1],
+            timeout_s=self._timeout_s(step_s),
+            idle_timeout_s=self._driver.patience_s,
+            quorum=self._quorum,
+            reducers=self._config.reducer.count if self.reducers.wanted else 0,
+            shards=self._carried.shards,
+            atomic=bool(self._carried.shards or self._carried.residuals),
+        )
+        assignment = self._assign(block, names, steps)
+        if not assignment.block.steps and self._votes is not None:
+            if (result := self._votes.collect(first)) is None:
+                return None
+            assignment = self._assign_winners(block, first, result)
+        if not assignment.block.steps[first.step]:
+            self._close_vote()
+            self._skipped_in_row += 1
+            spoilt = bool(assignment.vote and assignment.vote.spoilt)
+            return skipped_step(first.step, self._quorum, assignment.missing[first.step], spoilt)
+        return self._request(assignment, steps)
+
+    def _enough(self, names: Sequence[str]) -> bool:
+        """Return whether a step can reach its quorum, or waiting for learners has timed out."""
+        dealer = self._dealer
+        if self._votes is not None:
+            return self._votes.result is not None or self._votes.coordinator.ready()
+        if dealer.recompute or dealer.past or len(names) >= dealer.quorum:
+            self._short_since = None
+            return True
+        self._short_since = self._short_since or time.monotonic()
+        waited_s = time.monotonic() - self._short_since
+        return waited_s > self._driver.patience_s / (1 + self._skipped_in_row)
+
+    def _connect(self, nodes: Sequence[ActorHandle], first: PreparedStep) -> None:
+        learners = {member.node: member.address for member in self._learners.able()}
+        addresses = [(learners | self.reducers.addresses)[node] for node in nodes]
+        example = next(iter(first.batches.values()))
+        handshake = self._connector.handshake(
+            nodes, addresses, self._group.interfaces, example=example, step=first.step
+        )
+        self._group.form(nodes, handshake)
+
+    def _timeout_s(self, step_s: float) -> float:
+        """Wait less for redundant work, and longer if the step has timed out on all ranks."""
+        timeout_s = self._config.reducer.deadline_s
+        if self._votes and not self._driver.inbox.waits_for(
+            self._group.nodes
+        ):  # none is validating
+            timeout_s = min(timeout_s, max(LEAST_S, 10 * step_s))
+        slow_s = 2 * step_s if math.isfinite(step_s) else 0.0
+        return float(max(timeout_s * 2 ** min(self._timeouts, 8), slow_s))
+
+    def _assign(
+        self, block: Block, names: Sequence[str], steps: Sequence[PreparedStep]
+    ) -> Assignment:
+        """Assign steps, up to the first one that needs ballots or another holder of residuals."""
+        inputs: dict[int, Sequence[Contribution]] = {}
+        assignment = Assignment(block=replace(block, steps=inputs), nodes=self._group.nodes)
+        for one in steps:
+            if self._votes is None:
+                dealt, assignment.missing[one.step] = self._dealer.deal(names, one)
+            elif voters := self._votes.assign(names, one, self._learners.digest):
+                dealt, assignment.deals[one.step] = voters
+            else:
+                break
+            if inputs and (
+                not dealt or (self._carried.residuals and dealt != inputs[steps[0].step])
+            ):
+                break
+            inputs[one.step] = dealt
+        return assignment
+
+    def _assign_winners(self, block: Block, step: PreparedStep, vote: VoteResult) -> Assignment:
+        """Let the aggregators load the gradients that won a vote."""
+        assert self._votes is not None
+        parts = sorted((actor_index(name), name) for name in vote.offers)
+        inputs = [Contribution(n, part, block.aggregators, vote.digests[n]) for part, n in parts]
+        if self._connector.plan is not None:
+            ranks = {c.name: (s.rank,) for s in block.summands(inputs) for c in s.inputs}
+            inputs = [one._replace(ranks=ranks[one.name]) for one in inputs]
+        unverified = tuple(sorted(vote.unverified))
+        block = replace(
+            block, steps={step.step: inputs}, unverified=unverified, rule=self._votes.rule
+        )
+        missing = {step.step: sorted(vote.digests.keys() - vote.offers)}
+        return Assignment(block=block, nodes=self._group.nodes, missing=missing, vote=vote)
+
+    def _request(self, assignment: Assignment, steps: Sequence[PreparedStep]) -> Request:
+        block, vote = assignment.block, assignment.vote
+        items: list[list[Any]] = [[] for _ in assignment.nodes]
+        for step, inputs in zip(steps, block.steps.values(), strict=False):
+            for one in inputs:
+                item = vote.offers[one.name].payloads[0] if vote else step.batches[one.part]
+                for rank in one.ranks:
+                    items[rank].append(item)
+        arguments = []
+        for rank, some in enumerate(items):
+            state, outputs = self._carried.lend(block, rank)
+            arguments.append((block, RefList(some), [*state], RefList([*state.values()]), outputs))
+            assignment.outputs.append(outputs)
+        self._assignment = assignment
+        return Request("train", arguments, [*map(len, assignment.outputs)], len(block.steps))
+
+    # ------------------------------------------------------------ reviewing
+
+    def review(self, replies: Replies) -> Review:
+        """Count the steps that enough learners finished. The others copy their state."""
+        assignment, nodes = self._assignment, replies.nodes
+        block, reports = assignment.block, replies.results
+        counts = {r: len(one.steps) for r, one in reports.items() if nodes[r].kind == "learner"}
+        counts |= dict.fromkeys((r for r in replies.inputs_lost() if nodes[r].kind == "learner"), 0)
+        if block.atomic and replies.failed():
+            counts = dict.fromkeys((r for r, n in enumerate(nodes) if n.kind == "learner"), 0)
+        count = self._trust.finished_steps([*counts.values()])
+        in_sync = [rank for rank, steps in counts.items() if steps == count]
+        self._learners.invalidate({nodes[r].name for r in range(len(nodes)) if r not in in_sync})
+        self._timeouts = 0 if count else self._timeouts
+        review = Review()
+        if count:
+            witness = _witness({rank: reports[rank] for rank in in_sync})
+            review = self._reader.read(assignment, replies, witness, self._connector.schedule)
+            review.finish = partial(self._committed, replies, in_sync, review.steps)
+        if replies.failed():
+            review.explained = self._learn_from(replies, min(block.steps) + count)
+        return review
+
+    def _committed(self, replies: Replies, in_sync: list[int], steps: Sequence[StepResult]) -> None:
+        assignment = self._assignment
+        skipped, last = bool(steps[-1].receipt["reason"]), steps[-1].receipt["step"]
+        self._skipped_in_row = self._skipped_in_row + 1 if skipped else 0
+        if assignment.block.atomic and (len(steps) > 1 or not skipped):
+            outputs = zip(assignment.outputs, replies.calls.values(), strict=True)
+            values = {
+                k: v for keys, call in outputs for k, v in zip(keys, call.payloads, strict=True)
+            }
+            self._learners.newest = self._carried.update(values, last - skipped)
+        self._reader.journal_block(assignment, replies, len(steps))
+        digests = {replies.nodes[rank].name: replies.results[rank].weights for rank in in_sync}
+        self._learners.advance(len(steps), digests)
+        if self._votes is not None and len(set(digests.values())) > 1:
+            self._votes.note_disagreement(last + 1)
+        elif self._votes is not None and assignment.vote is None and len(steps) > 1:
+            self._votes.note_agreement()
+        self._close_vote()
+
+    def _close_vote(self) -> None:
+        if self._votes is not None and self._votes.result is not None:
+            self._votes.close()
+
+    def _learn_from(self, replies: Replies, step: int) -> bool:
+        """Change the next plan after a failure at this step. Return whether its cause is known."""
+        assignment, kinds = self._assignment, {fault.kind for fault in replies.faults.values()}
+        inputs = assignment.block.steps.get(step, ())
+        for rank in (rank for rank in replies.died() if replies.nodes[rank].kind == "learner"):
+            parts = [one.part for one in inputs if rank in one.ranks]
+            self._dealer.note_death(step, replies.nodes[rank].name, parts)
+        self._timeouts += FaultKind.TIMEOUT in kinds and not replies.late
+        if self._votes is not None and FaultKind.FORGED in kinds:
+            forged = self._trust.forged(replies, inputs, step)
+            if forged and self._votes.result is not None:
+                self._votes.close(forged)
+            return bool(forged)
+        if FaultKind.DISPUTE not in kinds:
+            return False
+        if self._votes is not None and self._trust.contested(replies):
+            self._votes.note_disagreement(step)
+            return True
+        return self._trust.settle(replies, step)
+
+    # ------------------------------------------------------------ the rest of `Planner`
+
+    def drop_lost(self) -> None:
+        self._carried.drop_lost()
+        self.cancel()
+
+    def busy(self) -> bool:
+        return self._votes is not None and self._votes.busy()
+
+    def cancel(self) -> None:
+        if self._votes is not None:
+            self._votes.cancel()
+        if self._learners.newest is None:
+            self._carried.drop_shards()
+
+    def watch(self) -> None:
+        if self._votes is not None:
+            self._votes.coordinator.watch()
+
+    def excluded(self) -> list[str]:
+        return [*self._votes.coordinator.evidence.excluded] if self._votes else []
+
+    def state(self) -> dict[str, Any]:
+        return {"votes": self._votes.coordinator.state() if self._votes else None}
+
+    def load_state(self, state: Mapping[str, Any]) -> None:
+        if self._votes is not None and state.get("votes"):
+            self._votes.coordinator.load_state(state["votes"])
+
+
+def _witness(reports: Mapping[int, BlockReport]) -> int:
+    """Return the rank of a report that agrees with the most others."""
+    stories = {
+        rank: (report.weights, *((step.rejected, bool(step.skipped)) for step in report.steps))
+        for rank, report in reports.items()
+    }
+    counts = Counter(stories.values())
+    return max(sorted(stories), key=lambda rank: counts[stories[rank]])

@@ -1,0 +1,83 @@
+"""Assign the micro-batches of a step to learners, without voting."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass, field
+
+from workflow.averaging.blocks import Contribution
+from workflow.ingest import partition
+from workflow.runtime.executor import actor_index
+from workflow.state.step_log import StepLog
+from workflow.training.batch_scheduler import PreparedStep
+
+TRIES = 4  # per micro-batch; limited because the data may be what crashes learners
+
+
+@dataclass(kw_only=True)
+class Dealer:
+    """Deals micro-batches.
+
+    Attributes:
+        parts: Micro-batches per step.
+        slots: The configured number of learners.
+        quorum: Gradients required for an update.
+        recompute: Whether a learner may compute the micro-batch of an absent one.
+        rotate: Otherwise each learner stays with the replay shard on its node.
+        mean: Whether a micro-batch must not count twice.
+        past: The log of the run that is being replayed.
+    """
+
+    parts: int
+    slots: int
+    quorum: int
+    recompute: bool
+    rotate: bool
+    mean: bool
+    past: StepLog | None = None
+    _step: int = -1  # in which the following happened
+    _died: set[str] = field(default_factory=set)
+    _deaths: Counter[int] = field(default_factory=Counter)  # by micro-batch
+
+    def note_death(self, step: int, name: str, parts: Collection[int]) -> None:
+        """Record that a learner died while it was to compute these micro-batches."""
+        if step != self._step:
+            self._step, self._died, self._deaths = step, set(), Counter()
+        self._died.add(name)
+        self._deaths.update(parts)
+
+    def deal(
+        self, names: Sequence[str], prepared: PreparedStep
+    ) -> tuple[list[Contribution], list[str]]:
+        """Return a step's gradients, given the learners by rank, and the names of missing ones."""
+        step, retried = prepared.step, prepared.step == self._step
+        dealt = {n: p for n, p in self._parts(step, names).items() if p in prepared.batches}
+        spared = self._died if retried and not self._died.issuperset(names) else set()
+        left_out = {n for n, part in dealt.items() if retried and self._deaths[part] >= TRIES}
+        if not self.recompute and len(dealt.keys() - left_out - spared) >= self.quorum:
+            left_out |= spared & dealt.keys()
+        able = [n for n in names if n not in spared or not self.recompute]
+        ranks = {name: names.index(name) for name in able}
+        load = Counter({rank: name in dealt for name, rank in ranks.items()})
+        inputs = []
+        for part, name in sorted((p, n) for n, p in dealt.items() if n not in left_out):
+            if name not in ranks:
+                ranks[name] = min(load, key=load.__getitem__)
+                load[ranks[name]] += 1
+            inputs.append(Contribution(name, part, (ranks[name],)))
+        if not self.recompute and retried:
+            left_out |= self._died - {one.name for one in inputs}
+        return inputs, sorted(left_out)
+
+    def _parts(self, step: int, names: Sequence[str]) -> dict[str, int]:
+        if self.past is not None:
+            return self.past.dealt(step)
+        names = sorted(names)
+        if self.recompute:
+            names = [f"learner-{i}" for i in range(max(self.parts, self.slots))]
+        if not self.rotate and len(names) >= self.parts:
+            return {name: i for i, name in enumerate(sorted(names, key=actor_index)[: self.parts])}
+        places = max(self.parts, len(names)) if self.mean else self.parts
+        dealt = partition.assign_micro_batches(step, names, places)
+        return {name: part for name, part in dealt.items() if part < self.parts}

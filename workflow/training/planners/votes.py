@@ -1,0 +1,98 @@
+"""Plan steps in which several learners compute each gradient.
+
+While votes are unanimous, the ranks compare digests within their blocks. Otherwise the driver
+collects ballots, and a block of one step aggregates the stored gradients that won.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
+from typing import Any
+
+from workflow.averaging.blocks import Contribution
+from workflow.protocols import Rule
+from workflow.state.step_log import StepLog
+from workflow.training.batch_scheduler import PreparedStep
+from workflow.training.voting import VoteCoordinator, VoteResult, micro_batch_name
+
+MAX_BACKOFF = 256  # steps with ballots after repeated disagreements
+
+
+class VotePlanner:
+    """Decides between unanimous blocks and ballots.
+
+    Args:
+        coordinator: Collects ballots and keeps the evidence.
+        tolerating: Returns a rule for so many gradients and faults among them, or None.
+        always_ballots: Whether the ranks cannot compare their gradients by themselves.
+        past: The log of the run that is being replayed.
+    """
+
+    def __init__(
+        self,
+        coordinator: VoteCoordinator,
+        *,
+        tolerating: Callable[[int, int], Rule | None],
+        always_ballots: bool,
+        past: StepLog | None,
+    ) -> None:
+        self.coordinator, self._tolerating, self._past = coordinator, tolerating, past
+        self._always = always_ballots or past is not None
+        self._until, self._backoff = 0, 1  # ballots are used before that step
+        self._step: int | None = None  # whose ballots are being collected, or have been
+        self.result: VoteResult | None = None
+        self.rule: Rule | None = None  # for that result
+
+    def busy(self) -> bool:
+        return self._step is not None and self.result is None
+
+    def assign(
+        self, names: Sequence[str], prepared: PreparedStep, weights: str
+    ) -> tuple[list[Contribution], Mapping[str, Any]] | None:
+        """Return a step's voters and its `vote/deal` event, or None if it needs ballots."""
+        if self._always or self._step is not None or prepared.step < self._until:
+            return None
+        if (deal := self.coordinator.assign_ahead(prepared, weights)) is None:
+            return None
+        inputs = [
+            Contribution(micro_batch_name(part), part, tuple(map(names.index, group)))
+            for part, group in zip(deal["parts"], deal["groups"], strict=True)
+        ]
+        return inputs, deal
+
+    def collect(self, prepared: PreparedStep) -> VoteResult | None:
+        """Return the outcome of a step's ballots, or None while they are being collected."""
+        if self._step is None and self.coordinator.ready():
+            self._step = prepared.step
+            self.coordinator.begin(prepared, self._decided)
+        return self.result
+
+    def note_agreement(self) -> None:
+        self._backoff = 1
+
+    def note_disagreement(self, step: int) -> None:
+        """Use ballots for a while, from this step."""
+        self._until, self._backoff = step + self._backoff, min(MAX_BACKOFF, 2 * self._backoff)
+
+    def close(self, forged: Sequence[str] = ()) -> None:
+        """End the vote of a finished step, or reopen it if a winner sent something else."""
+        self.result, self._step = None, self._step if forged else None
+        self.coordinator.accepts({"forged": forged})
+
+    def cancel(self) -> None:
+        if self._step is not None:
+            self.coordinator.cancel()
+        self.result = self._step = None
+
+    def _decided(self, result: VoteResult) -> None:
+        if self._step is None:
+            return
+        names = set(result.offers)
+        if self._past is not None:
+            update = self._past.updates[self._step]
+            names &= set(update["heard"])
+            result = replace(result, unverified=frozenset(update.get("unverified", ())))
+        self.rule = self._tolerating(len(names), len(result.unverified))
+        names -= result.unverified if self.rule is None else set()
+        self.result = replace(result, offers={name: result.offers[name] for name in names})

@@ -1,0 +1,163 @@
+"""The interfaces between a run, its step engine and the engine's planners."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any, Protocol
+
+from workflow.errors import BillowError
+from workflow.runtime.executor import ActorHandle
+from workflow.training.batch_scheduler import BatchScheduler, PreparedStep
+from workflow.training.group import Replies, Request
+from workflow.training.learner_group import LearnerGroup
+from workflow.types import Array
+
+Load = Callable[[str], Mapping[str, Array]]  # returns a checkpoint's named arrays, or none
+
+
+class Progress(Protocol):
+    """The counters of training. See `StepRecorder`."""
+
+    feed: BatchScheduler
+    steps: int
+    skipped: int
+    last_skip: str
+    lost: int
+    redrawn: int
+    suspects: dict[str, str]
+    waited_s: float
+    first_step_at: float | None
+
+    def idle(self) -> bool:
+        """Return whether no step is in progress, prefetched or due."""
+
+
+class Auxiliaries(Protocol):
+    """The actors besides the learners, and the state that learners do not hold."""
+
+    @property
+    def nodes(self) -> Sequence[ActorHandle]: ...
+
+    def lose(self, node: ActorHandle, error: BillowError) -> None:
+        """Replace a failed actor. Unknown ones are ignored."""
+
+    def shares(self) -> Sequence[Any]:
+        """Return references to the shards that complete a learner's `state`."""
+
+    def state(self) -> dict[str, Any]:
+        """Return references to the other arrays to checkpoint, by name."""
+
+    def load_state(self, saved: Load) -> None: ...
+
+
+class Trainer(Progress, Protocol):
+    """What a run sees of its training."""
+
+    @property
+    def learners(self) -> LearnerGroup: ...
+
+    @property
+    def reducers(self) -> Auxiliaries: ...
+
+    def turn(self) -> None:
+        """Start the next work, if none is in progress and it is ready."""
+
+    def watch(self) -> None:
+        """Check for timeouts."""
+
+    def between_steps(self) -> bool:
+        """Return whether no training step is in progress."""
+
+    def settled(self) -> bool:
+        """Return whether a call to a learner would now see the weights after `steps` steps."""
+
+    def abandon_step(self) -> None:
+        """Give up a step that an error interrupted, so that a checkpoint includes its batches."""
+
+    def excluded(self) -> list[str]:
+        """Return the learners that are excluded from voting."""
+
+    def avoid_interface(self, name: str) -> bool:
+        """Take training off one of several network interfaces, and return whether it is off it."""
+
+    def state(self) -> dict[str, Any]:
+        """Return the JSON-compatible state. Call this between steps."""
+
+    def load_state(self, state: Mapping[str, Any]) -> None: ...
+
+
+@dataclass(kw_only=True)
+class StepResult:
+    """A finished step.
+
+    Attributes:
+        receipt: The fields of its `reduce/update` event.
+        parts: The micro-batch of each gradient, by name.
+        losses: Their total losses.
+        non_finite: Whether a loss or gradient was NaN or infinite.
+        events: The (name, fields) of the events that precede that one.
+    """
+
+    receipt: Mapping[str, Any]
+    parts: Mapping[str, int] = field(default_factory=dict)
+    losses: Mapping[str, float] = field(default_factory=dict)
+    non_finite: bool = False
+    events: Sequence[tuple[str, Mapping[str, Any]]] = ()
+
+
+@dataclass(kw_only=True)
+class Review:
+    """The outcome of a block.
+
+    Attributes:
+        steps: Those that count, even if a later one failed.
+        explained: Whether the cause of a failure is known, so that the next plan avoids it.
+        step_s: The duration of a step.
+        overhead_s: The time that any block takes besides its steps.
+        finish: Is called after the steps have been recorded.
+    """
+
+    steps: Sequence[StepResult] = ()
+    explained: bool = False
+    step_s: float = 0.0
+    overhead_s: float = 0.0
+    finish: Callable[[], None] = lambda: None
+
+
+class Planner(Protocol):
+    """Assigns steps to the ranks of a group, and judges their reports.
+
+    Attributes:
+        block_s: The duration to aim for.
+        max_steps: The most steps in a block.
+    """
+
+    block_s: float
+    max_steps: int
+
+    @property
+    def reducers(self) -> Auxiliaries: ...
+
+    def plan(self, steps: Sequence[PreparedStep], step_s: float) -> Request | StepResult | None:
+        """Return a block of the first steps, or the first as skipped, or None to wait."""
+
+    def review(self, replies: Replies) -> Review:
+        """Return the outcome of the latest block."""
+
+    def drop_lost(self) -> None:
+        """Do without the objects that were lost with their machine."""
+
+    def busy(self) -> bool:
+        """Return whether a step has begun outside a block."""
+
+    def cancel(self) -> None:
+        """Give up such a step."""
+
+    def watch(self) -> None: ...
+
+    def excluded(self) -> list[str]: ...
+
+    def state(self) -> dict[str, Any]: ...
+
+    def load_state(self, state: Mapping[str, Any]) -> None: ...

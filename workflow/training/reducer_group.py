@@ -1,0 +1,153 @@
+"""The reducers of a run: ranks that aggregate gradients but compute none."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from typing import Any
+
+import numpy as np
+
+from workflow.config.schema import ReducerConfig
+from workflow.digests import digest_of
+from workflow.errors import BillowError, PayloadLost
+from workflow.runtime.dispatcher import DriverContext, on_actor_lost
+from workflow.runtime.executor import ActorFuture, ActorHandle, RefList, actor_index, object_exists
+from workflow.training.carried import CarriedState
+from workflow.training.protocols import Load
+from workflow.types import Array
+
+
+class ReducerGroup:
+    """Starts and replaces reducers; implements `Auxiliaries`.
+
+    Args:
+        driver: The run's shared services.
+        config: The reducer section of the config.
+        start: Starts a reducer, or None if the learners aggregate.
+        carried: The state of aggregation.
+    """
+
+    def __init__(
+        self,
+        driver: DriverContext,
+        config: ReducerConfig,
+        *,
+        start: Callable[[str], tuple[ActorHandle, ActorFuture]] | None,
+        carried: CarriedState,
+    ) -> None:
+        self._driver, self._config, self._start, self.carried = driver, config, start, carried
+        self.wanted = start is not None
+        self.nodes: list[ActorHandle] = []
+        self.addresses: dict[ActorHandle, str] = {}
+        self.step = 0  # for the journal
+        self._responsive: set[ActorHandle] = set()
+        self._saved: Any = None  # reference to the state of a `reducer.use` class
+        for i in range(config.count * config.copies if self.wanted else 0):
+            self._spawn(f"reducer-{i}")
+
+    def ready(self) -> list[ActorHandle]:
+        """Return the responsive reducers, ordered so that neighbours are in different replicas."""
+        count = self._config.count
+        return sorted(
+            self._responsive, key=lambda node: divmod(actor_index(node.name), count)[::-1]
+        )
+
+    def lose(self, node: ActorHandle, error: BillowError) -> None:
+        if node in self.nodes:
+            self._remove(node)
+            self._driver.journal.write(
+                "reducer/lost", node=node.name, why=str(error), step=self.step
+            )
+            self._driver.restarts.note(node.name, str(error))
+            self._spawn(node.name)
+
+    def exclude(self, node: ActorHandle, why: str) -> None:
+        """Remove a reducer for the rest of the run."""
+        self._remove(node)
+        self._driver.journal.write("reducer/excluded", node=node.name, why=why, step=self.step)
+
+    def wait_for(self, name: str) -> None:
+        for node in [node for node in self._responsive if node.name == name]:
+            self._responsive.remove(node)
+            self._driver.inbox.expect(
+                self._driver.host.about(node),
+                lambda _, node=node: self._responded(node),  # type: ignore[misc]
+                partial(self.lose, node),
+                within_s=self._driver.patience_s,
+            )
+
+    def compare(self, gradients: Sequence[Any], take: Callable[[Array], None]) -> None:
+        """Call `take` with the (k, k) relative distances of referenced gradients; inf if lost."""
+        executor, node = self._driver.host, (self.ready() or self.nodes)[0]
+
+        def again(error: BillowError) -> None:
+            lost = isinstance(error, PayloadLost)
+            left = [
+                i for i, one in enumerate(gradients) if not lost or object_exists(executor, one)
+            ]
+            if len(left) == len(gradients):
+                self.lose(node, error)
+            self.compare([gradients[i] for i in left], partial(among_all, left))
+
+        def among_all(left: list[int], distances: Array) -> None:
+            table = np.full((len(gradients), len(gradients)), np.inf)
+            table[np.ix_(left, left)] = distances
+            take(table)
+
+        call = executor.call(node, "distances", RefList(gradients))
+        self._driver.inbox.expect(call, take, again, within_s=self._driver.patience_s)
+
+    # ------------------------------------------------------------ checkpoints
+
+    def shares(self) -> Sequence[Any]:
+        return self.carried.moments()
+
+    def state(self) -> dict[str, Any]:
+        """Add the state of each `reducer.use` instance, since no single replica is trusted."""
+        own = self.nodes if self._config.use else []
+        names = [node.name for node in own] if self._config.copies > 1 else ["reducer"]
+        calls = [self._driver.host.call(node, "state").receipt for node in own]
+        return self.carried.state() | dict(zip(names, calls, strict=False))
+
+    def load_state(self, saved: Load) -> None:
+        states = [saved(f"reducer-{i}") or saved("reducer") for i in range(self._config.copies)]
+        digests = [digest_of(state) for state in states]
+        most, count = Counter(digests).most_common(1)[0]
+        agreed = states[digests.index(most)] if 2 * count > len(states) else {}
+        self.carried.load_state(saved, {} if self._config.use else agreed)
+        if self._config.use:
+            self._saved = self._driver.host.keep(agreed)
+            for node in self.nodes:
+                self._restore(node)
+
+    # ------------------------------------------------------------ internals
+
+    def _spawn(self, name: str) -> None:
+        assert self._start is not None
+        node, call = self._start(name)
+        self.nodes.append(node)
+        self._driver.inbox.expect(call, partial(self._started, node), partial(self.lose, node))
+        if self._saved is not None:
+            self._restore(node)
+
+    def _restore(self, node: ActorHandle) -> None:
+        call = self._driver.host.call(node, "load_state", self._saved)
+        self._driver.inbox.expect(call, lambda _: None, on_actor_lost(partial(self.lose, node)))
+
+    def _started(self, node: ActorHandle, about: Mapping[str, Any]) -> None:
+        node.pid, node.host = about["pid"], about["host"]
+        self.addresses[node] = about.get("address", "127.0.0.1")
+        self._driver.journal.write("reducer/join", node=node.name, pid=node.pid, host=node.host)
+        self._responded(node)
+
+    def _responded(self, node: ActorHandle) -> None:
+        if node in self.nodes:
+            self._responsive.add(node)
+
+    def _remove(self, node: ActorHandle) -> None:
+        self.nodes.remove(node)
+        self._responsive.discard(node)
+        self.addresses.pop(node, None)
+        self._driver.host.kill(node)
