@@ -52,6 +52,10 @@ OPTIONS = {  # name: (fewest learners, settings); all but the median have the cl
     "sharded optimizer": (2, ("reducer.sends=weights",)),
     "reducer actors": (1, ("reducer.count=2",)),
     "replicas": (1, ("reducer.replicas=3",)),
+    "sharded replicas": (1, ("reducer.replicas=3", "reducer.count=2")),
+    "ring of reducers": (1, ("reducer.count=2", "reducer.averaging=Ring")),
+    "own learner": (1, ("learners.use=tests.support.faulty_learners:Odd",)),
+    "adaptive votes": (3, ("reducer.redundancy=Adaptive",)),
     "votes": (3, (VOTES,)),
     "votes with an attacker": (4, (VOTES, ATTACK("SignFlip"), "reducer.max_byzantine=1")),
     "median": (3, ("reducer.rule=median",)),
@@ -143,7 +147,7 @@ def draw(seed):
     )
     step_s = rng.choice([0.002, 0.05, 0.3])
     targets = [f"learner-{i}" for i in range(learners)] * 2 + [f"shard-{rng.randrange(parts)}"]
-    targets += ["reducer-0", "reducer-1"] if option in ("reducer actors", "replicas") else []
+    targets += ["reducer-0", "reducer-1"] if "reducer" in option or "replicas" in option else []
     faults = [
         Fault(
             step=rng.randrange(9),

@@ -8,6 +8,7 @@ import numpy as np
 from learners.reducers.averager import Averager
 from tests.support.fake_clock import FakeClock
 from workflow._legacy.aggregation import sharded
+from workflow.training import stragglers
 from workflow._legacy.aggregation.base import StepGradients
 from workflow._legacy.aggregation.sharded import AggregationAttempt, ShardedAggregator
 from workflow.averaging import Direct
@@ -28,7 +29,7 @@ def use_fake_clock(monkeypatch):
         "AggregationAttempt",
         lambda **kw: AggregationAttempt(began=clock.monotonic(), **kw),
     )
-    monkeypatch.setattr(sharded, "LEAST_S", 0.02)
+    monkeypatch.setattr(stragglers, "LEAST_S", 0.02)
     return clock
 
 

@@ -29,7 +29,8 @@ def python(*arguments):
 
 def test_module_aliases_point_to_files_and_hide_none():
     for old in _compat.MODULES:
-        assert (ROOT / f"{_compat.canonical(old).replace('.', '/')}.py").is_file(), old
+        new = ROOT / _compat.canonical(old).replace(".", "/")
+        assert new.with_suffix(".py").is_file() or (new / "__init__.py").is_file(), old
         assert not (ROOT / f"{old.replace('.', '/')}.py").exists(), old
 
 

@@ -29,12 +29,12 @@ def test_one_of_three_lies_and_is_left_out(run_small, reference_run, votes):
 @pytest.mark.parametrize(
     ("more", "left_out"),
     [
-        ((), "reducer-3"),  # the second of the second crew: the first puts the update together
+        ((), "reducer-3"),
         (("reducer.rule=median",), "reducer-4"),
         (("replay.parts=2", "reducer.redundancy=3"), "reducer-1"),
     ],
 )
-def test_a_crew_with_a_liar_is_left_out(run_small, reference_run, more, left_out):
+def test_a_liar_among_sharded_replicas_is_left_out(run_small, reference_run, more, left_out):
     """Three crews of two, each of which shares the work of a whole update."""
     common = ("learners.count=4", SHORT, *more)
     clean = reference_run(*common)
@@ -48,8 +48,7 @@ def test_a_crew_with_a_liar_is_left_out(run_small, reference_run, more, left_out
     )
     assert lied_to.summary["status"] == "ended", lied_to.explain()
     assert lied_to.summary["weights_digest"] == clean.summary["weights_digest"]
-    assert left_out in lied_to.summary["suspects"]
-    assert len(lied_to.summary["suspects"]) == 2  # its crew
+    assert set(lied_to.summary["suspects"]) == {left_out}
     assert {e["step"] for e in lied_to.events("reducer/excluded")} == {0}
 
 
@@ -63,7 +62,7 @@ def test_of_three_crews_one_lies_one_loses_a_reducer_and_no_bit_changes(run_smal
     assert struck.summary["status"] == "ended", struck.explain()
     assert struck.summary["weights_digest"] == clean.summary["weights_digest"]
     assert struck.summary["updates_skipped"] == 0
-    assert set(struck.summary["suspects"]) == {"reducer-0", "reducer-1"}
+    assert set(struck.summary["suspects"]) == {"reducer-1"}
     assert [e["node"] for e in struck.events("reducer/lost")] == ["reducer-4"]
 
 

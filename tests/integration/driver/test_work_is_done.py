@@ -69,7 +69,7 @@ def test_the_mean_counts_each_micro_batch_once(
     finished = run_small(*settings, f"learners.count={learners}", inline=True)
     assert finished.summary["weights_digest"] == expected["weights_digest"], finished.explain()
     assert finished.summary["ledger"]["drawn"] == 14 * 3 * 4
-    assert bool(finished.events("reduce/block")) == blocks
+    assert any(e["value"] > 1 for e in finished.events("reduce/block")) == blocks
 
 
 def test_a_robust_rule_warns_of_micro_batches_that_it_leaves_out(run_light, caplog):

@@ -112,7 +112,7 @@ class Trust:
             for node in (nodes[rank] for rank, digest in digests.items() if digest != right):
                 if node.kind == "reducer":
                     self._distrust(node, step, why)
-                else:
+                elif digests.get(owners[0]) == right:  # otherwise it was deceived
                     self._suspects[node.name] = why
                     self._learners.replace_diverged(node.name, step, why)
             return True
