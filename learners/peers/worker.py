@@ -38,7 +38,7 @@ from workflow.averaging.blocks import (
 )
 from workflow.averaging.plans import AllReducePlan
 from workflow.digests import digest_of
-from workflow.errors import ConfigError, NodeLost, StreamError
+from workflow.errors import ConfigError, NodeLost, PayloadLost, StreamError
 from workflow.protocols import Attack, Compression, Rule
 from workflow.streams.tuning import keep_freed_memory
 from workflow.types import Array, Gradient
@@ -335,6 +335,8 @@ class Worker:
             self._updating = False
 
     def _fault(self, error: Exception) -> Fault:
+        if isinstance(error, PayloadLost):
+            return Fault(FaultKind.INPUT_LOST, str(error))
         if isinstance(error, NodeLost):
             raise error
         if isinstance(error, ExchangeFailed | StreamError):

@@ -24,7 +24,7 @@ from workflow.averaging.blocks import Fault, FaultKind
 from workflow.averaging.pipeline import INLINE, NonFinite, Split, StageBlock
 from workflow.averaging.schemes import GroupSpec
 from workflow.digests import digest_of
-from workflow.errors import ConfigError, StreamError
+from workflow.errors import ConfigError, PayloadLost, StreamError
 from workflow.streams.tuning import keep_freed_memory
 from workflow.types import Batch
 from workflow.utils.tracebacks import describe_error
@@ -149,6 +149,6 @@ class StageLearner:
             if isinstance(e, ExchangeFailed | StreamError):
                 late = isinstance(e, ExchangeTimeout)
                 return Fault(FaultKind.TIMEOUT if late else FaultKind.EXCHANGE, str(e))
-            if isinstance(e, NonFinite | ConfigError):
+            if isinstance(e, NonFinite | ConfigError | PayloadLost):
                 raise
             raise ConfigError(f"Stage {self._index} failed: {describe_error(e)}") from e

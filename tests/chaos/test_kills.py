@@ -9,7 +9,6 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.runs import with_numpy_learner
 from workflow.state.journal import read_journal
 from workflow.state.liveness import run_status
 
@@ -44,8 +43,8 @@ def check(finished, moment):
         "producer",
     ],
 )
-def test_a_killed_producer_is_lost_and_never_an_end(run_light, node, moment):
-    finished = run_light(*LONGER, kill(node, moment), inline=False)
+def test_a_killed_producer_is_lost_and_never_an_end(run_small, node, moment):
+    finished = run_small(*LONGER, kill(node, moment), inline=False)
     summary = check(finished, moment)
     assert summary["status"] == "failed", finished.explain()
     assert "the producer was lost" in summary["reason"]
@@ -57,8 +56,8 @@ def test_a_killed_producer_is_lost_and_never_an_end(run_light, node, moment):
 
 
 @pytest.mark.slow
-def test_a_lost_producer_is_restarted_when_the_config_says_so(run_light, moment):
-    finished = run_light(*LONGER, kill("producer", moment), "source.on_lost=restart", inline=False)
+def test_a_lost_producer_is_restarted_when_the_config_says_so(run_small, moment):
+    finished = run_small(*LONGER, kill("producer", moment), "source.on_lost=restart", inline=False)
     summary = check(finished, moment)
     assert summary["status"] == "ended", finished.explain()
     assert summary["restarts"] == 1
@@ -66,8 +65,8 @@ def test_a_lost_producer_is_restarted_when_the_config_says_so(run_light, moment)
     assert epochs == {"khi", "khi#2"}
 
 
-def test_a_killed_transform_actor_is_replaced_and_its_boxes_go_to_the_survivor(run_light, moment):
-    finished = run_light(*LONGER, kill("transform-1", moment), inline=False)
+def test_a_killed_transform_actor_is_replaced_and_its_boxes_go_to_the_survivor(run_small, moment):
+    finished = run_small(*LONGER, kill("transform-1", moment), inline=False)
     summary = check(finished, moment)
     assert summary["status"] == "ended", finished.explain()
     assert summary["restarts"] == 1
@@ -121,8 +120,8 @@ def test_when_all_learners_die_the_run_repeats_the_steps_since_its_checkpoint(ru
 
 
 @pytest.mark.slow
-def test_a_frozen_producer_is_stalled_and_then_lost(run_light, moment):
-    finished = run_light(
+def test_a_frozen_producer_is_stalled_and_then_lost(run_small, moment):
+    finished = run_small(
         *LONGER,
         "source.stream.silence_s=1",
         "source.stream.lost_deadline_s=2",
@@ -137,8 +136,8 @@ def test_a_frozen_producer_is_stalled_and_then_lost(run_light, moment):
 
 
 @pytest.mark.slow
-def test_with_all_transform_actors_dead_at_once_new_ones_take_the_stream_up(run_light):
-    finished = run_light(
+def test_with_all_transform_actors_dead_at_once_new_ones_take_the_stream_up(run_small):
+    finished = run_small(
         "source.producer.last_step=200",
         "source.producer.pace_s=0.12",
         "faults=[{at_step: 20, node: transform-0}, {at_step: 20, node: transform-1}]",
@@ -156,14 +155,14 @@ def test_with_all_transform_actors_dead_at_once_new_ones_take_the_stream_up(run_
 @pytest.mark.parametrize("node", ["shard-0", "reducer"])
 @pytest.mark.slow
 def test_a_killed_shard_or_reducer_is_replaced_and_the_run_goes_on(
-    run_light, reference_run, node, moment
+    run_small, reference_run, node, moment
 ):
-    finished = run_light(*LONGER, kill(node, moment), inline=False)
+    finished = run_small(*LONGER, kill(node, moment), inline=False)
     summary = check(finished, moment)
     assert summary["status"] == "ended", finished.explain()
     assert summary["restarts"] == 1
     assert summary["weights_agree"]
-    clean = reference_run(*WORKLOAD, light=True)
+    clean = reference_run(*WORKLOAD)
     assert summary["weights_digest"] == clean.summary["weights_digest"], moment
 
 
@@ -171,9 +170,9 @@ def test_a_killed_shard_or_reducer_is_replaced_and_the_run_goes_on(
 @pytest.mark.slow
 @pytest.mark.parametrize("node", ["shard-0", "reducer"])
 def test_a_frozen_shard_or_reducer_is_taken_down_and_replaced(
-    run_light, reference_run, node, moment
+    run_small, reference_run, node, moment
 ):
-    finished = run_light(
+    finished = run_small(
         *LONGER,
         "reducer.deadline_s=3",
         "learners.silent_s=3",
@@ -186,12 +185,12 @@ def test_a_frozen_shard_or_reducer_is_taken_down_and_replaced(
     assert summary["weights_agree"]
     (lost,) = finished.events("shard/lost") + finished.events("reducer/lost")
     assert "no response" in lost["why"]
-    clean = reference_run(*WORKLOAD, light=True)
+    clean = reference_run(*WORKLOAD)
     assert summary["weights_digest"] == clean.summary["weights_digest"], moment
 
 
-def test_a_frozen_learner_misses_a_deadline_and_is_replaced(run_light, reference_run, moment):
-    finished = run_light(
+def test_a_frozen_learner_misses_a_deadline_and_is_replaced(run_small, reference_run, moment):
+    finished = run_small(
         *LONGER,
         "learners.count=3",
         "reducer.deadline_s=3",
@@ -204,13 +203,13 @@ def test_a_frozen_learner_misses_a_deadline_and_is_replaced(run_light, reference
     assert finished.events("learner/late")
     assert [e["learner"] for e in finished.events("learner/lost")] == ["learner-2"]
     assert summary["weights_agree"]
-    clean = reference_run(*WORKLOAD, "learners.count=3", light=True)
+    clean = reference_run(*WORKLOAD, "learners.count=3")
     assert summary["weights_digest"] == clean.summary["weights_digest"], moment
 
 
 @pytest.mark.slow
-def test_a_frozen_transform_actor_is_evicted_so_that_the_simulation_goes_on(run_light, moment):
-    finished = run_light(
+def test_a_frozen_transform_actor_is_evicted_so_that_the_simulation_goes_on(run_small, moment):
+    finished = run_small(
         *LONGER, "transforms.silent_s=4", kill("transform-0", moment, "STOP"), inline=False
     )
     summary = check(finished, moment)
@@ -221,7 +220,7 @@ def test_a_frozen_transform_actor_is_evicted_so_that_the_simulation_goes_on(run_
 @pytest.mark.slow
 def test_a_killed_driver_leaves_no_process_behind_and_is_shown_as_lost(tmp_path, small_yaml):
     config = tmp_path / "small.yaml"
-    config.write_text(with_numpy_learner(small_yaml))
+    config.write_text(small_yaml)
     folder = tmp_path / "run"
     command = [sys.executable, "-m", "workflow.cli", "run", str(config), *LONGER]
     command += ["source.producer.last_step=100000", "--plain", "--out", str(folder)]

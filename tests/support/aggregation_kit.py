@@ -8,7 +8,6 @@ import numpy as np
 from learners.reducers.averager import Averager
 from tests.support.fake_clock import FakeClock
 from workflow._legacy.aggregation import sharded
-from workflow.training import stragglers
 from workflow._legacy.aggregation.base import StepGradients
 from workflow._legacy.aggregation.sharded import AggregationAttempt, ShardedAggregator
 from workflow.averaging import Direct
@@ -16,6 +15,7 @@ from workflow.errors import NodeLost
 from workflow.runtime.dispatcher import Dispatcher, DriverContext, RestartBudget
 from workflow.runtime.executor import InlineExecutor
 from workflow.state.ledger import Ledger
+from workflow.training import stragglers
 from workflow.types import Gradient
 
 NAMES = ["learner-0", "learner-1", "learner-2"]

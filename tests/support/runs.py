@@ -58,7 +58,7 @@ reducer: {rule: mean, quorum: 0.5, deadline_s: 60}
 
 
 def with_numpy_learner(text: str) -> str:
-    """Replace the network in a config by a learner that starts without importing PyTorch."""
+    """Replace the network in a config by a learner that computes next to nothing."""
     config = yaml.safe_load(text)
     learners = config["learners"]
     columns = learners["model"]["features"]

@@ -136,6 +136,7 @@ class FaultKind(enum.Enum):
 
     ERROR = enum.auto()  # in user code; the rank's `reraise` raises it
     UPDATE_ERROR = enum.auto()  # the same, while its state was being changed
+    INPUT_LOST = enum.auto()  # a frame of a micro-batch, with its machine
     FORGED = enum.auto()  # a gradient does not match the digest that won the vote
     DISPUTE = enum.auto()  # the ranks' digests differ
     TIMEOUT = enum.auto()

@@ -47,13 +47,17 @@ class Replies:
     def failed(self) -> bool:
         return bool(self.faults or self.errors or self.late)
 
-    def inputs_lost(self) -> list[int]:
+    def inputs_lost(self) -> bool:
+        lost = [fault for fault in self.faults.values() if fault.kind is FaultKind.INPUT_LOST]
+        return bool(lost or self.unstarted())
+
+    def unstarted(self) -> list[int]:
         """Return the ranks that did not start, because an argument was lost."""
         return [rank for rank, error in self.errors.items() if isinstance(error, PayloadLost)]
 
     def died(self) -> list[int]:
         lost = [rank for rank, error in self.errors.items() if isinstance(error, NodeLost)]
-        return [rank for rank in lost if rank not in self.inputs_lost()]
+        return [rank for rank in lost if rank not in self.unstarted()]
 
     def why(self) -> str:
         """Return the most telling reason of a failure."""

@@ -7,7 +7,6 @@ tests/chaos/test_lost_machine.py.
 import pytest
 
 from tests.support.blocks import use_stepwise_loop
-from workflow.averaging.blocks import Block
 from workflow.errors import PayloadLost
 from workflow.runtime.executor import InlineExecutor, flatten
 
@@ -17,13 +16,13 @@ SPARSE = "reducer.compression={use: 'learners.reducers.compression:HardThreshold
 
 
 def is_plain(argument):
-    return argument is None or isinstance(argument, int | str | dict | list | Block)
+    return argument is None or isinstance(argument, int | str | dict)
 
 
 class Leaky(InlineExecutor):
     """Loses the first payload of the so-manyth call of a `method`."""
 
-    method, number, which = "", 0, 0
+    method, number = "", 0
 
     def __init__(self):
         super().__init__()
@@ -33,7 +32,7 @@ class Leaky(InlineExecutor):
         if method == self.method:
             self._calls += 1
             if self._calls == self.number:
-                self._gone.append([a for a in flatten(arguments)[0] if not is_plain(a)][self.which])
+                self._gone.append(next(a for a in flatten(arguments)[0] if not is_plain(a)))
         return super().call(node, method, *arguments, **more)
 
     def fetch(self, payload):
@@ -140,25 +139,21 @@ def test_a_batch_that_is_lost_costs_its_part_of_one_step(leaky, votes):
 @pytest.mark.parametrize(
     ("how", "which", "event"),
     [
-        ((), 0, "reduce/rolled_back"),  # a batch
-        (("reducer.redundancy=3", UNLIKE, "reducer.tolerance=1e-4"), 0, "reduce/rolled_back"),
-        ((SPARSE,), -1, "optimizer/lost"),
-        (("reducer.sends=weights",), -1, "optimizer/lost"),
+        ((), 1, "reduce/rolled_back"),  # a batch
+        (("reducer.redundancy=3", UNLIKE, "reducer.tolerance=1e-4"), 1, "reduce/rolled_back"),
+        ((SPARSE,), 3, "optimizer/lost"),
+        (("reducer.sends=weights",), 3, "optimizer/lost"),
     ],
     ids=["batch", "voted gradient", "residual", "moments"],
 )
 def test_a_block_whose_input_is_lost_is_planned_again(leaky, monkeypatch, how, which, event):
-    call, first = Leaky.call, []
-
     def lose_in_step_3(self, node, method, *arguments, **more):
-        struck = method == "train" and 3 in arguments[0].steps and arguments[1].items and not first
-        first.extend([True] if struck else [])
-        self.method, self._calls = "train" if struck else "", 0
-        return call(self, node, method, *arguments, **more)
+        if method == "train" and 3 in arguments[0].steps and not self._gone:
+            self._gone += arguments[which].items[-1:]
+        return InlineExecutor.call(self, node, method, *arguments, **more)
 
     monkeypatch.setattr(Leaky, "call", lose_in_step_3)
-    monkeypatch.setattr(Leaky, "which", which)
-    run = leaky("learners.count=3", "limits.max_steps=6", *how, method="train", number=1)
+    run = leaky("learners.count=3", "limits.max_steps=6", *how, method="train")
     assert len(run.events(event)) == 1
     assert [len(e["used"]) for e in run.events("reduce/update")] == [3] * 6
 

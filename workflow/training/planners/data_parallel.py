@@ -202,7 +202,7 @@ class DataParallelPlanner:
         assignment, nodes = self._assignment, replies.nodes
         block, reports = assignment.block, replies.results
         counts = {r: len(one.steps) for r, one in reports.items() if nodes[r].kind == "learner"}
-        counts |= dict.fromkeys((r for r in replies.inputs_lost() if nodes[r].kind == "learner"), 0)
+        counts |= dict.fromkeys((r for r in replies.unstarted() if nodes[r].kind == "learner"), 0)
         if block.atomic and replies.failed():
             counts = dict.fromkeys((r for r, n in enumerate(nodes) if n.kind == "learner"), 0)
         count = self._trust.finished_steps([*counts.values()])
