@@ -18,6 +18,7 @@ import numpy as np
 import pytest
 import torch
 
+from learners.learner import TorchLearner
 from learners.peers import worker
 from tests.simulation.cluster import SimulatedCluster, Stuck
 from tests.support.runs import small_config
@@ -54,7 +55,7 @@ OPTIONS = {  # name: (fewest learners, settings); all but the median have the cl
     "replicas": (1, ("reducer.replicas=3",)),
     "sharded replicas": (1, ("reducer.replicas=3", "reducer.count=2")),
     "ring of reducers": (1, ("reducer.count=2", "reducer.averaging=Ring")),
-    "own learner": (1, ("learners.use=tests.support.faulty_learners:Odd",)),
+    "own learner": (1, ("learners.use=tests.simulation.schedules:OwnLearner",)),
     "adaptive votes": (3, ("reducer.redundancy=Adaptive",)),
     "votes": (3, (VOTES,)),
     "votes with an attacker": (4, (VOTES, ATTACK("SignFlip"), "reducer.max_byzantine=1")),
@@ -77,6 +78,11 @@ class Regression:
 
     def losses(self, network, arrays, generator=None):
         return {"total": (network(arrays["x"][:, :2]) - arrays["x"][:, 2:]).square().mean()}
+
+
+class OwnLearner(TorchLearner):
+    def gradient(self, batch, name=""):
+        return super().gradient(batch, name)
 
 
 class Immediate:
