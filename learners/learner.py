@@ -519,12 +519,16 @@ class TorchLearner:
         Args:
             shares: State shards to merge in when the reducers hold the optimizer state.
         """
+        return {name: array.copy() for name, array in self.view_state(shares).items()}
+
+    def view_state(self, shares: Sequence[Mapping[str, Array]] = ()) -> Mapping[str, Array]:
+        """Like `state`, but the arrays may change with the next step."""
         last = {LAST_STEP: np.array(self.last_step, dtype=np.int64)}
         if self._deferred and self.last_step < 0:
             return last
         if skipped := self.last_step + 1 - self._updates:
             last[SKIPPED] = np.array(skipped, dtype=np.int64)
-        own = copy_weights(self._network) | self._optimizer.arrays()
+        own = view_weights(self._network) | self._optimizer.views()
         frozen = tuple(
             f"{OPTIMIZER}{n}/" for n, p in self._parameters.items() if not p.requires_grad
         )  # reducers keep moments for frozen parameters too

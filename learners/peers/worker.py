@@ -13,6 +13,7 @@ import torch
 from torch import Tensor
 
 from learners.batches import gathered
+from learners.learner import TorchLearner
 from learners.peers.adapters import Adapter, adapt, copy_gradient
 from learners.peers.agreement import Disagreement
 from learners.peers.capabilities import capabilities
@@ -91,7 +92,8 @@ def start_worker(
     """Construct `use(**arguments)`, if given, and a `Worker` around it."""
     if not inline:
         keep_freed_memory()  # page faults for each step's tensors are expensive
-    return Worker(use and use(**arguments), attacks=bool(arguments.get("attack")), **options)
+    wrapped, attacks = use and use(**arguments), bool(arguments.get("attack"))
+    return Worker(wrapped, attacks=attacks, remote=not inline, **options)
 
 
 class Worker:
@@ -106,6 +108,7 @@ class Worker:
         aggregation: The run's settings.
         reducer: Whether this rank computes no gradients.
         attacks: Whether the learner has an attack.
+        remote: Whether each result is serialised before the next call.
         shard_attack: Corrupts the chunks that this rank aggregates, for experiments.
     """
 
@@ -117,9 +120,10 @@ class Worker:
         aggregation: Aggregation,
         reducer: bool = False,
         attacks: bool = False,
+        remote: bool = False,
         shard_attack: Attack | None = None,
     ) -> None:
-        self.wrapped, self.name = wrapped, name
+        self.wrapped, self.name, self._remote = wrapped, name, remote
         self._aggregation, self._shard_attack = aggregation, shard_attack
         self._learner: Adapter | None = None if reducer else adapt(wrapped, name, attacks=attacks)
         self._transport: Transport | None = None
@@ -345,7 +349,13 @@ class Worker:
         kind = FaultKind.UPDATE_ERROR if self._updating else FaultKind.ERROR
         return Fault(kind, f"{type(error).__name__}: {error}"[:300])
 
-    # ------------------------------------------------------------ ballots
+    # ------------------------------------------------------------ outside blocks
+
+    def state(self, *shares: Any) -> Any:
+        """Return the learner's state, without a copy where serialisation makes one anyway."""
+        learner = self.wrapped
+        plain = isinstance(learner, TorchLearner) and type(learner).state is TorchLearner.state
+        return learner.view_state(*shares) if plain and self._remote else learner.state(*shares)
 
     def vote(self, batch: Any) -> Any:
         """Compute a gradient and its ballot."""

@@ -164,8 +164,12 @@ class OptimizerState:
 
     def arrays(self) -> dict[str, Array]:
         """Return copies of all state entries; empty before the first step."""
+        return {name: array.copy() for name, array in self.views().items()}
+
+    def views(self) -> dict[str, Array]:
+        """Like `arrays`, sharing their memory where possible."""
         entries = _entries(self._optimizer, self._parameters)
-        arrays = {name: _view(value).copy() for name, value in entries.items()}
+        arrays = {name: _view(value) for name, value in entries.items()}
         shared = self._shared.save(self._optimizer, self._step)
         return arrays if shared is None else arrays | {GROUPS: shared}
 

@@ -4,6 +4,7 @@ It stands in for Ray and for the learners' transport. As on Ray, an actor execut
 order and its results outlive it. Replies of different actors overtake each other.
 """
 
+import copy
 import heapq
 import itertools
 import math
@@ -163,6 +164,8 @@ class SimulatedCluster:
             if method in COMPUTING:
                 self.sleep(self.step_s * self.rng.uniform(0.5, 1.5))
             returned = self._poll(node, method, given, wait_s)
+            if method == "state":  # as Ray serialises it
+                returned = copy.deepcopy(returned)
             if method in ("batch", "batches"):
                 for manifest in returned[0] if method == "batches" else returned[:1]:
                     manifest["bytes"] = self._batch_bytes

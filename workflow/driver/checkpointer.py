@@ -195,7 +195,8 @@ class Checkpointer:
                 raise CheckpointError(
                     f"The weights of {snapshot.source} differ from those of most learners."
                 )
-            self._verified = snapshot.step, run.host.keep(state)
+            local = run.config.cluster.address is None  # otherwise its machine may be lost
+            self._verified = snapshot.step, snapshot.weights if local else run.host.keep(state)
             path = write_checkpoint(
                 run.folder / "checkpoints",
                 step=snapshot.step,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from typing import Any, Protocol, runtime_checkable
 
 from workflow import plugins
@@ -10,6 +11,8 @@ from workflow.averaging.traits import RuleTraits
 from workflow.config.loader import Config
 from workflow.errors import ConfigError
 from workflow.protocols import Rule
+
+log = logging.getLogger(__name__)
 
 STANDARD_LEARNER = "learners.learner:TorchLearner"
 
@@ -77,6 +80,8 @@ def check_stages(config: Config, rule: Rule, learner: object, model: Any, optimi
 def check_topology(config: Config, rule: Rule, averaging: Averaging) -> None:
     """Raise ConfigError if an option would have no effect, or could not be verified."""
     asked, actors = config.reducer, why_reducers(config, rule)
+    if config.cluster.interfaces and (settings := why_stepwise(config, averaging)):
+        log.warning("cluster.interfaces does not apply to the gradients of %s.", settings)
     if asked.attacks and asked.copies == 1:
         if actors:
             raise ConfigError(f"reducer.attacks needs reducer.replicas when used with {actors}.")

@@ -92,8 +92,8 @@ def flatten(arguments: Sequence[Any]) -> tuple[list[Any], list[tuple[int, bool] 
 
 
 def actor_index(name: str) -> int:
-    """Return the number in an actor's name, such as "learner-2"."""
-    return int(name.rpartition("-")[2])
+    """Return the number in an actor's name, such as "learner-2", or 0 for "reducer"."""
+    return int(name.rpartition("-")[2]) if "-" in name else 0
 
 
 def process_info() -> dict[str, Any]:

@@ -113,7 +113,7 @@ class Review:
     Attributes:
         steps: Those that count, even if a later one failed.
         explained: Whether the cause of a failure is known, so that the next plan avoids it.
-        step_s: The duration of a step.
+        step_s: The duration of a step, or 0 if the block does not show it.
         overhead_s: The time that any block takes besides its steps.
         finish: Is called after the steps have been recorded.
     """

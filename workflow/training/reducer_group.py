@@ -44,8 +44,9 @@ class ReducerGroup:
         self.step = 0  # for the journal
         self._responsive: set[ActorHandle] = set()
         self._saved: Any = None  # reference to the state of a `reducer.use` class
-        for i in range(config.count * config.copies if self.wanted else 0):
-            self._spawn(f"reducer-{i}")
+        count = config.count * config.copies if self.wanted else 0
+        for i in range(count):
+            self._spawn(f"reducer-{i}" if count > 1 else "reducer")
 
     def ready(self) -> list[ActorHandle]:
         """Return the responsive reducers, ordered so that neighbours are in different replicas."""
@@ -107,9 +108,8 @@ class ReducerGroup:
     def state(self) -> dict[str, Any]:
         """Add the state of each `reducer.use` instance, since no single replica is trusted."""
         own = self.nodes if self._config.use else []
-        names = [node.name for node in own] if self._config.copies > 1 else ["reducer"]
-        calls = [self._driver.host.call(node, "state").receipt for node in own]
-        return self.carried.state() | dict(zip(names, calls, strict=False))
+        calls = {node.name: self._driver.host.call(node, "state").receipt for node in own}
+        return self.carried.state() | calls
 
     def load_state(self, saved: Load) -> None:
         states = [saved(f"reducer-{i}") or saved("reducer") for i in range(self._config.copies)]

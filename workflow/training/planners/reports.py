@@ -59,6 +59,8 @@ class ReportReader:
         ):
             reports = {r: one.steps[i] for r, one in replies.results.items() if i < len(one.steps)}
             steps.append(self._step(assignment, number, shared, reports, began, plan))
+        if assignment.vote is not None:  # its duration excludes the gradients
+            return Review(steps=steps)
         step_s = (clock.total_s - clock.overhead_s) / len(steps)
         return Review(steps=steps, step_s=step_s, overhead_s=clock.overhead_s)
 
