@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from typing import Any
 
 import numpy as np
 import torch
@@ -61,9 +62,31 @@ def to_tensors(
     return tensors
 
 
+def collated(
+    model: Any, samples: Sequence[Mapping[str, Array]], *, where: str, device: torch.device
+) -> Any:
+    """Return `model.collate` of the samples as CPU tensors, moved to `device`.
+
+    Raises:
+        DataError: The result is neither a mapping nor has a method `to`.
+    """
+    needs = model.needs()
+    tensors = [{n: torch.tensor(a) for n, a in sample.items() if n in needs} for sample in samples]
+    batch = model.collate(tensors)
+    if hasattr(batch, "to") and not isinstance(batch, Tensor):
+        return batch.to(device)
+    if not isinstance(batch, Mapping):
+        raise DataError(
+            f"{where}: collate must return a dict of tensors, or an object like a torch_geometric "
+            f"Batch, got {type(batch).__name__}."
+        )
+    return {n: value.to(device) if hasattr(value, "to") else value for n, value in batch.items()}
+
+
 def _writable(array: Array) -> Array:
     """Return float32 values that a model may change in place."""
     owner = array.base
-    if isinstance(owner, GatheredArray) and owner.shape == array.shape and array.flags.c_contiguous:
+    whole = array.dtype == np.float32 and array.flags.c_contiguous
+    if isinstance(owner, GatheredArray) and whole and owner.shape == array.shape:
         return owner.lend()
     return np.array(array, dtype=np.float32)

@@ -22,7 +22,7 @@ import torch
 from torch import Tensor
 
 from learners.environment import deterministic_torch, fingerprint
-from learners.inputs import to_tensors
+from learners.inputs import collated, to_tensors
 from learners.networks import (
     build_network,
     eval_mode,
@@ -50,6 +50,7 @@ from learners.state.snapshots import (
     view_weights,
     with_weights,
 )
+from workflow import ragged
 from workflow.averaging.blocks import GradientShape
 from workflow.diagnosis import activity
 from workflow.digests import digest_of
@@ -143,9 +144,10 @@ class TorchLearner:
         self.device = next(self._network.parameters()).device
         self.size, self.last_step, self._updates = 0, -1, 0
         shapes: Mapping[str, Any] = self._model.needs()
+        known = all(shape is not None and None not in shape for shape in shapes.values())
         if not lazy_weights(self._network):
             self._attach()
-        elif all(shape is not None and None not in shape for shape in shapes.values()):
+        elif known and not ragged.collates(self._model):
             self.prepare({name: np.zeros((1, *shape)) for name, shape in shapes.items()})
         else:  # report a wrong optimizer now
             stand_ins = {
@@ -169,13 +171,14 @@ class TorchLearner:
 
     def _materialise(self, network: torch.nn.Module, arrays: Mapping[str, Array]) -> None:
         tensors = self._tensors(arrays, where="lazy layers")
-        ones = {name: t.new_ones(2, *t.shape[1:]) for name, t in tensors.items()}
+        if not ragged.is_ragged(arrays):
+            tensors = {name: t.new_ones(2, *t.shape[1:]) for name, t in tensors.items()}
         with (
             deterministic_torch(self._threads),
             seeded_rng(self._seed, self.device),
             eval_mode(network),
         ):
-            loss_terms(self._model, network, ones)
+            loss_terms(self._model, network, tensors)
         if left := lazy_weights(network):
             raise ConfigError(
                 f"learners.model: the lazy weight '{left[0]}' is not used in evaluation, so its "
@@ -432,21 +435,33 @@ class TorchLearner:
             arrays: Normalised arrays of shape (rows, ...).
             state: Weights to evaluate instead of the learner's own, which are left unchanged.
         """
-        tensors = self._tensors(arrays, where="evaluation")
+        parts = self._evaluation_parts(arrays)
         self.prepare(arrays)
         if state is not None and self._is_blank(state):
             self._materialise(network := self._build(), arrays)
         else:
             network = self._network if state is None else with_weights(self._network, state)
-        rows = len(next(iter(tensors.values())))
+        rows = sum(count for count, _ in parts)
         sums: dict[str, float] = {}
         with self._evaluating(network):
-            for first in range(0, rows, EVALUATION_ROWS):
-                part = {n: t[first : first + EVALUATION_ROWS] for n, t in tensors.items()}
-                count = min(EVALUATION_ROWS, rows - first)
+            for count, part in parts:
                 for term, value in infer(partial(loss_terms, self._model, network, part)).items():
                     sums[term] = sums.get(term, 0.0) + count * value.item()
         return {term: value / rows for term, value in sums.items()}
+
+    def _evaluation_parts(self, arrays: Mapping[str, Array]) -> list[tuple[int, Any]]:
+        """Return the number of rows and the model's input for each `EVALUATION_ROWS` rows."""
+        size = EVALUATION_ROWS
+        if ragged.is_ragged(arrays):
+            rows = ragged.split(arrays)
+            parts = [rows[first : first + size] for first in range(0, len(rows), size)]
+            return [(len(p), self._tensors(ragged.join(p), where="evaluation")) for p in parts]
+        tensors = self._tensors(arrays, where="evaluation")
+        count = ragged.count_rows({name: arrays[name] for name in tensors})
+        return [
+            (min(size, count - first), {n: t[first : first + size] for n, t in tensors.items()})
+            for first in range(0, count, size)
+        ]
 
     def predict(self, arrays: Mapping[str, Array]) -> dict[str, Array]:
         """Return normalised predictions (rows, ...) by name, or {} if the model makes none."""
@@ -481,7 +496,7 @@ class TorchLearner:
         losses, rows = {}, {}
         for name, arrays in windows.items():  # large ones are gathered on each access
             losses[name] = self.evaluate(arrays, state)
-            rows[name] = len(next(iter(arrays.values())))
+            rows[name] = ragged.count_rows(arrays)
         return {"losses": losses, "rows": rows, "busy_s": time.perf_counter() - begin}
 
     def imagine(self, arrays: Mapping[str, Array]) -> Mapping[str, Any]:
@@ -575,6 +590,11 @@ class TorchLearner:
     def _tensors(self, arrays: Mapping[str, Array], *, where: str) -> dict[str, Tensor]:
         """Return the model's input tensors; raise DataError if an array is invalid."""
         needs, where = self._model.needs(), f"{self.name}, {where}"
+        if ragged.is_ragged(arrays):
+            batch: dict[str, Tensor] = collated(
+                self._model, ragged.split(arrays), where=where, device=self.device
+            )
+            return batch
         return to_tensors(arrays, needs, where=where, device=self.device)
 
     def _checked(self, values: Array, step: int) -> Tensor:

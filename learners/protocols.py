@@ -32,6 +32,8 @@ class Model(Protocol):
         device: Unless this is "auto", the network stays on the device where `build` puts it.
         gradients_only: True promises that buffers are constant and all parameters are used, so
             learners exchange nothing but gradients.
+        collate: A function from a list of samples, each a dict of CPU tensors, to the `arrays` of
+            `losses`. Samples may then differ in size, and keep their integer types.
     """
 
     def needs(self) -> Mapping[str, tuple[int | None, ...] | None]:

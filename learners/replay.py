@@ -32,6 +32,7 @@ from learners.store import ReferenceStore, SampleStore
 from workflow import stored
 from workflow.errors import CheckpointError, ConfigError, DataError, PayloadLost
 from workflow.protocols import Normaliser
+from workflow.ragged import SHAPES, split
 from workflow.recipes import BatchRecipe, RawRows
 from workflow.types import Array, Batch, Key, Sample
 
@@ -62,6 +63,7 @@ class Shard:
         memory_bytes: Limit on sample data in memory, or None for no limit.
         folder: Where samples beyond `memory_bytes` are stored.
         digests: Whether to include the batch digest in each manifest.
+        ragged: Whether samples may differ in size and type; see `workflow.ragged`.
     """
 
     def __init__(
@@ -81,6 +83,7 @@ class Shard:
         memory_bytes: int | None = None,
         folder: Path | None = None,
         digests: bool = False,
+        ragged: bool = False,
     ) -> None:
         if now < 1 or reservoir < 0 or rows < 1 or not 0 <= replayed <= 1 or not arrays:
             raise ConfigError(
@@ -98,7 +101,7 @@ class Shard:
         self._normaliser, self._names = normaliser, arrays
         self._now_size, self._reservoir_size = now, reservoir
         self._replayed = int(rows * replayed + 1e-9)  # reservoir rows per batch
-        self._fraction = replayed
+        self._fraction, self._ragged = replayed, ragged
         self._keep, self._draw, self._evict = keep, draw, evict
         self._memory_bytes, self._folder = memory_bytes, folder
         self._store: SampleStore | ReferenceStore | None = None  # created with the first sample
@@ -175,9 +178,12 @@ class Shard:
             "seen": self._seen,
             "evicted_unseen": unseen,
             "refused": refused,
-            **({"by_reference": True} if isinstance(self._store, ReferenceStore) else {}),
+            **({"by_reference": True} if self._by_reference() else {}),
             **self._ages(),
         }
+
+    def _by_reference(self) -> bool:
+        return isinstance(self._store, ReferenceStore) and self._store.by_reference
 
     def _ages(self) -> dict[str, Any]:
         """Return histograms of the stored iterations under `ages`, or {} if not yet due.
@@ -205,11 +211,12 @@ class Shard:
                 )
             got = sample.arrays[name].shape
             wanted = shapes.setdefault(name, got)
-            if got != wanted:
+            if got != wanted and not self._ragged:
                 raise DataError(
                     f"{_describe_key(sample.key)}: '{name}' must have shape {wanted} like earlier "
                     f"samples, got {got}. Use Subsample to draw a fixed number of particles from "
-                    "each box. For fields, use transforms.fields:Assemble or Patch."
+                    "each box. For fields, use transforms.fields:Assemble or Patch. A model with "
+                    "'collate' accepts samples of any size."
                 )
 
     def _refusal(self, sample: Sample) -> str:
@@ -244,6 +251,8 @@ class Shard:
         self, shapes: Mapping[str, tuple[int, ...]], example: Mapping[str, Array]
     ) -> SampleStore | ReferenceStore:
         """Return storage for the shard's full capacity of samples like `example`."""
+        if self._ragged:
+            return ReferenceStore(shapes, ragged=True)
         pieces = stored.pieces_in(example[name] for name in shapes)
         large = pieces and sum(example[name].nbytes for name in shapes) >= stored.LARGE_BYTES
         if large and (self._memory_bytes is None or any(piece.source.spills for piece in pieces)):
@@ -310,7 +319,7 @@ class Shard:
         self._about["drawn"] += np.bincount(slots, minlength=len(self._about))
         names, store = self._names if len(slots) else (), self._store
         if isinstance(store, ReferenceStore):
-            arrays = {name: store.take(name, slots) for name in names}
+            arrays = store.rows(slots)
         else:
             arrays = {name: self._stacked(name, slots, moments) for name in names}
         rows = tuple(key for s in slots if (key := self._keys[s]) is not None)
@@ -333,7 +342,7 @@ class Shard:
         if isinstance(store, ReferenceStore):
             raw = RawRows(arrays, self._normaliser, moments)
             recipe = BatchRecipe(replace(batch, arrays={}, digest=""), raw)
-            if not self._digests:
+            if store.by_reference and not self._digests:
                 return manifest | {"by_reference": True}, recipe
             batch = recipe.gather()
         return manifest | ({"digest": batch.digest} if self._digests else {}), batch
@@ -402,8 +411,9 @@ class Shard:
         slots = np.array([*self._now, *self._reservoir[: self._taken]], dtype=np.intp)
         keys = json.dumps([self._keys[s] for s in slots]).encode()
         counts = [len(self._now), self._taken, self._seen, self._offered]
+        data = self._store.rows(slots) if self._store else {}
         return {
-            **{f"data/{n}": self._store.take(n, slots) for n in self._names if self._store},
+            **{f"data/{name}": rows for name, rows in data.items()},
             **{f"about/{column}": self._about[column][slots] for column in COLUMNS},
             "keys": np.frombuffer(keys, dtype=np.uint8),
             "counts": np.array(counts, dtype=np.int64),
@@ -414,7 +424,9 @@ class Shard:
         try:
             now, reservoir, seen, offered = (int(n) for n in state["counts"])
             keys = [Key(*key) for key in json.loads(np.asarray(state["keys"]).tobytes())]
-            data = {n: state[f"data/{n}"] for n in self._names} if keys else {}
+            names = [n + end for n in self._names for end in ("", SHAPES)[: 1 + self._ragged]]
+            data = {name: state[f"data/{name}"] for name in names} if keys else {}
+            joined = split(data) if self._ragged else []
             about = {column: state[f"about/{column}"] for column in COLUMNS}
         except (KeyError, ValueError, TypeError) as e:
             raise CheckpointError(
@@ -423,7 +435,8 @@ class Shard:
                 "Use an earlier checkpoint."
             ) from e
         held = now + reservoir
-        found = {len(keys), *map(len, about.values()), *map(len, data.values())}
+        lengths = [len(joined)] if self._ragged else map(len, data.values())
+        found = {len(keys), *map(len, about.values()), *lengths}
         if found != {held}:
             raise CheckpointError(
                 f"The state of replay shard {self._part} is truncated: it declares {held} samples, "
@@ -437,11 +450,11 @@ class Shard:
             )
         self._clear()
         slots = [self._free.pop() for _ in range(held)]
-        first = {name: array[0] for name, array in data.items()}
-        self._store = self._room({n: a.shape for n, a in first.items()}, first) if data else None
+        self._store = None
         for i, slot in enumerate(slots):
-            assert self._store is not None
-            self._store.put(slot, {name: array[i] for name, array in data.items()})
+            arrays = joined[i] if joined else {name: rows[i] for name, rows in data.items()}
+            self._store = self._store or self._room({n: a.shape for n, a in arrays.items()}, arrays)
+            self._store.put(slot, arrays)
         for slot, key in zip(slots, keys, strict=True):
             self._keys[slot], self._slots[key] = key, slot
         for column, values in about.items():

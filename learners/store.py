@@ -10,6 +10,7 @@ from typing import Any
 import numpy as np
 
 from workflow import stored
+from workflow.ragged import join
 from workflow.types import Array
 
 
@@ -66,26 +67,36 @@ class SampleStore:
                 self._disk[name].read(int(slot) - self._near, row)
         return out
 
+    def rows(self, slots: Array) -> dict[str, Array]:
+        """Return all arrays of the given slots, stacked."""
+        return {name: self.take(name, slots) for name in self.shapes}
+
 
 class ReferenceStore:
-    """Samples by slot whose large arrays stay in the object store; see `workflow.stored`.
+    """Samples by slot. Their large arrays stay in the object store; see `workflow.stored`.
 
     Args:
         shapes: Shape of each array of one sample.
+        ragged: Whether the shapes and types may differ; see `workflow.ragged`.
     """
 
-    def __init__(self, shapes: Mapping[str, tuple[int, ...]]) -> None:
-        self.shapes = dict(shapes)
+    def __init__(self, shapes: Mapping[str, tuple[int, ...]], *, ragged: bool = False) -> None:
+        self.shapes, self._ragged = dict(shapes), ragged
         self.samples: dict[int, dict[str, Array]] = {}
+        self.by_reference = False  # whether any sample had a stored array
 
     def put(self, slot: int, arrays: Mapping[str, Array]) -> None:
         """Keep the stored arrays of a sample, and copies of the others."""
+        dtype = None if self._ragged else np.float32
         self.samples[slot] = {
-            n: arrays[n] if stored.is_stored(arrays[n]) else np.array(arrays[n], np.float32)
+            n: arrays[n] if stored.is_stored(arrays[n]) else np.array(arrays[n], dtype)
             for n in self.shapes
         }
+        self.by_reference |= stored.any_stored(self.samples[slot])
 
-    def take(self, name: str, slots: Array) -> Array:
-        """Stack array `name` of the given slots into (len(slots), ...), without fetching it."""
-        rows = [self.samples[slot][name] for slot in slots.tolist()]
-        return stored.stack(rows) if rows else np.empty((0, *self.shapes[name]), np.float32)
+    def rows(self, slots: Array) -> dict[str, Array]:
+        """Return the samples in these slots, stacked or joined, without fetching them."""
+        samples = [self.samples[slot] for slot in slots.tolist()]
+        if self._ragged or not samples:
+            return join(samples)
+        return {name: stored.stack([sample[name] for sample in samples]) for name in self.shapes}

@@ -27,6 +27,10 @@ class Supervised:
             loss module are trained and saved with the network.
         inputs: Sample arrays to pass to `forward`, in order.
         target: The sample array to predict.
+        collate: A function that combines a list of samples, each a dict of tensors, into a batch.
+            Samples may then differ in size and keep their integer types. `inputs` and `target`
+            name entries of its result.
+        arrays: The sample arrays that `collate` receives; by default `inputs` and `target`.
         autocast: Run `forward` in this precision. Weights and loss stay float32.
         init_from: File or run folder with the initial weights; see `learners.pretrained`.
         device: "auto" uses the learner's GPU if it has one.
@@ -39,16 +43,20 @@ class Supervised:
     autocast: Literal["bfloat16", "bf16"] | None = None
     init_from: str | None = None
     device: Literal["auto", "cpu"] = "auto"
+    collate: Call | None = None
+    arrays: tuple[str, ...] | None = None
 
     def __post_init__(self) -> None:
         if not self.inputs:
             raise ConfigError("inputs must name at least one array.")
-        for name in ("network", "loss"):  # Python callers may pass the class or function itself
+        if self.arrays is not None and (self.collate is None or not self.arrays):
+            raise ConfigError("arrays must name at least one array, and requires collate.")
+        for name in ("network", "loss", "collate"):  # Python callers may pass the object itself
             if (value := getattr(self, name)) is not None:
                 object.__setattr__(self, name, Call.of(value, name))
 
     def needs(self) -> Mapping[str, None]:
-        return dict.fromkeys((*self.inputs, self.target))
+        return dict.fromkeys(self.arrays or (*self.inputs, self.target))
 
     def build(self) -> nn.Module:
         network = self.network()

@@ -31,10 +31,10 @@ from safetensors.numpy import save
 from torch import Tensor, nn
 
 from learners import trust as trusted
-from learners.inputs import to_tensors
+from learners.inputs import collated, to_tensors
 from learners.networks import build_network, infer, loss_terms, on_available_device, on_cpu
 from learners.state.snapshots import WEIGHTS, with_weights
-from workflow import plugins
+from workflow import plugins, ragged
 from workflow._compat import canonical_specs
 from workflow.errors import CheckpointError, ConfigError, DataError
 from workflow.state.checkpoint import read_checkpoint, read_newest_valid, read_resume_state
@@ -83,7 +83,8 @@ class Surrogate:
         """Predict a model's targets, such as the next fields or the spectra of particle clouds.
 
         Args:
-            arrays: Inputs of shape (rows, ...), by name.
+            arrays: Inputs of shape (rows, ...), by name. A model with `collate` takes a list of
+                samples instead, each a dict of arrays.
 
         Returns:
             Predictions of shape (rows, ...), by name.
@@ -142,6 +143,8 @@ class Surrogate:
 
     def tensors(self, arrays: Mapping[str, Array]) -> dict[str, Tensor]:
         """Normalise arrays (rows, ...) and move them to the network's device."""
+        if ragged.collates(self.model):
+            return self._collated(arrays)
         needs = self.model.needs()
         ready = self._as_float32(arrays, needs)
         for name, example in self.examples.items():
@@ -154,6 +157,20 @@ class Surrogate:
         device = next(self.network.parameters()).device
         given = {name: needs[name] for name in arrays}
         return to_tensors(ready, given, where="surrogate", device=device)
+
+    def _collated(self, samples: Any) -> dict[str, Tensor]:
+        if isinstance(samples, Mapping) or not all(isinstance(one, Mapping) for one in samples):
+            raise DataError("The model has 'collate', so it takes a list of dicts of arrays.")
+
+        def ready(name: str, values: Any) -> Array:
+            array = np.asarray(values)
+            array = array if array.dtype.kind in "biu" else array.astype(np.float32)
+            return ragged.scale("normalise", self.normaliser, name, array, self.moments)
+
+        rows = [{name: ready(name, values) for name, values in one.items()} for one in samples]
+        device = next(self.network.parameters()).device
+        batch: dict[str, Tensor] = collated(self.model, rows, where="surrogate", device=device)
+        return batch
 
     def normalised(self, name: str, array: Array) -> Array:
         """Return values of array `name` in the network's units; the name "" has no units."""
@@ -181,6 +198,10 @@ class Surrogate:
         array: Array = tensor.detach().cpu().numpy()
         if self.normaliser is None:
             return array
+        if ragged.collates(self.model):
+            if f"{name}/mean" not in self.moments:  # such as logits for integer labels
+                return array
+            return ragged.scale("denormalise", self.normaliser, name, array, self.moments)
         back: Array = self.normaliser.denormalise(name, array, self.moments)
         return back
 
@@ -188,6 +209,8 @@ class Surrogate:
         try:
             return infer(partial(method, self.network, self.tensors(arrays)))
         except KeyError as e:
+            if ragged.collates(self.model):
+                raise
             if not e.args or e.args[0] not in self.model.needs().keys() - arrays.keys():
                 raise
             raise DataError(
@@ -364,6 +387,8 @@ def _examples(path: Path, names: Mapping[str, Any]) -> dict[str, Array]:
     try:
         held = under(HELD_OUT, read_resume_state(path).arrays)
     except CheckpointError:  # a weights-only checkpoint can still be exported
+        return {}
+    if ragged.is_ragged(held):
         return {}
     rows = len(next(iter(held.values()), ()))
     picked = np.linspace(0, rows - 1, min(rows, EXAMPLES)).round().astype(int)

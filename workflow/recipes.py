@@ -11,7 +11,7 @@ from typing import Any
 
 import numpy as np
 
-from workflow import stored
+from workflow import ragged, stored
 from workflow.protocols import Normaliser
 from workflow.types import Array, Batch
 
@@ -41,7 +41,7 @@ def by_channel(normaliser: Normaliser | None, name: str, ndim: int) -> bool:
 
 @dataclass(frozen=True)
 class RawRows:
-    """Stacked samples (rows, ...) by name, some of them stored, and their normalisation."""
+    """Stacked or joined (`workflow.ragged`) samples, some stored, and their normalisation."""
 
     arrays: Mapping[str, Array]
     normaliser: Normaliser | None
@@ -76,7 +76,15 @@ class RawRows:
     def _normalised(self, name: str, rows: Array) -> Array:
         if self.normaliser is None:
             return rows
-        return self.normaliser.normalise(name, rows, self.moments)
+        if not ragged.is_ragged(self.arrays):
+            return self.normaliser.normalise(name, rows, self.moments)
+        if rows.dtype.kind != "f":
+            return rows
+        samples = ragged.rows_of(rows, self.arrays[name + ragged.SHAPES])
+        scaled = (
+            ragged.scale("normalise", self.normaliser, name, a, self.moments) for a in samples
+        )
+        return np.concatenate([array.reshape(-1) for array in scaled])
 
     def _scale_channels(self, name: str, parts: Sequence[Array], out: Array) -> None:
         """Copy and normalise in one pass, with the same bits as the normaliser."""

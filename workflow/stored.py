@@ -103,15 +103,20 @@ class StoredArray:
 
     def __getitem__(self, row: int) -> Array:
         """Return a row, which remains stored if it consists of whole pieces."""
-        size, starts = math.prod(self.shape[1:]), self._starts
-        begin = range(len(self))[row] * size
-        first, last = bisect_left(starts, begin), bisect_left(starts, begin + size)
-        if (starts[first], starts[last]) != (begin, begin + size):
-            return cast(Array, np.asarray(self)[row])
-        return cast(Array, StoredArray(self.pieces[first:last], self.shape[1:], self.dtype))
+        size = math.prod(self.shape[1:])
+        first = range(len(self))[row] * size
+        return flat_part(self, first, first + size).reshape(self.shape[1:])
+
+    def reshape(self, shape: int | tuple[int, ...]) -> Array:
+        """Return the same values in another shape, which must be given in full."""
+        shape = (shape,) if isinstance(shape, int) else shape
+        if math.prod(shape) != self.size:
+            raise ValueError(f"cannot reshape a stored array of shape {self.shape} into {shape}")
+        return cast(Array, StoredArray(self.pieces, shape, self.dtype))
 
     @cached_property
-    def _starts(self) -> list[int]:
+    def starts(self) -> list[int]:
+        """The flat index at which each piece begins, and the size."""
         return [0, *accumulate(math.prod(piece.shape) for piece in self.pieces)]
 
     def __array__(self, dtype: Any = None, copy: bool | None = None) -> Array:
@@ -193,6 +198,17 @@ def _joined(arrays: Sequence[Array], shape: tuple[int, ...]) -> Array:
         raise ValueError(f"arrays of different shapes or types: {[a.shape for a in arrays]}")
     pieces = tuple(piece for array in arrays for piece in in_memory(array).pieces)
     return cast(Array, StoredArray(pieces, shape, arrays[0].dtype))
+
+
+def flat_part(array: Array | StoredArray, first: int, last: int) -> Array:
+    """Return `array.ravel()[first:last]`, which remains stored if it consists of whole pieces."""
+    if first == last:
+        return np.empty(0, array.dtype)
+    if isinstance(array, StoredArray):
+        i, j = bisect_left(array.starts, first), bisect_left(array.starts, last)
+        if (array.starts[i], array.starts[j]) == (first, last):
+            return cast(Array, StoredArray(array.pieces[i:j], (last - first,), array.dtype))
+    return np.asarray(array).reshape(-1)[first:last]
 
 
 def count_non_finite(array: Array | StoredArray) -> int:

@@ -23,6 +23,7 @@ from learners.trust import load_trusted
 from workflow import plugins
 from workflow.errors import CheckpointError, DataError
 from workflow.protocols import Transform
+from workflow.ragged import refuse_collating
 from workflow.types import Array
 
 log = logging.getLogger(__name__)
@@ -51,6 +52,7 @@ class Predictor:
         with _naming_the_flag():  # an ONNX export builds these on first use
             self._model, self._needs, offered, self._cloud = self._describe()
             _ = self._surrogate.normaliser
+        refuse_collating(self._model, "billow infer")
         self._methods: list[Callable[[Arrays, int], Arrays]] = []
         if isinstance(self._model, CloudFromHistory):
             self._cloud, self._methods = self._model.array, [self._from_history]

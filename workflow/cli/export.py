@@ -66,7 +66,8 @@ def run(options: argparse.Namespace) -> int:
             for name, shape in graph["inputs"].items()
         )
         print(f"Checked against torch: {', '.join(inputs)} -> {', '.join(graph['outputs'])}")
-    print(format_table(report.table), *report.notes, sep="\n")
+    if report.table:
+        print(format_table(report.table), *report.notes, sep="\n")
     return 0
 
 

@@ -13,7 +13,7 @@ from typing import Any
 
 import numpy as np
 
-from workflow import plugins, streams
+from workflow import plugins, ragged, streams
 from workflow.driver.adapters import learner_options
 from workflow.driver.plan import Plan
 from workflow.driver.stages import describe_split
@@ -21,6 +21,7 @@ from workflow.errors import ConfigError, DataError
 from workflow.ingest import chain as chains
 from workflow.ingest.tiles import tiled
 from workflow.protocols import Arrival
+from workflow.recipes import RawRows
 from workflow.types import Array, Batch, Box, Dropped, Frame, Hosting, Sample, Update
 from workflow.utils.tracebacks import describe_error
 
@@ -59,7 +60,8 @@ def _known_shapes(plan: Plan) -> dict[str, Any]:
 
 def _random_sample(plan: Plan) -> Sample | None:
     shapes, rng = _known_shapes(plan), np.random.default_rng(0)
-    if not 0 < sum(map(math.prod, shapes.values())) <= MAX_RANDOM_VALUES:
+    values = sum(map(math.prod, shapes.values()))
+    if not 0 < values <= MAX_RANDOM_VALUES or chains.is_ragged(plan.chain):
         return None
     arrays = {name: rng.random(shape, dtype=np.float32) for name, shape in shapes.items()}
     box = Box(index=0, offset=(0,), extent=(1,))
@@ -197,11 +199,13 @@ def _raise_cause(plan: Plan, frame: Frame | Dropped) -> None:
 
 def _normalised(plan: Plan, sample: Sample) -> Mapping[str, Array]:
     arrays = {name: np.stack([array] * ROWS) for name, array in sample.arrays.items()}
+    if chains.is_ragged(plan.chain):
+        arrays = ragged.join([sample.arrays] * ROWS)
     if (normaliser := plan.normaliser) is None:
         return arrays
     with _stage("the normaliser"):
-        moments = normaliser.merge({}, normaliser.measure(sample))
-        return {name: normaliser.normalise(name, a, moments) for name, a in arrays.items()}
+        moments = normaliser.merge({}, chains.measure(plan.chain, normaliser, sample))
+        return RawRows(arrays, normaliser, moments).gather()
 
 
 def _train(plan: Plan, sample: Sample) -> Batch:

@@ -105,6 +105,8 @@ class ActorFactory:
         }
         if self._config.reducer.votes:
             arguments["digests"] = True
+        if chains.is_ragged(self._plan.chain):
+            arguments["ragged"] = True
         return self._host.start(name, "shard", self._plan.shard, arguments)
 
     def learner(self, name: str) -> tuple[ActorHandle, ActorFuture]:

@@ -14,7 +14,7 @@ from typing import Any
 
 import numpy as np
 
-from workflow import plugins
+from workflow import plugins, ragged
 from workflow.averaging import Averaging, Cheapest, Direct, Grid, Mesh
 from workflow.averaging.plans import LinkCosts
 from workflow.config.loader import Config
@@ -161,6 +161,11 @@ def _plan(config: Config) -> Plan:
         plugins.check_protocol(producer, Producer, "source.producer")
     chain = build_chain(config, lambda: infer_source_schema(config, producer).offers)
     config = with_chain_defaults(config, chain)
+    model = plugins.build(config.learners.model, "learners.model")
+    if ragged.collates(model):
+        chain = (*chain, ragged.Ragged())
+        if config.learners.stages is not None:
+            raise ConfigError("learners.stages cannot split a model that has 'collate'.")
     assignment = _named(
         config.transforms.assignment, ASSIGNMENTS, Assignment, "transforms.assignment"
     )
@@ -174,7 +179,6 @@ def _plan(config: Config) -> Plan:
     if hasattr(normaliser, "check"):
         normaliser.check(chains.output_shapes(chain))
     _check_training(config, coming)
-    model = plugins.build(config.learners.model, "learners.model")
     _check_arrays(model, chain)
     learner = plugins.load(config.learners.use, "learners.use")
     rule = _rule(config.reducer.rule)

@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from workflow import plugins, streams
+from workflow import plugins, ragged, streams
 from workflow.config.loader import Config, read_config
 from workflow.driver.adapters import build_chain
 from workflow.errors import ConfigError, DataError, IterationSkipped
@@ -220,6 +220,7 @@ def evaluate(
     config, screen = trained.config, Progress(plain=plain)
     state, moments, facts = read_checkpoint(trained.checkpoint)
     model, chain = plugins.build(config.learners.model, "learners.model"), trained.chain
+    ragged.refuse_collating(model, "billow evaluate")
     fields = predicts_fields(model, chain)
     if fields and trained_on:
         raise ConfigError("--trained-on is for the baselines of point-cloud models. Remove it.")

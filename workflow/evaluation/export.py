@@ -12,7 +12,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from workflow import plugins
+from workflow import plugins, ragged
 from workflow.errors import CheckpointError, ConfigError
 from workflow.evaluation.checkpoint_samples import held_out_samples, replay_samples
 from workflow.runtime.executor import ActorFuture, Executor, InlineExecutor
@@ -21,6 +21,7 @@ from workflow.utils.files import check_new_path
 from workflow.utils.progress import Progress
 
 CONTENTS = "learners.surrogate:contents"
+PLAIN = "learners.surrogate:export"
 EXPORTER = "learners.deploy.exporter:Exporter"
 FORMATS = ("safetensors", "onnx")
 
@@ -92,6 +93,10 @@ def export(place: Path, out: Path, options: ExportOptions) -> ExportReport:
     """
     options = options.for_file(check_new_path(out))
     checkpoint, arrays, about = plugins.load(CONTENTS, "export")(place)
+    if ragged.collates(model := plugins.build(about["model"], "learners.model")):
+        if options.format != FORMATS[0] or options.encodes or options.skip_blocks:
+            ragged.refuse_collating(model, "Export to ONNX or with compression")
+        return ExportReport(plugins.load(PLAIN, "export")(checkpoint, out), {}, [])
     try:
         held_out = [sample.arrays for sample in held_out_samples(checkpoint)]
     except (CheckpointError, ConfigError):  # a weights-only checkpoint, or no validation

@@ -2,7 +2,8 @@
 
 A chain is a sequence of `Transform` stages in config order. A stage declares an axis as -1 if its
 length is the frame's current particle count. Samples are stacked into batches, so an earlier stage
-must fix the count of that species. None, for an axis or a whole shape, leaves it to the data.
+must fix the count of that species, unless the chain ends with `workflow.ragged.Ragged`. None, for
+an axis or a whole shape, leaves it to the data.
 
 Stages may define these optional methods:
     optional() -> records: Read if the stream has them. They may be absent even if in `needs`.
@@ -33,10 +34,10 @@ from typing import Any
 
 import numpy as np
 
-from workflow import stored
+from workflow import ragged, stored
 from workflow.errors import ConfigError, DataError
 from workflow.plugins import suggest_name
-from workflow.protocols import Transform
+from workflow.protocols import Normaliser, Transform
 from workflow.ranges import Draw, Ranges, RangeSampling, all_equal
 from workflow.types import Array, Box, Dropped, Frame, Key, Sample
 from workflow.utils.tracebacks import describe_error
@@ -101,10 +102,22 @@ def output_shapes(chain: Sequence[Transform]) -> dict[str, Shape]:
     made: dict[str, Shape] = {}
     for stage in chain:
         counts.update(getattr(stage, "fixes", dict)())
-        length = counts.get(getattr(stage, "species", ""), -1)
+        length = counts.get(getattr(stage, "species", ""), None if is_ragged(chain) else -1)
         for name, shape in stage.makes().items():
             made[name] = shape and tuple(length if axis == -1 else axis for axis in shape)
     return made
+
+
+def is_ragged(chain: Sequence[Transform]) -> bool:
+    """Return whether a chain's samples keep their sizes and their integer types."""
+    return bool(chain) and isinstance(chain[-1], ragged.Ragged)
+
+
+def measure(
+    chain: Sequence[Transform], normaliser: Normaliser, sample: Sample
+) -> Mapping[str, Array]:
+    """Return the moments of one of a chain's samples."""
+    return normaliser.measure(ragged.measurable(sample) if is_ragged(chain) else sample)
 
 
 def check(chain: Sequence[Transform], offers: Iterable[str] | None) -> None:
@@ -172,7 +185,7 @@ def _check_arrays(chain: Sequence[Transform]) -> None:
             raise ConfigError(
                 f"'{name}' has no fixed length (shape {shape}), so samples cannot be stacked. Put "
                 "a transforms.subsample:Subsample of the same species before the transform that "
-                "produces it."
+                "produces it, or give the model a 'collate' function."
             )
 
 
@@ -400,7 +413,8 @@ def _sample(chain: Sequence[Transform], frame: Frame, done: Frame) -> Sample | D
     arrays: dict[str, Array] = {}
     for name, shape in output_shapes(chain).items():
         array = done.arrays[name]
-        arrays[name] = array if stored.is_stored(array) else np.array(array, dtype=np.float32)
+        dtype = array.dtype if is_ragged(chain) and array.dtype.kind in "biu" else np.float32
+        arrays[name] = array if stored.is_stored(array) else np.array(array, dtype=dtype)
         if not shapes_match(arrays[name].shape, shape):
             reason = f"'{name}': expected shape {shape}, got {arrays[name].shape}"
             return Dropped(key=frame.key, by="chain", reason=reason)

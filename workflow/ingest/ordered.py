@@ -108,7 +108,7 @@ class OrderedStages:
                 result.made.append(made.key)
                 result.kept_bytes += sum(array.nbytes for array in made.arrays.values())
                 if self._normaliser is not None and not held_out:
-                    result.moments[made.key] = self._normaliser.measure(made)
+                    result.moments[made.key] = chains.measure(self._chain, self._normaliser, made)
                 samples[shards[made.box.index]].append(made)
         if any(stored.any_stored(sample.arrays) for some in samples for sample in some):
             result.packs.append(tuple(samples))

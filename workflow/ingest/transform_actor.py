@@ -271,7 +271,7 @@ class TransformActor:
                 continue
             kept += sum(a.nbytes for a in made.arrays.values())
             if self._normaliser is not None and not held_out:
-                receipt["moments"][made.key] = self._normaliser.measure(made)
+                receipt["moments"][made.key] = chains.measure(self._chain, self._normaliser, made)
             packs[self._shards if held_out else shards[made.box.index]].append(made)
         result = packing.pack(receipt, packs, slots, self._measured_here)
         receipt |= {"compute_s": time.monotonic() - began, "kept": kept}

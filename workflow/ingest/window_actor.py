@@ -49,7 +49,7 @@ class WindowActor:
             receipt["made"].append(made.key)
             receipt["kept"] += sum(array.nbytes for array in made.arrays.values())
             if self._normaliser is not None and not held_out:
-                receipt["moments"][made.key] = self._normaliser.measure(made)
+                receipt["moments"][made.key] = chains.measure(self._chain, self._normaliser, made)
             packs[shards[made.box.index]].append(_sharing(made, frame, given))
         receipt["compute_s"] = time.monotonic() - began
         return packing.pack(receipt, packs, len(frames))

@@ -94,6 +94,8 @@ class BaselineMonitor:
                 self._take(step, one, answer)
 
     def _comparison(self, moments: Mapping[str, Array]) -> Comparison | None:
+        if self._learner is None:
+            return None
         model, samples = self._model, self._windows.samples()
         one: Comparison | None
         if self._windows.by_reference:

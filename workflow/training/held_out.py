@@ -21,6 +21,7 @@ import numpy as np
 from workflow import stored
 from workflow.errors import CheckpointError
 from workflow.protocols import Normaliser
+from workflow.ragged import SHAPES, is_ragged, join, split
 from workflow.recipes import LazyWindows, RawRows
 from workflow.runtime.executor import Executor, object_exists
 from workflow.types import Array, Box, Member, Sample
@@ -41,19 +42,21 @@ class HeldOutWindow:
 
 
 class HeldOutWindows:
-    """Stores up to `windows` windows, with at most `keep` samples in total."""
+    """Stores up to `windows` windows, with at most `keep` samples in total.
 
-    def __init__(self, *, windows: int, keep: int, normaliser: Normaliser | None) -> None:
+    `ragged` samples are joined instead of stacked; see `workflow.ragged`.
+    """
+
+    def __init__(
+        self, *, windows: int, keep: int, normaliser: Normaliser | None, ragged: bool = False
+    ) -> None:
+        self._ragged = ragged
         self._limit, self._keep, self._normaliser = windows, keep, normaliser
         self._windows: list[HeldOutWindow] = []  # oldest first
         self._stride, self._offered = 1, 0
         self._members: dict[int, int] = {}  # running member -> steps between its kept outputs
         self._nodes_lost = 0
-
-    @property
-    def by_reference(self) -> bool:
-        """Whether the samples have stored arrays, which only learners should fetch."""
-        return any(stored.any_stored(window.samples[0].arrays) for window in self._windows)
+        self.by_reference = False  # whether samples have stored arrays, which only learners fetch
 
     def __len__(self) -> int:
         return len(self._windows)
@@ -62,6 +65,7 @@ class HeldOutWindows:
         """Add a held-out iteration, subsampling its boxes evenly if there are too many."""
         if not samples:
             return  # all of its boxes were dropped or lost
+        self.by_reference |= any(stored.any_stored(sample.arrays) for sample in samples)
         if (member := samples[0].member) is not None:
             if member.index in self._members:
                 self._extend(member, samples)
@@ -123,9 +127,9 @@ class HeldOutWindows:
             return {name: self._stacked(samples, moments) for name, samples in chosen.items()}
         parts = {}
         for name, samples in chosen.items():
-            count = max(1, PART_BYTES // sum(a.nbytes for a in samples[0].arrays.values()))
+            count = max(1, PART_BYTES // max(1, sum(a.nbytes for a in samples[0].arrays.values())))
             for first in range(0, len(samples), count):
-                raw = _stack(samples[first : first + count])
+                raw = self._raw(samples[first : first + count])
                 parts[f"{name}{PART}{first}"] = RawRows(raw, self._normaliser, moments)
         return LazyWindows(parts)
 
@@ -134,10 +138,13 @@ class HeldOutWindows:
         return self._windows[-1]
 
     def _stacked(self, samples: Sequence[Sample], moments: Mapping[str, Array]) -> dict[str, Array]:
-        stacked = {name: np.stack([s.arrays[name] for s in samples]) for name in samples[0].arrays}
-        if self._normaliser is None:
-            return stacked
-        return {n: self._normaliser.normalise(n, a, moments) for n, a in stacked.items()}
+        return RawRows(self._raw(samples), self._normaliser, moments).gather()
+
+    def _raw(self, samples: Sequence[Sample]) -> dict[str, Array]:
+        arrays = [sample.arrays for sample in samples]
+        if self._ragged or not arrays:
+            return join(arrays)
+        return {name: stored.stack([one[name] for one in arrays]) for name in arrays[0]}
 
     # ------------------------------------------------------------ checkpoints
 
@@ -150,7 +157,7 @@ class HeldOutWindows:
             [names, sizes, [_sample_metadata(sample) for sample in samples]]
         ).encode()
         return {
-            **{f"data/{name}": rows for name, rows in _stack(samples).items()},
+            **{f"data/{name}": rows for name, rows in self._raw(samples).items()},
             "about": np.frombuffer(about, dtype=np.uint8),
             **({"members": np.array([*self._members.items()], np.int64)} if self._members else {}),
             "counts": np.array([self._stride, self._offered], dtype=np.int64),
@@ -161,8 +168,11 @@ class HeldOutWindows:
         try:
             stride, offered = (int(n) for n in state["counts"])
             names, sizes, about = json.loads(np.asarray(state["about"]).tobytes())
+            names += [name + SHAPES for name in names if f"data/{name}{SHAPES}" in state]
             data = {name: state[f"data/{name}"] for name in names}
-            samples = [_sample(told, data, i) for i, told in enumerate(about)]
+            stacked = ({name: rows[i] for name, rows in data.items()} for i in range(len(about)))
+            arrays = split(data) if is_ragged(data) else stacked
+            samples = [_sample(told, own) for told, own in zip(about, arrays, strict=True)]
         except (KeyError, ValueError, TypeError, IndexError) as e:
             raise CheckpointError(
                 "The validation windows are corrupt: 'counts', 'about' and 'data' are missing or "
@@ -174,6 +184,7 @@ class HeldOutWindows:
             for size, end in zip(sizes, ends, strict=True)
         ]
         self._stride, self._offered = stride, offered
+        self.by_reference = stored.any_stored(data)
         self._members = {int(i): int(n) for i, n in state.get("members", ())}
 
 
@@ -190,11 +201,6 @@ def losses_by_window(told: Mapping[str, Any]) -> dict[str, float]:
         else sum(rows[n] * losses[n]["total"] for n in names) / sum(rows[n] for n in names)
         for window, names in parts.items()
     }
-
-
-def _stack(samples: Sequence[Sample]) -> dict[str, Array]:
-    names = samples[0].arrays if samples else ()
-    return {name: stored.stack([sample.arrays[name] for sample in samples]) for name in names}
 
 
 def _spread(samples: Sequence[Sample], most: int) -> tuple[Sample, ...]:
@@ -218,13 +224,12 @@ def _sample_metadata(sample: Sample) -> list[Any]:
     return [sample.stream, sample.iteration, sample.time_s, where, *member]
 
 
-def _sample(about: Sequence[Any], data: Mapping[str, Array], i: int) -> Sample:
+def _sample(about: Sequence[Any], arrays: Mapping[str, Array]) -> Sample:
     stream, iteration, time_s, (index, offset, extent, host, particles), *of = about
     member = Member(index=of[0], step=of[1], held_out=True) if of else None
     box = Box(
         index=index, offset=tuple(offset), extent=tuple(extent), host=host, particles=particles
     )
-    arrays = {name: rows[i] for name, rows in data.items()}
     return Sample(
         stream=stream, iteration=iteration, time_s=time_s, box=box, arrays=arrays, member=member
     )

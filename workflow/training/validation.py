@@ -16,6 +16,7 @@ import numpy as np
 from workflow.config.schema import HeldOutConfig
 from workflow.errors import NodeLost
 from workflow.protocols import Normaliser
+from workflow.ragged import collates
 from workflow.runtime.executor import RESULT_TIMEOUT_S, ActorHandle, Executor, gather_results
 from workflow.state.forgetting import ForgettingMatrix
 from workflow.state.journal import Journal
@@ -42,13 +43,14 @@ class Validator:
         fields: Mapping[str, Sequence[str]] | None = None,
     ) -> None:
         self._config, self._journal, self._normaliser = config, journal, normaliser
+        stacking = None if collates(model) else learner  # previews and baselines stack samples
         self._previews = Previews(
-            learner, fields=fields or {}, normaliser=normaliser, journal=journal
+            stacking, fields=fields or {}, normaliser=normaliser, journal=journal
         )
         self.windows = HeldOutWindows(
-            windows=config.windows, keep=config.keep, normaliser=normaliser
+            windows=config.windows, keep=config.keep, normaliser=normaliser, ragged=collates(model)
         )
-        self.baselines = BaselineMonitor(model, learner, self.windows, normaliser, journal)
+        self.baselines = BaselineMonitor(model, stacking, self.windows, normaliser, journal)
         self.matrix = ForgettingMatrix()
         self.busy_s = 0.0  # learner time spent on validation
         self._held = self._taken = 0  # index of the last pass requested; of the last completed

@@ -1,0 +1,44 @@
+"""A model with `collate` trains on samples of different sizes and types, without padding."""
+
+import numpy as np
+import pytest
+
+import billow
+from tests.support import graphs
+from workflow.cli import main
+
+pytestmark = pytest.mark.slow
+
+
+def test_a_graph_network_learns_and_is_exported(tmp_path, capsys):
+    config, exported = graphs.write_config(tmp_path), tmp_path / "model.safetensors"
+    assert main(["check", str(config)]) == 0
+    assert "dry run passed" in capsys.readouterr().out
+    run = billow.run(config, "limits.steps_after_end=60", out=tmp_path / "run", inline=True)
+    assert run.summary["ledger_closed"]
+    assert run.summary["loss_last"] < 0.01 * run.summary["loss_first"]
+
+    assert main(["export", str(run.folder), "--out", str(exported)]) == 0
+    unseen = [graphs.graph(graphs.positions(99, least)) for least in (5, 300)]
+    inputs = [{name: sample[name] for name in ("x", "edge_index")} for sample in unseen]
+    predicted = billow.load_model(exported, trust="tests").predict(inputs)["y"]
+    np.testing.assert_allclose(predicted, np.concatenate([s["y"] for s in unseen]), atol=0.05)
+
+    for words in (
+        ("evaluate", run.folder),
+        ("export", run.folder, "--out", tmp_path / "model.onnx"),
+        ("infer", run.folder, "--on", tmp_path / "particles.bp5", "--out", tmp_path / "p.bp5"),
+    ):
+        assert main([*map(str, words)]) == 2
+        assert "'collate'" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(("least", "stored"), [(20, False), (6000, True)])
+def test_a_resumed_run_ends_with_the_same_weights(tmp_path, least, stored):
+    config = graphs.write_config(tmp_path, least)
+    whole = billow.run(config, out=tmp_path / "whole", inline=True).summary
+    first = billow.run(config, "limits.max_steps=15", out=tmp_path / "run", inline=True)
+    assert any(first.folder.glob("checkpoints/*/frames/*")) is stored
+    resumed = billow.resume(first.folder, "limits.max_steps=null", inline=True).summary
+    for key in ("weights_digest", "ledger", "loss_last"):
+        assert resumed[key] == whole[key]

@@ -1,0 +1,128 @@
+"""Samples of different sizes and types, for models that have a `collate` function.
+
+They cannot be stacked. In batches and checkpoints, "<name>" instead holds the values of all rows
+one after the other, and "<name>:shapes" (rows, axes) their shapes.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Any
+
+import numpy as np
+
+from workflow import stored
+from workflow.errors import ConfigError, DataError
+from workflow.protocols import Normaliser
+from workflow.types import Array, Frame, Sample
+
+SHAPES = ":shapes"
+
+
+@dataclass(frozen=True)
+class Ragged:
+    """The last stage of a chain whose samples keep their sizes and their integer types."""
+
+    reads_only_needs = True
+
+    def needs(self) -> tuple[str, ...]:
+        return ()
+
+    def makes(self) -> Mapping[str, None]:
+        return {}
+
+    def apply(self, frame: Frame, rng: np.random.Generator) -> Frame:
+        return frame
+
+
+def collates(model: object) -> bool:
+    """Return whether a model combines the samples of a batch itself."""
+    return getattr(model, "collate", None) is not None
+
+
+def refuse_collating(model: object, command: str) -> None:
+    """Raise ConfigError if a command that stacks samples is given a model that collates them."""
+    if collates(model):
+        raise ConfigError(
+            f"{command} needs samples of one shape, but this model has 'collate'. Export it as "
+            "safetensors, and pass a list of samples to the model from billow.load_model."
+        )
+
+
+def is_ragged(arrays: Mapping[str, Any]) -> bool:
+    """Return whether arrays are a result of `join`."""
+    return any(name.endswith(SHAPES) for name in arrays)
+
+
+def join(samples: Sequence[Mapping[str, Array]]) -> dict[str, Array]:
+    """Join the arrays of samples, without fetching stored ones.
+
+    Raises:
+        DataError: An array differs in its type or its number of axes.
+    """
+    joined = {}
+    for name in samples[0] if samples else ():
+        rows = [sample[name] for sample in samples]
+        if len(kinds := {f"{row.dtype} with {row.ndim} axes" for row in rows}) > 1:
+            raise DataError(
+                f"'{name}' must have the same type and number of axes in all samples, got "
+                f"{' and '.join(sorted(kinds))}. Check the transform that produces it."
+            )
+        values = [row.reshape(row.size) for row in rows if row.size]
+        joined[name] = stored.concatenate(values) if values else np.empty(0, rows[0].dtype)
+        joined[name + SHAPES] = np.array([row.shape for row in rows], np.int64)
+    return joined
+
+
+def split(arrays: Mapping[str, Array]) -> list[dict[str, Array]]:
+    """Invert `join`, without copying values."""
+    names = [name for name in arrays if not name.endswith(SHAPES)]
+    columns = [rows_of(arrays[name], arrays[name + SHAPES]) for name in names]
+    return [dict(zip(names, rows, strict=True)) for rows in zip(*columns, strict=True)]
+
+
+def rows_of(values: Array, shapes: Array) -> list[Array]:
+    """Divide the values of one joined array into its rows."""
+    rows, first = [], 0
+    for shape in map(tuple, shapes.tolist()):
+        last = first + math.prod(shape)
+        rows.append(stored.flat_part(values, first, last).reshape(shape))
+        first = last
+    return rows
+
+
+def count_rows(arrays: Mapping[str, Array]) -> int:
+    """Return the number of samples in stacked or joined arrays."""
+    shapes = (array for name, array in arrays.items() if name.endswith(SHAPES))
+    return len(next(shapes, next(iter(arrays.values()))))
+
+
+def measurable(sample: Sample) -> Sample:
+    """Return the part of a sample that is normalised: its non-empty arrays of floats."""
+    arrays = {name: _with_columns(a) for name, a in sample.arrays.items() if _is_scaled(a)}
+    return replace(sample, arrays=arrays)
+
+
+def scale(
+    method: str,
+    normaliser: Normaliser | None,
+    name: str,
+    array: Array,
+    moments: Mapping[str, Array],
+) -> Array:
+    """Apply "normalise" or "denormalise" to an array of one sample, if it is `measurable`."""
+    if normaliser is None or not _is_scaled(array):
+        return array
+    scaled: Array = getattr(normaliser, method)(name, _with_columns(array)[None], moments)
+    return scaled.reshape(array.shape)
+
+
+def _is_scaled(array: Array) -> bool:
+    return array.dtype.kind == "f" and array.size > 0
+
+
+def _with_columns(array: Array) -> Array:
+    """Treat a vector as one feature, since its length may vary."""
+    return array if array.ndim > 1 else array.reshape(array.size, 1)
