@@ -50,7 +50,7 @@ def run(tmp_path, text, *overrides, **environment):
 
 def test_b36_a_full_object_store_slows_a_run_and_nothing_is_lost(tmp_path):
     text = CONFIG.format(last=240, particles=20000, more="")
-    summary, _ = run(tmp_path, text, "cluster.object_store_mb=80")
+    summary, _ = run(tmp_path, text, "cluster.object_store_mb=80", "replay.memory_mb=1")
     assert summary["status"] == "ended", summary["reason"]
     assert summary["bytes"]["kept"] > 80 * 2**20
     assert summary["ledger_closed"], summary["ledger"]["open"]

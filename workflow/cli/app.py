@@ -420,12 +420,12 @@ def _join(options: argparse.Namespace) -> int:
 
 def _check(options: argparse.Namespace) -> int:
     from workflow.cli import console
-    from workflow.driver.dry_run import dry_run
+    from workflow.driver.dry_run import Sizes, dry_run
     from workflow.driver.launch import load_plan
 
-    built = load_plan(options.config, *options.overrides)
-    outcome = dry_run(built)
-    console.print_estimate(built.config, built)
+    built, sizes = load_plan(options.config, *options.overrides), Sizes()
+    outcome = dry_run(built, sizes)
+    console.print_estimate(built.config, built, sizes)
     print(sanitise_text(outcome))
     return DONE
 

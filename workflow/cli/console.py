@@ -21,7 +21,9 @@ from rich.markup import escape
 from workflow import streams
 from workflow.config.loader import Config
 from workflow.diagnosis.report import stored_diagnosis
+from workflow.driver.dry_run import Sizes
 from workflow.driver.estimate import MIB, estimate, iteration_bytes
+from workflow.driver.peak import estimate_peak
 from workflow.driver.plan import Plan
 from workflow.errors import CheckpointError, DataError
 from workflow.ingest import chain as chains
@@ -237,11 +239,20 @@ def _describe_recording(recorded: RecordingInfo) -> str:
     return f"recorded: {len(recorded.iterations)} iterations, {first} to {last}{end}"
 
 
-def print_estimate(config: Config, plan: Plan) -> None:
-    """Print the source, sample shapes and estimated memory use of a valid config."""
+def print_estimate(config: Config, plan: Plan, sizes: Sizes | None = None) -> None:
+    """Print the source, sample shapes and estimated memory use of a valid config.
+
+    Raises:
+        ConfigError: By the `sizes` of a dry run, the run cannot fit on this machine.
+    """
     shapes = chains.output_shapes(plan.chain)
     recorded = _recording_of(config)
     size = recorded.iteration_bytes if recorded else iteration_bytes(plan)
+    outputs = recorded.iterations if recorded else getattr(plan.producer, "outputs", ())
+    length = None if config.source.ensemble or config.source.follow else len(outputs) or None
+    peak = sizes and estimate_peak(plan, sizes, iterations=length)
+    if peak and config.cluster.address is None:
+        peak.check()
     console = Console()
     lines = [
         f"config '{config.name}' is valid; nothing was started.",
@@ -257,6 +268,7 @@ def print_estimate(config: Config, plan: Plan) -> None:
         "memory, excluding process overhead, for iterations of "
         + ("unknown size:" if size is None else f"{size / MIB:.2f} MiB:"),
         *map(str, estimate(plan, size=size)),
+        *([str(peak)] if peak else []),
     ]
     contact, stream = config.source.contact, config.source.stream
     if contact is not None and recorded is None and not Path(contact).exists():

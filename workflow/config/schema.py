@@ -606,8 +606,8 @@ class ReplayConfig(ConfigSection):
     )
     memory_mb: Annotated[float, Field(gt=0, le=MAX_COUNT)] | None = Field(
         None,
-        description="MiB of samples that a shard holds in memory; the rest is stored in the run "
-        "folder. Unlimited by default.",
+        description="MiB of samples that a shard holds in [memory](replay.md#memory); the rest "
+        "goes to disk. By default, large samples on Ray may take 40 % of a node.",
     )
     prepare: SmallCount = Field(
         2, description="Number of training steps whose batches are prepared in advance."
@@ -718,7 +718,9 @@ class ClusterConfig(ConfigSection):
         None, description="Address of a Ray cluster. By default the run starts Ray on this machine."
     )
     object_store_mb: Annotated[int, Field(ge=80, le=MAX_COUNT)] = Field(
-        512, description="Size in MiB of Ray's object store, if the run starts Ray."
+        512,
+        description="Size in MiB of Ray's object store, if the run starts Ray. It is enlarged to "
+        "hold large samples; see `replay.memory_mb`.",
     )
     interfaces: list[str] = Field(
         [],

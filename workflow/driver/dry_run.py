@@ -8,7 +8,7 @@ import math
 import os
 from collections.abc import Generator, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import Any
 
 import numpy as np
@@ -19,6 +19,7 @@ from workflow.driver.plan import Plan
 from workflow.driver.stages import describe_split
 from workflow.errors import ConfigError, DataError
 from workflow.ingest import chain as chains
+from workflow.ingest.cursor import transferred_bytes
 from workflow.ingest.tiles import tiled
 from workflow.protocols import Arrival
 from workflow.recipes import RawRows
@@ -32,14 +33,26 @@ MAX_SOLVER_BYTES = 2**28  # iteration size times solver steps until the first sa
 MAX_RANDOM_VALUES = 2**16  # in a random sample; larger models may be too slow for a CPU
 
 
-def dry_run(plan: Plan) -> str:
+@dataclass
+class Sizes:
+    """What a dry run measured. `arrays` is None if it found no sample."""
+
+    arrays: Mapping[str, int] | None = None  # bytes of each array of a sample
+    read_bytes: int = 0  # of one box
+    gradient_bytes: int = 0
+    state_bytes: int = 0  # weights and optimizer
+
+
+def dry_run(plan: Plan, sizes: Sizes | None = None) -> str:
     """Try a transform, gradient, optimizer step and validation; return a line about the outcome.
+
+    `sizes` receives the measurements for a memory estimate.
 
     Raises:
         ConfigError: One of them fails. The message quotes the user's line.
     """
-    plan = _without_warm_up(plan)
-    sample, scope = _obstacle(plan) or _first_sample(plan), "transforms, "
+    plan, sizes = _without_warm_up(plan), sizes or Sizes()
+    sample, scope = _obstacle(plan) or _first_sample(plan, sizes), "transforms, "
     note = ""
     if isinstance(sample, str):
         if (random := _random_sample(plan)) is None:
@@ -47,7 +60,7 @@ def dry_run(plan: Plan) -> str:
         sample, scope, note = random, "", f" with random values, because {sample}"
     shapes = ", ".join(f"{name} {array.shape}" for name, array in sample.arrays.items())
     with _hidden_gpus():
-        batch = _train(plan, sample)
+        batch = _train(plan, sample, sizes)
         split = f" {describe_split(plan, batch)}" if plan.config.learners.stages else ""
     return f"dry run passed: {scope}gradient, step and validation on {shapes}{note}.{split}"
 
@@ -161,7 +174,7 @@ def _read(plan: Plan, found: Arrival) -> Sequence[Frame | Dropped]:
     return arrival.read(boxes[:ITERATIONS], records, draw)
 
 
-def _first_sample(plan: Plan) -> Sample | str:
+def _first_sample(plan: Plan, sizes: Sizes) -> Sample | str:
     """Return a sample, or why there is none. Later frames may still yield samples in a run."""
     chain, reason = copy.deepcopy(plan.chain), "no readable frames"
     dropped: Frame | None = None
@@ -175,6 +188,7 @@ def _first_sample(plan: Plan) -> Sample | str:
                         else chains.run(chain, frame, seed=plan.config.seed)
                     )
                 if isinstance(outcome, Sample):
+                    sizes.read_bytes = transferred_bytes([frame])
                     return outcome
                 reason = f"{outcome.by}: {outcome.reason}"
                 if isinstance(frame, Frame) and "Error: " in outcome.reason:
@@ -208,7 +222,7 @@ def _normalised(plan: Plan, sample: Sample) -> Mapping[str, Array]:
         return RawRows(arrays, normaliser, moments).gather()
 
 
-def _train(plan: Plan, sample: Sample) -> Batch:
+def _train(plan: Plan, sample: Sample, sizes: Sizes) -> Batch:
     arrays, options = _normalised(plan, sample), learner_options(plan.config, plan.learner)
     if "device" in (plugins.parameters_of(plan.learner) or ()):
         options["device"] = "cpu"
@@ -236,4 +250,7 @@ def _train(plan: Plan, sample: Sample) -> Batch:
         state = learner.state()
     with _stage("validation"):
         learner.evaluate_windows({"check": arrays}, state)
+    sizes.arrays = {name: array.nbytes for name, array in sample.arrays.items()}
+    sizes.gradient_bytes = values.nbytes
+    sizes.state_bytes = sum(array.nbytes for array in state.values())
     return batch

@@ -6,12 +6,11 @@ interpreter, libraries, solver state and model are not included.
 
 from __future__ import annotations
 
-import math
 from dataclasses import dataclass
 from pathlib import Path
 
 from workflow.driver.plan import Plan
-from workflow.ingest import chain as chains
+from workflow.ingest.packing import sample_bytes
 from workflow.streams.backpressure import IN_AN_ARCHIVE, queue_limit
 
 MIB = 2**20
@@ -115,11 +114,10 @@ def _readers(plan: Plan, size: int | None) -> list[EstimateRow]:
 
 def _samples(plan: Plan) -> list[EstimateRow]:
     """Estimate the memory for samples, at 4 bytes per value."""
-    config, shapes = plan.config, chains.output_shapes(plan.chain)
-    if any(shape is None or None in shape for shape in shapes.values()):
+    config, sample = plan.config, sample_bytes(plan.chain)
+    if sample is None:
         what = f"{config.replay.now + config.replay.reservoir} samples, whose shape the data sets"
         return [EstimateRow(where="replay shard", count=config.parts, what=what, size=None)]
-    sample = sum(4 * math.prod(n or 0 for n in shape or ()) for shape in shapes.values())
     kept, limit = config.replay.now + config.replay.reservoir, config.replay.memory_mb
     near = kept * sample if limit is None else min(kept * sample, int(limit * MIB))
     what = f"{kept} samples (recent {config.replay.now} + reservoir {config.replay.reservoir})"

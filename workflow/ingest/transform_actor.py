@@ -36,7 +36,7 @@ BY_CHOICE = "select"  # `Dropped.by` for boxes that the config excludes
 class CopiedBoxes:
     """The frames copied from one iteration, and the boxes that were dropped or lost."""
 
-    frames: Sequence[Frame | Dropped]
+    frames: list[Frame | Dropped]
     dropped: list[Dropped]
     lost: list[tuple[Key, str]]
 
@@ -209,7 +209,7 @@ class TransformActor:
             draw = None  # such a box spans its particles, so all of them are needed
         frames, why = self._cursor.read(wanted, records, draw)
         copied = CopiedBoxes(
-            frames,
+            list(frames),
             dropped=[
                 Dropped(key=Key(stream, iteration, box.index), by=BY_CHOICE, reason="not selected")
                 for box in boxes
@@ -260,7 +260,9 @@ class TransformActor:
         }
         packs: packing.Packs = [[] for _ in range(self._shards + 1)]
         kept = 0
-        for frame in copied.frames:
+        copied.frames.reverse()
+        while copied.frames:  # a frame's memory is free for the result of the next one
+            frame = copied.frames.pop()
             made = frame if isinstance(frame, Dropped) else self._prepare(frame, seed=self._seed)
             if isinstance(made, Dropped):
                 receipt["dropped"].append(made)

@@ -25,6 +25,7 @@ from workflow.config.loader import Config
 from workflow.errors import ClusterLost
 from workflow.jobs import slurm
 from workflow.jobs.settings import SlurmSettings
+from workflow.runtime.memory import replay_budget_mb
 from workflow.runtime.placement import SHARED, SIMULATION
 from workflow.utils.network import local_addresses
 from workflow.utils.processes import PYTHON, new_ray_credentials
@@ -76,6 +77,7 @@ class Allocation:
         role = SIMULATION if self._settings.simulation_nodes else SHARED
         node = [*PYTHON, "-m", "workflow.runtime.ray_node"]
         node += [f"--object-store-mb={self._config.cluster.object_store_mb}"]
+        node += [f"--replay-mb={replay_budget_mb(self._config)}"]
         node += [f"--roles={json.dumps(dict.fromkeys(self._writers, role))}"]
         if self._settings.interface:
             node.append(f"--interface={self._settings.interface}")

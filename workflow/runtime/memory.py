@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import shutil
 from contextlib import suppress
@@ -45,22 +46,21 @@ def _cgroup_limits() -> list[int]:
     return limits
 
 
-def replay_budget_mb(config: Config) -> int | None:
-    """Return the configured MiB for the samples of all replay shards, or None."""
-    each = config.replay.memory_mb
-    return None if each is None else int(each * config.parts)
+def replay_budget_mb(config: Config) -> int:
+    """Return the configured MiB for the samples of all replay shards, or 0 if there is no limit."""
+    return math.ceil((config.replay.memory_mb or 0) * config.parts)
 
 
-def frames_mb(budget_mb: int | None, *, besides_mb: int) -> int:
-    """Return the MiB of this node's object store for stored frames; the rest spills to disk.
+def store_mb(least_mb: int, budget_mb: int) -> int:
+    """Return the size in MiB of an object store on this node that also holds frames.
 
     Args:
-        budget_mb: The configured budget, or None for a share of the node.
-        besides_mb: The part of the store that holds other objects.
+        least_mb: The size without frames, `cluster.object_store_mb`.
+        budget_mb: The result of `replay_budget_mb`. With 0, a share of the node is used.
     """
     node = node_bytes()
-    room = [REPLAY_SHARE * node if budget_mb is None else budget_mb * MIB]
-    room.append(0.8 * min(node, psutil.virtual_memory().available) - besides_mb * MIB)
+    limits = [budget_mb * MIB or REPLAY_SHARE * node]
+    limits.append(0.8 * min(node, psutil.virtual_memory().available))
     with suppress(OSError):
-        room.append(0.9 * shutil.disk_usage("/dev/shm").free - besides_mb * MIB)
-    return max(0, int(min(room) / MIB))
+        limits.append(0.9 * shutil.disk_usage("/dev/shm").free)
+    return max(least_mb, int(min(limits) / MIB))

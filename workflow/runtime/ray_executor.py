@@ -176,7 +176,7 @@ def make_executor(config: Config, journal: Journal, *, stores: bool = False) -> 
     cluster = config.cluster
     store_mb = cluster.object_store_mb
     if stores:
-        store_mb += memory.frames_mb(memory.replay_budget_mb(config), besides_mb=store_mb)
+        store_mb = memory.store_mb(store_mb, memory.replay_budget_mb(config))
     host = RayExecutor(
         address=cluster.address,
         object_store_mb=store_mb,

@@ -18,7 +18,7 @@ import tempfile
 from contextlib import suppress
 
 from workflow.errors import ConfigError
-from workflow.runtime import ray_start
+from workflow.runtime import memory, ray_start
 from workflow.runtime.placement import ROLE, SIMULATION, TRAINING
 from workflow.utils.descendants import owning_descendants
 from workflow.utils.network import node_address
@@ -34,8 +34,12 @@ def main() -> None:
     parser.add_argument("--peer", required=True, help="a host that must be able to reach this one")
     parser.add_argument("--interface")
     parser.add_argument("--object-store-mb", type=int, required=True)
+    parser.add_argument("--replay-mb", type=int, help="room for frames; 0 for a share of the node")
     parser.add_argument("--roles", type=json.loads, default={}, help="by Slurm node name")
     options = parser.parse_args()
+    store_mb = options.object_store_mb
+    if options.replay_mb is not None:
+        store_mb = memory.store_mb(store_mb, options.replay_mb)
     name = os.environ.get("SLURMD_NODENAME", socket.gethostname())
     role = options.roles.get(name, TRAINING)
     allocated = {"CUDA_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES"} & os.environ.keys()
@@ -52,7 +56,7 @@ def main() -> None:
                 head=options.head,
                 address=node_address(peer=options.peer, interface=options.interface),
                 folder=folder,
-                object_store_mb=options.object_store_mb,
+                object_store_mb=store_mb,
                 labels={ROLE: role},
             )
             signal.pthread_sigmask(signal.SIG_UNBLOCK, STOPS)

@@ -49,6 +49,7 @@ OWN_RAY = {  # defaults for a Ray that Billow starts
     # The head would keep the last 100,000 calls for a dashboard that is not running.
     "RAY_task_events_report_interval_ms": "0",
     "RAY_task_events_max_num_task_in_gcs": "1000",  # a driver that joins later still reports
+    "RAY_max_io_workers": "2",  # that spill, and as many that restore; each takes 100 MB
 }
 CONNECT_S = 10  # time for a head or a local node that is still starting
 # A silent node counts as dead after about 30 s, which is below the run's timeouts.
