@@ -33,7 +33,7 @@ class Source(Protocol):
         ...
 
     def exists(self) -> bool:
-        """Return False if it was lost with its machine. This transfers no values."""
+        """Return False if it was lost with its machine. The driver can ask this at little cost."""
         ...
 
     @staticmethod

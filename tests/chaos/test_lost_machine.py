@@ -12,8 +12,10 @@ import pytest
 from ray.cluster_utils import Cluster
 
 import workflow
+from tests.support import large_frames
 from tests.support.runs import SMALL
 from workflow.runtime.ray_start import without_api_server
+from workflow.state.checkpoint import list_checkpoints, verify_checkpoint
 from workflow.state.journal import read_journal
 
 pytestmark = pytest.mark.slow
@@ -69,6 +71,37 @@ def test_a_run_goes_on_when_a_machine_dies_with_all_that_it_held(cluster, tmp_pa
     assert summary["ledger_closed"], summary["ledger"]["open"]
     assert summary["restarts"] >= 4
     assert summary["weights_agree"]
+
+
+def test_a_run_goes_on_without_the_stored_frames_of_a_dead_machine(cluster, tmp_path):
+    doomed, folder = cluster.add_node(**MANY), tmp_path / "run"
+    options = [
+        f"cluster.address={cluster.address}",
+        "cluster.cpus={transform: 2}",  # more than the head has
+        "transforms.count=1",
+        "learners.count=1",
+        "replay.reservoir=30",
+    ]
+    billow, config = (
+        Path(sys.executable).with_name("billow"),
+        large_frames.write_config(tmp_path, 40),
+    )
+    command = [billow, "run", config, "--plain", "--out", folder, *options]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as run:
+        try:
+            while not any(e["event"] == "reduce/update" for e in events(folder)):
+                assert run.poll() is None, run.communicate()[0]
+                time.sleep(0.1)
+            cluster.remove_node(doomed, allow_graceful=False)
+            cluster.add_node(**MANY)
+            said, _ = run.communicate(timeout=300)
+        finally:
+            run.kill()
+    assert run.returncode == 0, said
+    summary = workflow.load_run(folder).summary
+    assert summary["ledger_closed"], summary["ledger"]["open"]
+    assert any(e["event"] == "sample/lost" for e in events(folder))
+    verify_checkpoint(list_checkpoints(folder)[0])
 
 
 def events(folder):

@@ -219,6 +219,10 @@ def _writes_locally(config: Config) -> bool:
     return contact is None or is_loopback(writer_address(contact.text) or "")
 
 
+def _dead_nodes() -> int:
+    return sum(not node["Alive"] for node in ray.nodes())  # type: ignore[no-untyped-call]
+
+
 def required_gpus(share: float, nodes: int) -> float:
     """Return the GPUs needed by `nodes` actors that each reserve `share` GPUs."""
     return math.ceil(nodes / int(1 / share + 1e-9)) if 0 < share < 1 else share * nodes
@@ -260,7 +264,8 @@ class RayExecutor:
         self._local_writer = False
         self._spill_folder: Path | None = None
         self._fatal: ConfigError | None = None  # raised by the next `wait`
-        self._dead, self._counted_at = 0, -math.inf  # machines
+        self._dead_before = self._dead = self._dead_now = 0 if self._alone else _dead_nodes()
+        self._counted_at = -math.inf
         self._failed = False  # it was raised, and the run is shutting down
         self._shortage, self._shortage_at, self._listed_at = "", -math.inf, -math.inf
 
@@ -498,7 +503,7 @@ class RayExecutor:
         return ray.put(value)
 
     def share(self, payload: Any) -> Source:
-        return RaySource(payload)
+        return RaySource(payload, "" if self._alone else self._here)
 
     def beside_driver(self, function: Callable[..., tuple[Any, Any]], *arguments: Any) -> Any:
         place = ray_start.on_node(self._here, strict=True)
@@ -513,9 +518,10 @@ class RayExecutor:
     def nodes_lost(self) -> int:
         watched = not self._alone and self._head is not None and not self._head.lost
         if watched and time.monotonic() - self._counted_at > REFRESH_S:
-            self._dead = sum(not node["Alive"] for node in ray.nodes())  # type: ignore[no-untyped-call]
+            # Report the previous count, so that Ray has marked that node's objects as lost.
+            self._dead, self._dead_now = self._dead_now, _dead_nodes()
             self._counted_at = time.monotonic()
-        return self._dead
+        return self._dead - self._dead_before
 
     def kill(self, node: ActorHandle) -> None:
         if node.pid is not None and node.host == socket.gethostname():

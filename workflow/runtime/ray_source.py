@@ -16,18 +16,24 @@ from workflow.types import Array
 
 @dataclass(frozen=True)
 class RaySource:
-    """A `workflow.stored.Source`. Ray counts its copies in all processes and objects."""
+    """A `workflow.stored.Source`. Ray counts its copies in all processes and objects.
+
+    Attributes:
+        reference: The object, which the driver owns.
+        home: ID of the driver's node, or "" if there are no others.
+    """
 
     reference: Any
+    home: str = ""
     spills = True
 
     def exists(self) -> bool:
-        where = get_object_locations([self.reference]).get(self.reference)
-        if where is None:
-            return False
-        if where["node_ids"]:
+        if not self.home:
             return True
-        try:  # it is small, spilled or lost
+        where = get_object_locations([self.reference]).get(self.reference, {})
+        if (nodes := where.get("node_ids")) and self.home not in nodes:
+            return True
+        try:  # Ray replaces a lost object with an error on its owner's node
             RaySource.fetch([self])
         except PayloadLost:
             return False
