@@ -85,7 +85,9 @@ def collated(
 
 def _writable(array: Array) -> Array:
     """Return float32 values that a model may change in place."""
-    owner = array.base
+    owner: Any = array
+    while isinstance(getattr(owner, "base", None), np.ndarray):
+        owner = owner.base
     whole = array.dtype == np.float32 and array.flags.c_contiguous
     if isinstance(owner, GatheredArray) and whole and owner.shape == array.shape:
         return owner.lend()

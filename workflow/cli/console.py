@@ -248,8 +248,8 @@ def print_estimate(config: Config, plan: Plan, sizes: Sizes | None = None) -> No
     shapes = chains.output_shapes(plan.chain)
     recorded = _recording_of(config)
     size = recorded.iteration_bytes if recorded else iteration_bytes(plan)
-    outputs = recorded.iterations if recorded else getattr(plan.producer, "outputs", ())
-    length = None if config.source.ensemble or config.source.follow else len(outputs) or None
+    outputs = recorded.iterations if recorded else getattr(plan.producer, "outputs", None)
+    length = None if outputs is None or config.source.ensemble else len(outputs)
     peak = sizes and estimate_peak(plan, sizes, iterations=length)
     if peak and config.cluster.address is None:
         peak.check()

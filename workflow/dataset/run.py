@@ -19,6 +19,7 @@ from workflow.driver.factory import ActorFactory
 from workflow.driver.plan import Plan
 from workflow.driver.run import DRAIN_S, Run
 from workflow.errors import BillowError, CheckpointError, PayloadLost
+from workflow.recipes import BatchRecipe
 from workflow.runtime.dispatcher import DriverContext
 from workflow.runtime.executor import ActorHandle
 from workflow.state.checkpoint import FOLDER
@@ -49,6 +50,9 @@ class WholeSampleShard:
             return {"rows": ()}, None
         manifest, batch = self._shard.batch(step, moments)
         return {**manifest, "moments": moments}, batch
+
+    def discard_lost(self) -> Mapping[str, Any]:
+        return self.insert([]) if self._shard is None else dict(self._shard.discard_lost())
 
     def state(self) -> Mapping[str, Array]:
         return {} if self._shard is None else dict(self._shard.state())
@@ -238,6 +242,7 @@ class DatasetRun(Run):
             return
         try:
             batches = [self.host.fetch(batch) for _, batch in sorted(step.batches.items())]
+            batches = [b.gather() if isinstance(b, BatchRecipe) else b for b in batches]
         except PayloadLost:
             batches = []
         if len(batches) < self.config.parts:

@@ -38,7 +38,8 @@ SHARD = "learners.replay:Shard"
 
 def stores_frames(plan: Plan) -> bool:
     """Return whether large frames travel by reference. Users' replay shards receive values."""
-    return plan.shard is plugins.load(SHARD, "replay.use") and packing.may_store(plan.chain)
+    chosen, built_in = (plugins.load(use, "replay.use") for use in (plan.config.replay.use, SHARD))
+    return chosen is built_in and packing.may_store(plan.chain)
 
 
 class ActorFactory:

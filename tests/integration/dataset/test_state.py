@@ -16,6 +16,7 @@ from torch.utils.data import DataLoader
 
 import billow
 from tests.integration.dataset.test_dataset import PATTERN, config_of, python
+from tests.support.large_frames import BY_VALUE, write_config
 from tests.support.runs import SMALL
 from workflow.state.journal import read_journal
 
@@ -80,6 +81,20 @@ def test_a_restored_dataset_continues_exactly(files, whole, done):
     assert_same([data.held_out()], [first.held_out()])
     np.testing.assert_equal(data.statistics, first.statistics)
     assert billow.load_run(data.folder).dataset.step.step.tolist() == list(range(72))
+
+
+def test_large_frames_are_shared_and_restored(tmp_path):
+    config = write_config(tmp_path)
+    with billow.dataset(config, BY_VALUE) as copied:
+        expected = list(copied)
+    with billow.dataset(config) as data:
+        assert_same(list(islice(data, 9)), expected[:9])
+        state = data.state_dict()
+    assert any(Path(state["checkpoint"], "frames").iterdir())
+    with billow.dataset(config) as data:
+        data.load_state_dict(state)
+        assert_same(list(data), expected[9:])
+    assert_same([data.held_out()], [copied.held_out()])
 
 
 def test_a_killed_dataset_on_ray_is_restored_twice(files, whole):

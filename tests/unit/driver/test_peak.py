@@ -1,0 +1,48 @@
+"""`billow check` plans memory from the node and from a real sample."""
+
+import re
+
+import pytest
+
+from tests.support.large_frames import FRAME_BYTES, OUTPUTS, write_config
+from workflow.cli import main
+from workflow.driver.dry_run import Sizes
+from workflow.driver.launch import load_plan
+from workflow.driver.peak import estimate_peak
+from workflow.runtime import memory
+
+GIB = 2**30
+
+
+@pytest.fixture(scope="module")
+def config(tmp_path_factory):
+    return write_config(tmp_path_factory.mktemp("peak"))
+
+
+def test_the_store_follows_the_smallest_limit(monkeypatch, tmp_path):
+    monkeypatch.setattr(memory, "CGROUPS", tmp_path)
+    monkeypatch.setenv("SLURM_MEM_PER_NODE", "100")
+    assert memory.node_bytes() == 100 * 2**20
+    assert [memory.store_mb(10, budget) for budget in (0, 5, 50, 500)] == [40, 10, 50, 80]
+    (tmp_path / "memory").mkdir()
+    for file in ("memory.max", "memory/memory.limit_in_bytes"):
+        (tmp_path / file).write_text(f"{2**20}\n")
+    assert memory.node_bytes() == 2**20
+
+
+def test_a_frame_counts_once_and_the_excess_spills(config):
+    sizes = Sizes(arrays={"input": 2 * FRAME_BYTES, "target": FRAME_BYTES}, read_bytes=FRAME_BYTES)
+    everything = load_plan(config, "replay.reservoir=10000")
+    assert estimate_peak(everything, sizes, iterations=OUTPUTS).frames == 2 * OUTPUTS * FRAME_BYTES
+    limited = load_plan(config, "replay.reservoir=10000", "replay.memory_mb=1")
+    assert "2.6 GiB more spill to disk" in str(estimate_peak(limited, sizes, iterations=10_000))
+
+
+@pytest.mark.slow
+def test_check_refuses_a_run_that_cannot_fit(config, monkeypatch, capsys):
+    monkeypatch.setattr(memory, "node_bytes", lambda: 4 * GIB)
+    assert main(["check", str(config)]) == 0
+    assert re.search(r"peak memory.*: 1\.\d GiB of 4\.0", capsys.readouterr().out)
+    assert main(["check", str(config), "replay.batch_size=4096"]) == 2
+    assert re.search(r"does not fit.* of 4\.0 .*batches 11\.2", capsys.readouterr().err)
+    assert main(["check", str(config), "replay.batch_size=4096", "cluster.address=a:1"]) == 0

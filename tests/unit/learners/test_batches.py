@@ -1,0 +1,29 @@
+"""Learners gather batches from recipes without sharing memory by accident."""
+
+import numpy as np
+import torch
+
+from learners.batches import gathered
+from learners.inputs import to_tensors
+from workflow import stored
+from workflow.recipes import BatchRecipe, RawRows
+from workflow.types import Batch
+
+
+def recipe(step):
+    batch = Batch(step=step, part=0, arrays={}, rows=(), from_now=0, seed=0)
+    rows = stored.stack([stored.in_memory(np.full(3, step, np.float32))] * 2)
+    return BatchRecipe(batch, RawRows({"x": rows}, None, {}))
+
+
+def test_batches_that_are_kept_stay_valid():
+    items = [recipe(0), recipe(1).gather(), recipe(2), recipe(3)]
+    assert [batch.arrays["x"].mean() for batch in list(gathered(items))] == [0, 1, 2, 3]
+
+
+def test_a_model_may_change_its_input_in_place():
+    (batch,) = gathered([recipe(5)])
+    for _ in range(2):
+        x = to_tensors(batch.arrays, {"x": None}, where="test", device=torch.device("cpu"))["x"]
+        assert np.shares_memory(x.numpy(), batch.arrays["x"])
+        assert x.mul_(2).mean() == 10
