@@ -31,6 +31,7 @@ from workflow.monitor import tensorboard
 from workflow.monitor.overview_reader import EVERY_BYTES, OverviewReader
 from workflow.monitor.run_stats import sanitise
 from workflow.scores import verdict
+from workflow.state.bottleneck import describe_bottleneck
 from workflow.state.checkpoint import FOLDER, list_checkpoints, read_metadata
 from workflow.state.journal import Event
 from workflow.state.journal_reader import journal_sizes
@@ -137,6 +138,7 @@ def print_summary(summary: Mapping[str, Any], folder: Path) -> None:
         **_baselines(summary.get("baselines")),
         "training": f"{summary['training_steps']} steps on {summary['samples']} samples; "
         f"first step after {_number(summary['first_step_s'])} s, {summary['wall_s']:.1f} s total",
+        **_bottleneck(summary.get("bottleneck")),
         "ledger": ("closed: " if summary["ledger_closed"] else "OPEN: ")
         + f"{ledger['produced']} boxes = {ends or '0'}",
         **{fate: text for fate in ("dropped", "lost") if (text := _reasons(ledger, fate))},
@@ -171,6 +173,10 @@ def print_summary(summary: Mapping[str, Any], folder: Path) -> None:
         indented = f"\n{'':{width}}  ".join(lines)
         line = f"[bold]{escape(name):{width}}[/bold]  {escape(indented)}"
         console.print(line, soft_wrap=True, highlight=False, emoji=False)
+
+
+def _bottleneck(found: Mapping[str, Any] | None) -> dict[str, str]:
+    return {"bottleneck": describe_bottleneck(found["stage"], found["shares"])} if found else {}
 
 
 def _weights(summary: Mapping[str, Any], folder: Path) -> str:

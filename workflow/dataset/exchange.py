@@ -9,6 +9,7 @@ same step on all ranks, so that they still reach the end together.
 from __future__ import annotations
 
 import threading
+import time
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any
@@ -45,6 +46,7 @@ class BatchExchange:
         # The steps that each rank has yet to read, with the batches of all ranks.
         self._waiting: list[dict[int, Sequence[Any]]] = [{} for _ in range(ranks)]
         self._first = self._steps = self._requested = first
+        self._wanted_at = 0.0  # time.monotonic() since when a rank has waited for the next step
         self._over = False
 
     def wanted(self, timeout_s: float = 0.0) -> bool:
@@ -55,6 +57,11 @@ class BatchExchange:
                 timeout_s,
             )
 
+    def waited_s(self) -> float:
+        """Return for how long a rank has been waiting for the next step."""
+        with self._changed:
+            return time.monotonic() - self._wanted_at if self._requested > self._steps else 0.0
+
     def put(self, batches: Sequence[Any]) -> None:
         """Add a step, with one batch per rank."""
         with self._changed:
@@ -62,6 +69,7 @@ class BatchExchange:
                 if loop.left < loop.workers or loop.number + 1 < len(self._starts):
                     waiting[self._steps] = batches
             self._steps += 1
+            self._wanted_at = time.monotonic()
             self._changed.notify_all()
 
     def unread(self) -> tuple[int, dict[int, Sequence[Any]]]:
@@ -113,6 +121,8 @@ class BatchExchange:
                     return self._waiting[loop.rank].pop(step)[loop.rank]
                 if self._over:
                     return None
+                if self._requested <= self._steps:
+                    self._wanted_at = time.monotonic()
                 if step >= self._requested:
                     self._requested = step + 1
                     self._changed.notify_all()

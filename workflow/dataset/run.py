@@ -15,6 +15,7 @@ import numpy as np
 from workflow.dataset.exchange import BatchExchange
 from workflow.dataset.state import DatasetCheckpoint, unread_steps, write_state
 from workflow.driver import resume, sources
+from workflow.driver.bottleneck import BottleneckMeter
 from workflow.driver.factory import ActorFactory
 from workflow.driver.plan import Plan
 from workflow.driver.run import DRAIN_S, Run
@@ -111,6 +112,7 @@ class DatasetRun(Run):
         plan = replace(plan, shard=partial(WholeSampleShard, plan.shard))
         super().__init__(plan, folder, inline=not ray, signals=True, saved=saved)
         self.exchange = BatchExchange(plan.config.parts, first)
+        self.meter = BottleneckMeter(self, inline=not ray, overlapping=True)
         self._checkpoint: DatasetCheckpoint | None = None  # the newest
         if saved is not None:
             for batches in unread_steps(saved, first=first, ranks=plan.config.parts):
@@ -203,7 +205,7 @@ class DatasetRun(Run):
         self._heartbeat.by_itself = False
         idle = 0
         while not self._finished():
-            began, before = time.monotonic(), (self.training.steps, self.intake.iterations)
+            before = self.training.steps, self.intake.iterations
             wanted = self.exchange.wanted()
             self._turn()
             idle = idle + 1 if before == (self.training.steps, self.intake.iterations) else 0
@@ -211,8 +213,6 @@ class DatasetRun(Run):
                 time.sleep(POLL_S)
             elif idle > IDLE_TURNS:
                 self.exchange.wanted(POLL_S)
-            if wanted and 0 < before[0] == self.training.steps:
-                self.training.waited_s += time.monotonic() - began
         self._heartbeat.by_itself = True
         self._leave_stream(self.host)
         until = time.monotonic() + DRAIN_S
@@ -227,9 +227,10 @@ class DatasetRun(Run):
             self._deliver()
         self._stop.waiting = self.inline and not self.intake.iterations
         self.epochs.produce()
-        self.feed.turn(self.intake.ready)
+        self._feed()
         self.intake.turn()
         self._stop.waiting = False
+        self.meter.turn(waiting=self.exchange.wanted())
         self.inbox.turn(0.0)
         with self._windows_lock:
             self._supervise_source()
@@ -250,6 +251,8 @@ class DatasetRun(Run):
             self.training.skipped += 1
             return
         self._served = self.training.steps + 1  # before a rank can ask for a state after it
+        if self.training.first_step_at is not None:
+            self.training.waited_s += self.exchange.waited_s()
         self.exchange.put([(batch, step.manifests[0]["moments"]) for batch in batches])
         for batch in batches:
             rows = [Key(*row) for row in batch.rows]

@@ -12,6 +12,7 @@ import random
 import signal
 import subprocess
 import sys
+import threading
 import time
 from collections.abc import Mapping
 from typing import Any
@@ -35,7 +36,7 @@ def start_agent(settings: Mapping[str, Any]) -> subprocess.Popen[bytes]:
         stdin=subprocess.PIPE,  # keeps the secret off the command line
         stdout=subprocess.DEVNULL,
         start_new_session=True,
-        env=python_environment(),
+        env=python_environment() | {"OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1"},
     )
     assert process.stdin is not None
     with process.stdin:
@@ -58,6 +59,7 @@ class Agent:
         secret: The run's key, in hexadecimal.
         interfaces: Further interfaces to watch.
         parent: Exit as soon as this process is no longer the parent.
+        rocknet: A classifier from `shards.encode_model`, whose features this agent helps compute.
     """
 
     def __init__(
@@ -69,6 +71,7 @@ class Agent:
         secret: str,
         interfaces: list[str],
         parent: int | None,
+        rocknet: Mapping[str, Any] | None = None,
     ) -> None:
         self._host, self._collector, self._parent = host, (collector[0], collector[1]), parent
         self._channel = Channel(address, bytes.fromhex(secret))
@@ -86,6 +89,12 @@ class Agent:
         self._peers: dict[str, str] = {}  # names by address
         self._heard_at = self._reported_at = time.monotonic()
         self._cpu_s, self._version = time.process_time(), 0
+        self._shards: Channel | None = None
+        if rocknet is not None:
+            from workflow.diagnosis.shards import serve_shards  # only this needs NumPy
+
+            self._shards = Channel(address, bytes.fromhex(secret))
+            threading.Thread(target=serve_shards, args=(self._shards, rocknet), daemon=True).start()
 
     def run(self) -> None:
         """Report until the collector says stop or is gone."""
@@ -130,6 +139,7 @@ class Agent:
             "host": self._host,
             "version": self._version,
             "endpoints": {name: prober.endpoint for name, prober in self._probers.items()},
+            "shards": self._shards and self._shards.endpoint,
             "interval_s": round(now - self._reported_at, 3),
             "agent_cpu_s": round(cpu_s - self._cpu_s, 5),
             **self._counters.sample(),

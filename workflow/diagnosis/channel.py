@@ -6,6 +6,7 @@ Unlike a TCP connection, a damaged link then delays no later report.
 from __future__ import annotations
 
 import hmac
+import select
 import socket
 import zlib
 from collections.abc import Iterator, Mapping
@@ -36,8 +37,14 @@ class Channel:
         with suppress(OSError):
             self._socket.sendto(self._tag(body) + body, to)
 
-    def receive(self) -> Iterator[tuple[dict[str, Any], tuple[str, int]]]:
-        """Yield the messages that have arrived, with their senders."""
+    def receive(
+        self, *, wait_s: float | None = 0.0
+    ) -> Iterator[tuple[dict[str, Any], tuple[str, int]]]:
+        """Yield the messages that have arrived, with their senders; wait `wait_s` for the first."""
+        if wait_s != 0:
+            arrivals = select.poll()
+            arrivals.register(self._socket, select.POLLIN)
+            arrivals.poll(None if wait_s is None else 1e3 * wait_s)
         for _ in range(MAX_BACKLOG):
             try:
                 data, sender = self._socket.recvfrom(2**16)

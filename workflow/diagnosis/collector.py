@@ -16,7 +16,7 @@ from typing import Any
 
 import orjson
 
-from workflow.diagnosis.channel import Channel
+from workflow.diagnosis.channel import INTERVAL_S, Channel
 from workflow.diagnosis.store import Snapshot
 from workflow.votes.ballots import BallotFault
 from workflow.votes.poll import PollStatus
@@ -65,6 +65,7 @@ class Collector:
         self._endpoints: dict[str, dict[str, list[Any]]] = {}  # of probes, by host and interface
         self._agents: dict[str, tuple[tuple[str, int], int]] = {}  # address, version of its orders
         self._used_at: dict[str, float] = {}  # by host
+        self._shards: dict[str, list[Any] | None] = {}  # where an agent serves RockNet, by host
         self._kept_alive_at = 0.0
 
     def note(self, event: str, fields: Mapping[str, Any]) -> None:
@@ -78,6 +79,7 @@ class Collector:
             host = report["host"]
             self._endpoints[host] = report.pop("endpoints")
             self._agents[host] = sender, report.pop("version")
+            self._shards[host] = report.pop("shards", None)
             self.heard_at[host] = time.monotonic()
             reports.append(report)
         events = [self._events.popleft() for _ in range(len(self._events))]
@@ -92,6 +94,12 @@ class Collector:
             "reports": reports,
             "facts": [*facts.values()],
         }
+
+    def shard_servers(self) -> list[tuple[str, int]]:
+        """Return the endpoints of the agents that serve RockNet and have just reported."""
+        since = time.monotonic() - 3 * INTERVAL_S
+        heard = (self._shards[host] for host in sorted(self._agents) if self.heard_at[host] > since)
+        return [(endpoint[0], endpoint[1]) for endpoint in heard if endpoint]
 
     def _facts(self, event: str, fields: Mapping[str, Any]) -> list[tuple[str, str, str]]:
         """Update the list of actors, and return observations as (actor, what, details)."""

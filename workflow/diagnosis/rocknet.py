@@ -2,7 +2,7 @@
 
 Each agent's shard has some of the random kernels and their rows of a linear classifier. All shards
 see the series, and exchange only partial logits, so the result is independent of their number.
-The shards run in one process.
+During a run the agents compute them; see `workflow.diagnosis.shards`.
 """
 
 from __future__ import annotations

@@ -254,6 +254,7 @@ def data_state(run: RunContext) -> dict[str, Any]:
         ],
         "wall_s": time.time() - run.began,
         "restarts": run.replaced(),
+        "stage_s": run.meter.seconds(),
         "journal": run.journal.size(),
     }
 

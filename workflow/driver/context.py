@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Protocol
+from typing import TYPE_CHECKING, Protocol
 
 from workflow.config.loader import Config
 from workflow.driver.plan import Plan
@@ -18,6 +18,9 @@ from workflow.training.batch_scheduler import BatchScheduler
 from workflow.training.learner_group import LearnerGroup
 from workflow.training.protocols import Trainer
 from workflow.training.validation import Validator
+
+if TYPE_CHECKING:
+    from workflow.driver.bottleneck import BottleneckMeter
 
 
 class RunContext(Protocol):
@@ -45,6 +48,7 @@ class RunContext(Protocol):
     team: LearnerGroup
     training: Trainer
     exam: Validator
+    meter: BottleneckMeter
     losses: dict[str, dict[str, float]]
     digests: dict[str, str]
     peaks: dict[str, int]

@@ -19,6 +19,7 @@ from workflow.errors import ConfigError, RunFailed
 from workflow.monitor.run_data import RunData, load_run
 from workflow.state.checkpoint import list_checkpoints
 from workflow.state.run_lock import run_lock
+from workflow.utils.garbage import collection_paused
 
 PathLike = str | os.PathLike[str]
 ConfigLike = PathLike | Mapping[str, Any] | Config
@@ -78,7 +79,8 @@ def load_plan(config: ConfigLike, *overrides: str) -> Plan:
     """Load a config and build its plug-ins, naming the file in any ConfigError."""
     loaded = load_config(config, *overrides)
     try:
-        return plan(loaded)
+        with collection_paused():  # plug-ins import PyTorch
+            return plan(loaded)
     except ConfigError as e:
         if isinstance(config, str | os.PathLike):
             raise ConfigError(f"{config}: {e}") from e

@@ -347,6 +347,7 @@ def restore_data(run: RunContext, saved: LoadedCheckpoint) -> None:
     if (ordered := run.intake.under_way.ordered) is not None:
         ordered.windows.load_state(arrays_with_prefix(saved, "windows"))
     run.began -= plain["wall_s"]
+    run.meter.earlier = plain.get("stage_s", {})  # not in older checkpoints
     run.restarts.earlier = plain["restarts"]
 
 

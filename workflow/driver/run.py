@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import Any
 
 from workflow.driver import ensembles, recording, resume, sources, summary
+from workflow.driver.bottleneck import BottleneckMeter
 from workflow.driver.caches import CacheStarter
 from workflow.driver.checkpointer import Checkpointer
 from workflow.driver.factory import ActorFactory, stores_frames
@@ -52,6 +53,7 @@ from workflow.training.pacing import make_pacing
 from workflow.training.previews import predicted_fields
 from workflow.training.validation import Validator
 from workflow.types import StreamState
+from workflow.utils.garbage import collection_paused
 from workflow.utils.processes import process_identity
 from workflow.utils.signals import StopRequests, StopWaiting, handling
 from workflow.utils.tracebacks import describe_error, user_lines
@@ -118,6 +120,7 @@ class Run:
         self._faults = FaultInjector(self.config.faults, self.journal, self._pid)
         self.keeper: Checkpointer | None = None
         self._telemetry: Telemetry | None = None
+        self.meter = BottleneckMeter(self, inline=inline, overlapping=not inline)
         self._caches = CacheStarter(folder, self.journal)
         self._memory = MemorySampler(
             self.journal, lambda: {h.pid: h.kind for h in self._local_actors() if h.pid}
@@ -229,7 +232,8 @@ class Run:
         if self.inline:
             return InlineExecutor()
         # Ray is imported only by runs that use it
-        from workflow.runtime.ray_executor import make_executor
+        with collection_paused():
+            from workflow.runtime.ray_executor import make_executor
 
         return make_executor(self.config, self.journal, stores=stores_frames(self.plan))
 
@@ -354,14 +358,20 @@ class Run:
             self.epochs.produce()
             if scaler.turn() and not self.keeper.due():
                 self.training.turn()  # the learners need not wait while batches are requested
-                self.feed.turn(self.intake.ready)
+                self._feed()
                 self.training.turn()
             self.intake.turn()
             self._stop.waiting = False
+            self.meter.turn(waiting=self.training.between_steps())
             self.inbox.turn(TURN_S)
             self.keeper.turn()
             self._supervise()
         self._heartbeat.by_itself = True
+
+    def _feed(self) -> None:
+        began = time.monotonic()
+        self.feed.turn(self.intake.ready)
+        self.meter.feed_s += time.monotonic() - began
 
     def _supervise(self) -> None:
         """Do the periodic work: timeouts, recorders, fault injection and validation."""

@@ -67,6 +67,7 @@ def checkpoint_metadata(plan: Plan, digest: str) -> dict[str, Any]:
 
 def write_summary(run: RunContext) -> dict[str, Any]:
     """Reconcile the ledger with the producer's journal, and write summary.json."""
+    run.meter.write()
     summary = summarise(run)
     try:
         write_json(run.folder / "summary.json", summary)
@@ -123,6 +124,7 @@ def summarise(run: RunContext) -> dict[str, Any]:
         "learner_wait_fraction": training.waited_s / training_s
         if training and training_s
         else None,
+        "bottleneck": run.meter.result(),
         "producer_stall_fraction": produced["blocked_s"] / producer_s if producer_s else None,
         "stream_queue": {
             "on_full": run.config.source.stream.on_full if run.plan.producer else None,

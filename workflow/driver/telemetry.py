@@ -13,11 +13,13 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any, cast
 
 from workflow.diagnosis.agent import start_agent, start_detached_agent
-from workflow.diagnosis.channel import INTERVAL_S, ORPHANED_S
+from workflow.diagnosis.channel import INTERVAL_S, ORPHANED_S, Channel
 from workflow.diagnosis.collector import EVENTS, Collector
 from workflow.diagnosis.diagnoser import Diagnoser
 from workflow.diagnosis.models import load_classifier
 from workflow.diagnosis.report import ACT, stored_diagnosis
+from workflow.diagnosis.rocknet import RockNet
+from workflow.diagnosis.shards import AgentRockNet, encode_model
 from workflow.diagnosis.store import TelemetryWriter
 from workflow.driver.context import RunContext
 from workflow.driver.remedies import Remedies
@@ -52,12 +54,17 @@ class Telemetry:
         asked, earlier = run.config.diagnosis, None
         with suppress(DataError):
             earlier = stored_diagnosis(run.folder)
-        self._diagnoser = Diagnoser(load_classifier(asked.model), earlier)
+        classifier = load_classifier(asked.model)
         (run.folder / ACT).unlink(missing_ok=True)  # a request ends with the run that it was for
         self._remedies = Remedies(run, executor, driver=self._here)
         self._suspects: set[str] | None = None
         self._saved_at = 0.0
         self._collector = Collector(executor.driver_address())
+        self._rocknet: AgentRockNet | None = None
+        if isinstance(classifier, RockNet):
+            channel = Channel(self._collector.endpoint[0], self._collector.secret)
+            self._rocknet = AgentRockNet(classifier, channel, self._collector.shard_servers)
+        self._diagnoser = Diagnoser(self._rocknet or classifier, earlier)
         self._writer = TelemetryWriter(run.folder, max_bytes=int(asked.max_mb * 2**20))
         run.journal.listeners |= dict.fromkeys(EVENTS, self._collector.note)
         self._agent = start_agent(self._settings(self._here, self._collector.endpoint[0]))
@@ -96,6 +103,8 @@ class Telemetry:
         self._closed.set()
         self._thread.join(CLOSE_S)
         self._collector.close()
+        if self._rocknet is not None:
+            self._rocknet.close()
         self._agent.kill()
         self._agent.wait()
 
@@ -107,6 +116,7 @@ class Telemetry:
             "secret": self._collector.secret.hex(),
             "interfaces": self._run.config.cluster.interfaces,
             "parent": os.getpid() if host == self._here else None,
+            "rocknet": self._rocknet and encode_model(self._rocknet.model),
         }
 
     def _start_agent(self, host: str) -> None:

@@ -10,14 +10,12 @@ Example:
 
 from __future__ import annotations
 
-import gc
 import logging
 import os
 import re
 import time
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
 from functools import cached_property
 from itertools import chain
 from operator import itemgetter
@@ -34,6 +32,7 @@ from workflow.state.journal import Event
 from workflow.state.journal_reader import EventBatches, require_journal_files
 from workflow.state.liveness import read_summary, run_status
 from workflow.types import Array
+from workflow.utils.garbage import collection_paused
 
 NOT_FINITE = ("NaN", "Infinity", "-Infinity")  # the journal's encoding of non-finite numbers
 EAGER_BYTES = 2**23  # a longer journal is read when a table is first used
@@ -292,7 +291,7 @@ class RunData:
     def _journal(self) -> tuple[dict[str, EventTable], int, int]:
         """The tables and the counts of broken and torn lines, as of the snapshot."""
         try:
-            with _gc_disabled():
+            with collection_paused():
                 return self._read()
         except FileNotFoundError as e:
             raise DataError(f"{e.filename} has been moved or deleted. Load the run again.") from e
@@ -360,18 +359,6 @@ def load_run(folder: str | os.PathLike[str]) -> RunData:
         DataError: The folder has no journal.
     """
     return RunData(Path(folder))
-
-
-@contextmanager
-def _gc_disabled() -> Iterator[None]:
-    """Pause garbage collection, which takes a third of the parsing time and finds no cycles."""
-    was = gc.isenabled()
-    gc.disable()
-    try:
-        yield
-    finally:
-        if was:
-            gc.enable()
 
 
 def _by_name(events: Iterable[Event]) -> dict[str, list[Event]]:

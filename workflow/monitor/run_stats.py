@@ -11,6 +11,7 @@ from functools import lru_cache
 from typing import Any
 
 from workflow.monitor.curve import Curve
+from workflow.state.bottleneck import describe_bottleneck
 from workflow.state.forgetting import ForgettingMatrix
 from workflow.state.journal import Event, number
 from workflow.state.ledger import ByteCounts
@@ -110,6 +111,7 @@ class RunStats:
         self.suspects: dict[str, str] = {}
         self.digests = DigestTracker()
         self.checkpoint = ""
+        self.bottleneck = ""
         self.notes: deque[str] = deque(maxlen=NOTES)
         self._epoch: int | None = None  # the producer's restart generation
         self._made: dict[int | None, int] = {}  # generation -> number of iterations produced
@@ -189,6 +191,9 @@ class RunStats:
 
     def _run_end(self, event: Event) -> None:
         self._close_loss()
+
+    def _bottleneck(self, event: Event) -> None:
+        self.bottleneck = describe_bottleneck(event.get("value"), event.get("terms"))
 
     def _stream_state(self, event: Event) -> None:
         state = event.get("value", event.get("state", ""))
@@ -398,6 +403,7 @@ def _cleaned(shown: str, limit: int) -> str:
 _TAKE: dict[str, Callable[[RunStats, Event], None]] = {
     "run/start": RunStats._run_start,
     "run/end": RunStats._run_end,
+    "run/bottleneck": RunStats._bottleneck,
     "validation/baselines": RunStats._baselines,
     "ensemble/member": RunStats._ensemble_member,
     "dataset/step": RunStats._reduce_update,

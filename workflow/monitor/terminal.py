@@ -102,6 +102,8 @@ class LiveView:
             yield "plasma", tally.plasma
         yield "samples", tally.sample_words()
         yield "training", tally.training_words()
+        if tally.bottleneck:
+            yield "bottleneck", tally.bottleneck
         yield "loss", _format_curve(tally.loss.first, tally.loss.last)
         yield "held-out loss", _format_curve(tally.held_out.first, tally.held_out.last)
         if tally.baselines:

@@ -22,6 +22,12 @@ ABOUT = (
         nothing="No member has started yet.",
     ),
     ChartInfo(
+        name="run/bottleneck", title="Shares of time", unit="% of the training time so far",
+        meaning="Time for which the learners compute, and for which they wait for each of the "
+        "other stages.",
+        nothing="Fewer than two training steps were taken.",
+    ),
+    ChartInfo(
         name="run/memory", title="Memory", unit="MB",
         meaning="Resident memory on the driver's machine, by kind of process. 'Other' includes "
         "simulations and Ray's services if the run started them. Shared pages count in every "
@@ -168,6 +174,7 @@ MEANINGS = {  # label of `LiveView.rows` -> (panel, tooltip)
         "Learners that opposed nearly every update or were excluded by voting.",
     ),
     "weights": ("learners", "Honest learners hold the same weights, bit for bit."),
+    "bottleneck": ("run", "The stage that limits the run, and how the training time was spent."),
     "checkpoint": ("run", "`billow run --resume` continues from this checkpoint."),
     "summary": ("run", "The first loss is measured with the untrained weights."),
     "divergence": ("run", "The final held-out loss is non-finite, or over 100 times the first."),

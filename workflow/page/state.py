@@ -353,6 +353,10 @@ class PageState:
         for state, count in self._view.tally.ensemble.counts.items():
             self._add("ensemble/members", state, t, count)
 
+    def _bottleneck(self, event: Event, t: float) -> None:
+        for stage, share in numbers(event.get("terms")).items():
+            self._add("run/bottleneck", stage, t, _percent(share))
+
     def _memory(self, event: Event, t: float) -> None:
         for kind, size in numbers(event.get("terms")).items():
             self._add("run/memory", kind, t, size / 1e6)
@@ -431,6 +435,7 @@ _TAKE: dict[str, Callable[[PageState, Event, float], None]] = {
     "run/start": PageState._run_start,
     "run/heartbeat": PageState._alive,
     "run/end": PageState._alive,
+    "run/bottleneck": PageState._bottleneck,
     "producer/start": PageState._producer_starts,
     "producer/iteration": PageState._produced,
     "stream/iteration": PageState._arrived,

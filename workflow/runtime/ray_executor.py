@@ -44,6 +44,7 @@ from workflow.stored import Source
 from workflow.streams.contact import read_contact
 from workflow.streams.routes import writer_address
 from workflow.streams.tuning import TUNABLES, reader_environment
+from workflow.utils.garbage import PausingCollection, resume_collection
 from workflow.utils.network import INTERFACE, LOOPBACK, is_loopback, local_addresses
 
 if TYPE_CHECKING:  # every actor imports this module, and most need neither
@@ -103,6 +104,7 @@ class _Actor:
     ) -> None:
         activity.publish()
         self.node = factory(**arguments)
+        resume_collection()
         self._heap = _Heap()
         self._meter = _Meter(measured) if measured else None
         self._late: Exception | None = None  # deferred to the next `gather`
@@ -403,7 +405,7 @@ class RayExecutor:
                 runtime_env=tuned if kind in READERS else None,
                 **self._placement(name, kind, on),
             )
-            .remote(factory, dict(arguments), "" if self._alone else name)
+            .remote(PausingCollection(factory), dict(arguments), "" if self._alone else name)
         )
         node = ActorHandle(name=name, kind=kind, engine=actor)
         self._nodes.append(node)

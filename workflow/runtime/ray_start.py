@@ -95,7 +95,7 @@ def start_ray(address: str | None, object_store_mb: int) -> None:
     _replace(ray._private.worker, "print_to_stdstream", lambda data, **_: log.debug("%s", data))
     _replace(ray._private.ray_constants, "RAY_DISABLE_FAILURE_SIGNAL_HANDLER", True)
     try:
-        with _at_address(own_address), _configuring_processes():
+        with _at_address(own_address), _configuring_processes(), _without_monitors():
             _init_in_thread(address=address or "local", **options)
     except ConfigError:
         raise
@@ -230,6 +230,17 @@ def _configuring_processes() -> AbstractContextManager[None]:
         return original([with_launcher(word) for word in command], *arguments, **options)
 
     return _replaced(ray._private.services, "start_ray_process", start)
+
+
+@contextmanager
+def _without_monitors() -> Iterator[None]:
+    """Start no autoscaler and no forwarder of logs, which each take a second of CPU time."""
+    node = ray._private.node.Node
+    with (
+        _replaced(node, "start_monitor", lambda _: None),
+        _replaced(node, "start_log_monitor", lambda _: None),
+    ):
+        yield
 
 
 def _kill_tree(pid: int) -> None:

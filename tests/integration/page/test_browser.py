@@ -75,6 +75,9 @@ def test_every_panel_has_data_and_nothing_leaves_this_machine(finished, tab):
         until(lambda: tab.locator("#physics figure:visible canvas").count() == 6)
         assert tab.locator("figure[data-points='0']:visible, #fields:visible").count() == 0
         assert MARKUP in tab.inner_text("#notes")
+        stage = billow.load_run(finished).summary["bottleneck"]["stage"]
+        assert f"{stage}. Shares of time: simulation" in tab.inner_text("#run dl")
+        assert "Shares of time" in tab.inner_text("#run .charts")
         assert tab.locator("img").count() == 0
     assert url + "page.js" in tab.asked
     assert [address for address in tab.asked if not address.startswith((url, "data:"))] == []

@@ -157,6 +157,8 @@ def test_a_ray_whose_requests_cannot_be_prevented_is_refused(monkeypatch):
 
 def test_the_private_names_that_billow_replaces_exist():
     assert callable(ray._private.worker.print_to_stdstream)
+    assert callable(ray._private.node.Node.start_monitor)
+    assert callable(ray._private.node.Node.start_log_monitor)
     assert callable(ray._private.services.node_ip_address_from_perspective)
     assert callable(ray._private.services.start_ray_process)
     assert isinstance(ray._private.ray_constants.RAY_DISABLE_FAILURE_SIGNAL_HANDLER, bool)

@@ -1,0 +1,97 @@
+"""Compute RockNet's features on the agents, each with its share of the kernels.
+
+The collector sends the window's series and a range of kernels, and an agent answers with partial
+logits. The features, 2,000 for each node, never leave the agent. What does not come back in time is
+computed by the collector, so that a verdict does not depend on the host or link that it is about.
+"""
+
+from __future__ import annotations
+
+import base64
+import itertools
+import time
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+import numpy as np
+
+from workflow.diagnosis.channel import Channel
+from workflow.diagnosis.rocknet import RockNet, softmax
+from workflow.diagnosis.window import Window
+from workflow.types import Array
+
+AGENTS = 8  # that share the kernels; each receives the whole series
+ROWS = 32  # nodes per datagram
+ANSWER_S = 0.2
+
+Endpoint = tuple[str, int]
+
+
+def encode_array(values: Array) -> dict[str, Any]:
+    """Return an array as JSON values."""
+    data = base64.b64encode(values.tobytes()).decode()
+    return {"dtype": values.dtype.str, "shape": values.shape, "data": data}
+
+
+def decode_array(encoded: Mapping[str, Any]) -> Array:
+    """Invert `encode_array`."""
+    values = np.frombuffer(base64.b64decode(encoded["data"]), np.dtype(encoded["dtype"]))
+    return values.reshape(encoded["shape"])
+
+
+def encode_model(model: RockNet) -> dict[str, Any]:
+    """Return a classifier as JSON values, for `serve_shards`."""
+    return {name: encode_array(values) for name, values in vars(model).items()}
+
+
+def serve_shards(channel: Channel, encoded: Mapping[str, Any]) -> None:
+    """Answer the requests of `AgentRockNet` forever. Run this in a thread of an agent."""
+    model = RockNet(**{name: decode_array(values) for name, values in encoded.items()})
+    while True:
+        for request, sender in channel.receive(wait_s=None):
+            shard = model.shards(request["shards"])[request["shard"]]
+            logits = shard.logits(shard.features(decode_array(request["series"])))
+            channel.send({"id": request["id"], "logits": encode_array(logits)}, sender)
+
+
+class AgentRockNet:
+    """A state classifier that gives the results of `model`.
+
+    Args:
+        model: The classifier, which the agents have too.
+        channel: A channel of its own, with the agents' secret.
+        agents: Returns the endpoints at which agents serve shards.
+    """
+
+    def __init__(
+        self, model: RockNet, channel: Channel, agents: Callable[[], Sequence[Endpoint]]
+    ) -> None:
+        self.model, self._channel, self._agents = model, channel, agents
+        self._ids = itertools.count()
+
+    def states(self, window: Window) -> Array:
+        series, agents = window.series(), self._agents()[:AGENTS]
+        if not agents:
+            return self.model.states(window)
+        parts: dict[int, tuple[int, slice]] = {}  # shard and nodes, by request
+        for first in range(0, len(series), ROWS):
+            rows = slice(first, first + ROWS)
+            request = {"series": encode_array(series[rows]), "shards": len(agents)}
+            for index, agent in enumerate(agents):
+                parts[number := next(self._ids)] = index, rows
+                self._channel.send(request | {"id": number, "shard": index}, agent)
+        answers, until = dict[int, Array](), time.monotonic() + ANSWER_S
+        while len(answers) < len(parts) and (left_s := until - time.monotonic()) > 0:
+            for answer, _ in self._channel.receive(wait_s=left_s):
+                if answer["id"] in parts:
+                    answers[answer["id"]] = decode_array(answer["logits"])
+        shards = self.model.shards(len(agents))
+        logits = np.zeros((len(series), self.model.weights.shape[-1]))
+        for number, (index, rows) in parts.items():
+            if number not in answers:
+                answers[number] = shards[index].logits(shards[index].features(series[rows]))
+            logits[rows] += answers[number]
+        return np.asarray(softmax(logits)[window.pairs[:, 0]])
+
+    def close(self) -> None:
+        self._channel.close()

@@ -1,0 +1,136 @@
+"""Divide the training time among the stages of a run, and name the one that limits it.
+
+The learners' share is the time for which they have batches. The time for which they wait goes to
+`batches` while samples are there, and otherwise to the readers: to the simulation if they are
+idle, or to transfer and transforms in proportion to their measured times.
+
+Stages on Ray overlap, so a stage that is idle for more than SLACK of its time is not the limit,
+even if it has the largest share. Inline, they take turns, and the largest share is the limit.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import Counter
+from collections.abc import Mapping
+from typing import Any
+
+from workflow.driver.context import RunContext
+from workflow.state.bottleneck import EVENT, STAGES
+
+SLACK = 0.25
+EVERY_S = 5.0  # between two journal events
+
+
+class BottleneckMeter:
+    """Samples the state of the run loop.
+
+    Args:
+        run: The run, which need not be built yet.
+        inline: Whether the readers and the replay shards run in the loop's thread.
+        overlapping: Whether the learners compute while the other stages do.
+    """
+
+    def __init__(self, run: RunContext, *, inline: bool, overlapping: bool) -> None:
+        self._run, self._inline, self._overlapping = run, inline, overlapping
+        self.earlier: Mapping[str, float] = {}  # seconds by stage, before a resume
+        self.feed_s = 0.0  # for which the loop has drawn batches; the caller adds to it
+        self._first: dict[str, float] | None = None  # the counters after the first step
+        self._last: dict[str, float] = {}  # and after the latest
+        self._steps: int | None = None
+        self._sampled: dict[str, float] = dict.fromkeys(
+            ("learners", "batches", "upstream", "busy", "open", "full"), 0.0
+        )
+        self._states = ("learners", "full")  # of the learners and of the readers, since `_at`
+        self._at = self._written_at = time.monotonic()
+
+    def turn(self, *, waiting: bool) -> None:
+        """Note what the loop is about to wait for. `waiting`: the learners have no step."""
+        run, now = self._run, time.monotonic()
+        for state in self._states:
+            self._sampled[state] += now - self._at
+        self._at, self._states = now, (self._learner_state(waiting), self._reader_state())
+        if self._steps is not None and self._steps != run.training.steps:
+            under_way = run.intake.under_way
+            self._last = {
+                **self._sampled,
+                "now": now,
+                "waited": run.training.waited_s,
+                "feed": self.feed_s,
+                "transfer": under_way.read_s,
+                "transforms": under_way.compute_s,
+            }
+            self._first = self._first or self._last
+        self._steps = run.training.steps
+        if now - self._written_at > EVERY_S:
+            self.write()
+
+    def write(self) -> None:
+        """Write the result so far to the journal, if there is one."""
+        self._written_at = time.monotonic()
+        if result := self.result():
+            self._run.journal.write(EVENT, value=result["stage"], terms=result["shares"])
+
+    def result(self) -> dict[str, Any] | None:
+        """Return the summary's `bottleneck`, or None before the second training step."""
+        seconds = self.seconds()
+        if (total := sum(seconds.values())) <= 0:
+            return None
+        shares = {stage: seconds[stage] / total for stage in STAGES}
+        starved = self._overlapping and shares["learners"] < 1 - SLACK
+        stage = max(STAGES[:-1] if starved else STAGES, key=shares.__getitem__)
+        return {"stage": stage, "shares": shares}
+
+    def seconds(self) -> dict[str, float]:
+        """Return the time from the first to the latest step, by stage."""
+        seconds = Counter[str]()
+        if self._first is not None:
+            took = {name: value - self._first[name] for name, value in self._last.items()}
+            waited = min(took["waited"], took["now"])
+            causes = self._inline_causes(took) if self._inline else self._causes(took)
+            if (total := sum(causes.values())) <= 0:
+                causes, total = {"batches": 1.0}, 1.0
+            seconds.update({stage: waited * part / total for stage, part in causes.items()})
+            seconds.update({"learners": took["now"] - waited})
+        return {stage: seconds[stage] + self.earlier.get(stage, 0.0) for stage in STAGES}
+
+    def _learner_state(self, waiting: bool) -> str:
+        run = self._run
+        if not waiting or run.feed.peek(1):  # then they wait for a checkpoint or a replacement
+            return "learners"
+        return "batches" if run.intake.ready or not run.feed.idle() else "upstream"
+
+    def _reader_state(self) -> str:
+        intake = self._run.intake
+        if len(intake.under_way):
+            return "busy"
+        return "open" if intake.under_way.room() and not intake.over() else "full"
+
+    def _causes(self, took: Mapping[str, float]) -> dict[str, float]:
+        """Return weights by which the waiting time is divided."""
+        work = took["transfer"] + took["transforms"]
+        # A sole reader takes iterations without an assignment, so the loop does not see it busy.
+        busy = max(took["busy"], work / max(1, len(self._run.intake.readers)))
+        idle = max(0.0, took["busy"] + took["open"] - busy)
+        starved = min(1.0, 0.5 * idle / (idle + busy) / SLACK) if idle else 0.0
+        transforms = (1 - starved) * took["transforms"] / work if work else 0.0
+        simulation = 0.0 if self._from_files() else starved
+        return {
+            "simulation": took["upstream"] * simulation,
+            "transfer": took["upstream"] * max(0.0, 1 - simulation - transforms),
+            "transforms": took["upstream"] * transforms,
+            "batches": took["batches"],
+            "learners": max(0.0, took["waited"] - took["upstream"] - took["batches"]),
+        }
+
+    def _inline_causes(self, took: Mapping[str, float]) -> dict[str, float]:
+        causes = {stage: took[stage] for stage in ("transfer", "transforms")}
+        causes["batches"] = took["feed"]
+        rest = max(0.0, took["waited"] - sum(causes.values()))
+        other = "learners" if self._from_files() else "simulation"  # validation, or no output
+        return {**causes, other: rest}
+
+    def _from_files(self) -> bool:
+        """Return whether the source is complete, so that no simulation is waited for."""
+        source = self._run.config.source
+        return source.contact is not None and source.stream.engine != "sst" and not source.follow

@@ -1,0 +1,52 @@
+"""Pause the garbage collector during work that creates many lasting objects.
+
+It takes 30 % of the time to import PyTorch, and a third of the time to parse a journal.
+"""
+
+from __future__ import annotations
+
+import gc
+import operator
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+
+FROZEN_BY_PYTHON = 1000  # some versions start with a few hundred frozen objects
+
+
+@contextmanager
+def collection_paused() -> Iterator[None]:
+    """Pause the collector while the body runs, unless it is disabled already."""
+    enabled = gc.isenabled()
+    gc.disable()
+    try:
+        yield
+    finally:
+        if enabled:
+            resume_collection()
+
+
+def resume_collection() -> None:
+    """Enable the collector without scanning the new objects once for every generation."""
+    if gc.get_freeze_count() < FROZEN_BY_PYTHON:  # otherwise the program wants them frozen
+        gc.freeze()
+        gc.unfreeze()  # into the oldest generation
+    gc.enable()
+
+
+@dataclass(frozen=True)
+class PausingCollection:
+    """Unpickles as `value`, and first pauses the collector for the imports that this causes.
+
+    The receiving process must call `resume_collection`.
+    """
+
+    value: object
+
+    def __reduce__(self) -> tuple[object, tuple[object, ...]]:
+        return operator.getitem, ((_Pause(), self.value), 1)
+
+
+class _Pause:
+    def __reduce__(self) -> tuple[object, tuple[()]]:
+        return gc.disable, ()
