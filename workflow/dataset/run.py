@@ -226,7 +226,7 @@ class DatasetRun(Run):
         if self.exchange.wanted():
             self._deliver()
         self._stop.waiting = self.inline and not self.intake.iterations
-        self.epochs.produce()
+        self.meter.time("produce", self.epochs.produce)
         self._feed()
         self.intake.turn()
         self._stop.waiting = False

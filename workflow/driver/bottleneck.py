@@ -12,8 +12,8 @@ from __future__ import annotations
 
 import time
 from collections import Counter
-from collections.abc import Mapping
-from typing import Any
+from collections.abc import Callable, Mapping
+from typing import Any, Literal
 
 from workflow.driver.context import RunContext
 from workflow.state.bottleneck import EVENT, STAGES
@@ -34,29 +34,38 @@ class BottleneckMeter:
     def __init__(self, run: RunContext, *, inline: bool, overlapping: bool) -> None:
         self._run, self._inline, self._overlapping = run, inline, overlapping
         self.earlier: Mapping[str, float] = {}  # seconds by stage, before a resume
-        self.feed_s = 0.0  # for which the loop has drawn batches; the caller adds to it
+        self._timed = {"feed": 0.0, "produce": 0.0}
         self._first: dict[str, float] | None = None  # the counters after the first step
         self._last: dict[str, float] = {}  # and after the latest
         self._steps: int | None = None
         self._sampled: dict[str, float] = dict.fromkeys(
-            ("learners", "batches", "upstream", "busy", "open", "full"), 0.0
+            ("learners", "batches", "upstream", "busy", "open", "full", "polling"), 0.0
         )
         self._states = ("learners", "full")  # of the learners and of the readers, since `_at`
         self._at = self._written_at = time.monotonic()
 
+    def time(self, what: Literal["feed", "produce"], work: Callable[[], None]) -> None:
+        """Call the batch scheduler or the producer, which in an inline run do their work here."""
+        began = time.monotonic()
+        work()
+        self._timed[what] += time.monotonic() - began
+
     def turn(self, *, waiting: bool) -> None:
         """Note what the loop is about to wait for. `waiting`: the learners have no step."""
         run, now = self._run, time.monotonic()
+        states = self._learner_state(waiting), self._reader_state()
         for state in self._states:
             self._sampled[state] += now - self._at
-        self._at, self._states = now, (self._learner_state(waiting), self._reader_state())
+        if states[0] == self._states[0] == "upstream":  # no step ran in between, even inline
+            self._sampled["polling"] += now - self._at
+        self._at, self._states = now, states
         if self._steps is not None and self._steps != run.training.steps:
             under_way = run.intake.under_way
             self._last = {
                 **self._sampled,
                 "now": now,
                 "waited": run.training.waited_s,
-                "feed": self.feed_s,
+                **self._timed,
                 "transfer": under_way.read_s,
                 "transforms": under_way.compute_s,
             }
@@ -86,8 +95,8 @@ class BottleneckMeter:
         seconds = Counter[str]()
         if self._first is not None:
             took = {name: value - self._first[name] for name, value in self._last.items()}
-            waited = min(took["waited"], took["now"])
             causes = self._inline_causes(took) if self._inline else self._causes(took)
+            waited = min(took["waited"] if self._overlapping else sum(causes.values()), took["now"])
             if (total := sum(causes.values())) <= 0:
                 causes, total = {"batches": 1.0}, 1.0
             seconds.update({stage: waited * part / total for stage, part in causes.items()})
@@ -112,9 +121,10 @@ class BottleneckMeter:
         # A sole reader takes iterations without an assignment, so the loop does not see it busy.
         busy = max(took["busy"], work / max(1, len(self._run.intake.readers)))
         idle = max(0.0, took["busy"] + took["open"] - busy)
-        starved = min(1.0, 0.5 * idle / (idle + busy) / SLACK) if idle else 0.0
-        transforms = (1 - starved) * took["transforms"] / work if work else 0.0
-        simulation = 0.0 if self._from_files() else starved
+        simulation = 0.0
+        if idle and not self._from_files():  # half of the wait when the readers have SLACK
+            simulation = min(1.0, 0.5 * idle / (idle + busy) / SLACK)
+        transforms = (1 - simulation) * took["transforms"] / work if work else 0.0
         return {
             "simulation": took["upstream"] * simulation,
             "transfer": took["upstream"] * max(0.0, 1 - simulation - transforms),
@@ -124,11 +134,10 @@ class BottleneckMeter:
         }
 
     def _inline_causes(self, took: Mapping[str, float]) -> dict[str, float]:
-        causes = {stage: took[stage] for stage in ("transfer", "transforms")}
-        causes["batches"] = took["feed"]
-        rest = max(0.0, took["waited"] - sum(causes.values()))
-        other = "learners" if self._from_files() else "simulation"  # validation, or no output
-        return {**causes, other: rest}
+        """Return the time that each stage but the learners has taken in the loop's thread."""
+        work = {stage: took[stage] for stage in ("transfer", "transforms")}
+        no_output = 0.0 if self._from_files() else took["polling"] - sum(work.values())
+        return {**work, "batches": took["feed"], "simulation": max(took["produce"], no_output)}
 
     def _from_files(self) -> bool:
         """Return whether the source is complete, so that no simulation is waited for."""

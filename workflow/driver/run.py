@@ -355,7 +355,7 @@ class Run:
             # Inline, compiling and opening the stream block this thread before there is any state.
             fresh = not (self.intake.iterations or self.training.steps)
             self._stop.waiting = self.inline and fresh
-            self.epochs.produce()
+            self.meter.time("produce", self.epochs.produce)
             if scaler.turn() and not self.keeper.due():
                 self.training.turn()  # the learners need not wait while batches are requested
                 self._feed()
@@ -369,9 +369,7 @@ class Run:
         self._heartbeat.by_itself = True
 
     def _feed(self) -> None:
-        began = time.monotonic()
-        self.feed.turn(self.intake.ready)
-        self.meter.feed_s += time.monotonic() - began
+        self.meter.time("feed", partial(self.feed.turn, self.intake.ready))
 
     def _supervise(self) -> None:
         """Do the periodic work: timeouts, recorders, fault injection and validation."""

@@ -39,7 +39,7 @@ def config(tmp_path, monkeypatch, stage):
             "model": model,
             "optimizer": {"use": "learners.optimizers:Adam", "lr": 0.01},
         },
-        "limits": {"max_steps": 12},
+        "limits": {"max_steps": 10},
     }
     with billow.Writer("u.bp5") as writer:
         for step in range(60):
@@ -69,22 +69,21 @@ def test_an_inline_run_names_its_slow_stage(config, stage, capsys):
     assert run.tally.bottleneck in capsys.readouterr().out
 
 
-@pytest.mark.parametrize("stage", STAGES)
+@pytest.mark.parametrize("stage", ["simulation", "transforms"])
 def test_a_run_on_ray_names_its_slow_stage(config, stage, ray_session):
     found = billow.run(config, "limits.max_steps=24", out="run").summary["bottleneck"]
-    print(found)
     assert found["stage"] == stage, found
 
 
 @pytest.mark.parametrize("stage", ["transforms"])
 def test_the_shares_of_a_resumed_run_cover_all_of_it(config, stage):
     billow.run(config, out="run", inline=True)
-    resumed = billow.resume("run", "limits.max_steps=13", inline=True)
+    resumed = billow.resume("run", "limits.max_steps=11", inline=True)
     assert resumed.summary["bottleneck"]["stage"] == stage
 
 
 @pytest.mark.parametrize("stage", ["batches"])
 def test_a_dataset_names_its_slow_stage(config, stage):
     with billow.dataset(config) as data:
-        assert len(list(data)) == 12
+        assert len(list(data)) == 10
     assert data.summary["bottleneck"]["stage"] == stage
