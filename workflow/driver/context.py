@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Protocol
+from typing import Any, Protocol
 
 from workflow.config.loader import Config
 from workflow.driver.plan import Plan
@@ -19,8 +20,15 @@ from workflow.training.learner_group import LearnerGroup
 from workflow.training.protocols import Trainer
 from workflow.training.validation import Validator
 
-if TYPE_CHECKING:
-    from workflow.driver.bottleneck import BottleneckMeter
+
+class Meter(Protocol):
+    """The time that each stage takes; implemented by `workflow.driver.bottleneck`."""
+
+    earlier: Mapping[str, float]
+
+    def seconds(self) -> dict[str, float]: ...
+    def result(self) -> dict[str, Any] | None: ...
+    def write(self) -> None: ...
 
 
 class RunContext(Protocol):
@@ -48,10 +56,12 @@ class RunContext(Protocol):
     team: LearnerGroup
     training: Trainer
     exam: Validator
-    meter: BottleneckMeter
     losses: dict[str, dict[str, float]]
     digests: dict[str, str]
     peaks: dict[str, int]
+
+    @property
+    def meter(self) -> Meter: ...
 
     def replaced(self) -> int:
         """Return the number of actors that were replaced."""
