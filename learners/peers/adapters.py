@@ -23,6 +23,9 @@ Ready = Callable[[int, int], None]  # see `GradientCopier.fill`
 class Adapter(Protocol):
     device: torch.device
 
+    def warm_up(self, example: Any) -> None:
+        """Compute a gradient and discard it, if that has no other effect."""
+
     def shape(self, example: Any, known: GradientShape | None) -> GradientShape:
         """Return the layout of a gradient, which may take an example batch to find."""
 
@@ -47,8 +50,12 @@ class InPlaceAdapter:
 
     def __init__(self, learner: TorchLearner, *, attacks: bool) -> None:
         self._learner, self.device = learner, learner.device
-        self._overlap = not attacks  # an attack alters the gradient after the backward pass
+        self._attacks = attacks  # these alter the gradient after the backward pass
         self._copier: GradientCopier | None = None
+
+    def warm_up(self, example: Any) -> None:
+        if not self._attacks:  # which may remember their calls
+            self._learner.backward(next(gathered([example])))
 
     def shape(self, example: Any, known: GradientShape | None) -> GradientShape:
         if not self._learner.size:
@@ -63,7 +70,7 @@ class InPlaceAdapter:
         self._learner.prepare(batch.arrays)
         parameters = self._learner.parameters()  # loading a state may have replaced them
         if self._copier is None or self._copier.parameters[0] is not parameters[0]:
-            self._copier = GradientCopier(parameters, overlap=self._overlap)
+            self._copier = GradientCopier(parameters, overlap=not self._attacks)
         return self._copier.fill(out, partial(self._learner.backward, batch), ready), ""
 
     def apply(self, step: int, update: Tensor, names: Sequence[str]) -> float | None:
@@ -79,6 +86,9 @@ class ArrayAdapter:
     def __init__(self, learner: Any, name: str) -> None:
         self._learner, self._name = learner, name
         self._recomputes = "name" in inspect.signature(learner.gradient).parameters
+
+    def warm_up(self, example: Any) -> None:
+        """Do nothing: the learner may count its calls."""
 
     def shape(self, example: Any, known: GradientShape | None) -> GradientShape:
         if known is not None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import importlib
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
@@ -133,11 +134,18 @@ class Worker:
         self._before: tuple[int, Mapping[str, Array]] | None = None  # an atomic block, and state
         self._error: Exception | None = None
         self._updating = False
+        self._load_kernels(wrapped.size if isinstance(wrapped, TorchLearner) else 0)
 
     def __getattr__(self, name: str) -> Any:
         return getattr(vars(self).get("wrapped"), name)
 
     # ------------------------------------------------------------ the group
+
+    def warm_up(self, example: Any) -> None:
+        """Pay for the first backward pass, and any compilation, before peers have to wait."""
+        if self._learner is not None:
+            with suppress(Exception):  # it recurs, and is reported, in a block
+                self._learner.warm_up(example)
 
     def describe(
         self, address: str, interfaces: Sequence[str], example: Any, known: GradientShape | None
@@ -151,10 +159,8 @@ class Worker:
     def listen(self, group: schemes.GroupSpec, shape: GradientShape) -> Any:
         """Leave the previous group, and return the endpoint for a new one or a `Fault`."""
         self._disconnect()
-        self._shape, rule, count = shape, self._aggregation.rule, self._aggregation.gradients
-        if not isinstance(rule, Mean) or shape.size * count >= MANY:
-            importlib.import_module("learners.reducers.kernels")  # before peers have to wait
-            rule(np.zeros((count, 1), np.float32))
+        self._shape, count = shape, self._aggregation.gradients
+        self._load_kernels(shape.size)
         buffers, messages = max(count, group.size) + 2, 64 * (count + 1) * (count + group.size)
 
         def listen() -> Any:
@@ -194,6 +200,12 @@ class Worker:
         (saved, state), self._before = self._before or (None, {}), None
         if saved == number:
             self.wrapped.load_state(state)
+
+    def _load_kernels(self, size: int) -> None:
+        rule, count = self._aggregation.rule, self._aggregation.gradients
+        if not isinstance(rule, Mean) or size * count >= MANY:
+            importlib.import_module("learners.reducers.kernels")
+            rule(np.zeros((count, 1), np.float32))
 
     def _disconnect(self) -> None:
         if self._transport is not None:

@@ -12,6 +12,7 @@ def use_long_blocks(monkeypatch):
         init(self, *arguments, **options | {"single_steps": False})
 
     monkeypatch.setattr(DataParallelPlanner, "__init__", with_long_blocks)
+    monkeypatch.setattr(DataParallelPlanner, "block_s", 1e6)  # whatever the machine's speed
 
 
 def use_stepwise_loop(monkeypatch):

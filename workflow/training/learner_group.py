@@ -65,6 +65,7 @@ class LearnerGroup:
         self._saved: tuple[int, Any] = (0, None)  # (step, reference) of the newest checkpoint
         self._resumed: Any = None  # reference to the state to resume from
         self.newest: WeightShards | None = None  # these outlive the learners
+        self.example: Any = None  # reference to a micro-batch, on which new learners warm up
         self.digest = ""  # of the current weights, if known
         self.members: dict[str, LearnerMember] = {}
         self._doubted: set[str] = set()  # learners no longer used as a source of state
@@ -365,8 +366,20 @@ class LearnerGroup:
         member.address = about.get("address", member.address)
         if self.initial_state is None:
             self._join(member, "")
-        else:
+        elif self.example is None:
             self._rejoin(member)
+        else:
+            member.behind = self._inbox.expect(
+                self._host.call(member.node, "warm_up", self.example),
+                partial(self._caught_up, member),
+                partial(self._not_warmed_up, member),
+            )
+
+    def _not_warmed_up(self, member: LearnerMember, error: BillowError) -> None:
+        if isinstance(error, PayloadLost):
+            self._caught_up(member, "")
+        else:
+            self.lose(member.node, error)
 
     def _rejoin(self, member: LearnerMember) -> None:
         if self._held is not None:

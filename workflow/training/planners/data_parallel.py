@@ -80,6 +80,7 @@ class DataParallelPlanner:
             return None
         if not first.batches:  # every replay shard has lost its samples
             return skipped_step(first.step, self._quorum)
+        self._learners.example = next(iter(first.batches.values()))
         if (past := self._dealer.past) is not None and first.step in past.rewound:
             past.rewound.remove(first.step)
             self._learners.rewind()
@@ -128,7 +129,7 @@ class DataParallelPlanner:
     def _connect(self, nodes: Sequence[ActorHandle], first: PreparedStep) -> None:
         learners = {member.node: member.address for member in self._learners.able()}
         addresses = [(learners | self.reducers.addresses)[node] for node in nodes]
-        example = next(iter(first.batches.values()))
+        example = self._learners.example
         handshake = self._connector.handshake(
             nodes, addresses, self._group.interfaces, example=example, step=first.step
         )
