@@ -381,7 +381,7 @@ class IngestCoordinator:
 
     def _run_on(self, reader: ReaderState, most: int) -> None:
         """Let the sole reader take up to `most` iterations that are as large as the last."""
-        slots = self.under_way.usual_slots
+        slots = self.under_way.usual_slots or 0
         more: dict[str, Any] = {"arguments": (slots,)} if slots else {}
         call = self._host.gather(
             reader.node,

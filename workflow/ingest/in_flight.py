@@ -120,7 +120,7 @@ class InFlight:
         self.ordered: OrderedStages | None = None  # set if the chain has a time window
         self.stores = False  # whether large arrays go to the object store; see `packing`
         self.sample_bytes: int | None = None  # if the chain determines it
-        self.usual_slots = 0  # for all boxes of the latest iteration that had usable records
+        self.usual_slots: int | None = None  # of the latest iteration that had usable records
         self.partnered = False  # whether boxes need records from secondary streams
         self.stream = ""
         self.begun = False  # whether any iteration of the stream was assigned
@@ -253,7 +253,8 @@ class InFlight:
         """Return how many iterations a sole reader may process without an assignment."""
         room = self._ahead - len(self.ready) - len(self._pending)
         alone = self._per_actor is None and not self.partnered
-        return room if alone and self.begun else 0
+        sized = not self.stores or self.usual_slots is not None
+        return room if alone and sized and self.begun else 0
 
     # ------------------------------------------------------------ assignment
 
