@@ -1,0 +1,148 @@
+"""Stream large 3-D fields live into a run on Ray, beside a bare ADIOS2 reader that keeps them.
+
+Each output has 8 boxes, windows have 4 + 1 frames, and training is almost free. The rate is the
+writer's, from output 16 on. Memory is the fall in the machine's available memory, writer included,
+so the machine must be otherwise idle.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import subprocess
+import sys
+import tempfile
+import threading
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import psutil
+
+from benchmarks.common.processes import call
+from benchmarks.common.rows import row, show
+from workflow.streams.adios.engine import adios2
+from workflow.utils.processes import python_environment
+
+HERE = "benchmarks.streaming.large_fields"
+OUTPUTS, WARM_UP, BOXES, PLANE = 40, 16, 8, (256, 256)
+SMALL, LARGE = 128, 1280  # planes of an output: 32 and 320 MiB
+BUDGET_MB = 4096
+
+
+@contextmanager
+def stream(mode: str, interface: str) -> Iterator[Any]:
+    io = (owner := adios2.Adios()).declare_io("io")
+    io.set_engine("SST")
+    limits = {"QueueLimit": "2", "OpenTimeoutSecs": "120"}
+    io.set_parameters(limits | {"DataTransport": "WAN", "NetworkInterface": interface})
+    with adios2.Stream(io, "live", mode) as opened:
+        yield opened
+    del owner
+
+
+def write(planes: int, interface: str = "lo") -> None:
+    """Write the outputs, and print the seconds per MB."""
+    shape, depth, times = (planes, *PLANE), planes // BOXES, []
+    field = np.random.default_rng(0).standard_normal(shape, np.float32)
+    with stream("w", interface) as out:
+        for _ in range(OUTPUTS):
+            out.begin_step()
+            for z in range(0, planes, depth):
+                out.write("u", field[z : z + depth], shape, [z, 0, 0], [depth, *PLANE])
+            out.end_step()
+            times.append(time.perf_counter())
+    print((times[-1] - times[WARM_UP - 1]) / (OUTPUTS - WARM_UP) / (field.nbytes / 1e6))
+
+
+def read() -> None:
+    with stream("r", "lo") as source:
+        kept = [source.read("u") for _ in source.steps()]
+    assert len(kept) == OUTPUTS
+
+
+def config(contact: str = "live.sst") -> dict[str, Any]:
+    window = {"use": "transforms.fields:NextStep", "records": ["u"], "history": 4}
+    network = {"use": "benchmarks.training.feed:LastChannel"}
+    return {
+        "source": {"contact": contact},
+        "transforms": {"count": 1, "chain": [window]},
+        "replay": {"batch_size": 2, "reservoir": 100, "batches_per_sample": 0.02},
+        "learners": {
+            "count": 1,
+            "optimizer": {"use": "torch.optim:AdamW"},
+            "model": {"use": "learners.supervised:Supervised", "network": network},
+        },
+    }
+
+
+def python(code: str) -> list[str]:
+    """Return a command that runs a function of this module."""
+    return [sys.executable, "-c", f"from {HERE} import *; {code}"]
+
+
+def data_gb(planes: int) -> float:
+    return 4e-9 * OUTPUTS * planes * math.prod(PLANE)
+
+
+@contextmanager
+def memory_taken() -> Iterator[list[float]]:
+    """Yield a list whose item is the largest fall in available memory so far, in GB."""
+    first, taken, done = psutil.virtual_memory().available, [0.0], threading.Event()
+
+    def watch() -> None:
+        while not done.wait(0.2):
+            taken[0] = max(taken[0], (first - psutil.virtual_memory().available) / 1e9)
+
+    threading.Thread(target=watch, daemon=True).start()
+    try:
+        yield taken
+    finally:
+        done.set()
+
+
+def beside_writer(command: Sequence[str], planes: int, folder: Path) -> float:
+    """Run a reader, and return the writer's milliseconds per MB."""
+    options: dict[str, Any] = {"cwd": folder, "text": True, "env": python_environment()}
+    with subprocess.Popen(python(f"write({planes})"), stdout=subprocess.PIPE, **options) as writer:
+        try:
+            call(command, folder=folder)
+            return 1e3 * float(writer.communicate(timeout=60)[0].split()[-1])
+        finally:
+            writer.kill()
+
+
+def billow(planes: int, *overrides: str) -> tuple[float, float, float]:
+    """Return the milliseconds per MB, and the GB taken in all and by the driver."""
+    with tempfile.TemporaryDirectory() as name, memory_taken() as taken:
+        (folder := Path(name)).joinpath("c.yaml").write_text(json.dumps(config()))
+        command = [sys.executable, "-m", "billow", "run", "c.yaml", *overrides, "--out", "run"]
+        cost = beside_writer(command, planes, folder)
+        summary = json.loads((folder / "run/summary.json").read_text())
+    assert summary["ledger_closed"]
+    assert not summary["frames_lost"]
+    return cost, taken[0], summary["peak_memory_bytes"]["driver"] / 1e9
+
+
+def run(quick: bool = False) -> list[dict[str, Any]]:
+    """Return rate and memory for 32 MiB outputs and, unless `quick`, for 320 MiB."""
+    with tempfile.TemporaryDirectory() as name:
+        bare = beside_writer(python("read()"), SMALL, Path(name))
+    cost, memory, driver = billow(SMALL)
+    rows = [
+        row("32 MiB outputs", "ms per MB", cost, "bare SST reader", bare),
+        row("32 MiB outputs, memory", "GB", memory, "the data", data_gb(SMALL)),
+        row("32 MiB outputs, driver", "GB", driver),
+    ]
+    if not quick:
+        large, memory, driver = billow(LARGE, f"replay.memory_mb={BUDGET_MB}")
+        rows += [
+            row("320 MiB outputs", "ms per MB", large, "32 MiB outputs", cost),
+            row("320 MiB outputs, memory", "GB", memory, "the budget", BUDGET_MB * 2**20 / 1e9),
+            row("320 MiB outputs, driver", "GB", driver),
+        ]
+    show("Large fields", rows, 2)
+    return rows
