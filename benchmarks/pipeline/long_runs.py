@@ -1,6 +1,6 @@
 """Time to resume, report on and open the page of a long run, against a short one.
 
-python -m benchmarks.pipeline.long_runs [--steps N]        (or `billow bench long-runs`)
+python -m benchmarks.pipeline.long_runs [--steps N]        (or `billow bench long_runs`)
 
 Training a million steps takes too long for a benchmark. Instead, the journal of a real run of 200
 steps is preceded by renumbered copies of its step events, and the caches are brought up to date as
