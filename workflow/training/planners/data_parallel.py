@@ -119,7 +119,9 @@ class DataParallelPlanner:
         dealer = self._dealer
         if self._votes is not None:
             return self._votes.result is not None or self._votes.coordinator.ready()
-        if dealer.recompute or dealer.past or len(names) >= dealer.quorum:
+        # After a skipped step, the quorum was evidently too few.
+        wanted = len(self._learners.members) if self._skipped_in_row else dealer.quorum
+        if dealer.recompute or dealer.past or len(names) >= wanted:
             self._short_since = None
             return True
         self._short_since = self._short_since or time.monotonic()
