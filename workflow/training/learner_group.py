@@ -225,9 +225,14 @@ class LearnerGroup:
         self, windows: Any, take: Callable[[Any], None], *, method: str = "evaluate_windows"
     ) -> None:
         """Evaluate the referenced windows on one learner and pass the result to `take`."""
+
+        def lost(node: ActorHandle, error: BillowError) -> None:
+            if not isinstance(error, PayloadLost):  # lost samples cost only this pass
+                self.lose(node, error)
+
         for member in self.able()[:1]:
             call = self._host.call(member.node, method, windows)
-            self._inbox.expect(call, take, on_actor_lost(partial(self.lose, member.node)))
+            self._inbox.expect(call, take, on_actor_lost(partial(lost, member.node)))
 
     def source(self, but: LearnerMember | None = None) -> LearnerMember | None:
         """Choose a trusted learner to copy state from, preferring one that is in sync."""

@@ -41,15 +41,15 @@ def assert_checkpointed(folder, number):
 
 @pytest.mark.parametrize("number", STOPS, ids=lambda number: number.name)
 def test_inline_and_the_handlers_are_restored(config, tmp_path, monkeypatch, number):
-    gradient = TorchLearner.gradient
+    backward = TorchLearner.backward
 
-    def signalling(self, batch, name=""):
+    def signalling(self, batch, out=None):
         if batch.step == 3:
             signal.raise_signal(number)
             signal.raise_signal(signal.SIGTERM)  # schedulers signal more than once
-        return gradient(self, batch, name)
+        return backward(self, batch, out)
 
-    monkeypatch.setattr(TorchLearner, "gradient", signalling)
+    monkeypatch.setattr(TorchLearner, "backward", signalling)
     before = [signal.getsignal(n) for n in STOPS]
     assert main(["run", str(config), *ENDLESS, "--inline", "--out", str(tmp_path)]) == 130
     assert [signal.getsignal(n) for n in STOPS] == before

@@ -116,10 +116,8 @@ class Trust:
                     self._suspects[node.name] = why
                     self._learners.replace_diverged(node.name, step, why)
             return True
-        everyone = self._reducers.wanted and len(self._reducers.ready()) == len(
-            self._reducers.nodes
-        )
-        if everyone and votes.total() == len(owners):
+        present = sum(node.kind == "reducer" for node in nodes)
+        if 0 < present == len(self._reducers.nodes) and votes.total() == len(owners):
             results = {nodes[rank].name: digests[rank] for rank in owners}
             raise QuorumError(
                 f"reducer.replicas: in training step {step}, fewer than {majority(self._copies)} "
