@@ -35,14 +35,8 @@ def check(finished, moment):
     return summary
 
 
-@pytest.mark.parametrize(
-    "node",
-    [
-        pytest.param("rank-0", marks=pytest.mark.slow),
-        pytest.param("rank-1", marks=pytest.mark.slow),
-        "producer",
-    ],
-)
+@pytest.mark.slow
+@pytest.mark.parametrize("node", ["rank-0", "rank-1", "producer"])
 def test_a_killed_producer_is_lost_and_never_an_end(run_small, node, moment):
     finished = run_small(*LONGER, kill(node, moment), inline=False)
     summary = check(finished, moment)
@@ -65,6 +59,7 @@ def test_a_lost_producer_is_restarted_when_the_config_says_so(run_small, moment)
     assert epochs == {"khi", "khi#2"}
 
 
+@pytest.mark.slow
 def test_a_killed_transform_actor_is_replaced_and_its_boxes_go_to_the_survivor(run_small, moment):
     finished = run_small(*LONGER, kill("transform-1", moment), inline=False)
     summary = check(finished, moment)
@@ -189,6 +184,7 @@ def test_a_frozen_shard_or_reducer_is_taken_down_and_replaced(
     assert summary["weights_digest"] == clean.summary["weights_digest"], moment
 
 
+@pytest.mark.slow
 def test_a_frozen_learner_misses_a_deadline_and_is_replaced(run_small, reference_run, moment):
     finished = run_small(
         *LONGER,

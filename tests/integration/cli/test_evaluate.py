@@ -54,6 +54,7 @@ def table(path):
         return list(csv.DictReader(file))
 
 
+@pytest.mark.slow
 def test_a_run_is_judged_on_a_simulation_that_it_has_not_seen(run_small, light, tmp_path, capsys):
     folder = run_small(inline=True, text=light).folder
     seen, unseen = (series(light, tmp_path / f"{seed}.bp5", seed) for seed in (5, 1001))
@@ -77,6 +78,7 @@ def test_a_run_is_judged_on_a_simulation_that_it_has_not_seen(run_small, light, 
     assert "| linear model" in capsys.readouterr().out  # fitted to the replay buffer
 
 
+@pytest.mark.slow
 def test_a_posterior_is_evaluated_and_exported_from_its_checkpoint(run_small, light, capsys):
     config = yaml.safe_load(light)
     config["learners"]["model"] = INVERSION | {"use": "learners.posterior:CalibratedInversion"}

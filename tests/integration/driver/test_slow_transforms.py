@@ -55,6 +55,7 @@ def learnt_from(finished):
     return [e["step"] for e in finished.events("stream/iteration")]
 
 
+@pytest.mark.slow
 def test_a_slow_transform_loses_nothing_where_the_choice_is_to_spill(run_slow):
     finished = run_slow(on_full="spill", queue=2)
     summary = check(finished)

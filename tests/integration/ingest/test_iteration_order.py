@@ -45,6 +45,7 @@ def test_all_iterations_are_used_in_order_of_arrival(tmp_path, numbers, readers)
     assert list(run.sample.insert.step) == [n for i, n in enumerate(numbers) if i % 4 != 2]
 
 
+@pytest.mark.slow
 def test_a_resumed_run_equals_the_unbroken_run(tmp_path, shuffled):
     whole = billow.run(config_for(shuffled), out=tmp_path / "whole", inline=True)
     for steps in (1, 3, 7):

@@ -110,6 +110,7 @@ def test_a_recorded_run_keeps_its_partner_too_and_is_learnt_from_again(learn, tm
     assert_same(live, learn(archive, partners, inline=True, name="again", stream=stream))
 
 
+@pytest.mark.slow
 def test_two_recordings_teach_what_one_teaches(learn, one_stream, tmp_path):
     assert kit.start(tmp_path, "--engine", "bp5", "--radiation", RADIATION).wait(60) == 0
     partners = {"radiation": str(tmp_path / "radiation.bp5")}

@@ -21,6 +21,7 @@ def faults(finished):
 
 
 @pytest.mark.usefixtures("ray_session")
+@pytest.mark.slow
 def test_on_ray_a_liar_and_a_kill_change_no_bit_and_the_liar_is_named(run_small, reference_run):
     clean = reference_run("replay.parts=1", SHORT)  # without votes
     kill = "faults=[{at_step: 8, node: learner-2}]"
@@ -239,6 +240,7 @@ def test_a_part_that_too_few_made_goes_through_a_rule_that_bears_a_lie(run_small
 @pytest.mark.parametrize(
     ("placement", "learners", "parts"), [("Redrawn", 6, 2), ("Fixed", 6, 2), ("Latin", 15, 25)]
 )
+@pytest.mark.slow
 def test_who_computes_the_same_part_is_a_choice(
     run_small, reference_run, placement, learners, parts
 ):

@@ -24,6 +24,7 @@ def few(table):
     return windows, [table["votes"].labels(window) for window in windows]
 
 
+@pytest.mark.slow
 def test_an_unseen_workload_is_diagnosed(table):
     faults = [fault for one in table.values() for fault in one.faults]
     assert len(faults) >= 300
