@@ -363,3 +363,7 @@ def test_blocks_can_be_resumed_and_replayed(peers, tmp_path, shared):
 def test_options_that_do_not_combine_are_refused(run_small, settings, message):
     with pytest.raises(ConfigError, match=message):
         run_small(*settings, inline=True)
+
+
+def test_an_inline_run_needs_none_of_the_clusters_interfaces(peers):
+    peers([FOUR], "cluster.interfaces=[absent0, absent1]")

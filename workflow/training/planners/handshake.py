@@ -55,6 +55,7 @@ class Connector:
     ) -> Handshake:
         """Connect learners, followed by any reducers. `example` refers to a micro-batch."""
         learners = [node for node in nodes if node.kind == "learner"]
+        interfaces = () if self._inline else interfaces  # this host need not have them
         described = yield Request(
             "describe",
             [

@@ -125,7 +125,7 @@ class PipelinePlanner:
         addresses = [self._learners.members[node.name].address for node in nodes]
         copies = [self.reducers.copies[actor_index(node.name) % len(routes)] for node in nodes]
         yield Request("load", [(self._split, example, *some[0]) for some in copies])
-        if interfaces := self._group.interfaces:
+        if (interfaces := self._group.interfaces) and not self._inline:
             addresses = yield Request("address", [interfaces[:1]] * len(nodes))
         place = partial(
             GroupSpec,
