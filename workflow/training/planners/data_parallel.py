@@ -129,8 +129,8 @@ class DataParallelPlanner:
         return waited_s > self._driver.patience_s / (1 + self._skipped_in_row)
 
     def _connect(self, nodes: Sequence[ActorHandle], first: PreparedStep) -> None:
-        learners = {member.node: member.address for member in self._learners.able()}
-        addresses = [(learners | self.reducers.addresses)[node] for node in nodes]
+        known = {m.node: m.address for m in self._learners.able()} | self.reducers.addresses
+        addresses = [known[node] for node in nodes]
         example = self._learners.example
         handshake = self._connector.handshake(
             nodes, addresses, self._group.interfaces, example=example, step=first.step
@@ -140,9 +140,8 @@ class DataParallelPlanner:
     def _timeout_s(self, step_s: float) -> float:
         """Wait less for redundant work, and longer if the step has timed out on all ranks."""
         timeout_s = self._config.reducer.deadline_s
-        if self._votes and not self._driver.inbox.waits_for(
-            self._group.nodes
-        ):  # none is validating
+        # A pending call, such as a validation, may keep a voter from starting the block.
+        if self._votes and not self._driver.inbox.waits_for(self._group.nodes):
             timeout_s = min(timeout_s, max(LEAST_S, 10 * step_s))
         slow_s = 2 * step_s if math.isfinite(step_s) else 0.0
         return float(max(timeout_s * 2 ** min(self._timeouts, 8), slow_s))
