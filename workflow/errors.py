@@ -8,6 +8,8 @@
     │   ├── StreamBroken            the peer disappeared without closing the stream
     │   └── StreamTimeout           the peer did not connect or respond in time
     ├── NodeLost                    an actor died or was killed
+    │   ├── DeviceFailed            its GPU raised an error, and the process cannot use it again
+    │   ├── StartRefused            it lacks a module or a usable GPU where it was started
     │   └── PayloadLost             an input of a call was lost with the machine that stored it
     ├── ClusterLost                 the cluster's head node failed, and all actors with it
     ├── QuorumError                 too few learners or reducers are available or agree
@@ -20,6 +22,8 @@ translated in the module that wraps the engine.
 """
 
 from pathlib import Path
+
+MISPLACED = "it was given an excluded GPU"  # the message of a NodeLost that is no failure
 
 
 def sanitise_text(text: object) -> str:
@@ -57,6 +61,14 @@ class StreamTimeout(StreamError):
 
 class NodeLost(BillowError):
     """An actor died or was killed."""
+
+
+class DeviceFailed(NodeLost):
+    """An actor's GPU raised an error, after which its process cannot use it again."""
+
+
+class StartRefused(NodeLost):
+    """An actor lacks a module or a usable GPU where it was started."""
 
 
 class PayloadLost(NodeLost):

@@ -125,7 +125,7 @@ class IngestCoordinator:
         for reader in list(self.readers.values()):
             if reader.call is None or reader.node.pid is None:  # idle, or being started
                 continue
-            if time.monotonic() - reader.call.made_at > STUCK_S:
+            if self._inbox.silent_s(reader.call) > STUCK_S:
                 why = f"it hung in '{reader.call.method}' when its stream was lost"
                 self.lose(reader, NodeLost(why))
                 continue
@@ -217,7 +217,6 @@ class IngestCoordinator:
 
     def watch(self) -> None:
         """Kill unresponsive actors, which would otherwise stall the simulation."""
-        now = time.monotonic()
         self.matching.watch()
         asked = readers.any_requesting(self.readers.values(), begun=self.under_way.begun)
         self.standing.listen(asked=asked, last_iteration=self._last())
@@ -231,7 +230,7 @@ class IngestCoordinator:
             if reader.call.method == "open" and self.under_way.begun:
                 continue  # the writer admits it at its next step, which may take any time
             limit_s = self._silent_s + readers.extra_time_s(reader.call, self._open_deadline_s)
-            if now - reader.call.made_at > limit_s:
+            if self._inbox.silent_s(reader.call) > limit_s:
                 self.lose(reader, NodeLost(f"unresponsive for more than {limit_s:g} s"))
 
     def lose(self, reader: ReaderState, error: BillowError) -> None:

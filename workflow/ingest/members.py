@@ -186,8 +186,7 @@ class MemberIngest(IngestCoordinator):
         """Note a stall. Every call has its own timeout."""
         self.standing.listen(asked=self.under_way.room(), last_iteration=self.under_way.newest)
         for reader in [*self.readers.values()]:
-            waited_s = time.monotonic() - reader.call.made_at if reader.call else 0.0
-            if not reader.opened and waited_s > STARTUP_S:
+            if not reader.opened and self._inbox.silent_s(reader.call) > STARTUP_S:
                 self.lose(reader, NodeLost(f"it did not start within {STARTUP_S:g} s"))
 
     def waiting_for(self) -> str:

@@ -121,7 +121,7 @@ class StreamJoin:
             partner.way.again()
             partner.reset()
             if partner.call is not None and partner.node.pid is not None:
-                if time.monotonic() - partner.call.made_at > STUCK_S:
+                if self._inbox.silent_s(partner.call) > STUCK_S:
                     self._lose(partner, NodeLost(f"it hung in '{partner.call.method}'"))
                 else:
                     self._inbox.forget(partner.call)
@@ -367,7 +367,7 @@ class StreamJoin:
             if partner.call.method == "open" and self._under_way.begun:
                 continue  # the writer admits it at its next step, which may take any time
             limit_s = self._silent_s + extra_time_s(partner.call, self._open_deadline_s)
-            if time.monotonic() - partner.call.made_at > limit_s:
+            if self._inbox.silent_s(partner.call) > limit_s:
                 self._lose(partner, NodeLost(f"unresponsive for more than {limit_s:g} s"))
 
     def _lose(self, partner: SecondaryStream, error: BillowError) -> None:

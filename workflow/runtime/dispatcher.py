@@ -8,8 +8,9 @@ import time
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field
 from typing import Any
+from weakref import WeakKeyDictionary
 
-from workflow.diagnosis.collector import MOVED
+from workflow.diagnosis.collector import DELIBERATE
 from workflow.errors import BillowError, NodeLost
 from workflow.runtime.executor import ActorFuture, ActorHandle, Executor
 from workflow.state.journal import Journal
@@ -19,9 +20,22 @@ log = logging.getLogger(__name__)
 
 STARTUP_S = 120.0  # this much of an actor's start-up does not count against a call's timeout
 RESTART_WINDOW_S = 3600.0
+OWN_WORK_S = 1.0  # of the driver between two turns; a longer delay does not count for timeouts
 
 Take = Callable[[Any], None]
 Fail = Callable[[BillowError], None]
+
+
+@dataclass(frozen=True)
+class _Pending:
+    """The handlers of a call, and its limits; see `Dispatcher.expect`."""
+
+    take: Take
+    failed: Fail
+    raised: Callable[[Exception], None] | None
+    since: float  # on the dispatcher's clock
+    within_s: float
+    slow_s: float
 
 
 class Dispatcher:
@@ -29,33 +43,53 @@ class Dispatcher:
 
     def __init__(self, host: Executor) -> None:
         self._host = host
-        self._waiting: dict[ActorFuture, tuple[Take, Fail]] = {}
-        self._due: dict[ActorFuture, tuple[float, float]] = {}  # time.monotonic(), seconds allowed
+        self._waiting: dict[ActorFuture, _Pending] = {}
+        self._now, self._turned_at = 0.0, time.monotonic()
+        self._heard_at: WeakKeyDictionary[ActorHandle, float] = WeakKeyDictionary()
         self.raised: set[str] = set()  # the methods in which an actor raised an unexpected error
         self.unrecorded: set[str] = set()  # the methods whose result made its handler raise
 
     def expect(
-        self, call: ActorFuture, take: Take, failed: Fail, within_s: float = math.inf
+        self,
+        call: ActorFuture,
+        take: Take,
+        failed: Fail,
+        within_s: float = math.inf,
+        *,
+        slow_s: float = 0.0,
+        raised: Callable[[Exception], None] | None = None,
     ) -> ActorFuture:
         """Register handlers for a call, and return the call.
 
         Args:
             call: The pending call.
             take: Called with the result metadata.
-            failed: Called with the BillowError if the call fails. Other exceptions propagate.
-            within_s: Timeout in seconds. When it expires, the actor is killed and `failed`
-                receives NodeLost.
+            failed: Called with the BillowError if the call fails.
+            within_s: If the actor is silent for this long, it is killed and `failed` receives
+                NodeLost.
+            slow_s: For this long, the actor does not count as silent while the call is pending.
+            raised: Called with any other exception of the actor, which otherwise propagates.
         """
-        self._waiting[call] = (take, failed)
-        if within_s < math.inf:
-            self._due[call] = (time.monotonic() + within_s, within_s)
+        self._waiting[call] = _Pending(take, failed, raised, self._now, within_s, slow_s)
         return call
 
     def forget(self, call: ActorFuture | None) -> None:
         """Stop tracking a call and ignore its result."""
         if call is not None:
             self._waiting.pop(call, None)
-            self._due.pop(call, None)
+
+    def now(self) -> float:
+        """Return the seconds for which the driver has listened. Use this clock for timeouts.
+
+        It stands still while the driver is busy or suspended, so that no actor is blamed for that.
+        """
+        return self._now
+
+    def silent_s(self, call: ActorFuture | None) -> float:
+        """Return how long a pending call has waited without any answer from its actor, or 0."""
+        if call is None or call not in self._waiting:
+            return 0.0
+        return self._now - max(self._waiting[call].since, self._heard_at.get(call.node, 0.0))
 
     def __len__(self) -> int:
         return len(self._waiting)
@@ -74,41 +108,46 @@ class Dispatcher:
 
     def turn(self, timeout_s: float) -> None:
         """Wait up to `timeout_s`, dispatch completed calls oldest first, and check timeouts."""
-        self._answer(self._host.wait(list(self._waiting), timeout_s))
+        done = self._host.wait(list(self._waiting), timeout_s)
+        before, self._turned_at = self._turned_at, time.monotonic()
+        self._now += min(self._turned_at - before, timeout_s + OWN_WORK_S)
+        self._answer(done)
         self._kill_unresponsive()
 
     def _answer(self, there: Sequence[ActorFuture]) -> None:
         for call in there:
-            handlers = self._waiting.pop(call, None)
-            self._due.pop(call, None)
-            if handlers is None:
+            pending = self._waiting.pop(call, None)
+            if pending is None:
                 continue  # an earlier handler discarded this call
-            take, failed = handlers
+            self._heard_at[call.node] = self._now
             noted = self.raised
             try:
                 try:
                     receipt = self._host.result(call)
                 except BillowError as e:
-                    failed(e)
+                    pending.failed(e)
+                    continue
+                except Exception as e:
+                    if pending.raised is None:
+                        raise
+                    pending.raised(e)
                     continue
                 noted = self.unrecorded
-                take(receipt)
+                pending.take(receipt)
             except Exception:  # the run must know whether its state can still be saved
                 noted.add(call.method)
                 raise
 
     def _kill_unresponsive(self) -> None:
-        now = time.monotonic()
-        for call, (due, within_s) in list(self._due.items()):
-            if call in self._due and call.node.host is None and now - call.made_at < STARTUP_S:
-                self._due[call] = now + within_s, within_s  # the actor is still starting
-                continue
-            if now <= due or call not in self._due:
-                continue
-            del self._due[call]
-            _, failed = self._waiting.pop(call)
-            self._host.kill(call.node)
-            failed(NodeLost(f"{call.node.name}: killed after no response for {within_s:g} s"))
+        for call, pending in list(self._waiting.items()):
+            starting = call.node.host is None and pending.within_s < math.inf
+            if self._now - pending.since < max(pending.slow_s, STARTUP_S * starting):
+                self._heard_at[call.node] = self._now
+            elif pending.within_s < math.inf and self.silent_s(call) > pending.within_s:
+                del self._waiting[call]
+                self._host.kill(call.node)
+                why = f"{call.node.name}: killed after no response for {pending.within_s:g} s"
+                pending.failed(NodeLost(why))
 
 
 @dataclass
@@ -131,7 +170,7 @@ class RestartBudget:
 
     def note(self, name: str, why: str) -> None:
         """Count a restart, and raise NodeLost if it exceeds the limit."""
-        if why == MOVED:
+        if why in DELIBERATE:
             return
         log.warning("%s was lost: %s", name, why)
         self.by_node[name] = self.by_node.get(name, 0) + 1

@@ -30,6 +30,15 @@ class ActorHandle:
     engine: Any = field(repr=False)
     pid: int | None = None
     host: str | None = None
+    gpus: str = ""  # the IDs of those that are reserved for it, separated by commas
+
+
+@dataclass(frozen=True)
+class Exclusion:
+    """The hardware that gets no more actors, or "", and whether a replacement fits elsewhere."""
+
+    hardware: str = ""
+    room: bool = False
 
 
 @dataclass(eq=False, kw_only=True)
@@ -206,6 +215,10 @@ class Executor(Protocol):
         """Kill an actor immediately."""
         ...
 
+    def exclude(self, node: ActorHandle, *, whole_host: bool) -> Exclusion:
+        """Keep new actors off an actor's GPU or, without one or with `whole_host`, its host."""
+        ...
+
     def close(self) -> None: ...
 
 
@@ -295,6 +308,9 @@ class InlineExecutor:
 
     def kill(self, node: ActorHandle) -> None:
         self._dead.add(node)
+
+    def exclude(self, node: ActorHandle, *, whole_host: bool) -> Exclusion:
+        return Exclusion()
 
     def close(self) -> None:
         self._dead.clear()

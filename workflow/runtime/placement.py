@@ -68,6 +68,10 @@ class Placer:
             self._counts.update((chosen.id, each) for each in kinds)
         return chosen
 
+    def displace(self, name: str) -> None:
+        """Let an actor's replacement go elsewhere. Its present place stays taken."""
+        self._homes.pop(name, None)
+
     def _fits(self, node: ClusterNode, kinds: Sequence[str]) -> bool:
         return all(
             sum(n * (self._counts[node.id, kind] + (kind in kinds)) for kind, n in each.items())

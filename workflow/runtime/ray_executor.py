@@ -15,7 +15,7 @@ import signal
 import socket
 import sys
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -25,11 +25,18 @@ import ray.exceptions
 from ray.util.metrics import Counter
 
 from workflow.diagnosis import activity
-from workflow.errors import ClusterLost, ConfigError, NodeLost, PayloadLost
+from workflow.errors import MISPLACED, ClusterLost, ConfigError, NodeLost, PayloadLost, StartRefused
 from workflow.garbage import PausingCollection, resume_collection
 from workflow.recipes import invoke
 from workflow.runtime import memory, ray_start
-from workflow.runtime.executor import ActorFuture, ActorHandle, flatten, process_info, unflatten
+from workflow.runtime.executor import (
+    ActorFuture,
+    ActorHandle,
+    Exclusion,
+    flatten,
+    process_info,
+    unflatten,
+)
 from workflow.runtime.head_monitor import HeadMonitor
 from workflow.runtime.placement import (
     READERS,
@@ -60,6 +67,7 @@ GATHER_S = 0.03  # `gather` waits this long for each further result, polling fas
 GATHER_MAX_S = 0.15  # and returns this long after the first one at the latest
 REFRESH_S = 1.0  # interval at which the cluster's nodes and resources are queried
 REFUSAL = f"{ConfigError.__module__}.ConfigError: "  # begins the last line of such a traceback
+HELD = "\nIts GPUs: "  # follows the traceback of a failed start
 CLEAN_S = 20.0  # timeout for removing files on other nodes
 
 
@@ -98,24 +106,40 @@ class _Heap:
 
 
 class _Actor:
-    """The Ray actor class that wraps one Billow actor."""
+    """The Ray actor class that wraps one Billow actor.
+
+    Ray cannot be told to avoid a GPU. An actor that is given one of the `excluded` (host, ID) pairs
+    stays empty and keeps its reservation, so that its replacement gets another.
+    """
 
     def __init__(
-        self, factory: Callable[..., Any], arguments: Mapping[str, Any], measured: str = ""
+        self,
+        factory: Callable[..., Any],
+        arguments: Mapping[str, Any],
+        measured: str = "",
+        excluded: Collection[tuple[str, str]] = (),
     ) -> None:
         activity.publish()
         ids = [str(one) for one in ray.get_gpu_ids()] if ray.is_initialized() else []
         if ids and sys.platform == "linux":
             # Ray sets the variable of only one make, which it may have mistaken.
             os.environ |= gpu_variables.only(ids) | {gpu_variables.RESERVED: ",".join(ids)}
-        self.node = factory(**arguments)
+        self._gpus = ",".join(ids)
+        self._misplaced = any((socket.gethostname(), one) in excluded for one in ids)
+        try:
+            self.node = None if self._misplaced else factory(**arguments)
+        except Exception as e:
+            e.add_note(HELD.lstrip() + (self._gpus or "none"))
+            raise
         resume_collection()
         self._heap = _Heap()
         self._meter = _Meter(measured) if measured else None
         self._late: Exception | None = None  # deferred to the next `gather`
 
     def about(self) -> dict[str, Any]:
-        return process_info() | {"address": ray.util.get_node_ip_address()}  # type: ignore[no-untyped-call]
+        address = ray.util.get_node_ip_address()  # type: ignore[no-untyped-call]
+        own = {"address": address, "gpus": self._gpus, "misplaced": self._misplaced}
+        return process_info() | own
 
     def invoke(self, order: tuple[Any, ...], *payloads: Any) -> Any:
         """Execute `order`: (method, wait_s, spans, flat arguments, positions of `payloads`)."""
@@ -268,6 +292,8 @@ class RayExecutor:
         self._counts: dict[str, int] = {}  # actors of the run, by kind
         self.avoided: set[str] = set()  # hosts that get new actors only as a last resort
         self._moved: set[tuple[str, str | None]] = set()  # (actor, host) that it was meant to leave
+        self._excluded: set[tuple[str, str]] = set()  # GPUs, as (host, ID)
+        self._placeholders: set[ActorHandle] = set()  # the empty actors that hold them
         self._local_writer = False
         self._spill_folder: Path | None = None
         self._fatal: ConfigError | None = None  # raised by the next `wait`
@@ -334,6 +360,19 @@ class RayExecutor:
             self.avoided.add(host)
         return allowed
 
+    def exclude(self, node: ActorHandle, *, whole_host: bool) -> Exclusion:
+        if node.host is None:
+            return Exclusion()
+        if (whole_host or not node.gpus) and self.avoid(node.host):
+            return Exclusion(f"host {node.host}", room=self.can_move(node))
+        if whole_host or not node.gpus:
+            return Exclusion()
+        self._excluded |= {(node.host, one) for one in node.gpus.split(",")}
+        self._placer.displace(node.name)
+        if not (room := not self.lacks(self._counts)):
+            self._counts[node.kind] = self._counts.get(node.kind, 1) - 1
+        return Exclusion(f"GPU {node.gpus} of {node.host}", room=room)
+
     def can_move(self, actor: ActorHandle) -> bool:
         """Reserve a place for an actor's replacement on a host that is not avoided, if any."""
         returned = (actor.name, actor.host) in self._moved  # Ray found no room after all
@@ -384,6 +423,7 @@ class RayExecutor:
         Without them some actors would stay unscheduled until more machines join.
         """
         there = ray.cluster_resources()
+        there["GPU"] = there.get("GPU", 0) - len(self._excluded)
         cpus = math.fsum(self._cpus.get(kind, 0) * n for kind, n in nodes.items())
         gpus = math.fsum(required_gpus(self._gpus.get(kind, 0), n) for kind, n in nodes.items())
         wanted = {"CPU": round(cpus, 4), "GPU": round(gpus, 4)}
@@ -415,7 +455,12 @@ class RayExecutor:
                 runtime_env=tuned if kind in READERS else None,
                 **self._placement(name, kind, on),
             )
-            .remote(PausingCollection(factory), dict(arguments), "" if self._alone else name)
+            .remote(
+                PausingCollection(factory),
+                dict(arguments),
+                "" if self._alone else name,
+                self._excluded,
+            )
         )
         node = ActorHandle(name=name, kind=kind, engine=actor)
         self._nodes.append(node)
@@ -477,7 +522,7 @@ class RayExecutor:
 
     def result(self, call: ActorFuture) -> Any:
         try:
-            return ray.get(call.receipt)
+            value = ray.get(call.receipt)
         except ray.exceptions.RayTaskError as e:
             if isinstance(e.cause, ray.exceptions.RayError):  # an argument or its source was lost
                 raise PayloadLost(
@@ -490,22 +535,35 @@ class RayExecutor:
             raise NodeLost(f"{call.node.name}: its process died ({_failure_reason(e)})") from e
         except ray.exceptions.RayError as e:  # out of memory, an object lost, a node gone
             raise NodeLost(f"{call.node.name}: {type(e).__name__} ({_failure_reason(e)})") from e
+        if call.method == "start":
+            call.node.gpus = value["gpus"]
+            if value["misplaced"]:
+                self._placeholders.add(call.node)
+                raise NodeLost(MISPLACED)
+        return value
 
     def _start_failure(self, actor: ActorHandle, trace: str) -> NodeLost:
-        """Explain a failed start. A missing module or a ConfigError ends the run."""
+        """Explain a failed start. A missing module or a ConfigError ends the run.
+
+        For a learner, that is left to its group, which knows whether the others have started.
+        """
         hosts = (node.host for node in self._cluster if f"ip={node.address}," in trace)
         host = next(hosts, getattr(self._homes.get(actor.name), "host", socket.gethostname()))
+        trace, _, gpus = trace.strip().partition(HELD)
+        actor.host, actor.gpus = host, gpus.replace("none", "")
         missing = re.search(r"No module named '[\w.]+'", trace)
-        why = missing[0] if missing else trace.strip().rpartition("\n")[2][:600]
-        text = f"{actor.name} cannot start on {host}: {why}"
-        if missing and not self._failed:
-            self._fatal = ConfigError(
-                f"{text}. Install it on every node, start Billow in a shared folder that holds "
-                "it, or ship it with `billow submit --address`."
+        why = missing[0] if missing else trace.rpartition("\n")[2][:600]
+        text = f"{actor.name} cannot start on {host}: {why.removeprefix(REFUSAL)}"
+        if not (missing or why.startswith(REFUSAL)):
+            return NodeLost(text)
+        if missing:
+            text += (
+                ". Install it on every node, start Billow in a shared folder that holds it, or "
+                "ship it with `billow submit --address`."
             )
-        elif why.startswith(REFUSAL) and not self._failed:
-            self._fatal = ConfigError(text.replace(REFUSAL, ""))
-        return NodeLost(text)
+        if actor.kind != "learner" and not self._failed:
+            self._fatal = ConfigError(text)
+        return StartRefused(text)
 
     def fetch(self, payload: Any) -> Any:
         try:
@@ -538,6 +596,8 @@ class RayExecutor:
         return self._dead - self._dead_before
 
     def kill(self, node: ActorHandle) -> None:
+        if node in self._placeholders:
+            return
         if node.pid is not None and node.host == socket.gethostname():
             try:
                 os.kill(node.pid, signal.SIGKILL)  # a suspended process ignores ray.kill
