@@ -15,8 +15,8 @@ import threading
 import time
 from abc import abstractmethod
 from collections import deque
-from collections.abc import Callable, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from datetime import timedelta
 from functools import partial
 from queue import Empty, SimpleQueue
@@ -35,6 +35,7 @@ dist: Any = torch.distributed  # its back ends have incomplete type stubs
 DATA, UNUSED = 0, 1  # message tags
 GRACE_S = 5.0  # added to the back end's timeout, so that ours expires first
 POLL_S = 1e-4
+STUCK_S = 10.0  # longest wait for a call into NCCL before an abort
 
 
 class ProcessGroupTransport(Transport):
@@ -46,7 +47,7 @@ class ProcessGroupTransport(Transport):
         self._pending: deque[list[tuple[int | None, Any]]] = deque()  # (peer, transfer) by exchange
         self._calls: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
         self._errors: SimpleQueue[str | None] = SimpleQueue()  # None for a successful call
-        self._store = Rendezvous(group, partial(self._errors.put, "a peer disconnected"))
+        self._store = Rendezvous(group, self._on_end)
         self.endpoint = self._store.endpoint
         threading.Thread(target=self._serve, name="billow-transfers", daemon=True).start()
 
@@ -94,6 +95,10 @@ class ProcessGroupTransport(Transport):
                 self.waiting_for(peer)
             self._finish(transfer)
         self._pending.popleft()
+
+    def _on_end(self) -> None:
+        """Runs in the rendezvous thread once any member, including this one, has left."""
+        self._errors.put("a peer disconnected")
 
     def _timeout(self) -> timedelta:
         return timedelta(seconds=self.timeout_s + GRACE_S)
@@ -152,7 +157,11 @@ class GlooTransport(ProcessGroupTransport):
 
 
 class NcclTransport(ProcessGroupTransport):
-    """Transfers between GPUs, without a copy to host memory."""
+    """Transfers between GPUs, without a copy to host memory.
+
+    NCCL's kernels wait for a dead peer until the communicator is aborted, and the main thread may
+    be waiting for those kernels. The rendezvous thread therefore aborts.
+    """
 
     def __init__(self, group: GroupSpec) -> None:
         self.device = torch.device("cuda", torch.cuda.current_device())
@@ -160,6 +169,7 @@ class NcclTransport(ProcessGroupTransport):
         os.environ["TORCH_NCCL_BLOCKING_WAIT"] = "1"
         if names := interfaces_with(group.addresses):
             os.environ.setdefault("NCCL_SOCKET_IFNAME", "=" + ",".join(names))
+        self._in_nccl = threading.Lock()  # NCCL forbids aborting during another thread's call
         super().__init__(group)
 
     def connect(self, endpoints: Sequence[Any]) -> None:
@@ -176,9 +186,17 @@ class NcclTransport(ProcessGroupTransport):
         options._timeout = self._timeout()
         if torch.cuda.nccl.version()[:2] != (2, 26):  # type: ignore[no-untyped-call]
             options.config.blocking = 0  # lets another thread abort it, but hangs in that version
-        self._backend = dist.ProcessGroupNCCL(self._store, group.rank, group.size, options)
-        # Batched transfers need a communicator, which all ranks must create together.
-        self._finish(self._backend.allreduce([torch.zeros(1, device=self.device)]))
+        with self._using():
+            self._backend = dist.ProcessGroupNCCL(self._store, group.rank, group.size, options)
+            # Batched transfers need a communicator, which all ranks must create together.
+            first = self._backend.allreduce([torch.zeros(1, device=self.device)])
+        self._finish(first)
+
+    @contextmanager
+    def _using(self) -> Iterator[None]:
+        with self._in_nccl:
+            self._store.raise_if_ended()
+            yield
 
     def _post(self, send: Messages, receive: Messages) -> None:
         if any(t.numel() for side in (send, receive) for ts in side.values() for t in ts):
@@ -186,18 +204,37 @@ class NcclTransport(ProcessGroupTransport):
             self._call(partial(self._post_batch, send, receive, stream))  # may wait to connect
 
     def _post_batch(self, send: Messages, receive: Messages, stream: torch.cuda.Stream) -> None:
-        with torch.cuda.stream(stream):
+        with self._using(), torch.cuda.stream(stream):
             self._backend._start_coalescing()  # separate transfers both ways would deadlock
             super()._post(send, receive)
             self._pending[-1] = [(None, self._backend._end_coalescing())]
 
     def _finish(self, transfer: Any) -> None:
         # The timeout of wait() would count from the start of the transfer.
-        while not transfer.is_completed():
-            self._store.raise_if_ended()
+        while True:
+            with self._using():
+                if transfer.is_completed():
+                    transfer.wait()  # raises if it failed
+                    return
             time.sleep(POLL_S)
-        transfer.wait()  # raises if it failed
+
+    def _on_end(self) -> None:
+        super()._on_end()
+        self._release()
+
+    def _release(self) -> None:
+        # A call that takes this long is polling for a dead peer, which only the abort ends.
+        locked = self._in_nccl.acquire(timeout=STUCK_S)
+        try:
+            super()._release()
+        finally:
+            if locked:
+                self._in_nccl.release()
 
     def _abort(self, backend: Any) -> None:
         with suppress(RuntimeError):
             backend.abort()
+
+    def close(self) -> None:
+        self._store.close()  # its thread aborts, which can block
+        self._calls.put(None)

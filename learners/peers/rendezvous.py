@@ -116,12 +116,17 @@ class Rendezvous(Store):
                             self._receive(key.data)
         finally:
             self.close()
-            self._on_end()
-            with self._sending, self._changed, self._selector, self._listener:
-                for key in self._selector.get_map().values():
-                    if key.data is not None:
-                        key.data.cut()
-                        key.data.close()
+            try:
+                self._disconnect()  # first, so that the other members need not wait for `on_end`
+            finally:
+                self._on_end()
+
+    def _disconnect(self) -> None:
+        with self._sending, self._changed, self._selector, self._listener:
+            for key in self._selector.get_map().values():
+                if key.data is not None:
+                    key.data.cut()
+                    key.data.close()
 
     def _accept(self) -> None:
         with suppress(BillowError, OSError):  # not a member
