@@ -11,7 +11,8 @@
     │   ├── DeviceFailed            its GPU raised an error, and the process cannot use it again
     │   ├── StartRefused            it lacks a module or a usable GPU where it was started
     │   └── PayloadLost             an input of a call was lost with the machine that stored it
-    ├── ClusterLost                 the cluster's head node failed, and all actors with it
+    ├── ClusterLost                 Ray did not start, or a process that it needs has ended
+    ├── MachineLimit                a disk is full, or a `ulimit` is too low
     ├── QuorumError                 too few learners or reducers are available or agree
     │   └── NonFiniteLoss           the loss or its gradient is NaN or infinite in every step
     ├── RunFailed                   `billow.run` or `billow.resume` ended in failure
@@ -76,7 +77,11 @@ class PayloadLost(NodeLost):
 
 
 class ClusterLost(BillowError):
-    """The cluster's head node failed, and all actors with it."""
+    """Ray did not start, or a process that it cannot work without has ended."""
+
+
+class MachineLimit(BillowError):
+    """A disk or shared memory is full, or a limit on open files or address space is too low."""
 
 
 class QuorumError(BillowError):

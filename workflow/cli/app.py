@@ -30,6 +30,7 @@ from workflow.errors import BillowError, CheckpointError, ConfigError, DataError
 from workflow.streams.openpmd.step import RepeatedWarnings
 from workflow.types import StreamState
 from workflow.utils.install import version
+from workflow.utils.limits import raise_soft_limits, with_advice
 from workflow.utils.signals import handling
 
 DONE, BAD_INPUT, FAILED, INTERRUPTED, UNREAD = 0, 2, 3, 130, 141
@@ -92,6 +93,7 @@ on a cluster, with the same BILLOW_TOKEN set on both nodes:
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Run the command in `argv` (default: `sys.argv[1:]`) and return its exit code."""
+    raise_soft_limits()
     options = _parse(argv)
     lines = logging.StreamHandler()
     lines.addFilter(RepeatedWarnings())
@@ -103,21 +105,27 @@ def main(argv: Sequence[str] | None = None) -> int:
         code = int(options.command(options))
         sys.stdout.flush()
         return code
-    except (ConfigError, DataError, CheckpointError) as e:  # before anything was started
-        print(f"billow: {sanitise_text(e)}", file=sys.stderr)
-        return BAD_INPUT
-    except BillowError as e:
-        print(f"billow: {type(e).__name__}: {sanitise_text(e)}", file=sys.stderr)
-        return FAILED
     except BrokenPipeError:  # as in `billow schema | head`
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         return UNREAD
-    except Exception:  # a bug in Billow or a plug-in: show the traceback and fail
-        logging.getLogger(__name__).exception("the command failed")
-        return FAILED
+    except Exception as e:
+        return _report(e)
     except KeyboardInterrupt:
         print("billow: interrupted", file=sys.stderr)
         return INTERRUPTED
+
+
+def _report(error: Exception) -> int:
+    """Print an error that ends a command, and return the exit code."""
+    named = f"{type(error).__name__}: {error}"
+    text, code = with_advice(named), FAILED
+    if text == named and isinstance(error, ConfigError | DataError | CheckpointError):
+        text, code = str(error), BAD_INPUT  # before anything was started
+    elif text == named and not isinstance(error, BillowError):  # a bug in Billow or a plug-in
+        logging.getLogger(__name__).error("the command failed", exc_info=error)
+        return FAILED
+    print(f"billow: {sanitise_text(text)}", file=sys.stderr)
+    return code
 
 
 class SanitisingFormatter(logging.Formatter):

@@ -55,6 +55,7 @@ from workflow.training.pacing import make_pacing
 from workflow.training.previews import predicted_fields
 from workflow.training.validation import Validator
 from workflow.types import StreamState
+from workflow.utils.limits import with_advice
 from workflow.utils.processes import process_identity
 from workflow.utils.signals import StopRequests, StopWaiting, handling
 from workflow.utils.tracebacks import describe_error, user_lines
@@ -247,7 +248,12 @@ class Run:
         with collection_paused():
             from workflow.runtime.ray_executor import make_executor
 
-        return make_executor(self.config, self.journal, stores=stores_frames(self.plan))
+        return make_executor(
+            self.config,
+            self.journal,
+            stores=stores_frames(self.plan),
+            stopping=lambda: bool(self.stop_asked),
+        )
 
     def _build(self, host: Executor) -> None:
         config, plan = self.config, self.plan
@@ -620,6 +626,8 @@ class Run:
         ]
 
     def _summary(self) -> dict[str, Any]:
+        if self.status == "failed":
+            self.reason = with_advice(self.reason)
         return summary.write_summary(self)
 
 

@@ -52,6 +52,7 @@ class Allocation:
     Attributes:
         environment: Variables for processes that use this Ray, including its token.
         signalled: A node has received a stop signal, as it does ahead of preemption.
+        head_failed: One of Ray's processes on the first node has ended.
     """
 
     def __init__(self, settings: SlurmSettings, config: Config, folder: Path) -> None:
@@ -69,7 +70,7 @@ class Allocation:
         self._simulation_gpus = gpu_shares.simulation_gpus(
             settings, config, per_node=self._gpus, nodes=len(self.nodes)
         )
-        self.address, self.signalled = "", False
+        self.address, self.signalled, self.head_failed = "", False, False
         self.simulation: subprocess.Popen[bytes] | None = None
         self._ray: subprocess.Popen[bytes] | None = None  # the only node, or srun for all
         self._pids: dict[str, int] = {}  # of the nodes that are ready
@@ -222,6 +223,9 @@ class Allocation:
                 self._pids[report["node"]] = report["pid"]
             elif report["event"] == "signal":
                 self.signalled = True
+            elif report["event"] == "loss":
+                log.error("%s", report["why"])
+                self.head_failed |= report["node"] == self.nodes[0]
             else:
                 self._errors.append(report["why"])
 

@@ -113,7 +113,8 @@ class Supervisor:
         finally:
             driver.kill()
             driver.wait()
-        if code not in (DONE, BAD_INPUT, FAILED, INTERRUPTED) or (code and allocation.head_lost()):
+        ray_lost = allocation.head_failed or allocation.head_lost()
+        if code not in (DONE, BAD_INPUT, FAILED, INTERRUPTED) or (code and ray_lost):
             raise ClusterLost(f"The driver was lost (exit code {code}).")
         return code
 

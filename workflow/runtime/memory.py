@@ -11,6 +11,8 @@ from typing import TYPE_CHECKING
 
 import psutil
 
+from workflow.utils.limits import largest_store_bytes
+
 if TYPE_CHECKING:
     from workflow.config.loader import Config
 
@@ -61,6 +63,7 @@ def store_mb(least_mb: int, budget_mb: int) -> int:
     node = node_bytes()
     limits = [budget_mb * MIB or REPLAY_SHARE * node]
     limits.append(0.8 * min(node, psutil.virtual_memory().available))
+    limits.append(0.5 * largest_store_bytes())  # the rest is for the model
     with suppress(OSError):
         limits.append(0.9 * shutil.disk_usage("/dev/shm").free)
     return max(least_mb, int(min(limits) / MIB))

@@ -25,7 +25,15 @@ import ray.exceptions
 from ray.util.metrics import Counter
 
 from workflow.diagnosis import activity
-from workflow.errors import MISPLACED, ClusterLost, ConfigError, NodeLost, PayloadLost, StartRefused
+from workflow.errors import (
+    MISPLACED,
+    ClusterLost,
+    ConfigError,
+    MachineLimit,
+    NodeLost,
+    PayloadLost,
+    StartRefused,
+)
 from workflow.garbage import PausingCollection, resume_collection
 from workflow.recipes import invoke
 from workflow.runtime import memory, ray_start
@@ -38,6 +46,7 @@ from workflow.runtime.executor import (
     unflatten,
 )
 from workflow.runtime.head_monitor import HeadMonitor
+from workflow.runtime.node_monitor import NodeMonitor
 from workflow.runtime.placement import (
     READERS,
     ROLE,
@@ -47,12 +56,14 @@ from workflow.runtime.placement import (
     Placer,
     default_gpu_share,
 )
+from workflow.runtime.ray_folders import SPILL_ADVICE
 from workflow.runtime.ray_source import RaySource
 from workflow.stored import Source
 from workflow.streams.contact import read_contact
 from workflow.streams.routes import writer_address
 from workflow.streams.tuning import TUNABLES, reader_environment, release_freed_memory
 from workflow.utils import gpus as gpu_variables
+from workflow.utils.limits import check_limits
 from workflow.utils.network import INTERFACE, LOOPBACK, is_loopback, local_addresses
 
 if TYPE_CHECKING:  # every actor imports this module, and most need neither
@@ -69,6 +80,7 @@ REFRESH_S = 1.0  # interval at which the cluster's nodes and resources are queri
 REFUSAL = f"{ConfigError.__module__}.ConfigError: "  # begins the last line of such a traceback
 HELD = "\nIts GPUs: "  # follows the traceback of a failed start
 CLEAN_S = 20.0  # timeout for removing files on other nodes
+NO_ROOM = (ray.exceptions.OutOfDiskError, ray.exceptions.ObjectStoreFullError)
 
 
 class _Meter:
@@ -196,23 +208,31 @@ def _call(function: Callable[..., Any], arguments: Sequence[Any]) -> Any:
     return function(*arguments)
 
 
-def make_executor(config: Config, journal: Journal, *, stores: bool = False) -> RayExecutor:
+def make_executor(
+    config: Config, journal: Journal, *, stores: bool = False, stopping: Callable[[], bool] = bool
+) -> RayExecutor:
     """Create the configured executor, with room for stored frames if the run `stores` any.
 
     A cluster that lacks resources causes only a warning, because it may grow.
 
     Raises:
         ConfigError: Ray is unavailable, or runs locally and lacks resources for the actors.
+        MachineLimit: A limit of this machine is too low for Ray.
+        ClusterLost: Ray did not start.
+        StopWaiting: `stopping` returned True while Ray was starting.
     """
     cluster = config.cluster
     store_mb = cluster.object_store_mb
     if stores:
         store_mb = memory.store_mb(store_mb, memory.replay_budget_mb(config))
+    if cluster.address is None:
+        check_limits(store_bytes=store_mb * memory.MIB, actors=sum(config.nodes.values()))
     host = RayExecutor(
         address=cluster.address,
         object_store_mb=store_mb,
         cpus={str(kind): n for kind, n in cluster.cpus.items()},
         gpus={str(kind): n for kind, n in cluster.gpus.items()},
+        stopping=stopping,
     )
     host.configure(config, journal.path.parents[1])
     if lacks := host.lacks({str(kind): n for kind, n in config.nodes.items()}):
@@ -224,7 +244,24 @@ def make_executor(config: Config, journal: Journal, *, stores: bool = False) -> 
             )
         log.warning("The cluster is too small: the run needs %s. Waiting for more nodes.", lacks)
         journal.write("cluster/small", why=f"the run needs {lacks}; waiting for more nodes")
+    if len(cluster.interfaces) > 1:
+        _name_vital_links(config, host.driver_address(), journal)
     return host
+
+
+def _name_vital_links(config: Config, address: str, journal: Journal) -> None:
+    """Say which interfaces carry Ray and the stream, as only gradients fail over."""
+    of_ray = local_addresses().get(address, address)
+    chosen = config.source.stream.parameters.get("NetworkInterface") or os.environ.get(INTERFACE)
+    of_stream = str(chosen or of_ray)
+    if is_loopback(address):
+        why = f"Ray uses only {of_ray}, because the run is on one host."
+    else:
+        users = f"Ray uses {of_ray} and the stream uses {of_stream}"
+        vital = " or ".join(dict.fromkeys([of_ray, of_stream]))
+        why = f"The run cannot lose {vital}: {users}. Only gradients fail over to another link."
+    log.warning("%s", why)
+    journal.write("link/vital", ray=of_ray, stream=of_stream, why=why)
 
 
 def advertise_node_interface() -> bool:
@@ -269,6 +306,7 @@ class RayExecutor:
         object_store_mb: int,
         cpus: Mapping[str, float],
         gpus: Mapping[str, float],
+        stopping: Callable[[], bool] = bool,
     ) -> None:
         """Connect to Ray.
 
@@ -277,13 +315,16 @@ class RayExecutor:
             object_store_mb: Size of the object store in MiB, if Ray is started here.
             cpus: CPUs reserved per actor, by kind.
             gpus: GPUs reserved per actor, by kind.
+            stopping: Whether to give up starting Ray, by raising StopWaiting.
         """
         self._address, self._cpus, self._gpus = address, cpus, dict(gpus)
         self._nodes: list[ActorHandle] = []
-        self._ours = ray_start.acquire(address, object_store_mb)
+        self._ours = ray_start.acquire(address, object_store_mb, stopping=stopping)
         self._alone = self._ours and address is None  # then nobody collects Ray's metrics
         service = ray.get_runtime_context().gcs_address
-        self._head: HeadMonitor | None = HeadMonitor(service, own=address is None)
+        self._head = HeadMonitor(service, own=address is None)
+        self._monitor = NodeMonitor(ray_start.raylet_socket(), own=self._alone)
+        self._reported = False  # `wait` has raised the monitor's problem
         self._advertised = address is not None and advertise_node_interface()
         self._here = ray.get_runtime_context().get_node_id()
         self._placer = Placer(cpus=cpus, gpus=self._gpus)
@@ -443,6 +484,8 @@ class RayExecutor:
         on: ClusterNode | None = None,
     ) -> tuple[ActorHandle, ActorFuture]:
         """Start an actor on the node that suits its kind, or on the node `on`."""
+        if self._monitor.problem is not None:  # the run is ending, and Ray might never answer
+            raise self._monitor.problem
         # Only readers get the large malloc cache, which takes tens of MB as it slowly fills.
         tuned = {"env_vars": {TUNABLES: reader_environment(os.environ)[TUNABLES]}}
         actor = (
@@ -478,6 +521,7 @@ class RayExecutor:
         payloads: int = 0,
         wait_s: float = 0.0,
     ) -> ActorFuture:
+        self._require_raylet()
         flat, spans = flatten(arguments)
         places = [i for i, a in enumerate(flat) if isinstance(a, ray.ObjectRef)]
         given = [flat[i] for i in places]  # Ray resolves only top-level references
@@ -504,8 +548,7 @@ class RayExecutor:
         return ActorFuture(node=node, method=method, receipt=receipt, payloads=each)
 
     def wait(self, calls: Sequence[ActorFuture], timeout_s: float) -> list[ActorFuture]:
-        if self._head is not None and self._head.lost:
-            self._give_up(self._head)
+        self._report_problem()
         if self._fatal is not None:
             fatal, self._fatal = self._fatal, None
             self._failed = True
@@ -517,12 +560,13 @@ class RayExecutor:
         done, _ = ray.wait(refs, num_returns=1, timeout=timeout_s)
         if done and len(refs) > 1:  # collect any others that have completed
             done, _ = ray.wait(refs, num_returns=len(refs), timeout=0)
+        self._report_problem()  # before the failures that it causes
         there = set(done)
         return [call for call in calls if call.receipt in there]
 
     def result(self, call: ActorFuture) -> Any:
         try:
-            value = ray.get(call.receipt)
+            value = self._on_store(ray.get, call.receipt)
         except ray.exceptions.RayTaskError as e:
             if isinstance(e.cause, ray.exceptions.RayError):  # an argument or its source was lost
                 raise PayloadLost(
@@ -567,17 +611,23 @@ class RayExecutor:
 
     def fetch(self, payload: Any) -> Any:
         try:
-            return ray.get(payload) if isinstance(payload, ray.ObjectRef) else payload
+            return (
+                self._on_store(ray.get, payload) if isinstance(payload, ray.ObjectRef) else payload
+            )
         except ray.exceptions.RayError as e:
             raise PayloadLost(f"a Ray object was lost ({_failure_reason(e)})") from e
 
     def keep(self, value: Any) -> Any:
-        return ray.put(value)
+        return self._on_store(ray.put, value)
 
     def share(self, payload: Any) -> Source:
         return RaySource(payload, "" if self._alone else self._here)
 
     def beside_driver(self, function: Callable[..., tuple[Any, Any]], *arguments: Any) -> Any:
+        if self._monitor.problem is not None:  # Ray may be unable to start a task
+            self._require_raylet()
+            first, second = function(*arguments)
+            return first, self.keep(second)
         place = ray_start.on_node(self._here, strict=True)
         task: Any = _call.options(
             num_cpus=0, num_returns=2, max_retries=0, scheduling_strategy=place
@@ -588,11 +638,13 @@ class RayExecutor:
         return self.result(call), payload
 
     def nodes_lost(self) -> int:
-        watched = not self._alone and self._head is not None and not self._head.lost
-        if watched and time.monotonic() - self._counted_at > REFRESH_S:
+        due = not self._alone and time.monotonic() - self._counted_at > REFRESH_S
+        if due and not self._ray_lost():
             # Report the previous count, so that Ray has marked that node's objects as lost.
             self._dead, self._dead_now = self._dead_now, _dead_nodes()
             self._counted_at = time.monotonic()
+            if limit := ray_start.reported_limit():
+                self._monitor.note(MachineLimit(limit))
         return self._dead - self._dead_before
 
     def kill(self, node: ActorHandle) -> None:
@@ -603,24 +655,58 @@ class RayExecutor:
                 os.kill(node.pid, signal.SIGKILL)  # a suspended process ignores ray.kill
             except ProcessLookupError:
                 log.debug("%s: its process %d has already exited", node.name, node.pid)
-        ray.kill(node.engine, no_restart=True)
+        if not self._ray_lost():
+            ray.kill(node.engine, no_restart=True)
 
-    def _give_up(self, head: HeadMonitor) -> None:
-        """Raise ClusterLost once. Actors still respond, so their state can still be collected."""
-        head.close()
-        self._head = None
-        raise ClusterLost(
-            f"Ray's head at {head.address} is unreachable, so actors cannot be started or "
-            "replaced. Use `billow run --resume` to continue from the last checkpoint."
-        )
+    def _report_problem(self) -> None:
+        """Raise a failure of Ray or the machine once, so that actors can still give their state."""
+        self._require_raylet()
+        if self._head.lost:
+            self._monitor.note(
+                ClusterLost(
+                    f"Ray's head at {self._head.address} is unreachable, so actors cannot be "
+                    "started or replaced. Use `billow run --resume` to continue from the last "
+                    "checkpoint."
+                )
+            )
+        if self._monitor.problem is not None and not self._reported:
+            self._reported = True
+            raise self._monitor.problem
+
+    def _require_raylet(self) -> None:
+        """Raise if this host's raylet has ended: Ray terminates whoever then uses the store."""
+        if self._monitor.raylet_dead() and self._monitor.problem is not None:
+            self._reported = True
+            raise self._monitor.problem
+
+    def _on_store(self, operation: Callable[[Any], Any], argument: Any) -> Any:
+        """Get or put an object. If Ray or the machine has failed, raise that as the cause."""
+        self._require_raylet()
+        try:
+            return operation(argument)
+        except ray.exceptions.RayError as e:
+            cause = e.cause if isinstance(e, ray.exceptions.RayTaskError) else e
+            if not isinstance(cause, ray.exceptions.RayError):
+                raise
+            self._monitor.check()
+            if isinstance(cause, NO_ROOM):
+                where = "Ray's object store on a node is full, and so is the disk that it spills to"
+                self._monitor.note(MachineLimit(f"{where}. {SPILL_ADVICE}"))
+            if self._monitor.problem is None:
+                raise
+            raise self._monitor.problem from None
+
+    def _ray_lost(self) -> bool:
+        return self._head.lost or self._monitor.head_dead() or self._monitor.raylet_dead()
 
     def close(self) -> None:
         """Kill this executor's actors, and release Ray if this executor acquired it."""
-        for node in self._nodes:
-            ray.kill(node.engine, no_restart=True)
-        if self._head is not None:
-            self._head.close()
+        if not self._ray_lost():
+            for node in self._nodes:
+                ray.kill(node.engine, no_restart=True)
             self._remove_spilled_samples()
+        self._head.close()
+        self._monitor.close()
         if self._advertised:
             self._advertised = False
             os.environ.pop(INTERFACE, None)

@@ -1,7 +1,8 @@
 """Run one Ray node of a batch job until standard input closes, then remove all that it started.
 
-The node prints one JSON line when it is ready and one for each stop signal. It survives those
-signals, so that the driver can still collect a checkpoint.
+The node prints one JSON line when it is ready, for each stop signal, and if one of Ray's processes
+ends. It survives those signals and the loss of the head, so that the driver can still collect a
+checkpoint.
 """
 
 from __future__ import annotations
@@ -17,15 +18,13 @@ import sys
 import tempfile
 from contextlib import suppress
 
-from workflow.errors import ConfigError
-from workflow.runtime import memory, ray_start
+from workflow.errors import BillowError
+from workflow.runtime import memory, ray_folders, ray_start
 from workflow.runtime.placement import ROLE, SHARED, SIMULATION, TRAINING
 from workflow.utils import gpus
 from workflow.utils.descendants import owning_descendants
 from workflow.utils.network import node_address
-from workflow.utils.signals import STOPS
-
-MAX_TEMP_PATH = 25  # Ray's socket paths below this folder must fit into 107 bytes
+from workflow.utils.signals import STOPS, StopWaiting
 
 
 def main() -> None:
@@ -55,9 +54,9 @@ def main() -> None:
         if not (head := sys.stdin.readline().strip()):
             return  # the head did not start
         peer = head.rpartition(":")[0]
-    base = os.environ.get("RAY_TMPDIR", tempfile.gettempdir())
-    folder = tempfile.mkdtemp(prefix="ray", dir=base if len(base) <= MAX_TEMP_PATH else "/tmp")
+    folder = ""
     try:
+        folder = tempfile.mkdtemp(prefix="ray", dir=ray_folders.temp_base())
         with owning_descendants():
             address, alive = ray_start.start_node(
                 head=head,
@@ -65,16 +64,25 @@ def main() -> None:
                 folder=folder,
                 object_store_mb=store_mb,
                 labels={ROLE: role},
+                stopping=_input_closed,
+                on_loss=lambda why: _report(node=name, event="loss", why=why),
             )
             signal.pthread_sigmask(signal.SIG_UNBLOCK, STOPS)
             _report(node=name, event="ready", address=address, pid=os.getpid())
-            while alive() and (not select.select([0], [], [], 0.2)[0] or os.read(0, 4096)):
+            while alive() and not _input_closed(0.2):
                 pass
+    except StopWaiting:
+        pass
     except Exception as e:  # Ray raises many kinds
-        _report(node=name, event="error", why=str(e) if isinstance(e, ConfigError) else repr(e))
+        _report(node=name, event="error", why=str(e) if isinstance(e, BillowError) else repr(e))
     finally:
         shutil.rmtree(folder, ignore_errors=True)
+        ray_start.clean_up()
     os._exit(0)  # Ray's destructors would wait for the head
+
+
+def _input_closed(within_s: float = 0.0) -> bool:
+    return bool(select.select([0], [], [], within_s)[0]) and not os.read(0, 4096)
 
 
 def _report(**fields: object) -> None:

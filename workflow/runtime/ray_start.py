@@ -9,6 +9,7 @@ import atexit
 import inspect
 import logging
 import os
+import re
 import secrets
 import signal
 import socket
@@ -17,11 +18,11 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
-from concurrent.futures import Future
+from concurrent.futures import Future, wait
 from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 import psutil
 import ray
@@ -31,18 +32,25 @@ import ray._private.ray_constants
 import ray._private.services
 import ray._private.utils
 import ray._private.worker
+import ray._raylet
 import ray.exceptions
 from ray.job_config import JobConfig
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-from workflow.errors import ConfigError
-from workflow.utils import gpus
+from workflow.errors import BillowError, ClusterLost, ConfigError, MachineLimit
+from workflow.runtime import ray_folders
+from workflow.runtime.node_monitor import NodeMonitor
+from workflow.utils import gpus, limits
 from workflow.utils.network import LOOPBACK, address_towards
 from workflow.utils.processes import python_environment
-from workflow.utils.signals import STOPS
+from workflow.utils.signals import STOPS, StopWaiting
 
 log = logging.getLogger(__name__)
 
+T = TypeVar("T")
+START_S = 600  # imports from a busy parallel file system can take minutes
+ATTEMPTS = 3
+POLL_S = 0.02
 OWN_RAY = {  # defaults for a Ray that Billow starts
     "RAY_enable_metrics_collection": "0",  # with ray[default], this costs CPU time and a port
     # At Ray's default of 15, readers that share cores with a simulation run only while it waits.
@@ -52,6 +60,17 @@ OWN_RAY = {  # defaults for a Ray that Billow starts
     "RAY_task_events_max_num_task_in_gcs": "1000",  # a driver that joins later still reports
     "RAY_prestart_worker_first_driver": "0",  # or each core imports Python from the file system
     "RAY_max_io_workers": "2",  # that spill, and as many that restore; each takes 100 MB
+    "RAY_worker_register_timeout_seconds": str(START_S),
+    "RAY_worker_maximum_startup_concurrency": "64",  # or slow imports add up, one wait per core
+    "RAY_agent_register_timeout_ms": str(1000 * START_S),
+}
+# Ray terminates a driver whose node is declared dead, or whose head has been gone for a minute.
+# On one machine the run notices both by itself, and needs the time for its checkpoint and summary.
+LOCAL_RAY = {"RAY_gcs_rpc_server_reconnect_timeout_s": "600"}
+LOCAL_HEAD = {
+    "RAY_health_check_failure_threshold": "1000000000",
+    # A raylet whose agent has died then keeps the actors for 10 s, instead of signing off at once.
+    "RAY_testing_asio_delay_us": "NodeInfoGcsService.grpc_server.UnregisterNode=60000000:60000000",
 }
 CONNECT_S = 10  # time for a head or a local node that is still starting
 # A silent node counts as dead after about 30 s, which is below the run's timeouts.
@@ -61,18 +80,29 @@ HEALTH_CHECKS = {"period_ms": 2000, "timeout_ms": 6000, "failure_threshold": 4}
 NO_ROUTE_LOOKUP = {"RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0"}
 # The raylet's options for the commands of its children.
 CHILDREN = ("--dashboard_agent_command", "--runtime_env_agent_command", "--python_worker_command")
+UNUSED_PORTS = ("metrics_agent_port", "metrics_export_port", "dashboard_agent_listen_port")
+FATAL = re.compile(r"(?:Check failed|what\(\)|^\w*Error):.{0,300}", re.MULTILINE)  # in Ray's logs
+LIMIT_KEY = b"billow/limit"  # in the head's key-value store
 
+_ENGINE: Any = ray._raylet  # its type stubs are incomplete
 _lock = threading.Lock()
 _users = 0  # runs in this process that share the Ray which `acquire` started
 _stopped = threading.Event()
+_spill_links: list[Path] = []  # of the nodes that this process started
 
 
-def start_ray(address: str | None, object_store_mb: int) -> None:
+def start_ray(
+    address: str | None, object_store_mb: int, *, stopping: Callable[[], bool] = bool
+) -> None:
     """Connect to the cluster at `address`, or start Ray on this machine.
 
     Raises:
-        ConfigError: Ray cannot be reached or started.
+        ConfigError: The cluster cannot be reached.
+        MachineLimit: A limit of this machine is too low for Ray.
+        ClusterLost: Ray did not start.
+        StopWaiting: `stopping` returned True while Ray was starting.
     """
+    limits.check_limits(store_bytes=0 if address else object_store_mb * 2**20)
     os.environ["RAY_USAGE_STATS_ENABLED"] = "0"
     os.environ["RAY_IGNORE_UNHANDLED_ERRORS"] = "1"  # of calls whose result is no longer needed
     os.environ.setdefault("RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO", "0")
@@ -81,12 +111,14 @@ def start_ray(address: str | None, object_store_mb: int) -> None:
     if amd:  # Ray refuses ROCR's variable alone, and finds these GPUs only with an extra package
         os.environ |= gpus.only(ids or ())
     if address is None:
+        os.environ.update(OWN_RAY | LOCAL_RAY | os.environ)
         _require_token()
-        os.environ.update(OWN_RAY | os.environ)
         os.environ |= python_environment()
         options |= {
             "job_config": _DriverSearchPath(),
             "_node_ip_address": LOOPBACK,
+            "_temp_dir": str(ray_folders.temp_base() / "ray"),
+            "object_spilling_directory": _spill_directory(),
             "include_dashboard": False,
             "object_store_memory": object_store_mb * 2**20,
             "num_cpus": len(os.sched_getaffinity(0)),
@@ -101,13 +133,13 @@ def start_ray(address: str | None, object_store_mb: int) -> None:
     _replace(ray._private.worker, "print_to_stdstream", lambda data, **_: log.debug("%s", data))
     _replace(ray._private.ray_constants, "RAY_DISABLE_FAILURE_SIGNAL_HANDLER", True)
     try:
-        with _at_address(own_address), _configuring_processes(), _without_monitors():
-            _init_in_thread(address=address or "local", **options)
-    except ConfigError:
+        with _at_address(own_address), _without_monitors():
+            _init_in_thread(stopping, address=address or "local", **options)
+    except BillowError:
         raise
     except (ConnectionError, ValueError, RuntimeError, ray.exceptions.RayError) as e:
         raise ConfigError(
-            f"cluster.address: cannot reach Ray at {address or 'this machine'}: {e}. "
+            f"cluster.address: cannot reach Ray at {address}: {e}. "
             "Leave the address out to start Ray here."
         ) from e
     # The head's processes block SIGTERM, so Ray would wait a second for each at shutdown.
@@ -118,9 +150,16 @@ def start_ray(address: str | None, object_store_mb: int) -> None:
 
 
 def start_node(
-    *, head: str | None, address: str, folder: str, object_store_mb: int, labels: dict[str, str]
+    *,
+    head: str | None,
+    address: str,
+    folder: str,
+    object_store_mb: int,
+    labels: dict[str, str],
+    stopping: Callable[[], bool] = bool,
+    on_loss: Callable[[str], None] = log.error,
 ) -> tuple[str, Callable[[], bool]]:
-    """Start a cluster node on free ports. The caller must end its processes.
+    """Start a cluster node on free ports. The caller must end its processes, then `clean_up`.
 
     Args:
         head: Address of the head to join, or None to start one.
@@ -128,37 +167,90 @@ def start_node(
         folder: A private folder for sockets and logs.
         object_store_mb: Size of the object store in MiB.
         labels: Ray labels of the node.
+        stopping: Whether to give up the start, by raising StopWaiting.
+        on_loss: Called with the reason when one of the node's processes has ended.
 
     Returns:
-        The head's address, and a function that tells whether the node still works.
+        The head's address, and a function that tells whether the node's actors still work.
     """
+    limits.check_limits(store_bytes=object_store_mb * 2**20)
     os.environ["RAY_USAGE_STATS_ENABLED"] = "0"
     os.environ.setdefault("RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO", "0")
     os.environ.update(OWN_RAY | os.environ)
     for name, value in HEALTH_CHECKS.items():
         os.environ.setdefault(f"RAY_health_check_{name}", str(value))
     cpus = len(os.sched_getaffinity(0))
-    parameters = ray._private.parameter.RayParams(
+    parameters = partial(
+        ray._private.parameter.RayParams,
         gcs_address=head,
         node_ip_address=address,
         num_cpus=min(cpus, int(os.environ.get("SLURM_CPUS_ON_NODE", cpus))),
         num_gpus=len(gpus.listed() or ()),
         object_store_memory=object_store_mb * 2**20,
         temp_dir=folder,
+        object_spilling_directory=_spill_directory(),
         labels=labels,
         include_dashboard=False,
         include_log_monitor=False,  # type: ignore[arg-type]
         no_monitor=True,
         dashboard_agent_listen_port=0,
     )
-    with _at_address(address), _configuring_processes(), without_api_server():
-        node = ray._private.node.Node(parameters, head=head is None, shutdown_at_exit=False)
+    with _at_address(address), without_api_server():
+        node = _Start(stopping, {}).run(
+            lambda: ray._private.node.Node(parameters(), head=head is None, shutdown_at_exit=False)
+        )
+    monitor = NodeMonitor(node.raylet_socket_name, own=True)
+    reported = False
 
     def alive() -> bool:
-        vital = [i for kind in ("gcs_server", "raylet") for i in node.all_processes.get(kind, ())]
-        return all(info.process.poll() is None for info in vital)
+        nonlocal reported
+        dead = monitor.raylet_dead()
+        if monitor.problem is not None and not reported:
+            reported, text = True, str(monitor.problem)
+            if isinstance(monitor.problem, MachineLimit):  # the driver ends the run
+                with suppress(ray.exceptions.RayError):
+                    client = node.get_gcs_client()  # type: ignore[no-untyped-call]
+                    client.internal_kv_put(LIMIT_KEY, text.encode(), False, timeout=CONNECT_S)
+            else:
+                on_loss(text)
+        return not dead and node.all_processes["raylet"][0].process.poll() is None
 
     return node.gcs_address, alive
+
+
+def raylet_socket() -> str:
+    """Return the socket of the node that this process is connected to, or "" if it is remote."""
+    return getattr(getattr(ray._private.worker, "_global_node", None), "raylet_socket_name", "")
+
+
+def reported_limit() -> str:
+    """Return the limit that a node from `start_node` has reached, or ""."""
+    with suppress(ray.exceptions.RayError, AttributeError):
+        worker: Any = ray._private.worker.global_worker
+        return bytes(
+            worker.gcs_client.internal_kv_get(LIMIT_KEY, timeout=CONNECT_S) or b""
+        ).decode()
+    return ""
+
+
+def clean_up() -> None:
+    """Remove the spill folders of the nodes that this process started."""
+    while _spill_links:
+        ray_folders.remove_spill_link(_spill_links.pop())
+
+
+@atexit.register
+def _shut_down() -> None:
+    if _spill_links:
+        ray.shutdown()  # first, as it creates the folder again
+        clean_up()
+
+
+def _spill_directory() -> str | None:
+    if "RAY_object_spilling_config" in os.environ:
+        return None
+    _spill_links.append(ray_folders.make_spill_link())
+    return str(_spill_links[-1])
 
 
 def on_node(node_id: str, *, strict: bool) -> NodeAffinitySchedulingStrategy:
@@ -222,21 +314,107 @@ def _at_address(address: str) -> AbstractContextManager[None]:
     )
 
 
-def _configuring_processes() -> AbstractContextManager[None]:
-    """Make the processes that Ray starts look up no route, and die with the raylet."""
-    original: Any = getattr(ray._private.services, "start_ray_process", None)
-    script = str(Path(__file__).with_name("ray_agent.py"))
-    launcher = subprocess.list2cmdline([sys.executable, "-I", "-S", script])  # as Ray quotes it
+class _Start:
+    """Starts the processes of a node, waits as long as they live, and tries again if one ends.
 
-    def with_launcher(word: str) -> str:
-        option, _, agent = word.partition("=")
-        return f"{option}={launcher} {agent}" if option in CHILDREN and agent else word
+    Ray itself allows its head and raylet a fixed 30 s, and its agents 15 s. It also waits that long
+    for a process that has already crashed.
+    """
 
-    def start(command: list[str], *arguments: Any, **options: Any) -> Any:
-        options["env_updates"] = {**(options.get("env_updates") or {}), **NO_ROUTE_LOOKUP}
-        return original([with_launcher(word) for word in command], *arguments, **options)
+    def __init__(self, stopping: Callable[[], bool], head_variables: dict[str, str]) -> None:
+        self._stopping, self._head_variables = stopping, head_variables
+        self._until = time.monotonic() + START_S
+        self._processes: list[subprocess.Popen[bytes]] = []
+        self._logs: Path | None = None
 
-    return _replaced(ray._private.services, "start_ray_process", start)
+    def run(self, start: Callable[[], T]) -> T:
+        """Return the result of a function that starts a node."""
+        attempts = 0
+        while True:
+            attempts += 1
+            try:
+                with self._configuring_processes(), self._waiting():
+                    return start()
+            except (Exception, StopWaiting) as e:  # Ray raises many kinds
+                why = self._explain(e)
+                while self._processes:
+                    _kill_tree((process := self._processes.pop()).pid)
+                    process.wait()
+                ray.shutdown()
+                if isinstance(e, BillowError | StopWaiting):
+                    raise
+                if attempts == ATTEMPTS or time.monotonic() > self._until:
+                    raise ClusterLost(limits.with_advice(why)) from e
+                log.warning("Ray did not start, and is started again: %s", e)
+
+    def _explain(self, error: BaseException) -> str:
+        words = [f"Ray did not start on {socket.gethostname()}: {str(error).rstrip('.')}."]
+        if self._logs is None:
+            return f"{words[0]} Check cluster.object_store_mb and RAY_TMPDIR."
+        for file in sorted(self._logs.glob("*.err")):
+            with suppress(OSError):
+                words += FATAL.findall(file.read_text(errors="replace"))[:1]
+        return " ".join([*words, f"Read its logs in {self._logs}, and run `billow doctor`."])
+
+    def _configuring_processes(self) -> AbstractContextManager[None]:
+        """Make the processes that Ray starts look up no route, and die with the raylet."""
+        original: Any = getattr(ray._private.services, "start_ray_process", None)
+        script = str(Path(__file__).with_name("ray_agent.py"))
+        launcher = subprocess.list2cmdline([sys.executable, "-I", "-S", script])  # as Ray quotes it
+
+        def with_launcher(word: str) -> str:
+            option, _, agent = word.partition("=")
+            return f"{option}={launcher} {agent}" if option in CHILDREN and agent else word
+
+        def start(command: list[str], kind: str, *arguments: Any, **options: Any) -> Any:
+            own = NO_ROUTE_LOOKUP | (self._head_variables if kind == "gcs_server" else {})
+            options["env_updates"] = (options.get("env_updates") or {}) | own
+            info = original([with_launcher(word) for word in command], kind, *arguments, **options)
+            self._processes.append(info.process)
+            return info
+
+        return _replaced(ray._private.services, "start_ray_process", start)
+
+    @contextmanager
+    def _waiting(self) -> Iterator[None]:
+        """Take over the waits for the files in which Ray's processes publish their ports."""
+        module = ray._private.node
+        if not hasattr(module, "wait_for_persisted_port"):  # older versions choose ports up front
+            yield
+            return
+        original: Any = module.Node.start_raylet
+
+        def start_raylet(node: Any, *arguments: Any, **options: Any) -> None:
+            place = node.get_session_dir_path(), node.node_id
+            for name in UNUSED_PORTS:
+                _ENGINE.persist_port(*place, name, -1)  # as the minimal agent will
+            with socket.socket() as reserved:  # for the agent, so that the raylet need not wait
+                reserved.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+                reserved.bind((node.node_ip_address, 0))
+                node._ray_params.runtime_env_agent_port = reserved.getsockname()[1]
+                original(node, *arguments, **options)
+                self._port(*place, "runtime_env_agent_port")
+
+        with (
+            _replaced(module, "wait_for_persisted_port", self._port),
+            _replaced(module.Node, "start_raylet", start_raylet),
+        ):
+            yield
+
+    def _port(self, folder: str, node_id: str, name: str, **_: Any) -> int:
+        self._logs = Path(folder, "logs")
+        file = Path(folder, _ENGINE.get_port_filename(node_id, name))
+        while not self._stopping():
+            for process in self._processes:
+                if (code := process.poll()) is not None:
+                    program = Path(str(process.args[0])).name  # type: ignore[index]
+                    raise RuntimeError(f"{program} ended with exit code {code}")
+            with suppress(FileNotFoundError, ValueError):
+                return int(file.read_text())
+            if time.monotonic() > self._until:
+                raise RuntimeError(f"its processes were not ready after {START_S} s")
+            time.sleep(POLL_S)
+        raise StopWaiting
 
 
 @contextmanager
@@ -259,7 +437,9 @@ def _kill_tree(pid: int) -> None:
                 process.kill()
 
 
-def acquire(address: str | None, object_store_mb: int) -> bool:
+def acquire(
+    address: str | None, object_store_mb: int, *, stopping: Callable[[], bool] = bool
+) -> bool:
     """Make Ray available to a run, and return whether the run must call `release`.
 
     A Ray that the caller initialised is used as it is and never shut down.
@@ -269,7 +449,7 @@ def acquire(address: str | None, object_store_mb: int) -> bool:
         if not _users:
             if ray.is_initialized():
                 return False
-            start_ray(address, object_store_mb)
+            start_ray(address, object_store_mb, stopping=stopping)
         _users += 1
         return True
 
@@ -282,6 +462,7 @@ def release() -> None:
         if not _users:
             ray.shutdown()
             _stopped.set()
+            clean_up()
 
 
 @contextmanager
@@ -319,19 +500,24 @@ def _replaced(owner: object, name: str, value: object) -> Iterator[None]:
             setattr(owner, name, original)
 
 
-def _init_in_thread(**options: Any) -> None:
+def _init_in_thread(stopping: Callable[[], bool], **options: Any) -> None:
     """Call `ray.init` in a thread that blocks the stop signals.
 
     Outside the main thread Ray leaves the SIGTERM handler alone. Its processes inherit the mask,
     so they survive a signal sent to the whole job and can still deliver the last checkpoint.
     """
     result: Future[None] = Future()
+    interrupted = threading.Event()
+    start = _Start(lambda: interrupted.is_set() or stopping(), LOCAL_HEAD)
 
     def initialise() -> None:
         signal.pthread_sigmask(signal.SIG_BLOCK, STOPS)
         try:
             with without_api_server(), _requiring_local_node(options["address"]):
-                ray.init(**options)
+                if options["address"] == "local":
+                    start.run(partial(ray.init, **options))
+                else:
+                    ray.init(**options)
         except BaseException as e:
             result.set_exception(e)
         else:
@@ -343,6 +529,8 @@ def _init_in_thread(**options: Any) -> None:
     try:
         result.result()
     except KeyboardInterrupt:
+        interrupted.set()
+        wait([result], 1.0)  # for it to kill the processes that it has started
         atexit.register(_exit_if_connecting, result)
         raise
 
@@ -350,6 +538,7 @@ def _init_in_thread(**options: Any) -> None:
 def _exit_if_connecting(result: Future[None]) -> None:
     """Exit as interrupted. `ray.init` cannot be cancelled, and crashes a finalising interpreter."""
     if not result.done():
+        clean_up()
         sys.stdout.flush()
         os._exit(128 + signal.SIGINT)
 

@@ -165,3 +165,5 @@ def test_the_private_names_that_billow_replaces_exist():
     assert callable(ray._private.services.start_ray_process)
     assert isinstance(ray._private.ray_constants.RAY_DISABLE_FAILURE_SIGNAL_HANDLER, bool)
     assert JobConfig()._runtime_env_has_working_dir() is False
+    assert callable(ray._private.node.wait_for_persisted_port)
+    assert callable(ray._private.node.Node.start_raylet)

@@ -1,0 +1,183 @@
+"""Watch the processes and the disks of the Ray node on this host.
+
+Ray reports their failures late, as failures of actors, or by terminating the driver.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import re
+import resource
+import shutil
+import socket
+import threading
+from collections import Counter
+from contextlib import suppress
+from pathlib import Path
+
+import psutil
+
+from workflow.errors import BillowError, ClusterLost, MachineLimit
+from workflow.runtime.ray_folders import has_spilled, spill_problem, warn_of_memory
+from workflow.runtime.store_reserve import StoreReserve
+from workflow.utils.limits import files_advice
+from workflow.utils.processes import is_alive, parse_start_time, stat_path, state_code
+
+log = logging.getLogger(__name__)
+
+EVERY_S = 0.25
+SUSPENDED_CHECKS = 20  # after which a process of the run's own Ray is continued
+SPARE_FILES = 16  # that a last checkpoint needs
+FULL_BYTES = 2**20  # free space below which a file system explains a crash
+NODE_MODULE = "workflow.runtime.ray_node"
+RAYLET, HEAD = "raylet", "head (gcs_server)"
+AGENTS = {  # the command before and after the process has renamed itself
+    "dashboard agent": re.compile(r"dashboard/agent\.py|DashboardAgent"),
+    "runtime environment agent": re.compile(r"runtime_env/agent/main\.py|RuntimeEnvAgent"),
+}
+
+
+class NodeMonitor:
+    """Checks a Ray node in a background thread. It finds nothing if the raylet is not visible.
+
+    Args:
+        raylet_socket: The path that identifies the node's raylet.
+        own: This process started the node.
+
+    Attributes:
+        problem: The first failure that was found.
+    """
+
+    def __init__(self, raylet_socket: str, *, own: bool) -> None:
+        self.problem: BillowError | None = None
+        self._own, self._over = own, threading.Event()
+        self._suspended: Counter[str] = Counter()
+        self._processes: dict[str, psutil.Process] = {}
+        self._options: dict[str, str] = {}  # of the raylet
+        self._stat: int | None = None
+        self._reserve: StoreReserve | None = None
+        self._raylet_dead = False
+        with suppress(psutil.Error, OSError):
+            self._find(raylet_socket)
+        self._thread = threading.Thread(target=self._watch, name="node", daemon=True)
+        self._thread.start()
+
+    def raylet_dead(self) -> bool:
+        """Return whether the raylet has ended. This takes microseconds."""
+        if self._stat is not None and not self._raylet_dead:
+            try:
+                self._raylet_dead = not parse_start_time(os.pread(self._stat, 1024, 0).decode())
+            except ProcessLookupError:
+                self._raylet_dead = True
+            if self._raylet_dead:
+                self.note(self._death(RAYLET))
+        return self._raylet_dead
+
+    def head_dead(self) -> bool:
+        """Return whether a head that Billow started on this host has ended."""
+        return HEAD in self._processes and not is_alive(self._processes[HEAD].pid)
+
+    def check(self) -> None:
+        """Look for a problem now."""
+        if self._stat is not None and self.problem is None:
+            with suppress(psutil.Error, OSError):  # the next check names a process that just ended
+                self.note(self._dead_process() or self._exhausted())
+
+    def note(self, problem: BillowError | None) -> None:
+        """Record a failure, unless an earlier one explains it."""
+        self.problem = self.problem or problem
+
+    def close(self) -> None:
+        """Stop checking."""
+        self._over.set()
+        self._thread.join()
+        stat, self._stat = self._stat, None
+        if stat is not None:
+            os.close(stat)
+
+    def _find(self, raylet_socket: str) -> None:
+        raylets = (p for p in psutil.process_iter(["name"]) if p.info["name"] == RAYLET)
+        option = f"--raylet_socket_name={raylet_socket}"
+        raylet = next((p for p in raylets if option in _command(p)), None)
+        if raylet is None:
+            return
+        self._processes[RAYLET] = raylet
+        self._options = dict(word.partition("=")[::2] for word in raylet.cmdline())
+        self._reserve = StoreReserve(raylet.pid)
+        self._stat = os.open(stat_path(raylet.pid), os.O_RDONLY)
+        for child in raylet.children():
+            command = " ".join(_command(child))
+            self._processes |= {name: child for name, p in AGENTS.items() if p.search(command)}
+        parent, session = raylet.parent(), f"--session-name={self._options.get('--session-name')}"
+        # Another head may be configured to recover, so its loss is left to `HeadMonitor`.
+        if parent is not None and (self._own or NODE_MODULE in _command(parent)):
+            for child in parent.children():
+                if child.name() == "gcs_server" and session in _command(child):
+                    self._processes[HEAD] = child
+
+    def _watch(self) -> None:
+        spill, warned = Path(self._options.get("--fallback_directory", "")), False
+        while self._stat is not None and not self._over.wait(EVERY_S):
+            self.check()
+            if self._own and not (warned or self.problem) and has_spilled(spill):
+                warned = True
+                warn_of_memory(spill)
+            if self._own:
+                self._continue_suspended()
+
+    def _continue_suspended(self) -> None:
+        """Continue a process that stays suspended while this one runs, as Ray would hang."""
+        for name, process in self._processes.items():
+            suspended = state_code(process.pid) == "T"
+            self._suspended[name] = self._suspended[name] + 1 if suspended else 0
+            if self._suspended[name] == SUSPENDED_CHECKS:
+                log.warning("Ray's %s was suspended. Continuing it.", name)
+                with suppress(psutil.Error):
+                    process.resume()
+
+    def _dead_process(self) -> BillowError | None:
+        dead = [name for name, process in self._processes.items() if not is_alive(process.pid)]
+        if dead and self.raylet_dead():  # the agents die with it
+            return self._death(RAYLET)
+        return self._death(dead[0]) if dead else None
+
+    def _death(self, name: str) -> BillowError:
+        with suppress(OSError):
+            if shutil.disk_usage(self._options["--plasma_directory"]).free < FULL_BYTES:
+                return self._store_full()
+        return ClusterLost(
+            f"Ray's {name} on {socket.gethostname()} has ended, and Ray cannot work without it. "
+            f"Check `dmesg` for a lack of memory, and Ray's logs in {self._options['--log_dir']}. "
+            "Use `billow run --resume` to continue from the last checkpoint."
+        )
+
+    def _exhausted(self) -> MachineLimit | None:
+        if self._reserve is not None and not self._reserve.renew():
+            return self._store_full()
+        spill = self._options.get("--fallback_directory")
+        why = self._out_of_files() or (spill and spill_problem(Path(spill)))
+        return MachineLimit(why) if why else None
+
+    def _out_of_files(self) -> str:
+        named = {f"Ray's {name}": process for name, process in self._processes.items()}
+        for name, process in {"The driver": psutil.Process(), **named}.items():
+            with suppress(psutil.AccessDenied):  # another user's cluster
+                limit, _ = process.rlimit(resource.RLIMIT_NOFILE)
+                if process.num_fds() > limit - SPARE_FILES:
+                    return f"{name} is running out of open files. {files_advice()}"
+        return ""
+
+    def _store_full(self) -> MachineLimit:
+        return MachineLimit(
+            f"{self._options['--plasma_directory']} on {socket.gethostname()} is full, and Ray's "
+            "object store is kept there. Remove other files from it, enlarge it (--shm-size in "
+            "Docker), or lower replay.memory_mb."
+        )
+
+
+def _command(process: psutil.Process) -> list[str]:
+    try:
+        return list(process.cmdline())
+    except psutil.Error:
+        return []
