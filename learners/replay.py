@@ -116,6 +116,7 @@ class Shard:
         self._reservoir = np.zeros(self._reservoir_size, dtype=np.intp)  # position -> slot
         self._taken = 0  # occupied reservoir positions
         self._free = list(range(slots))[::-1]
+        self._unloaded: set[int] = set()  # slots whose values `load_state` could not copy
         self._raw: dict[str, Array] = {}  # reused buffers for rows before normalisation
         self._seen = 0  # samples inserted so far
         self._offered = 0  # samples that have left the recent buffer
@@ -160,9 +161,10 @@ class Shard:
         return self._report(unseen, refused)
 
     def discard_lost(self) -> Mapping[str, Any]:
-        """Remove the samples whose frames died with a machine, and report as `insert` does."""
+        """Remove the samples whose frames were lost, and report as `insert` does."""
         held = self._store.samples if isinstance(self._store, ReferenceStore) else {}
         lost = {slot for slot, arrays in held.items() if not stored.is_intact(arrays.values())}
+        lost, self._unloaded = lost | self._unloaded, set()
         older = [slot for slot in self._reservoir[: self._taken].tolist() if slot not in lost]
         self._now = deque(slot for slot in self._now if slot not in lost)
         if older and not self._now:  # a batch needs a recent sample
@@ -420,7 +422,10 @@ class Shard:
         }
 
     def load_state(self, state: Mapping[str, Array]) -> None:
-        """Restore a state exactly; raise CheckpointError if it is incomplete or too large."""
+        """Restore a state exactly; raise CheckpointError if it is incomplete or too large.
+
+        If some of its frames were lost, call `discard_lost` next.
+        """
         try:
             now, reservoir, seen, offered = (int(n) for n in state["counts"])
             keys = [Key(*key) for key in json.loads(np.asarray(state["keys"]).tobytes())]
@@ -454,7 +459,10 @@ class Shard:
         for i, slot in enumerate(slots):
             arrays = joined[i] if joined else {name: rows[i] for name, rows in data.items()}
             self._store = self._store or self._room({n: a.shape for n, a in arrays.items()}, arrays)
-            self._store.put(slot, arrays)
+            try:
+                self._store.put(slot, arrays)
+            except PayloadLost:
+                self._unloaded.add(slot)
         for slot, key in zip(slots, keys, strict=True):
             self._keys[slot], self._slots[key] = key, slot
         for column, values in about.items():

@@ -52,9 +52,10 @@ from workflow.state.checkpoint import (
     inference_weights,
     read_checkpoint,
     read_newest_valid,
-    read_resume_state,
+    read_samples,
 )
 from workflow.state.source_facts import source_facts
+from workflow.stored import is_intact
 from workflow.types import Array
 from workflow.utils.files import check_new_path
 from workflow.utils.install import install_command
@@ -499,13 +500,17 @@ def _build_header(
 def _examples(path: Path, about: Mapping[str, Any]) -> dict[str, Array]:
     """Return a few evenly spaced validation samples, if the checkpoint has any."""
     try:
-        held = under(HELD_OUT, read_resume_state(path).arrays)
-    except CheckpointError:  # a weights-only checkpoint can still be exported
+        held = under(HELD_OUT, read_samples(path))
+    except CheckpointError:  # its weights can still be exported
         return {}
     if ragged.is_ragged(held):
         return {}
-    rows = len(next(iter(held.values()), ()))
-    picked = np.linspace(0, rows - 1, min(rows, EXAMPLES)).round().astype(int)
+    rows = range(len(next(iter(held.values()), ())))
+    intact = [i for i in rows if is_intact(array[i] for array in held.values())]
+    if not intact:
+        return {}
+    places = np.linspace(0, len(intact) - 1, min(len(intact), EXAMPLES)).round().astype(int)
+    picked = [intact[place] for place in places]
     samples = [single_step({n: a[i] for n, a in held.items()}, input_frames(about)) for i in picked]
     return {n: np.stack([sample[n] for sample in samples]) for n in about["arrays"] if n in held}
 

@@ -151,6 +151,7 @@ def print_summary(summary: Mapping[str, Any], folder: Path) -> None:
             for name, told in summary["partners"].items()
         },
         "weights": _weights(summary, folder),
+        **_only_weights(summary.get("checkpoint")),
         **_best(summary.get("best")),
         "faults": f"{summary['restarts']} restarts, {summary['updates_skipped']} updates skipped, "
         f"suspects: {', '.join(summary['suspects']) or 'none'}",
@@ -178,6 +179,12 @@ def print_summary(summary: Mapping[str, Any], folder: Path) -> None:
         indented = f"\n{'':{width}}  ".join(lines)
         line = f"[bold]{escape(name):{width}}[/bold]  {escape(indented)}"
         console.print(line, soft_wrap=True, highlight=False, emoji=False)
+
+
+def _only_weights(newest: Mapping[str, Any] | None) -> dict[str, str]:
+    if not newest or not newest["incomplete"]:
+        return {}
+    return {"checkpoint": f"{newest['name']} has only the weights: {newest['incomplete']}"}
 
 
 def _best(found: Mapping[str, Any] | None) -> dict[str, str]:

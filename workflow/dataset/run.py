@@ -216,8 +216,8 @@ class DatasetRun(Run):
                 self.exchange.wanted(POLL_S)
         self._heartbeat.by_itself = True
         self._leave_stream(self.host)
-        until = time.monotonic() + DRAIN_S
-        while self.inbox.busy() and time.monotonic() < until:
+        until = self.inbox.now() + DRAIN_S
+        while self.inbox.busy() and self.inbox.now() < until:
             self.inbox.turn(POLL_S)
         self._save()  # for a `state_dict` after the end
 

@@ -13,6 +13,9 @@ checkpoints do not depend on the disk.
 If the best checkpoint is kept, training waits for each comparison. Replay first draws exactly
 `replay.prefetch` steps ahead, so that the validation samples and statistics, and with them the
 result, do not depend on timing.
+
+The weights are written first, and kept if the rest fails. When a run ends, they become a checkpoint
+of their own before anything else is awaited; see `workflow.driver.ending`.
 """
 
 from __future__ import annotations
@@ -22,10 +25,13 @@ import math
 import time
 from collections.abc import Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from typing import Any
+
+from safetensors import SafetensorError
 
 from workflow.digests import digest_of_weights
 from workflow.driver import divergence, summary
@@ -34,10 +40,20 @@ from workflow.driver.context import RunContext
 from workflow.errors import BillowError, CheckpointError, NodeLost
 from workflow.recipes import BatchRecipe
 from workflow.runtime.dispatcher import STARTUP_S
-from workflow.runtime.executor import ActorFuture, ActorHandle, RefList
+from workflow.runtime.executor import ActorFuture, ActorHandle, RefList, gather_results
 from workflow.state import frame_files
-from workflow.state.checkpoint import BEST, ResumeState, encode_json, write_checkpoint
+from workflow.state.checkpoint import (
+    BEST,
+    INCOMPLETE,
+    OnlyWeightsSaved,
+    ResumeState,
+    checkpoint_path,
+    encode_json,
+    write_checkpoint,
+    write_weights,
+)
 from workflow.state.ledger import LedgerTable
+from workflow.state.source_facts import WINDOWS
 from workflow.stored import Piece
 from workflow.types import Array, Batch
 from workflow.utils.tracebacks import describe_error
@@ -55,6 +71,7 @@ class RunSnapshot:
 
     step: int
     weights: Any  # reference to a learner's state
+    request: Any = None  # the call that returns it
     nodes: Mapping[str, Any]  # references to the states of shards and reducers
     batches: Mapping[str, Any]  # references to prefetched batches, by "step/micro-batch"
     moments: Mapping[str, Array]
@@ -64,10 +81,20 @@ class RunSnapshot:
     windows: Mapping[str, Array] = field(default_factory=dict)
     losses: Mapping[str, ActorFuture] = field(default_factory=dict)  # on the held-out samples
     rivals: Mapping[str, ActorFuture] = field(default_factory=dict)  # see `BestCheckpoint.request`
+    facts: Mapping[str, Any] = field(default_factory=dict)  # for checkpoint.json
     wait_s: float = 0.0  # how long training paused
     source: str = ""  # the learner that supplies the weights
     digest: str = ""  # of the majority's weights; "" if no learner reported one
     waiting: set[ActorFuture | str] = field(default_factory=set)
+
+
+@dataclass(frozen=True, kw_only=True)
+class Weights:
+    """A learner's state, which has the majority's weights, and the statistics that go with it."""
+
+    step: int
+    state: Mapping[str, Array]
+    moments: Mapping[str, Array]
 
 
 class Checkpointer:
@@ -91,7 +118,11 @@ class Checkpointer:
         self._writing: Future[None] | None = None
         self._verified: tuple[int, Any] | None = None  # step and state, from the writer thread
         self._refused = False  # the last checkpoint was rejected
-        self.error = ""  # why the last checkpoint was not written
+        self._unwritten: RunSnapshot | None = None  # the newest, until its weights are on disk
+        self._writing_step = self.saved_step = steps  # of the newest weights on disk
+        self._only_weights: Weights | None = None  # what `save_weights` wrote, until more follows
+        self.frames_in_driver = False  # write frames without starting a task
+        self.error = ""  # why the last checkpoint was not written, or is incomplete
 
     def due(self) -> bool:
         """Return whether a checkpoint is due and none is in progress; new work must then wait."""
@@ -140,6 +171,77 @@ class Checkpointer:
             if not self._refused:
                 break
 
+    def save_weights(self, weights: Weights, reference: Any = None) -> None:
+        """Write weights that are newer than any on disk, even during another checkpoint.
+
+        `reference` is their object reference, if learners may yet have to load them.
+        """
+        if self._writing is not None and self._writing_step >= weights.step:
+            wait([self._writing])
+        if weights.step <= self.saved_step:
+            return
+        run = self._run
+        try:
+            path = write_weights(
+                run.folder / "checkpoints",
+                step=weights.step,
+                state=weights.state,
+                moments=weights.moments,
+                facts=self._facts_of(weights),
+            )
+        except CheckpointError as e:
+            self._refuse(e)
+            return
+        self.saved_step, self._only_weights = weights.step, weights
+        run.journal.write("checkpoint/weights", value=path.name, step=weights.step)
+        if reference is not None:
+            run.team.keep(weights.step, self._lasting(reference, weights.state))
+
+    def save_unwritten(self) -> None:
+        """Write the weights of the last checkpoint that was abandoned, if a majority had them."""
+        with suppress(Exception):  # the run has an earlier error to report
+            self.wait()
+        if (snapshot := self._unwritten) is None or snapshot.step <= self.saved_step:
+            return
+        if not (snapshot.digest and self._run.host.wait([snapshot.request], 0.0)):
+            return
+        state = self._run.host.fetch(snapshot.weights)
+        if digest_of_weights(state) == snapshot.digest:
+            self.save_weights(Weights(step=snapshot.step, state=state, moments=snapshot.moments))
+
+    def lacks_rest(self) -> bool:
+        """Return whether `save_weights` wrote the newest checkpoint."""
+        return self._only_weights is not None
+
+    def give_up_rest(self, why: str) -> None:
+        """Add the reason, the validation samples and their loss to what `save_weights` wrote."""
+        with suppress(Exception):  # the run has an earlier error to report
+            self.wait()
+        if (weights := self._only_weights) is None:
+            return
+        run, verdict = self._run, {}
+        with suppress(Exception):
+            if (source := run.team.source()) is not None:
+                calls = divergence.request_losses(run, source.node)
+                digest = run.host.call(source.node, "digest")
+                told = gather_results(run.host, {**calls, "": digest}, within_s=divergence.FAILED_S)
+                if told[""] == digest_of_weights(weights.state):
+                    verdict = divergence.checkpoint_verdict(run.host, calls)
+        with suppress(OnlyWeightsSaved):
+            write_checkpoint(
+                run.folder / "checkpoints",
+                step=weights.step,
+                state=weights.state,
+                moments=weights.moments,
+                facts=self._facts_of(weights) | verdict | {INCOMPLETE: why},
+                keep=run.config.learners.keep_checkpoints,
+                rest=lambda: ResumeState(arrays=_prefixed({"held_out": run.exam.state()})),
+            )
+        self._only_weights = None
+        log.warning(
+            "Saved the weights of step %d without the replay buffers: %s", weights.step, why
+        )
+
     def wait(self) -> None:
         """Block until the current write has finished, and raise its error, if any, once."""
         writing, self._writing = self._writing, None
@@ -162,10 +264,31 @@ class Checkpointer:
     def _overdue(self) -> bool:
         return self._run.training.steps // self._every > self._taken
 
+    def _facts_of(self, weights: Weights) -> dict[str, Any]:
+        ranking = self.best.ranking if self.best else None
+        return (
+            summary.checkpoint_metadata(self._run.plan, digest_of_weights(weights.state))
+            | _describe_windows(self._run)
+            | ({BEST: vars(ranking)} if ranking else {})
+        )
+
+    def _lasting(self, reference: Any, state: Mapping[str, Array]) -> Any:
+        """Return a reference that outlives the learner's machine, if the store has room for it."""
+        if self._run.config.cluster.address is not None:
+            with suppress(BillowError):
+                return self._run.host.keep(state)
+        return reference
+
+    def _refuse(self, error: BillowError) -> None:
+        self._run.journal.write("checkpoint/refused", why=str(error))
+        log.error("%s", error)
+        self.error = str(error)
+
     def _until_answered(self) -> None:
-        until = time.monotonic() + STARTUP_S + self._answer_s  # an actor may be a replacement
-        while self._snapshot is not None and time.monotonic() < until:
-            self._run.inbox.turn(0.2)
+        inbox = self._run.inbox
+        until = inbox.now() + STARTUP_S + self._answer_s  # an actor may be a replacement
+        while self._snapshot is not None and inbox.now() < until:
+            inbox.turn(0.2)
 
     def _take(self, *, compare: bool) -> None:
         run, now = self._run, time.monotonic()
@@ -178,9 +301,12 @@ class Checkpointer:
         }
         shares = run.training.reducers.shares()
         told = (RefList(shares),) if shares else ()
+        request = run.host.call(source.node, "state", *told)
         snapshot = self._snapshot = RunSnapshot(
             step=run.training.steps,
-            weights=run.host.call(source.node, "state", *told).receipt,
+            weights=request.receipt,
+            request=request,
+            facts=_describe_windows(run),
             losses=divergence.request_losses(run, source.node),
             rivals=self.best.request(source.node) if self.best and compare else {},
             nodes=shards | run.training.reducers.state(),
@@ -211,10 +337,13 @@ class Checkpointer:
     def _answered(self, snapshot: RunSnapshot, call: ActorFuture | str, answer: Any) -> None:
         snapshot.waiting.discard(call)
         snapshot.digest = answer if call == "digest" else snapshot.digest
+        if call == "digest" and answer:
+            self._unwritten = snapshot
         if snapshot is not self._snapshot or snapshot.waiting:
             return
         self._snapshot = None
         if not self._run.inbox.raised & LOADS_STATE:  # otherwise an actor gave its initial state
+            self._writing_step = snapshot.step
             self._writing = self._thread.submit(self._write, snapshot)
 
     def _failed(self, snapshot: RunSnapshot, node: ActorHandle, error: BillowError) -> None:
@@ -240,8 +369,7 @@ class Checkpointer:
                 raise CheckpointError(
                     f"The weights of {snapshot.source} differ from those of most learners."
                 )
-            local = run.config.cluster.address is None  # otherwise its machine may be lost
-            self._verified = snapshot.step, snapshot.weights if local else run.host.keep(state)
+            self._verified = snapshot.step, self._lasting(snapshot.weights, state)
             ranking, model_error = self._rank(snapshot)
             path = write_checkpoint(
                 run.folder / "checkpoints",
@@ -249,20 +377,29 @@ class Checkpointer:
                 state=state,
                 moments=snapshot.moments,
                 facts=summary.checkpoint_metadata(run.plan, digest)
+                | dict(snapshot.facts)
                 | divergence.checkpoint_verdict(run.host, snapshot.losses)
                 | ({BEST: vars(ranking)} if ranking else {}),
                 keep=run.config.learners.keep_checkpoints,
-                rest=self._rest(snapshot),
+                rest=partial(self._rest, snapshot),
                 save_frames=self._save_frames,
             )
+        except OnlyWeightsSaved as e:
+            self._written(snapshot, ranking, state)
+            self._refuse(e)
+            name = checkpoint_path(run.folder, snapshot.step).name
+            run.journal.write("checkpoint/weights", value=name, step=snapshot.step)
+            self._refused = isinstance(e.__cause__, BillowError)  # another attempt may succeed
+            if not isinstance(e.__cause__, BillowError | OSError | SafetensorError):
+                model_error = model_error or e.__cause__
+            if model_error is not None:
+                raise model_error from None
+            return
         except BillowError as e:
-            run.journal.write("checkpoint/refused", why=str(e))
-            log.error("%s", e)
-            self.error = str(e)
+            self._refuse(e)
             return
         self._refused, self.error = False, ""
-        if self.best:
-            self.best.adopt(ranking, snapshot.step, state)
+        self._written(snapshot, ranking, state)
         run.journal.write(
             "checkpoint/written",
             value=path.name,
@@ -274,7 +411,17 @@ class Checkpointer:
         if model_error is not None:
             raise model_error
 
-    def _rank(self, snapshot: RunSnapshot) -> tuple[Ranking | None, Exception | None]:
+    def _written(
+        self, snapshot: RunSnapshot, ranking: Ranking | None, state: Mapping[str, Array]
+    ) -> None:
+        if snapshot.step >= self.saved_step:
+            self.saved_step, self._only_weights = snapshot.step, None
+        if self._unwritten is snapshot:
+            self._unwritten = None
+        if self.best:
+            self.best.adopt(ranking, snapshot.step, state)
+
+    def _rank(self, snapshot: RunSnapshot) -> tuple[Ranking | None, BaseException | None]:
         """Return the ranking, and any error in the model, which must not cost the checkpoint."""
         if self.best is None:
             return None, None
@@ -286,6 +433,8 @@ class Checkpointer:
             return self.best.ranking, e
 
     def _save_frames(self, folder: Path, pieces: Sequence[Piece]) -> frame_files.Files:
+        if self.frames_in_driver:
+            return frame_files.save_pieces(folder, pieces)
         files, _ = self._run.host.beside_driver(_save_pieces, folder.absolute(), pieces)
         return dict(files)
 
@@ -301,8 +450,19 @@ class Checkpointer:
             "windows": snapshot.windows,
             "ledger": snapshot.ledger,
         }
-        arrays = {f"{part}/{name}": a for part, held in parts.items() for name, a in held.items()}
-        return ResumeState(arrays=arrays, plain=snapshot.plain)
+        return ResumeState(arrays=_prefixed(parts), plain=snapshot.plain)
+
+
+def _prefixed(parts: Mapping[str, Mapping[str, Array]]) -> dict[str, Array]:
+    return {f"{part}/{name}": a for part, held in parts.items() for name, a in held.items()}
+
+
+def _describe_windows(run: RunContext) -> dict[str, Any]:
+    """Return what inference needs to know of the time windows; see `source_facts`."""
+    if (ordered := run.intake.under_way.ordered) is None:
+        return {WINDOWS: {"period": None, "source": None}}
+    windows = ordered.windows
+    return {WINDOWS: {"period": windows.period, "source": vars(windows.description)}}
 
 
 def data_state(run: RunContext) -> dict[str, Any]:
@@ -317,6 +477,7 @@ def data_state(run: RunContext) -> dict[str, Any]:
         ],
         "wall_s": time.time() - run.began,
         "restarts": run.replaced(),
+        "damaged_frames": run.damaged_frames,
         "stage_s": run.meter.seconds(),
         "journal": run.journal.size(),
     }

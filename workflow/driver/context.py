@@ -60,6 +60,7 @@ class RunContext(Protocol):
     losses: dict[str, dict[str, float]]
     digests: dict[str, str]
     peaks: dict[str, int]
+    damaged_frames: int  # files that were missing or damaged in the checkpoints it resumed from
 
     @property
     def meter(self) -> Meter: ...

@@ -15,6 +15,7 @@ from workflow.driver.folder import describe_run, make_run_folder
 from workflow.driver.plan import Plan, plan
 from workflow.driver.resume import LoadedCheckpoint, check_compatible, find, prepare_folder
 from workflow.driver.run import make_run
+from workflow.driver.undo import FolderState
 from workflow.errors import ConfigError, RunFailed
 from workflow.garbage import collection_paused
 from workflow.loggers.processes import Loggers, check_loggers
@@ -55,7 +56,7 @@ def run(
 def resume(
     folder: PathLike, *overrides: str, out: PathLike | None = None, inline: bool = False
 ) -> RunData:
-    """Continue a stopped or killed run from its newest complete checkpoint.
+    """Continue a stopped or killed run from its newest checkpoint.
 
     Args:
         folder: A run folder, or one of its checkpoints.
@@ -67,7 +68,7 @@ def resume(
         The finished run, as `load_run` reads it.
 
     Raises:
-        CheckpointError: There is no complete checkpoint.
+        CheckpointError: There is no usable checkpoint.
         ConfigError: The run is still alive, or an override conflicts with the checkpoint.
         RunFailed: The run started and failed.
     """
@@ -107,11 +108,13 @@ def launch(
         check_compatible(built, saved)
         folder = saved.home if place is None else prepare_folder(saved, place)
     with run_lock(folder) as driver_dead:
+        before = None
         if saved is not None and place is None:
             if set(list_checkpoints(folder)) - known:  # the previous driver was still stopping
                 check_compatible(built, saved := find(folder))
+            before = FolderState(folder)
             prepare_folder(saved, None, driver_dead=driver_dead)
-        return _execute(built, folder, saved, inline=inline, observer=observer)
+        return _execute(built, folder, saved, before, inline=inline, observer=observer)
 
 
 def continue_run(
@@ -130,18 +133,28 @@ def continue_run(
         if summary := continuation.finished_summary(folder, built.config):
             announce(f"the run in {folder} has already finished")
             return folder, summary
+        before = FolderState(folder) if list_checkpoints(folder) else None
         saved = continuation.prepare(folder, built, driver_dead=driver_dead)
         if saved is not None:
             announce(f"resuming from {saved.path.name} of {folder}")
-        return _execute(built, folder, saved, inline=inline, observer=observer)
+        return _execute(built, folder, saved, before, inline=inline, observer=observer)
 
 
 def _execute(
-    built: Plan, folder: Path, saved: LoadedCheckpoint | None, *, inline: bool, observer: Observer
+    built: Plan,
+    folder: Path,
+    saved: LoadedCheckpoint | None,
+    before: FolderState | None,
+    *,
+    inline: bool,
+    observer: Observer,
 ) -> tuple[Path, dict[str, Any]]:
+    """Execute a run. If a resume is refused, return its folder to the state `before`."""
     try:
         describe_run(folder, built, inline=inline, command=sys.argv)
     except OSError as e:
+        if before is not None:
+            before.restore()
         raise RunFailed(f"Cannot write to the run folder {folder}: {e}", folder) from e
     loggers, summary = Loggers(built.config, folder), None
 
@@ -151,9 +164,13 @@ def _execute(
 
     try:
         with observer(folder) as refresh:
-            summary = make_run(built, folder, inline=inline, on_turn=on_turn, saved=saved).go()
+            started = make_run(built, folder, inline=inline, on_turn=on_turn, saved=saved)
+            summary = started.go()
     finally:
         loggers.close(summary)
+    fruitless = summary["status"] == "failed" and not started.advanced()
+    if before is not None and (started.refused or (fruitless and before.lacks_checkpoints())):
+        before.restore()
     return folder, summary
 
 

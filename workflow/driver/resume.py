@@ -3,6 +3,8 @@
 A producer started by the run recomputes from its seed, and a file is read from the beginning. In
 both cases the iterations that the checkpoint covers are skipped. An external live stream continues
 as a new restart generation, and what it sent after the checkpoint is counted as lost.
+
+An incomplete checkpoint supplies the weights, and the last complete one the rest. See `catch_up`.
 """
 
 from __future__ import annotations
@@ -19,7 +21,7 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
-from workflow import plugins
+from workflow import plugins, ragged, stored
 from workflow._compat import canonical_specs
 from workflow.config.aliases import Spellings
 from workflow.driver.adapters import unwrap_optimizer
@@ -35,6 +37,7 @@ from workflow.recipes import BatchRecipe, RawRows
 from workflow.runtime.executor import Executor
 from workflow.state.checkpoint import (
     FOLDER,
+    INCOMPLETE,
     ResumeState,
     best_step,
     checkpoint_path,
@@ -43,9 +46,11 @@ from workflow.state.checkpoint import (
     read_checkpoint,
     read_newest_valid,
     read_resume_state,
+    resume_base,
     retire_checkpoints,
+    verify_checkpoint,
 )
-from workflow.state.frame_files import FileSource, load_frames
+from workflow.state.frame_files import FileSource, LostSource, load_frames
 from workflow.state.journal_reader import events_reversed
 from workflow.state.ledger import BoxOutcome, ByteCounts, restore_ledger
 from workflow.state.liveness import SUMMARY, confirmed_status
@@ -65,7 +70,7 @@ FLOOR = "transforms.normaliser.floor"
 
 @dataclass(frozen=True, kw_only=True)
 class LoadedCheckpoint:
-    """A complete checkpoint in memory.
+    """A checkpoint in memory.
 
     Attributes:
         path: The checkpoint folder.
@@ -73,6 +78,7 @@ class LoadedCheckpoint:
         moments: Normalisation statistics.
         facts: Metadata, including the training step and the settings that must not change.
         rest: Replay buffers, ledger, stream position and the other state needed to resume.
+        base: The checkpoint that supplied `rest`, if this one is incomplete and has a predecessor.
     """
 
     path: Path
@@ -80,11 +86,17 @@ class LoadedCheckpoint:
     moments: Mapping[str, Array]
     facts: Mapping[str, Any]
     rest: ResumeState
+    base: Path | None = None
 
     @property
     def home(self) -> Path:
         """The run folder."""
         return self.path.parents[1]
+
+    @property
+    def complete(self) -> bool:
+        """Whether `rest` is of the same step as the weights."""
+        return INCOMPLETE not in self.facts
 
     @property
     def position(self) -> tuple[int, int]:
@@ -108,16 +120,26 @@ class LoadedCheckpoint:
 
 
 def find(place: Path) -> LoadedCheckpoint:
-    """Load the newest complete checkpoint of a run, skipping damaged ones with a warning."""
+    """Load the newest checkpoint of a run, skipping damaged ones with a warning."""
     return read_newest_valid(place, read)
 
 
 def read(path: Path) -> LoadedCheckpoint:
     """Load a checkpoint with its resume state."""
     state, moments, facts = read_checkpoint(path)
+    base = resume_base(path) if INCOMPLETE in facts else None
+    if INCOMPLETE in facts and base is None:
+        rest = _before_any_data(facts["kept"]["source.name"])
+    else:
+        rest = read_resume_state(base or path)
     return LoadedCheckpoint(
-        path=path, state=state, moments=moments, facts=facts, rest=read_resume_state(path)
+        path=path, state=state, moments=moments, facts=facts, rest=rest, base=base
     )
+
+
+def _before_any_data(stream: str) -> ResumeState:
+    position = {"stream": stream, "after": -1, "ahead": [], "recent": [], "iterations": 0}
+    return ResumeState(plain={"position": position | {"read_s": 0, "compute_s": 0}, "journal": 0})
 
 
 def prepare_folder(saved: LoadedCheckpoint, out: Path | None, *, driver_dead: bool = False) -> Path:
@@ -128,6 +150,7 @@ def prepare_folder(saved: LoadedCheckpoint, out: Path | None, *, driver_dead: bo
 
     Raises:
         ConfigError: The run is still running and `out` is None, or `out` is unusable.
+        CheckpointError: The checkpoint lacks frames, and would replace a later, intact one.
     """
     state = confirmed_status(saved.home) if out is None and not driver_dead else None
     if state is not None and not state.over:
@@ -140,8 +163,27 @@ def prepare_folder(saved: LoadedCheckpoint, out: Path | None, *, driver_dead: bo
         folder = make_run_folder(out, "")
         copy_run(saved, folder)
     else:
+        _check_worth_returning_to(saved)
         _clear_folder(saved, folder)
     return folder
+
+
+def _check_worth_returning_to(saved: LoadedCheckpoint) -> None:
+    """Refuse to discard an intact checkpoint for an earlier one that has lost frames."""
+    found = list_checkpoints(saved.home)
+    later = found[: found.index(saved.path)] if saved.path in found else []
+    if not later or stored.is_intact(saved.rest.arrays.values()):
+        return
+    for path in later:
+        try:
+            verify_checkpoint(path)
+        except CheckpointError:
+            continue
+        raise CheckpointError(
+            f"{saved.path} has missing or damaged frames, and resuming from it here would delete "
+            f"the intact {path.name}. Add --out to resume from it in a new folder, or continue "
+            f"from the newest checkpoint: billow run --resume {saved.home}"
+        )
 
 
 def copy_run(saved: LoadedCheckpoint, folder: Path) -> None:
@@ -150,8 +192,10 @@ def copy_run(saved: LoadedCheckpoint, folder: Path) -> None:
         if not journal.name.startswith("recorder-"):
             shutil.copy(journal, folder / "journal")
     shutil.copytree(saved.path, folder / FOLDER / saved.path.name)
+    if saved.base is not None:
+        shutil.copytree(saved.base, folder / FOLDER / saved.base.name)
     if (step := best_step(saved.path)) is not None and step != saved.facts["step"]:
-        with suppress(FileNotFoundError):
+        with suppress(FileNotFoundError, FileExistsError):
             shutil.copytree(checkpoint_path(saved.home, step), checkpoint_path(folder, step))
     for name in (overview_reader.FOLDER, tensorboard.FOLDER):  # slow to rebuild from a long journal
         if (saved.home / name).is_dir() and not (saved.home / name).is_symlink():
@@ -319,7 +363,7 @@ def first_generation(plan: Plan, saved: LoadedCheckpoint | None, journal: Path) 
     if saved is None or not is_external_live_stream(plan):
         return 1 if saved is None else saved.position[0]
     plain = saved.rest.plain
-    streams = decode_json(saved.rest.arrays["ledger/streams"])
+    streams = decode_json(saved.rest.arrays["ledger/streams"]) if saved.rest.arrays else []
     streams += [stream for stream, *_ in plain.get("unnumbered", ())]
     later = events_reversed(journal, ["stream/reach"], start=plain["journal"])
     reached = [event["value"] for _, event in later]
@@ -333,9 +377,19 @@ def is_external_live_stream(plan: Plan) -> bool:
 
 def restore(run: RunContext, saved: LoadedCheckpoint) -> None:
     """Load the state of a checkpoint into a newly built run."""
-    restore_data(run, saved)
-    run.training.reducers.load_state(partial(arrays_with_prefix, saved))
-    run.team.go_on(run.training.steps, run.host.keep(saved.state))
+    if saved.rest.arrays:
+        restore_data(run, saved)
+    else:
+        if is_external_live_stream(run.plan):
+            drop_unfinished_boxes(run, saved)
+        run.intake.under_way.go_on(saved.rest.plain["position"], remembers=0)
+    if saved.complete:
+        run.training.reducers.load_state(partial(arrays_with_prefix, saved))
+    elif is_external_live_stream(run.plan):
+        run.feed.moments = saved.moments
+    elif saved.base is not None:  # the data since then is read and measured again
+        run.feed.moments = read_checkpoint(saved.base)[1]
+    run.team.go_on(saved.facts["step"], run.host.keep(saved.state))
 
 
 def restore_data(run: RunContext, saved: LoadedCheckpoint) -> None:
@@ -366,6 +420,29 @@ def restore_data(run: RunContext, saved: LoadedCheckpoint) -> None:
     run.began -= plain["wall_s"]
     run.meter.earlier = plain.get("stage_s", {})  # not in older checkpoints
     run.restarts.earlier = plain["restarts"]
+    run.damaged_frames = plain.get("damaged_frames", 0)
+    _discard_damaged(run, saved)
+
+
+def _discard_damaged(run: RunContext, saved: LoadedCheckpoint) -> None:
+    """Count the frames that could not be loaded, and remove their samples from replay."""
+    pieces = stored.pieces_in(saved.rest.arrays.values())
+    if not (lost := sum(isinstance(piece.source, LostSource) for piece in pieces)):
+        return
+    why = f"{lost} of {len(pieces)} frame files are missing or damaged"
+    log.warning("%s: %s. Their samples are lost.", saved.base or saved.path, why)
+    run.journal.write("checkpoint/damaged", value=lost, why=why)
+    run.damaged_frames += lost
+    if not any(_has_intact_sample(saved, part) for part in range(run.config.parts)):
+        run.feed.cancel_due_steps()
+    run.feed.discard_damaged()
+
+
+def _has_intact_sample(saved: LoadedCheckpoint, part: int) -> bool:
+    data = arrays_with_prefix(saved, f"replay/{part}/data")
+    if ragged.is_ragged(data):
+        return any(stored.is_intact(sample.values()) for sample in ragged.split(data))
+    return any(map(stored.is_intact, zip(*data.values(), strict=True)))
 
 
 def resume_event_fields(saved: LoadedCheckpoint) -> dict[str, Any]:
@@ -449,12 +526,16 @@ def _read_piece(file: FileSource) -> tuple[None, dict[str, Array]]:
 
 
 def newest_replay_state(host: Executor, folder: Path, part: int) -> dict[str, Array]:
-    """Return a replay shard's state in a run's newest readable checkpoint, or {} if none."""
+    """Return a replay shard's state in the newest checkpoint that has all of it, or {} if none."""
     for path in list_checkpoints(folder):
         try:
-            return into_store(host, arrays_with_prefix(read(path), f"replay/{part}"))
+            state = arrays_with_prefix(read(path), f"replay/{part}")
         except CheckpointError as e:
             log.warning("Skipping a checkpoint: %s", e)
+            continue
+        if stored.is_intact(state.values()):
+            return into_store(host, state)
+        log.warning("Skipping a checkpoint: %s has missing or damaged frames.", path)
     return {}
 
 

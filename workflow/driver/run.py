@@ -14,12 +14,12 @@ import socket
 import time
 from collections import deque
 from collections.abc import Callable
-from contextlib import nullcontext, suppress
+from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
 from typing import Any
 
-from workflow.driver import ensembles, recording, resume, sources, summary
+from workflow.driver import catch_up, ending, ensembles, recording, resume, sources, summary
 from workflow.driver.bottleneck import BottleneckMeter
 from workflow.driver.caches import CacheStarter
 from workflow.driver.checkpointer import LOADS_STATE, Checkpointer
@@ -29,7 +29,7 @@ from workflow.driver.scaling import Scaler
 from workflow.driver.source_restarts import SourceSupervisor
 from workflow.driver.telemetry import Telemetry, start_telemetry
 from workflow.driver.training import build_trainer
-from workflow.errors import BillowError, ConfigError, DataError
+from workflow.errors import BillowError, CheckpointError, ConfigError, DataError
 from workflow.garbage import collection_paused
 from workflow.ingest import chain as chains
 from workflow.ingest import packing
@@ -70,11 +70,6 @@ VALIDATION_PATIENCE = 10  # times learners.timeout_s, for the final validation
 SLOW_VALIDATION = "The final validation did not finish. Raise learners.timeout_s if it is slow."
 STATIC_HINT = " If a field is static and written only once, list it in NextStep's 'given'."
 
-# After an error in one of these methods, an actor's state may be half changed.
-CHANGES_STATE = LOADS_STATE | {"apply", "take_weights", "advance", "insert", "batch", "batches"}
-# After an error in handling their result, the driver's counters may lag behind the actor.
-COUNTED = CHANGES_STATE | {"train"}
-
 
 class Run:
     """One execution of a plan.
@@ -87,6 +82,9 @@ class Run:
         saved: The checkpoint to resume from.
         past: Step log of an earlier run. Each update then uses the same gradients as it did.
         signals: Stop with a checkpoint on SIGINT, SIGTERM, SIGUSR1 and SIGUSR2.
+
+    Attributes:
+        refused: Whether it failed because it could not continue from `saved`.
     """
 
     def __init__(
@@ -120,6 +118,10 @@ class Run:
         self.losses: dict[str, dict[str, float]] = {}
         self.digests: dict[str, str] = {}
         self.peaks: dict[str, int] = {}
+        self.damaged_frames = 0
+        self.refused = False
+        self._first_step = None if saved is None else saved.facts["step"]
+        self._restoring = self._feed_failed = False
         self.restarts = RestartBudget(
             limit=self.config.learners.max_restarts,
             progress=lambda: getattr(getattr(self, "training", None), "steps", 0),
@@ -176,11 +178,12 @@ class Run:
         except StopWaiting:
             self.status, self.reason = "stopped", f"by {self.stop_asked}, before training began"
         except BillowError as e:
-            self.status = "failed"
+            self.status, self.refused = "failed", self._is_refusal(e)
             self.reason = "\n".join([f"{type(e).__name__}: {e}", *user_lines(e)])
             log.error("%s", self.reason)
         except Exception as e:  # from a plug-in, or a bug in Billow
             self.status, self.reason = "failed", describe_error(e)
+            self.refused = self._is_refusal(e)
             log.error("%s", self.reason, exc_info=not user_lines(e))
         except BaseException as e:  # record it in the summary, then propagate
             self.status, self.reason = "failed", repr(e)
@@ -196,15 +199,28 @@ class Run:
             self.journal.close()
         return summary
 
+    def advanced(self) -> bool:
+        """Return whether a resumed run has trained beyond its checkpoint."""
+        return self.keeper is not None and (
+            max(self.training.steps, self.keeper.saved_step) > (self._first_step or 0)
+        )
+
+    def _is_refusal(self, error: Exception) -> bool:
+        if self._first_step is None or self.advanced():
+            return False
+        unloaded = hasattr(self, "inbox") and bool(self.inbox.raised & LOADS_STATE)
+        return self._restoring or unloaded or isinstance(error, ConfigError | CheckpointError)
+
     def _close(self, host: Executor | None) -> dict[str, Any]:
         """Stop everything that the run started, then write and return the summary."""
-        self._faults.close()
-        if self._telemetry is not None:
-            self._telemetry.close()
-        self._leave_stream(host)
-        self.source.stop()
-        if self.keeper is not None:
-            self.keeper.close()
+        steps = [self._faults.close, *([self._telemetry.close] if self._telemetry else [])]
+        steps += [partial(self._leave_stream, host), self.source.stop]
+        for step in [*steps, *([self.keeper.close] if self.keeper else [])]:
+            try:
+                step()
+            except Exception as e:  # the summary is still due
+                if self.status != "failed":
+                    self.fail(describe_error(e))
         try:
             return self._summary()
         finally:
@@ -343,44 +359,43 @@ class Run:
 
     def _train(self) -> None:
         self._telemetry = start_telemetry(self)
+        facts = self._saved.facts if self._saved else None
         if self._saved is not None:
+            self._restoring = True
             resume.restore(self, self._saved)
+            self._restoring = False
+            if not self._saved.complete:
+                self._catch_up(catch_up.CatchUp(self, self._saved))
             self._faults.resume(self.training.steps)
-        self.keeper = Checkpointer(self, self._saved.facts if self._saved else None)
-        first_step = self.training.steps
+        keeper = self.keeper = Checkpointer(self, facts)
         try:
             self._loop()
             if self.team.initial_state is None and self.stop_asked:
                 raise StopWaiting  # the learners may never get their resources
             last_step = self.training.steps
+            ending.save_weights(self, keeper)
             self._drain_calls()
-        except Exception as e:
-            if isinstance(e, ConfigError | DataError) or not isinstance(e, BillowError):
-                self._save_after_error(first_step)
+            self._conclude(last_step)
+        except (Exception, SystemExit) as e:
+            self._heartbeat.by_itself, self._stop.waiting = True, False
+            leave = partial(self._leave_stream, self.host)
+            ending.save_after_error(self, keeper, e, leave=leave, feed_failed=self._feed_failed)
             raise
-        self._conclude(last_step)
+        ending.attempt(partial(keeper.give_up_rest, keeper.error))
 
-    def _save_after_error(self, first_step: int) -> None:
-        """Write a checkpoint after an error in a model or a transform, which changed no state.
-
-        Without a step since `first_step`, it would only replace the one that the run resumed from.
-        """
-        assert self.keeper is not None
-        self._heartbeat.by_itself, self._stop.waiting = True, False
-        for _ in range(len(self.inbox) + 1):  # each pending call may raise the same error
-            with suppress(Exception):
-                self._drain_calls()
-                break
-        half_changed = self.inbox.raised & CHANGES_STATE or self.inbox.unrecorded & COUNTED
-        if half_changed or self.training.steps <= first_step:
-            return
-        self.training.abandon_step()
-        try:
-            self.keeper.finish()
-        except Exception as e:  # the first error is the one to report
-            self.keeper.error = describe_error(e)
-        if self.keeper.error:
-            log.error("No checkpoint was written after the error: %s", self.keeper.error)
+    def _catch_up(self, steps: catch_up.CatchUp) -> None:
+        """Read the data again that the weights of an incomplete checkpoint were trained on."""
+        while steps.remain() and not self._exhausted():
+            if self.stop_asked:
+                raise StopWaiting
+            self.meter.time("produce", self.epochs.produce)
+            self._feed()
+            taken = steps.turn()
+            self.intake.turn()
+            self.inbox.turn(0.0 if taken else TURN_S)
+            self._supervise_source()
+            self._on_turn()
+        steps.finish()
 
     def _loop(self) -> None:
         assert self.keeper is not None
@@ -410,7 +425,7 @@ class Run:
         try:
             self.meter.time("feed", partial(self.feed.turn, self.intake.ready))
         except Exception:
-            self.inbox.raised.add("insert")  # an iteration may be consumed but not yet in replay
+            self._feed_failed = True  # an iteration may be consumed but not yet in replay
             raise
 
     def _supervise(self) -> None:
@@ -525,8 +540,8 @@ class Run:
         self._leave_stream(self.host)
         self.team.close()
         self.feed.discard_lost()
-        until = time.monotonic() + DRAIN_S
-        while len(self.inbox) and time.monotonic() < until:
+        until = self.inbox.now() + DRAIN_S
+        while len(self.inbox) and self.inbox.now() < until:
             if self.stop_asked and self.team.able() and not self.inbox.busy():
                 break  # a replacement may never get its resources
             self.inbox.turn(TURN_S)
@@ -592,7 +607,9 @@ class Run:
             return ""
         assert self.keeper is not None
         self.keeper.finish()  # first, so that a resumed run does not see the final validation
-        problem = self.keeper.error and f"The final weights were not saved: {self.keeper.error}"
+        saved = self.keeper.saved_step >= self.training.steps
+        what = "checkpoint is incomplete" if saved else "weights were not saved"
+        problem = self.keeper.error and f"The final {what}: {self.keeper.error}"
         if not (learners := self.team.able()):
             return problem
         patience_s = 0.0 if self.stop_asked else VALIDATION_PATIENCE * self.config.learners.silent_s

@@ -19,7 +19,7 @@ from workflow.driver.plan import Plan
 from workflow.ensemble.report import ensemble_summary
 from workflow.errors import CheckpointError, DataError
 from workflow.runtime.executor import ActorHandle, Executor, gather_results
-from workflow.state.checkpoint import BEST, list_checkpoints, read_metadata
+from workflow.state.checkpoint import BEST, INCOMPLETE, list_checkpoints, read_metadata
 from workflow.state.journal import read_journal
 from workflow.state.ledger import PASSED_OVER, Balance, BoxOutcome
 from workflow.training.learner_group import LearnerMember
@@ -105,6 +105,8 @@ def summarise(run: RunContext) -> dict[str, Any]:
         "reason": run.reason,
         "divergence": divergence,
         "best": _best(run),
+        "checkpoint": _newest_checkpoint(run),
+        "damaged_frames": run.damaged_frames,
         "signal": run.stop_asked or None,
         "stream_state": state.value if state else None,
         "frames_produced": balance.produced,
@@ -161,6 +163,15 @@ def _best(run: RunContext) -> dict[str, Any] | None:
     for path in list_checkpoints(run.folder):
         with suppress(CheckpointError):
             return read_metadata(path).get(BEST)
+    return None
+
+
+def _newest_checkpoint(run: RunContext) -> dict[str, Any] | None:
+    """Return its name and step, and why it has only weights, if so."""
+    for path in list_checkpoints(run.folder):
+        with suppress(CheckpointError):
+            facts = read_metadata(path)
+            return {"name": path.name, "step": facts["step"], INCOMPLETE: facts.get(INCOMPLETE)}
     return None
 
 

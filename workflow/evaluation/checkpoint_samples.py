@@ -8,41 +8,50 @@ from dataclasses import replace
 from pathlib import Path
 
 from workflow.errors import CheckpointError, ConfigError
-from workflow.state.checkpoint import read_resume_state
-from workflow.stored import fetched
+from workflow.state.checkpoint import read_samples
+from workflow.stored import fetched, is_intact
 from workflow.training.held_out import HeldOutWindows
 from workflow.types import Array, Box, Sample
 
 
+def stored_held_out_samples(checkpoint: Path) -> list[Sample]:
+    """Return the intact validation samples, oldest first, without reading large arrays."""
+    windows = HeldOutWindows(windows=1, keep=1, normaliser=None)
+    if state := _under("held_out/", read_samples(checkpoint)):
+        windows.load_state(state)
+    return windows.samples()
+
+
 def held_out_samples(checkpoint: Path) -> list[Sample]:
     """Return the validation samples, oldest first; raise ConfigError if there are none."""
-    windows = HeldOutWindows(windows=1, keep=1, normaliser=None)
-    windows.load_state(_under("held_out/", read_resume_state(checkpoint).arrays))
-    if not len(windows):
+    if not (samples := stored_held_out_samples(checkpoint)):
         raise ConfigError(
             f"{checkpoint} contains no validation samples. Pass data with --on, or run for longer "
             "or with a lower validation.every."
         )
-    return [replace(sample, arrays=fetched(sample.arrays)) for sample in windows.samples()]
+    return [replace(sample, arrays=fetched(sample.arrays)) for sample in samples]
 
 
 def replay_samples(checkpoint: Path) -> list[Sample]:
     """Return the samples of the built-in replay shards, without their times and places."""
     try:
-        arrays = _under("replay/", read_resume_state(checkpoint).arrays)
-    except CheckpointError:  # a weights-only checkpoint
+        arrays = _under("replay/", read_samples(checkpoint))
+    except CheckpointError:  # only its weights are intact
         return []
     found = []
     for name in sorted(name for name in arrays if name.partition("/")[2] == "keys"):
         data = _under(name.replace("/keys", "/data/"), arrays)
         for row, (stream, iteration, index) in enumerate(json.loads(arrays[name].tobytes())):
+            sample = {array: rows[row] for array, rows in data.items()}
+            if not is_intact(sample.values()):
+                continue
             found.append(
                 Sample(
                     stream=stream,
                     iteration=iteration,
                     time_s=0.0,
                     box=Box(index=index, offset=(0,), extent=(1,)),
-                    arrays=fetched({array: rows[row] for array, rows in data.items()}),
+                    arrays=fetched(sample),
                 )
             )
     return found

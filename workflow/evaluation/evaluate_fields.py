@@ -11,16 +11,15 @@ from typing import Any, NamedTuple
 
 from workflow import plugins
 from workflow.config.loader import Config
-from workflow.driver import resume
 from workflow.driver.chain_defaults import build_model
 from workflow.errors import DataError
+from workflow.evaluation.checkpoint_samples import stored_held_out_samples
 from workflow.ingest import chain as chains
 from workflow.ingest.trained_chain import for_trained_model, may_augment
 from workflow.protocols import Transform
-from workflow.state.checkpoint import inference_weights
+from workflow.state.checkpoint import inference_weights, read_checkpoint
 from workflow.state.source_facts import source_facts
 from workflow.stored import fetched
-from workflow.training.held_out import HeldOutWindows
 from workflow.types import Array, Dropped, Frame, Sample
 from workflow.utils.progress import Progress
 from workflow.windows import NO_WINDOW, Instant, TimeWindows
@@ -64,7 +63,8 @@ def evaluate_fields(
     screen: Progress,
 ) -> None:
     """Print and save the errors on `simulations` or, if None, on the validation samples."""
-    saved, model = resume.read(checkpoint), build_model(config, chain)
+    state, moments, _ = read_checkpoint(checkpoint)
+    model = build_model(config, chain)
     target, spec = _target(model), config.transforms.normaliser
     window = plugins.load(f"{STAGES}:autoregressive_stage", "evaluate")(chain)
     history = window.history if window and target in window.makes() else 0
@@ -73,7 +73,7 @@ def evaluate_fields(
     names = [r for s in chain if target in s.makes() for r in getattr(s, "records", ())]
     steps: Iterable[_Step]
     if simulations is None:
-        steps = list(_place(_validation_samples(saved), windows, apart=may_augment(chain)))
+        steps = list(_place(_validation_samples(checkpoint), windows, apart=may_augment(chain)))
         horizon = horizon or _reach(steps)
     else:
         steps = (
@@ -85,7 +85,7 @@ def evaluate_fields(
             )
         )
     normaliser = spec and plugins.build(spec, "transforms.normaliser")
-    trained = (model, inference_weights(saved.state), normaliser, saved.moments)
+    trained = (model, inference_weights(state), normaliser, moments)
     options = {"seed": config.seed, "target": target}
     first = next(steps := iter(steps))
     steps = itertools.chain([first], steps)
@@ -152,12 +152,10 @@ def _is_unforced(chain: Sequence[Transform], windows: TimeWindows | None) -> boo
     return not used.intersection(source.varying) if source.components else not used
 
 
-def _validation_samples(saved: resume.LoadedCheckpoint) -> list[Sample]:
-    held_out = HeldOutWindows(windows=1, keep=1, normaliser=None)
-    held_out.load_state(resume.arrays_with_prefix(saved, "held_out"))
-    if not len(held_out):
-        raise DataError(f"{saved.path} has no validation samples. Pass data with --on.")
-    return held_out.samples()
+def _validation_samples(checkpoint: Path) -> list[Sample]:
+    if not (samples := stored_held_out_samples(checkpoint)):
+        raise DataError(f"{checkpoint} has no validation samples. Pass data with --on.")
+    return samples
 
 
 def _transform(

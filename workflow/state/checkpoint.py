@@ -11,7 +11,8 @@
         checkpoint.json         step, digest, plug-ins, the size and CRC-32 of each other file,
                                 and a CRC-32 of its own content
 
-Inference needs neither the `resume` files nor the frames.
+Inference needs neither the `resume` files nor the frames. A checkpoint without resume.json is
+incomplete: it has the weights, and a resume takes the rest from `resume_base`.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ import logging
 import os
 import shutil
 import zlib
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from contextvars import ContextVar, copy_context
 from dataclasses import dataclass, field
@@ -35,7 +36,8 @@ from safetensors.numpy import load_file
 
 from workflow.errors import CheckpointError
 from workflow.state import frame_files
-from workflow.stored import is_stored
+from workflow.state.frame_files import size_and_sum as _size_and_sum
+from workflow.stored import is_stored, pieces_in
 from workflow.types import Array
 from workflow.utils.files import save_arrays
 
@@ -47,15 +49,21 @@ FACTS, FOLDER = "checkpoint.json", "checkpoints"
 # 1 has no version key; 2 adds the iterations read ahead and unnumbered boxes; 3 packs the ledger;
 # 4 adds the checksum of checkpoint.json, the held-out loss and the optimizer's parameter groups;
 # 5 adds stored frames; 6 adds averaged weights, the best step, and samples that are float64, have
-# invalid cells or hold several steps.
-FORMAT = 6
+# invalid cells or hold several steps; 7 adds incomplete checkpoints and the source's description.
+FORMAT = 7
 CHECKSUM, DIVERGED, BEST = "checksum", "diverged", "best"  # keys of checkpoint.json
+INCOMPLETE = "incomplete"  # key of checkpoint.json: why there is no state to resume from
+CHECKED = "frames_checked"  # key of checkpoint.json; see `frame_files.EarlierFrames`
 AVERAGE = "average/"  # starts the keys of averaged parameters in a learner's state
 MOMENTS, RESUME = "moments", "resume"
 UNDONE = "undone-"  # prefix of a checkpoint that was rolled back
 ASIDE = ".old"  # suffix of a checkpoint being replaced by another of the same step
-CHUNK = 2**20  # bytes
+FIRST = ".weights-"  # prefix of a folder that `write_weights` has not finished
 _VERIFIED: ContextVar[Path | None] = ContextVar("verified", default=None)  # by `read_newest_valid`
+
+
+class OnlyWeightsSaved(CheckpointError):
+    """A checkpoint was written with its weights, but without the state to resume from."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -74,7 +82,7 @@ def write_checkpoint(
     moments: Mapping[str, Array],
     facts: Mapping[str, Any],
     keep: int,
-    rest: ResumeState | None = None,
+    rest: ResumeState | Callable[[], ResumeState] | None = None,
     save_frames: frame_files.Save = frame_files.save_pieces,
 ) -> Path:
     """Write a checkpoint and return its path. The previous one survives any failure or kill.
@@ -86,75 +94,192 @@ def write_checkpoint(
         moments: Normalisation statistics.
         facts: Metadata for checkpoint.json.
         keep: Number of recent checkpoints to retain. The last good one and the best are as well.
-        rest: The state needed for resuming, if any.
+        rest: The state needed for resuming, if any, or a function that collects it once the weights
+            are on disk. If `facts` has INCOMPLETE, only its arrays are written.
         save_frames: Writes the stored frames of `rest` that the previous checkpoint lacks.
 
     Raises:
+        OnlyWeightsSaved: `rest` could not be collected or written.
         CheckpointError: `state` has non-finite values, or writing failed.
     """
-    parts: dict[str, dict[str, Array]] = {"weights": {}, "optimizer": {}, MOMENTS: dict(moments)}
-    for name, array in state.items():
-        kind, _, inner = name.partition("/")
-        parts.setdefault(kind, {})[inner] = array
-        if not np.isfinite(array).all():
-            raise CheckpointError(
-                f"{kind} '{inner}' at step {step} contains NaN or infinite values. "
-                "The checkpoint was not written; the last valid one is kept."
-            )
-    if rest is not None:
-        parts[RESUME] = {name: a for name, a in rest.arrays.items() if not is_stored(a)}
-    final = folder / f"step-{step:06d}"
+    final, failure = folder / f"step-{step:06d}", None
+    torn = final.with_name(f".{final.name}.{os.getpid()}")
+    facts = _with_context(facts, folder, step)
+    _check_finite(state, step)
     try:
-        advances = not final.exists()
-        if DIVERGED not in facts and _has_diverged(folder):  # the model may raise on such weights
-            facts = {**facts, DIVERGED: True}
-        _write(final, parts, rest, {"format": FORMAT, "step": step, **facts}, save_frames)
+        advances = not _is_complete(final)
+        _clear(folder)
+        files = _write_weights(torn, state, moments, _same_weights(final, facts))
+        try:
+            if rest is not None:
+                more, checked = _write_rest(torn, rest, save_frames, INCOMPLETE not in facts)
+                _seal(torn, {**facts, CHECKED: checked}, files | more)
+            else:
+                _seal(torn, facts, files)
+        except Exception as e:
+            if not state or not advances:
+                raise
+            failure = e
+            _remove_all_but(torn, files)
+            _seal(torn, {INCOMPLETE: str(e) or repr(e), **facts}, files)
+        _put(torn, final)
         for undone in folder.glob(f"{UNDONE}*") if advances else ():
             _remove(undone)
         _prune(folder, step=step, keep=keep, diverged=bool(facts.get(DIVERGED)))
     except (OSError, SafetensorError) as e:
-        _clear(folder)  # on a full disk, the summary needs the space
-        raise CheckpointError(
-            f"{final}: cannot write the checkpoint: {e}. The last valid one is kept. "
-            "Free some disk space."
-        ) from e
+        raise _write_error(final, e) from e
+    finally:
+        shutil.rmtree(torn, ignore_errors=True)  # on a full disk, the summary needs the space
+    if failure is not None:
+        advice = " Free some disk space." if isinstance(failure, OSError | SafetensorError) else ""
+        raise OnlyWeightsSaved(
+            f"{final} has the weights, but the replay buffers and the stream position could not "
+            f"be saved: {str(failure).rstrip('.') or repr(failure)}.{advice}"
+        ) from failure
     return final
 
 
-def _write(
-    final: Path,
-    parts: Mapping[str, Mapping[str, Array]],
-    rest: ResumeState | None,
+def write_weights(
+    folder: Path,
+    *,
+    step: int,
+    state: Mapping[str, Array],
+    moments: Mapping[str, Array],
     facts: Mapping[str, Any],
-    save_frames: frame_files.Save,
-) -> None:
-    torn = final.with_name(f".{final.name}.{os.getpid()}")
-    _clear(final.parent)
+) -> Path:
+    """Write an incomplete checkpoint of a step that has none, and delete no other.
+
+    Another thread may be writing an earlier step. A later `write_checkpoint` of the same weights
+    links to these files. For the arguments and errors, see there.
+    """
+    final, torn = folder / f"step-{step:06d}", folder / f"{FIRST}{os.getpid()}"
+    _check_finite(state, step)
+    try:
+        for old in folder.glob(f"{FIRST}*"):
+            shutil.rmtree(old, ignore_errors=True)
+        files = _write_weights(torn, state, moments, None)
+        why = "the run ended before the rest was saved"
+        _seal(torn, {INCOMPLETE: why, **_with_context(facts, folder, step)}, files)
+        _put(torn, final)
+    except (OSError, SafetensorError) as e:
+        raise _write_error(final, e) from e
+    finally:
+        shutil.rmtree(torn, ignore_errors=True)
+    return final
+
+
+def _with_context(facts: Mapping[str, Any], folder: Path, step: int) -> dict[str, Any]:
+    """Add the format and the step. Weights that the model raised on inherit a divergence."""
+    inherited = {DIVERGED: True} if DIVERGED not in facts and _has_diverged(folder) else {}
+    return {"format": FORMAT, "step": step, **facts, **inherited}
+
+
+def _check_finite(state: Mapping[str, Array], step: int) -> None:
+    for name, array in state.items():
+        if not np.isfinite(array).all():
+            kind, _, inner = name.partition("/")
+            raise CheckpointError(
+                f"{kind} '{inner}' at step {step} contains NaN or infinite values. "
+                "The checkpoint was not written; the last valid one is kept."
+            )
+
+
+def _write_error(final: Path, error: Exception) -> CheckpointError:
+    return CheckpointError(
+        f"{final}: cannot write the checkpoint: {error}. The last valid one is kept. "
+        "Free some disk space."
+    )
+
+
+def _same_weights(path: Path, facts: Mapping[str, Any]) -> Path | None:
+    """Return `path` if it is an intact, incomplete checkpoint of the weights that `facts` name."""
+    with suppress(CheckpointError, KeyError):
+        there = read_metadata(path)
+        if INCOMPLETE in there and there["weights_digest"] == facts["weights_digest"]:
+            verify_checkpoint(path, frames=False)
+            return path
+    return None
+
+
+def _write_weights(
+    torn: Path, state: Mapping[str, Array], moments: Mapping[str, Array], same: Path | None
+) -> frame_files.Files:
+    """Create a folder with the files that inference needs, linking to those of `same`."""
+    parts: dict[str, dict[str, Array]] = {"weights": {}, "optimizer": {}, MOMENTS: dict(moments)}
+    for name, array in state.items():
+        kind, _, inner = name.partition("/")
+        parts.setdefault(kind, {})[inner] = array
     torn.mkdir(parents=True)
     for kind, arrays in parts.items():
-        ordered = {name: np.asarray(array, order="C") for name, array in arrays.items()}
-        save_arrays(ordered, torn / f"{kind}.safetensors")
-    if rest is not None:
+        file = torn / f"{kind}.safetensors"
+        if same is not None and kind != MOMENTS:
+            with suppress(OSError):  # such as a file system without hard links
+                os.link(same / file.name, file)
+                continue
+        _save(arrays, file)
+    _on_disk(*torn.iterdir())
+    return {file.name: _size_and_sum(file) for file in sorted(torn.iterdir())}
+
+
+def _write_rest(
+    torn: Path,
+    rest: ResumeState | Callable[[], ResumeState],
+    save_frames: frame_files.Save,
+    resumable: bool,
+) -> tuple[frame_files.Files, str]:
+    """Add the resume state to a folder. Return the new files, and the value of CHECKED."""
+    rest = rest() if callable(rest) else rest
+    before = {*torn.iterdir()}
+    large = {name: a for name, a in rest.arrays.items() if is_stored(a)}
+    _save({n: a for n, a in rest.arrays.items() if n not in large}, torn / f"{RESUME}.safetensors")
+    if resumable:
         (torn / f"{RESUME}.json").write_text(_json(rest.plain))
     frames: frame_files.Files = {}
-    if rest and (large := {name: a for name, a in rest.arrays.items() if is_stored(a)}):
-        earlier = _newest_files(final.parent)
-        index, frames = frame_files.write_frames(torn, large, earlier=earlier, save=save_frames)
+    checked = ""
+    if large:
+        (torn / frame_files.FOLDER).mkdir()
+        if earlier := _newest_frames(torn.parent):
+            names = {frame_files.file_of(piece.id) for piece in pieces_in(large.values())}
+            frames, checked = frame_files.link_intact(torn, names, earlier)
+        index, frames = frame_files.write_frames(torn, large, linked=frames, save=save_frames)
         (torn / frame_files.INDEX).write_text(_json(index))
-    files = {f.name: _size_and_sum(f) for f in sorted(torn.iterdir()) if f.is_file()} | frames
-    facts = json.loads(json.dumps({**facts, "files": files}))  # as a reader will see them
+    new = sorted({*torn.iterdir()} - before)
+    _on_disk(*new)
+    return {file.name: _size_and_sum(file) for file in new if file.is_file()} | frames, checked
+
+
+def _save(arrays: Mapping[str, Array], file: Path) -> None:
+    save_arrays({name: np.asarray(array, order="C") for name, array in arrays.items()}, file)
+
+
+def _seal(torn: Path, facts: Mapping[str, Any], files: frame_files.Files) -> None:
+    """Write checkpoint.json."""
+    facts = json.loads(_json({**facts, "files": files}))  # as a reader will see them
     (torn / FACTS).write_text(json.dumps({**facts, CHECKSUM: _checksum(facts)}, indent=2) + "\n")
-    _on_disk(*torn.iterdir(), torn)
-    _put(torn, final)
-    _on_disk(final.parent)
+    _on_disk(torn / FACTS, torn)
 
 
-def _newest_files(folder: Path) -> tuple[Path, frame_files.Files] | None:
-    """Return the newest checkpoint in a checkpoints folder and its file list, if readable."""
-    for path in _written(folder)[-1:]:
-        with suppress(CheckpointError):
-            return path, read_metadata(path)["files"]
+def _remove_all_but(torn: Path, files: frame_files.Files) -> None:
+    shutil.rmtree(torn / frame_files.FOLDER, ignore_errors=True)
+    for file in [*torn.iterdir()]:
+        if file.name not in files:
+            file.unlink()
+
+
+def _newest_frames(folder: Path) -> frame_files.EarlierFrames | None:
+    """Return the newest complete checkpoint in a checkpoints folder, as a source of links."""
+    for path in filter(_is_complete, reversed(_written(folder))):
+        with suppress(CheckpointError, OSError):
+            facts, written_ns = read_metadata(path), (path / FACTS).stat().st_mtime_ns
+            checked = facts.get(CHECKED, "")
+            return frame_files.EarlierFrames(
+                path=path, files=facts["files"], written_ns=written_ns, checked=checked
+            )
     return None
+
+
+def _is_complete(path: Path) -> bool:
+    return (path / f"{RESUME}.json").exists()
 
 
 def _has_diverged(folder: Path) -> bool:
@@ -188,7 +313,11 @@ def read_resume_state(path: Path) -> ResumeState:
     facts = read_metadata(path)
     if f"{RESUME}.json" not in facts["files"]:
         raise _corrupt_error(path, "it has only weights and no state to resume from")
-    plain = _checked(path, f"{RESUME}.json", facts)
+    plain = json.loads(_checked(path, f"{RESUME}.json", facts).read_text())
+    return ResumeState(arrays=_resume_arrays(path, facts), plain=plain)
+
+
+def _resume_arrays(path: Path, facts: Mapping[str, Any]) -> dict[str, Array]:
     arrays = _arrays(path, RESUME, facts)
     if frame_files.INDEX in facts["files"]:
         index = _checked(path, frame_files.INDEX, facts).read_text()
@@ -196,7 +325,27 @@ def read_resume_state(path: Path) -> ResumeState:
             arrays |= frame_files.read_frames(path, json.loads(index), facts["files"])
         except (KeyError, TypeError, ValueError) as e:
             raise _corrupt_error(path, f"{frame_files.INDEX}: {e!r}") from e
-    return ResumeState(arrays=arrays, plain=json.loads(plain.read_text()))
+    return arrays
+
+
+def resume_base(path: Path) -> Path | None:
+    """Return the newest complete checkpoint before an incomplete one, if an intact one is left."""
+    step = read_metadata(path)["step"]
+    for other in filter(_is_complete, reversed(_written(path.parent))):
+        with suppress(CheckpointError):
+            if _step(other) < step:
+                verify_checkpoint(other, frames=False)
+                return other
+    return None
+
+
+def read_samples(path: Path) -> dict[str, Array]:
+    """Return the resume arrays of a checkpoint or, if it has none, those of its `resume_base`."""
+    facts = read_metadata(path)
+    if f"{RESUME}.safetensors" in facts["files"]:
+        return _resume_arrays(path, facts)
+    base = resume_base(path)
+    return {} if base is None else read_samples(base)
 
 
 def list_checkpoints(place: Path) -> list[Path]:
@@ -217,7 +366,7 @@ def best_or_all(place: Path) -> Path:
     for path in list_checkpoints(place):
         if path != place and (step := best_step(path)) is not None:
             with suppress(CheckpointError):
-                verify_checkpoint(checkpoint_path(place, step))
+                verify_checkpoint(checkpoint_path(place, step), frames=False)
                 return checkpoint_path(place, step)
         with suppress(CheckpointError):
             read_metadata(path)
@@ -245,13 +394,14 @@ def read_newest_valid(place: Path, read: Callable[[Path], T]) -> T:
     """Return `read(path)` for the newest intact checkpoint that raises no CheckpointError.
 
     If none is intact, one is accepted whose damage is in files that `read` does not need.
+    Frames are not checked, because every reader can do without some.
     """
     found, damaged = list_checkpoints(place), []
     for path in found:
         try:
             if len(found) > 1:
                 damaged.append(path)
-                verify_checkpoint(path)
+                verify_checkpoint(path, frames=False)
                 damaged.pop()
             context = copy_context()
             context.run(_VERIFIED.set, path if len(found) > 1 else None)
@@ -270,11 +420,12 @@ def read_newest_valid(place: Path, read: Callable[[Path], T]) -> T:
     )
 
 
-def verify_checkpoint(path: Path) -> None:
-    """Raise CheckpointError if any file of a checkpoint is missing or damaged."""
+def verify_checkpoint(path: Path, *, frames: bool = True) -> None:
+    """Raise CheckpointError if a file of a checkpoint, or with `frames` a frame, is damaged."""
     facts = read_metadata(path)
     for name in facts["files"]:
-        _checked(path, name, facts)
+        if frames or not name.startswith(f"{frame_files.FOLDER}/"):
+            _checked(path, name, facts)
 
 
 def last_good_checkpoint(folder: Path, *, before: int) -> Path | None:
@@ -289,7 +440,7 @@ def _is_good(path: Path) -> bool:
     try:
         if read_metadata(path).get(DIVERGED):
             return False
-        verify_checkpoint(path)
+        verify_checkpoint(path, frames=False)
     except CheckpointError:
         return False
     return True
@@ -320,6 +471,7 @@ def _put(torn: Path, final: Path) -> None:
         final.rename(aside)
     torn.rename(final)
     _remove(aside)
+    _on_disk(final.parent)
 
 
 def retire_checkpoints(folder: Path, *, after: int) -> None:
@@ -331,10 +483,15 @@ def retire_checkpoints(folder: Path, *, after: int) -> None:
 
 
 def _prune(folder: Path, *, step: int, keep: int, diverged: bool) -> None:
-    """Keep the newest `keep` checkpoints up to `step`, the best, and the last good one."""
+    """Keep the newest `keep` checkpoints up to `step`, the best, and the last good one.
+
+    Incomplete checkpoints do not count, and only the newest checkpoint may be one.
+    """
     there = _written(folder)
     earlier = [path for path in there if _step(path) <= step]
-    kept = earlier[-keep:]
+    incomplete = {path for path in there if _lacks_rest(path)}
+    kept = [path for path in earlier if path not in incomplete][-keep:] + earlier[-1:]
+    kept += incomplete.difference(earlier)  # a run that is ending has saved its weights meanwhile
     if diverged:
         kept += islice(filter(_is_good, reversed(earlier)), 1)
     best = {best_step(path) for path in kept}
@@ -342,6 +499,12 @@ def _prune(folder: Path, *, step: int, keep: int, diverged: bool) -> None:
     for old in there:
         if old not in kept:
             _remove(old)
+
+
+def _lacks_rest(path: Path) -> bool:
+    with suppress(CheckpointError):
+        return not _is_complete(path) and INCOMPLETE in read_metadata(path)
+    return False
 
 
 def _remove(path: Path) -> None:
@@ -437,18 +600,6 @@ def _checked(path: Path, name: str, facts: Mapping[str, Any]) -> Path:
     if got != wanted:
         raise _corrupt_error(path, f"{name} has size and CRC-32 {got} instead of {wanted}")
     return path / name
-
-
-def _size_and_sum(file: Path) -> list[int]:
-    size = crc = 0
-    with file.open("rb") as data:
-        for chunk in _chunks(data):
-            size, crc = size + len(chunk), zlib.crc32(chunk, crc)
-    return [size, crc]
-
-
-def _chunks(data: Any) -> Iterator[bytes]:
-    return iter(lambda: data.read(CHUNK), b"")
 
 
 def _corrupt_error(path: Path, got: str) -> CheckpointError:

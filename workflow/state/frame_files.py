@@ -2,10 +2,14 @@
 
 Pieces never change, so a checkpoint links to the files of its predecessor and writes only new ones.
 Each checkpoint folder is still complete, and can be copied or deleted on its own.
+
+A damaged file is written again instead of linked. Reading all files at every checkpoint would take
+too long for a large replay buffer, so `link_intact` reads modified ones and a share of the rest.
 """
 
 from __future__ import annotations
 
+import logging
 import math
 import os
 import re
@@ -14,21 +18,52 @@ from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import cache, cached_property
 from pathlib import Path
 from typing import Any, cast
 
 import numpy as np
 
 from workflow import stored
-from workflow.errors import CheckpointError
+from workflow.errors import CheckpointError, PayloadLost
 from workflow.stored import Piece, StoredArray
 from workflow.types import Array
 
+log = logging.getLogger(__name__)
+
 FOLDER, INDEX = "frames", "frames.json"
 WRITERS = 4  # threads, so that some write while others wait for the disk
+CHECK_BYTES, CHECK_SHARE = 2**28, 1 / 16  # each checkpoint reads this much of the old files or more
+CHUNK = 2**20  # bytes
 
 Files = dict[str, list[int]]  # size and CRC-32 by path within a checkpoint
 Save = Callable[[Path, Sequence[Piece]], Files]
+
+
+@dataclass(frozen=True, kw_only=True)
+class EarlierFrames:
+    """A checkpoint whose files may be linked.
+
+    Attributes:
+        path: Its folder.
+        files: Its file list.
+        written_ns: When it was finished, by the file system's clock.
+        checked: The last file that it read in turn. The next checkpoint continues after this one.
+    """
+
+    path: Path
+    files: Files
+    written_ns: int
+    checked: str
+
+
+def size_and_sum(file: Path) -> list[int]:
+    """Return the size and CRC-32 of a file."""
+    size = crc = 0
+    with file.open("rb") as data:
+        while chunk := data.read(CHUNK):
+            size, crc = size + len(chunk), zlib.crc32(chunk, crc)
+    return [size, crc]
 
 
 def file_of(piece_id: str) -> str:
@@ -51,25 +86,38 @@ def save_pieces(checkpoint: Path, pieces: Sequence[Piece]) -> Files:
         return dict(threads.map(save, pieces))
 
 
+def link_intact(checkpoint: Path, names: set[str], earlier: EarlierFrames) -> tuple[Files, str]:
+    """Link the named files that are not found damaged; return them and the last read in turn."""
+    known = {name: earlier.files[name] for name in names & earlier.files.keys()}
+    left_bytes = max(CHECK_BYTES, CHECK_SHARE * sum(size for size, _ in known.values()))
+    linked, checked = {}, earlier.checked
+    for name in sorted(known, key=lambda name: (name <= earlier.checked, name)):
+        file, size, in_turn = earlier.path / name, known[name][0], left_bytes > 0
+        if in_turn:
+            left_bytes, checked = left_bytes - size, name
+        with suppress(OSError):  # it is missing, or the file system has no hard links
+            status = file.stat()
+            modified = status.st_size != size or status.st_mtime_ns >= earlier.written_ns
+            if (in_turn or modified) and size_and_sum(file) != known[name]:
+                log.warning("%s is damaged. The new checkpoint gets an intact copy.", file)
+                continue
+            os.link(file, checkpoint / name)
+            linked[name] = known[name]
+    return linked, checked
+
+
 def write_frames(
-    checkpoint: Path, arrays: Mapping[str, Any], *, earlier: tuple[Path, Files] | None, save: Save
+    checkpoint: Path, arrays: Mapping[str, Any], *, linked: Files, save: Save
 ) -> tuple[dict[str, Any], Files]:
     """Put stored arrays into a new checkpoint folder; return their index and their files.
 
     Args:
         checkpoint: The folder.
         arrays: Stored arrays by name.
-        earlier: A checkpoint whose files may be linked, and the list of them.
+        linked: The files that it has already.
         save: Calls `save_pieces`, possibly in another process.
     """
-    (checkpoint / FOLDER).mkdir()
-    pieces, files = stored.pieces_in(arrays.values()), {}
-    other, known = earlier or (checkpoint, {})
-    for name in known.keys() & {file_of(piece.id) for piece in pieces}:
-        with suppress(OSError):  # such as a file system without hard links
-            if (other / name).stat().st_size == known[name][0]:
-                os.link(other / name, checkpoint / name)
-                files[name] = known[name]
+    pieces, files = stored.pieces_in(arrays.values()), dict(linked)
     if new := [piece for piece in pieces if file_of(piece.id) not in files]:
         files |= save(checkpoint, new)
     index = {
@@ -94,7 +142,15 @@ class FileSource:
     spills = False
 
     def exists(self) -> bool:
-        return True
+        """Return whether the file is intact. The first call reads it."""
+        return self._intact
+
+    @cached_property
+    def _intact(self) -> bool:
+        try:
+            return tuple(size_and_sum(self.checkpoint / file_of(self.id))) == self.size_and_sum
+        except OSError:
+            return False
 
     @staticmethod
     def fetch(sources: Sequence[FileSource]) -> list[Mapping[str, Array]]:
@@ -114,6 +170,20 @@ class FileSource:
             ) from e
 
 
+@dataclass(frozen=True)
+class LostSource:
+    """The `workflow.stored.Source` of a piece whose file was missing or damaged."""
+
+    spills = False
+
+    def exists(self) -> bool:
+        return False
+
+    @staticmethod
+    def fetch(sources: Sequence[LostSource]) -> list[Mapping[str, Array]]:
+        raise PayloadLost("a frame was missing or damaged in the checkpoint")
+
+
 def read_frames(checkpoint: Path, index: Mapping[str, Any], files: Files) -> dict[str, Array]:
     """Return the arrays of an index, whose files are read on demand.
 
@@ -121,6 +191,7 @@ def read_frames(checkpoint: Path, index: Mapping[str, Any], files: Files) -> dic
         KeyError, TypeError, ValueError: The index is invalid.
     """
 
+    @cache
     def piece(name: str, dtype: np.dtype[Any]) -> Piece:
         if not re.fullmatch("[0-9a-f]+", name) or dtype.kind not in "biufc":
             raise ValueError(f"invalid piece '{name}' of type {dtype}")
@@ -141,9 +212,19 @@ def read_frames(checkpoint: Path, index: Mapping[str, Any], files: Files) -> dic
 def load_frames(
     arrays: Mapping[str, Any], load: Callable[[FileSource], stored.Source]
 ) -> dict[str, Array]:
-    """Return arrays that no longer depend on a checkpoint. `load` reads each file once."""
+    """Return arrays that no longer depend on a checkpoint. `load` reads each file once.
+
+    Pieces whose files are missing or damaged get a `LostSource`.
+    """
+
+    def source_of(file: FileSource) -> stored.Source:
+        try:
+            return load(file)
+        except CheckpointError:
+            return LostSource()
+
     loaded = {
-        piece.id: piece._replace(source=load(piece.source))
+        piece.id: piece._replace(source=source_of(piece.source))
         for piece in stored.pieces_in(arrays.values())
         if isinstance(piece.source, FileSource)
     }

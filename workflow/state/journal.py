@@ -352,8 +352,8 @@ def _supersedes(rollback: Event, event: Event | None, at: int) -> bool:
 
 
 def _is_of(event: Event | None, resume: Event) -> bool:
-    """Return whether an event is a late digest report for a step that the checkpoint covers."""
-    if event is None or event["event"] != "weights/digest":
+    """Return whether an event is of a step that the checkpoint's weights include."""
+    if event is None or event["event"] not in STEP_EVENTS:
         return False
     step, until = number(event.get("step")), number(resume.get("step"))
     return step is not None and until is not None and step < until

@@ -6,7 +6,9 @@ from pathlib import Path
 from typing import Any
 
 from workflow.errors import CheckpointError
-from workflow.state.checkpoint import decode_json, read_checkpoint, read_resume_state
+from workflow.state.checkpoint import decode_json, read_metadata, read_samples
+
+WINDOWS = "time_windows"  # key of checkpoint.json since format 7: their "period" and "source"
 
 
 def source_facts(checkpoint: Path) -> dict[str, Any]:
@@ -14,15 +16,15 @@ def source_facts(checkpoint: Path) -> dict[str, Any]:
 
     The period is [iterations, seconds]. For the source, see `workflow.windows.SourceDescription`.
     """
-    kept = read_checkpoint(checkpoint)[2]["kept"]
+    facts = read_metadata(checkpoint)
+    kept, windows = facts["kept"], facts.get(WINDOWS) or _from_resume_state(checkpoint)
+    return {"tiles": kept.get("source.tiles"), "layout": kept.get("source.layout"), **windows}
+
+
+def _from_resume_state(checkpoint: Path) -> dict[str, Any]:
     try:
-        windows = read_resume_state(checkpoint).arrays.get("windows/about")
-    except CheckpointError:  # it has only weights
+        windows = read_samples(checkpoint).get("windows/about")
+    except CheckpointError:  # only its weights are intact
         windows = None
     about = {} if windows is None else decode_json(windows)
-    return {
-        "tiles": kept.get("source.tiles"),
-        "layout": kept.get("source.layout"),
-        "period": about.get("inferred", {}).get("period"),
-        "source": about.get("source"),
-    }
+    return {"period": about.get("inferred", {}).get("period"), "source": about.get("source")}

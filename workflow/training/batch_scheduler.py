@@ -27,6 +27,7 @@ from workflow.training.replay_shards import ShardCall, ShardSupervisor
 from workflow.types import Array, Batch, Key, Sample
 
 LOST = "its frames were lost with their machine"
+DAMAGED = "its frames were lost: they were missing or damaged in the checkpoint"
 
 
 @dataclass
@@ -168,14 +169,19 @@ class BatchScheduler:
             self._discard_from_shards()
             self.redraw_lost(suspected=True)
 
-    def _discard_from_shards(self) -> None:
+    def discard_damaged(self) -> None:
+        """After `load_state`, remove the samples and micro-batches that lack frames."""
+        self._discard_from_shards(DAMAGED)
+        self.redraw_lost(suspected=True)
+
+    def _discard_from_shards(self, why: str = LOST) -> None:
         for part, shard in enumerate(self._shards):
-            take = partial(self._discarded, part)
+            take = partial(self._discarded, part, why)
             shard.call(ShardCall(method="discard_lost", arguments=[], take=take))
 
-    def _discarded(self, part: int, receipt: Mapping[str, Any], _: Sequence[Any]) -> None:
-        self._journal.write("sample/lost", node=f"shard-{part}", why=LOST)
-        self._inserted(part, receipt)
+    def _discarded(self, part: int, why: str, receipt: Mapping[str, Any], _: Sequence[Any]) -> None:
+        self._journal.write("sample/lost", node=f"shard-{part}", why=why)
+        self._inserted(part, {**receipt, "refused": [(key, why) for key, _ in receipt["refused"]]})
 
     def _exists(self, payload: Any) -> bool:
         """Return whether a micro-batch and all of its frames still exist."""
@@ -193,6 +199,24 @@ class BatchScheduler:
     def take(self) -> PreparedStep | None:
         """Pop the next step if all its micro-batches are ready."""
         return self._prepared.popleft() if self.peek(1) else None
+
+    @property
+    def next_step(self) -> int:
+        """The step that `take` returns next."""
+        return self._prepared[0].step if self._prepared else self._batches_made
+
+    def skip_to(self, step: int) -> None:
+        """Continue with a later step, without reducing the steps that the samples call for."""
+        self.pacing.extra += step - self.next_step
+        self._prepared.clear()
+        self.losses.clear()
+        self._batches_made = self._batches_before = step
+
+    def cancel_due_steps(self) -> None:
+        """Take no step until new samples arrive, because replay is empty."""
+        self._batches_made = self._batches_before = self.next_step
+        self._prepared.clear()
+        self.pacing.extra -= max(0, self.pacing.owed - self._batches_made)
 
     def tell(self, step: int, part: int, rows: Sequence[Key], loss: float) -> None:
         """Record a loss, to be passed to loss-prioritised shards `lag` steps later."""

@@ -12,6 +12,7 @@ thinned in the same way.
 from __future__ import annotations
 
 import json
+import logging
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
@@ -25,6 +26,8 @@ from workflow.ragged import SHAPES, is_ragged, join, split
 from workflow.recipes import LazyWindows, RawRows
 from workflow.runtime.executor import Executor, object_exists
 from workflow.types import Array, Box, Member, Sample
+
+log = logging.getLogger(__name__)
 
 PART, PART_BYTES = "|", 2**26  # stored samples are evaluated in parts "<window>|<index>"
 
@@ -117,11 +120,14 @@ class HeldOutWindows:
             self.add([s for pack in packs for s in pack if stored.is_intact(s.arrays.values())])
         if self.by_reference and (lost := host.nodes_lost()) != self._nodes_lost:
             self._nodes_lost = lost
-            left = (
-                tuple(s for s in window.samples if stored.is_intact(s.arrays.values()))
-                for window in self._windows
-            )
-            self._windows = [HeldOutWindow(samples) for samples in left if samples]
+            self._discard_lost()
+
+    def _discard_lost(self) -> None:
+        left = (
+            tuple(s for s in window.samples if stored.is_intact(s.arrays.values()))
+            for window in self._windows
+        )
+        self._windows = [HeldOutWindow(samples) for samples in left if samples]
 
     def arrays(self, moments: Mapping[str, Array], *, rows: int) -> Mapping[str, dict[str, Array]]:
         """Return stacked, normalised arrays by window, oldest first.
@@ -171,7 +177,7 @@ class HeldOutWindows:
         }
 
     def load_state(self, state: Mapping[str, Array]) -> None:
-        """Restore a saved state; raise CheckpointError if it is corrupt."""
+        """Restore a saved state without lost samples; raise CheckpointError if it is corrupt."""
         try:
             stride, offered = (int(n) for n in state["counts"])
             names, sizes, about = json.loads(np.asarray(state["about"]).tobytes())
@@ -193,6 +199,11 @@ class HeldOutWindows:
         self._stride, self._offered = stride, offered
         self.by_reference = stored.any_stored(data)
         self._members = {int(i): int(n) for i, n in state.get("members", ())}
+        self._discard_lost()
+        if missing := len(samples) - len(self.samples()):
+            log.warning(
+                "%d of %d validation samples are missing or damaged.", missing, len(samples)
+            )
 
 
 def losses_by_window(told: Mapping[str, Any]) -> dict[str, float]:

@@ -37,7 +37,7 @@ class Pacing:
     budget: StallBudget | None = None
     per_shard: list[int] = field(init=False)
     samples: int = 0
-    extra: int = 0  # additional steps granted while the stream was lost
+    extra: int = 0  # additional steps granted while the stream was lost, or taken on data now lost
     after_end: int = 0  # additional steps granted after the stream ended
     _more: int = 0  # steps taken while no sample was waiting
     _spare: float = 0.0  # such steps that may still be taken
@@ -107,7 +107,7 @@ class Pacing:
     def steps_for(self, samples: int, *, after_end: int) -> int:
         """Return the steps due for a number of samples, including all steps that were granted."""
         if self._start is None:
-            return 0
+            return self.extra
         new = samples - self._start
         return int(new * self.batches_per_sample / self.parts) + self.extra + after_end + self._more
 

@@ -408,6 +408,8 @@ class TimeWindows:
             }
         except (KeyError, ValueError, TypeError) as e:
             raise CheckpointError(f"The checkpoint's time windows cannot be read: {e!r}.") from e
+        if not stored.is_intact(state.values()):
+            self.load_state(self.state())  # which leaves out what was lost
 
 
 def _read_track(track: Any, state: Mapping[str, Array], name: str) -> tuple[Output, ...]:

@@ -50,15 +50,21 @@ def names(folder):
         (Ledger, "trained", RuntimeError, 13),  # between an update and its count
     ],
 )
-def test_half_changed_state_is_not_saved(
+def test_half_changed_state_costs_neither_the_weights_nor_an_exact_resume(
     reference_run, run_light, monkeypatch, owner, method, error, call
 ):
-    whole = reference_run(*SHORT, light=True).folder
+    whole = reference_run(*SHORT, light=True)
     fail_once(monkeypatch, owner, method, error, call=call)
-    folder = run_light(*SHORT, inline=True).folder
-    assert names(folder) == ["step-000004"]
-    billow.resume(folder, inline=True)
-    assert digest(folder) == digest(whole)
+    failed = run_light(*SHORT, "learners.keep_checkpoints=1", inline=True)
+    newest = failed.summary["checkpoint"]
+    assert newest["step"] > 4
+    assert error.__name__ in newest["incomplete"]
+    assert names(failed.folder) == ["step-000004", newest["name"]]
+    summary = billow.resume(failed.folder, inline=True).summary
+    for key in ("weights_digest", "loss_last", "samples"):
+        assert summary[key] == whole.summary[key]
+    assert summary["ledger"]["drawn"] == whole.summary["ledger"]["drawn"]
+    assert names(failed.folder) == ["step-000008"]
 
 
 def test_a_comparison_that_is_due_on_resume_uses_the_loaded_weights(run_light):

@@ -108,8 +108,6 @@ def test_a_damaged_frame_is_noticed(train):
         file.write(b"torn")
     with pytest.raises(CheckpointError, match=r"frames/\w+\.bin"):
         verify_checkpoint(checkpoint)
-    with pytest.raises(billow.BillowError, match=r"frames/\w+\.bin"):
-        billow.resume(checkpoint.parents[1], "limits.max_steps=null", inline=True)
 
 
 @pytest.mark.usefixtures("ray_session")

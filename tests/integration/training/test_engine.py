@@ -213,7 +213,7 @@ def test_a_block_copies_no_state(peers, stepwise, monkeypatch):
     copies, state = [], TorchLearner.state
     monkeypatch.setattr(TorchLearner, "state", lambda self: (copies.append(1), state(self))[1])
     peers([FOUR])
-    assert len(copies) == 2  # the initial state and the final checkpoint
+    assert len(copies) == 3  # the initial state, the final weights and the final checkpoint
 
 
 def test_a_learner_that_missed_the_last_chunk_copies_a_peer(peers, monkeypatch):
