@@ -188,6 +188,25 @@ class Sometimes:
         return self.attack(values, step=step, rng=rng) if rng.random() < self.share else values
 
 
+@dataclass(frozen=True, kw_only=True)
+class Equivocate:
+    """Send the result of `attack` to `peers` of the aggregators, and the true gradient to the rest.
+
+    It has an effect only on the direct all-reduce, where a gradient goes to several peers.
+    """
+
+    attack: Attack = field(default_factory=SignFlip)
+    peers: int = 1
+
+    def __post_init__(self) -> None:
+        if self.peers < 1:
+            raise ConfigError(f"Equivocate.peers must be at least 1, got {self.peers}.")
+        _check_inner("Equivocate", self.attack)
+
+    def __call__(self, values: Array, *, step: int, rng: np.random.Generator) -> Array:
+        return values
+
+
 def _with(values: Array, wrong: float, share: float, rng: np.random.Generator) -> Array:
     if share == 1:
         return np.full(values.shape, wrong, np.float32)
@@ -211,6 +230,8 @@ def _check_share(name: str, share: float) -> None:
 
 
 def _check_inner(name: str, attack: Attack) -> None:
+    if isinstance(attack, Equivocate):
+        raise ConfigError(f"{name} cannot wrap Equivocate. Put {name} inside it instead.")
     if hasattr(attack, "misread") or hasattr(attack, "weights"):
         raise ConfigError(
             f"{name} can only wrap an attack on the gradient, but {attack} acts before the "

@@ -27,7 +27,7 @@ class Adapter(Protocol):
     device: torch.device
 
     def warm_up(self, example: Any) -> None:
-        """Compute a gradient and discard it, if that has no other effect."""
+        """Compute a gradient and discard it."""
 
     def repeat(self, example: Any) -> str:
         """Return why the same batch does not always give the same gradient, as far as is known."""
@@ -62,8 +62,7 @@ class InPlaceAdapter:
         self._copier: GradientCopier | None = None
 
     def warm_up(self, example: Any) -> None:
-        if not self._attacks:  # which may remember their calls
-            self._learner.backward(next(gathered([example])))
+        self._learner.backward(next(gathered([example])))
 
     def repeat(self, example: Any) -> str:
         if self._attacks:
@@ -110,13 +109,15 @@ class ArrayAdapter:
 
     def __init__(self, learner: Any, name: str) -> None:
         self._learner, self._name = learner, name
+        self._shape: GradientShape | None = None
 
     @cached_property
     def _recomputes(self) -> bool:
         return "name" in inspect.signature(self._learner.gradient).parameters
 
     def warm_up(self, example: Any) -> None:
-        """Do nothing: the learner may count its calls."""
+        _, gradient = self._learner.gradient(next(gathered([example])))
+        self._shape = GradientShape(gradient.values.size, gradient.values.size, gradient.buffers)
 
     def repeat(self, example: Any) -> str:
         return ""
@@ -124,8 +125,10 @@ class ArrayAdapter:
     def shape(self, example: Any, known: GradientShape | None) -> GradientShape:
         if known is not None:
             return known
-        _, gradient = self._learner.gradient(next(gathered([example])))
-        return GradientShape(gradient.values.size, gradient.values.size, gradient.buffers)
+        if self._shape is None:
+            self.warm_up(example)
+        assert self._shape is not None
+        return self._shape
 
     def gradient(
         self, batch: Batch, name: str, out: Tensor, ready: Ready | None

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 
 import numpy as np
 import torch
@@ -69,13 +69,21 @@ def quorum_reason(usable: int, quorum: int) -> str:
     return f"quorum: {usable} usable of {quorum} required" if usable < quorum else ""
 
 
-def confirm(gather: AllGather, claims: Mapping[Claim, str]) -> Exchanges[None]:
-    """Compare digests with all ranks; raise Disagreement if any differ.
+def confirm(
+    gather: AllGather, claims: Mapping[Claim, str], ignored: Collection[int] = ()
+) -> Exchanges[None]:
+    """Compare digests with all ranks but the `ignored`; raise Disagreement if any differ.
 
     All ranks pass the same keys in the same order, with "" for values that they have not seen.
     """
     digests = [bytes.fromhex(digest) or bytes(DIGEST_BYTES) for digest in claims.values()]
-    table, _ = yield from gather(np.frombuffer(bytearray().join(digests), np.uint64))
+    own = np.frombuffer(bytearray().join(digests), np.uint64)
+    table, _ = yield from gather(own)
+    table[[*ignored]] = 0
     if ((table != table.max(axis=0)) & (table != 0)).any():
         seen = {claim: digest for claim, digest in claims.items() if digest}
-        raise Disagreement(Fault(FaultKind.DISPUTE, "the digests differ", claims=seen))
+        differs = ((table != own) & (table != 0) & (own != 0)).any(axis=1)
+        accused = tuple(np.flatnonzero(differs).tolist())
+        raise Disagreement(
+            Fault(FaultKind.DISPUTE, "the digests differ", claims=seen, accused=accused)
+        )

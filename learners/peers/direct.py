@@ -18,10 +18,11 @@ from torch import Tensor
 
 from learners.peers.agreement import AllGather, confirm, own_losses, quorum_reason
 from learners.peers.chunks import Chunk, ChunkAggregator, bucket_ranges, is_finite, split
+from learners.peers.equivocation import Equivocator
 from learners.peers.transport import ExchangeFailed, Exchanges, Messages, Transport, complete
 from learners.reducers.mixing import reduce_tolerance
 from learners.reducers.reducer import UNLOOKED
-from workflow.averaging.blocks import Block, Claim, Contribution, StepReport
+from workflow.averaging.blocks import Block, Claim, ClaimKind, Contribution, StepReport
 from workflow.averaging.traits import RuleTraits
 from workflow.digests import digest_of
 from workflow.protocols import Rule
@@ -77,10 +78,14 @@ class DirectAllReduce:
         self.all_used = False  # the last update is known to flag no parameter as unused
         self.corrupt: Callable[[Array, int], Array] | None = None  # simulates an attack
         self.corrupt_replicas = False  # also the chunks that it does not send
+        self.equivocator: Equivocator | None = None  # simulates another
 
     def prepare(self, block: Block) -> None:
         """Assign the chunks for a block."""
         self._block, self._rule = block, block.rule or self._configured
+        self._traced = self._voting or block.traced
+        pairs = [pair for pair in block.disputes if self._rank in pair]
+        self._ignored = {rank for pair in pairs for rank in pair} - {self._rank}
         count = len(block.aggregators) if self._sharded() else 1
         buckets = [some for a, b in self._ranges if (some := split(a, b, block, count))]
         if buckets != self._buckets:
@@ -123,9 +128,11 @@ class DirectAllReduce:
     ) -> Exchanges[Tensor | None]:
         inputs = self._inputs
         left_out = frozenset(i for i, one in enumerate(inputs) if one.name in self._rejected)
+        rounds = []
         for again in (False, True):
             own = yield from self._aggregate(rows, left_out, report)
             found, received = yield from self._gather(own, report)
+            rounds.append(found)
             unusable = frozenset[int]().union(*(one.unusable for one in found.values()))
             if again or unusable == left_out:
                 break
@@ -134,8 +141,8 @@ class DirectAllReduce:
         report.skipped = quorum_reason(len(inputs) - len(left_out), self._block.quorum)
         if not report.skipped and any(one.failure for one in found.values()):
             report.skipped = next((one.failure for one in own.values() if one.failure), "rule")
-        distrusted = self._voting or self._block.replicas > 1
-        claims = self._gradient_claims(rows) if self._voting else {}
+        distrusted = self._traced or self._block.replicas > 1
+        claims = self._gradient_claims(rows) | self._finding_claims(rounds) if self._traced else {}
         update = self._update if spare is None or self._transport.overlaps else spare
         for owners, chunks in self._chunks.items() if not report.skipped else ():
             for i, chunk in enumerate(chunks):  # a copy is free if the transport wrote to `update`
@@ -143,7 +150,7 @@ class DirectAllReduce:
                 chunk.of(update).copy_(chunk.of(self._results) if mine else received[owners[0]][i])
         if distrusted:
             claims |= self._update_claims(None if report.skipped else update, found | own)
-            yield from confirm(self._all_gather, claims)
+            yield from confirm(self._all_gather, claims, self._ignored)
         return None if report.skipped else update
 
     def finish(self, report: StepReport) -> Tensor:
@@ -157,18 +164,24 @@ class DirectAllReduce:
     def _scatter(self, chunks: Sequence[Chunk]) -> Callable[[], Messages]:
         send, receive = defaultdict(list), defaultdict(list)
         for i, chunk in ((i, c) for c in chunks for i in range(len(self._inputs))):
-            name, _, ranks, _ = self._inputs[i]
+            name, ranks = self._inputs[i].name, self._inputs[i].ranks
             if self._rank == ranks[0]:
                 for owner in set(chunk.owners) - set(ranks):
-                    send[owner].append(chunk.of(self._own[name]))
+                    send[owner].append(self._outgoing(name, chunk, owner))
             elif self._rank in chunk.owners and self._rank not in ranks:
                 receive[ranks[0]].append(self._buffer(i, chunk))
         return self._transport.start(send, receive)
 
+    def _outgoing(self, name: str, chunk: Chunk, owner: int) -> Tensor:
+        if self.equivocator is None:
+            return chunk.of(self._own[name])
+        peers = {rank for owners in self._chunks for rank in owners} - {self._rank}
+        return self.equivocator.chunk_for(owner, peers, chunk, self._own[name], self._step)
+
     def _buffer(self, i: int, chunk: Chunk) -> Tensor:
         """Return the buffer that receives a chunk of gradient `i`."""
         like = chunk.of(self._update)
-        if not (self._transport.overlaps or self._voting):
+        if not (self._transport.overlaps or self._traced):
             return like  # only its size is used
         if (i, chunk.first) not in self._inbox:
             self._inbox[i, chunk.first] = torch.empty_like(like)
@@ -188,8 +201,8 @@ class DirectAllReduce:
         if self._rank in one.ranks:
             return chunk.of(self._own[one.name])
         row = received[one.ranks[0]].pop(0)
-        # A voter could change shared memory between its use and its hashing.
-        return self._inbox[i, chunk.first].copy_(row) if self._voting else row
+        # Its sender could change shared memory between its use and its hashing.
+        return self._inbox[i, chunk.first].copy_(row) if self._traced else row
 
     # ------------------------------------------------------------ the update
 
@@ -273,24 +286,37 @@ class DirectAllReduce:
         claims = {}
         for i, one in enumerate(self._inputs):
             for owners, chunks in self._chunks.items() if not one.digest else ():
-                if self._rank in one.ranks:
+                if one.name in self._own:
                     digest = _hash([chunk.of(self._own[one.name]) for chunk in chunks])
                 else:
                     digest = _hash([rows[c][i] for c in chunks]) if self._rank in owners else ""
-                claims[Claim(one.part, owners)] = digest
+                claims[Claim(ClaimKind.GRADIENT, owners, i)] = digest
         return claims
+
+    def _finding_claims(self, rounds: Sequence[Mapping[Owners, Finding]]) -> dict[Claim, str]:
+        """Hash the findings as their senders announced them."""
+        return {
+            Claim(ClaimKind.FINDINGS, owners): _hash(
+                [], " ".join(_describe(found[owners]) for found in rounds)
+            )
+            for owners in self._chunks
+        }
 
     def _update_claims(
         self, update: Tensor | None, findings: Mapping[Owners, Finding]
     ) -> dict[Claim, str]:
         """Hash the findings too, so that no aggregator can have a sound gradient left out."""
         return {
-            Claim(None, owners): _hash(
+            Claim(ClaimKind.UPDATE, owners): _hash(
                 [] if update is None else [chunk.of(update) for chunk in chunks],
-                f"{sorted(findings[owners].unusable)} {bool(findings[owners].failure)}",
+                _describe(findings[owners]),
             )
             for owners, chunks in self._chunks.items()
         }
+
+
+def _describe(finding: Finding) -> str:
+    return f"{sorted(finding.unusable)} {bool(finding.failure)}"
 
 
 def _hash(tensors: Sequence[Tensor], label: str = "") -> str:

@@ -6,6 +6,7 @@ driver forms a new group. Only raw values travel: both sides know all sizes in a
 
 from __future__ import annotations
 
+import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Generator, Mapping, Sequence
 from typing import Any, TypeVar
@@ -51,6 +52,7 @@ class Transport(ABC):
         overlaps: Whether transfers proceed in the background after `start`. Otherwise the
             transport returns views, and leaves the receiving buffers alone.
         sent_bytes: Payload sent so far.
+        waited_s: Time spent so far in waiting for peers.
         timeout_s: How long to wait for peers. May be changed between exchanges.
     """
 
@@ -60,6 +62,8 @@ class Transport(ABC):
 
     def __init__(self, group: GroupSpec) -> None:
         self.group, self.timeout_s, self.sent_bytes = group, group.timeout_s, 0
+        self.waited_s = 0.0
+        self._waiting_since: float | None = None
 
     @abstractmethod
     def connect(self, endpoints: Sequence[Any]) -> None:
@@ -92,7 +96,11 @@ class Transport(ABC):
         """Let a buffer from `allocate` lose its values, to save memory until it is next written."""
 
     def waiting_for(self, rank: int | None) -> None:
-        """Tell the telemetry which peer this learner now waits for, if any."""
+        """Record which peer this learner now waits for, if any."""
+        now, since = time.perf_counter(), self._waiting_since
+        self._waiting_since = None if rank is None else now
+        if since is not None:
+            self.waited_s += now - since
         if members := self.group.members:
             activity.wait_for(None if rank is None else members[rank])
 

@@ -13,19 +13,28 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from learners.attacks import Equivocate
 from learners.batches import gathered
 from learners.learner import LARGE, TorchLearner
 from learners.peers.adapters import Adapter, adapt, copy_gradient
 from learners.peers.agreement import Disagreement
 from learners.peers.capabilities import capabilities
+from learners.peers.checksums import CheckedTransport
 from learners.peers.direct import DirectAllReduce
+from learners.peers.equivocation import Equivocator
 from learners.peers.in_process import InProcessTransport
 from learners.peers.on_device import DeviceAllReduce
 from learners.peers.optimizer_shards import step_shards
 from learners.peers.reducer_ranks import PluginAllReduce, WeighingAllReduce
 from learners.peers.scheduled import ScheduledAllReduce
 from learners.peers.shared_memory import ALIGN, SharedMemoryTransport
-from learners.peers.transport import ExchangeFailed, Exchanges, ExchangeTimeout, Transport
+from learners.peers.transport import (
+    ExchangeFailed,
+    Exchanges,
+    ExchangeTimeout,
+    Transport,
+    exchange_into,
+)
 from learners.protocols import Optimizer
 from learners.reducers.rules import MANY, Mean
 from learners.reducers.voted import distances
@@ -45,6 +54,7 @@ from workflow.errors import ConfigError, NodeLost, PayloadLost, StreamError
 from workflow.protocols import Attack, Compression, Rule
 from workflow.streams.tuning import keep_freed_memory, release_freed_memory
 from workflow.types import Array, Gradient
+from workflow.utils.device_errors import is_device_error
 
 TRANSPORTS = {
     schemes.GLOO: "learners.peers.distributed:GlooTransport",
@@ -77,6 +87,7 @@ class Aggregation:
         plugin: Whether the reducers call a `reducer.use` class.
         optimizer: The optimizer plug-in, for its shards.
         threads: Number of torch threads, for the same.
+        checksums: Whether messages need them, because the ranks do not compare digests.
     """
 
     rule: Rule
@@ -88,6 +99,7 @@ class Aggregation:
     plugin: bool = False
     optimizer: Optimizer | None = None
     threads: int = 1
+    checksums: bool = False
 
 
 def start_worker(
@@ -96,8 +108,11 @@ def start_worker(
     """Construct `use(**arguments)`, if given, and a `Worker` around it."""
     if not inline:
         keep_freed_memory()  # page faults for each step's tensors are expensive
-    wrapped, attacks = use and use(**arguments), bool(arguments.get("attack"))
-    return Worker(wrapped, attacks=attacks, remote=not inline, **options)
+    wrapped, attack = use and use(**arguments), arguments.get("attack")
+    equivocation = attack if isinstance(attack, Equivocate) else None
+    return Worker(
+        wrapped, attacks=bool(attack), equivocation=equivocation, remote=not inline, **options
+    )
 
 
 class Worker:
@@ -114,6 +129,7 @@ class Worker:
         attacks: Whether the learner has an attack.
         remote: Whether each result is serialised before the next call.
         shard_attack: Corrupts the chunks that this rank aggregates, for experiments.
+        equivocation: Corrupts the gradients that it sends to some peers, for the same.
     """
 
     def __init__(
@@ -126,17 +142,22 @@ class Worker:
         attacks: bool = False,
         remote: bool = False,
         shard_attack: Attack | None = None,
+        equivocation: Equivocate | None = None,
     ) -> None:
         self.wrapped, self.name, self._remote = wrapped, name, remote
         self._aggregation, self._shard_attack = aggregation, shard_attack
+        self._attacks, self._equivocation = attacks, equivocation
         self._learner: Adapter | None = None if reducer else adapt(wrapped, name, attacks=attacks)
         self._transport: Transport | None = None
+        self._channel: Transport | None = None  # the same, with any checksums
         self._reduction: DirectAllReduce | ScheduledAllReduce | None = None
         self._outgoing: list[Tensor] = []
         self._running: Exchanges[Any] | None = None
         self._before: tuple[int, Mapping[str, Array]] | None = None  # an atomic block, and state
         self._error: Exception | None = None
         self._updating = False
+        self._computing: int | None = None  # the micro-batch
+        self._resumed_at = self._busy_s = 0.0  # time of the current call; spent in earlier ones
         if isinstance(wrapped, TorchLearner):
             wrapped.strict = aggregation.exact and wrapped.device.type == "cuda"
         self._load_kernels(wrapped.size if isinstance(wrapped, TorchLearner) else 0)
@@ -148,9 +169,18 @@ class Worker:
 
     def warm_up(self, example: Any) -> None:
         """Pay for the first backward pass, and any compilation, before peers have to wait."""
+        if self._attacks:  # which may remember their calls
+            return
+        try:
+            self.try_gradient(example)
+        except Exception as e:  # any other error recurs, and is reported, in a block
+            if is_device_error(f"{type(e).__name__}: {e}"):
+                raise
+
+    def try_gradient(self, batch: Any) -> None:
+        """Compute a gradient and discard it."""
         if self._learner is not None:
-            with suppress(Exception):  # it recurs, and is reported, in a block
-                self._learner.warm_up(example)
+            self._learner.warm_up(batch)
 
     def repeat(self, example: Any) -> str:
         """See `Adapter.repeat`."""
@@ -171,6 +201,7 @@ class Worker:
         self._shape, count = shape, self._aggregation.gradients
         self._load_kernels(shape.size)
         buffers, messages = max(count, group.size) + 2, 64 * (count + 1) * (count + group.size)
+        buffers += count if self._equivocation else 0
 
         def listen() -> Any:
             self._transport = make_transport(group, buffers * (shape.size + ALIGN) + messages)
@@ -186,6 +217,7 @@ class Worker:
         transport, settings = self._transport, self._aggregation
         assert transport is not None
         transport.connect(endpoints)
+        transport = self._channel = _checked(transport) if settings.checksums else transport
         if plan is not None:
             self._reduction = ScheduledAllReduce(
                 transport, plan, size=self._shape.size, compression=settings.compression
@@ -198,6 +230,8 @@ class Worker:
         )
         if isinstance(reduction, PluginAllReduce):
             reduction.plugin = self.wrapped
+        if self._equivocation is not None:
+            reduction.equivocator = Equivocator(self._equivocation, transport)
         if (attack := self._shard_attack) is not None:
             reduction.corrupt_replicas = self._learner is None
             reduction.corrupt = lambda values, step: attack(
@@ -207,6 +241,7 @@ class Worker:
     def roll_back(self, number: int) -> None:
         """Leave the group, and undo the block with this number if it was atomic."""
         self._disconnect()
+        self._running = None
         (saved, state), self._before = self._before or (None, {}), None
         if saved == number:
             self.wrapped.load_state(state)
@@ -221,6 +256,7 @@ class Worker:
         if self._transport is not None:
             self._transport.close()
         self._transport, self._reduction, self._outgoing = None, None, []
+        self._channel = None
 
     def _attempt(self, work: Callable[[], Any]) -> Any:
         try:
@@ -257,16 +293,25 @@ class Worker:
         if self._running is None:
             self._carried = dict(zip(keys, values, strict=True))
             self._running = self._train(block, batches)
-        report, inline = None, isinstance(self._transport, InProcessTransport)
+            self._busy_s = 0.0
+        report = self._advance()
+        return (report, *(self._carried.get(key, {}) for key in outputs)) if outputs else report
+
+    def _advance(self) -> Any:
+        """Return the result of the running exchanges or, inline, None at their next wait."""
+        inline = isinstance(self._transport, InProcessTransport)
         running, self._running = self._running, None
+        assert running is not None
+        self._resumed_at = time.perf_counter()
         try:
             next(running)
             while not inline:
                 next(running)
-            self._running = running
         except StopIteration as end:
-            report = end.value
-        return (report, *(self._carried.get(key, {}) for key in outputs)) if outputs else report
+            return end.value
+        self._running = running
+        self._busy_s += time.perf_counter() - self._resumed_at
+        return None
 
     def reraise(self) -> None:
         """Raise the error of user code that ended the last block."""
@@ -280,7 +325,8 @@ class Worker:
         transport.timeout_s = (
             block.timeout_s if items else max(block.timeout_s, block.idle_timeout_s)
         )
-        transport.sent_bytes, self._before = 0, None
+        transport.sent_bytes, transport.waited_s, self._before = 0, 0.0, None
+        self._updating, self._computing = False, None
         if block.atomic and self._learner is not None:
             self._before = block.number, self.wrapped.state()
         saved_s, reports, fault = time.perf_counter() - began, [], None
@@ -298,7 +344,9 @@ class Worker:
             self._disconnect()  # so that no peer keeps waiting
             fault = self._fault(e)
         stopped = time.perf_counter()
-        weights = self.wrapped.digest() if self._learner is not None and block.hashed else ""
+        readable = fault is None or not fault.spoils_state()
+        hashed = self._learner is not None and block.hashed and readable
+        weights = self.wrapped.digest() if hashed else ""
         return BlockReport(
             steps=reports,
             fault=fault,
@@ -306,6 +354,7 @@ class Worker:
             sent_bytes=transport.sent_bytes,
             total_s=time.perf_counter() - began,
             overhead_s=saved_s + time.perf_counter() - stopped,
+            working_s=self._busy_s + stopped - self._resumed_at - transport.waited_s,
             events=transport.events(),
         )
 
@@ -315,7 +364,7 @@ class Worker:
         """Compute this rank's gradients, aggregate them with the others, and apply the update."""
         reduction, inputs, report = self._reduction, block.steps[step], StepReport()
         assert reduction is not None
-        mine = [one for one in inputs if transport.group.rank in one.ranks]
+        mine = [one for one in inputs if transport.group.rank in one.ranks + one.auditors]
         while len(self._outgoing) < len(mine):
             self._outgoing.append(transport.allocate(self._shape.size))
         own = {one.name: out for one, out in zip(mine, self._outgoing, strict=False)}
@@ -328,9 +377,11 @@ class Worker:
         for one in (one for one in mine if not one.digest):
             assert self._learner is not None
             batch, began = next(batches), time.perf_counter()
+            self._computing = one.part
             terms, problem = self._learner.gradient(
                 batch, one.name, own[one.name], ready if one is mine[-1] else None
             )
+            self._computing = None
             report.losses[one.name] = terms, time.perf_counter() - began
             if problem:
                 report.problems[one.name] = problem
@@ -350,8 +401,15 @@ class Worker:
         settings = self._aggregation
         if block.shards:
             assert settings.optimizer is not None
+            assert self._channel is not None
             weights = yield from step_shards(
-                transport, block, step, update, self._carried, settings.optimizer, settings.threads
+                self._channel,
+                block,
+                step,
+                update,
+                self._carried,
+                settings.optimizer,
+                settings.threads,
             )
             if self._learner is not None:
                 self.wrapped.take_weights(step, weights)
@@ -371,7 +429,42 @@ class Worker:
             return _exchange_fault(error)
         self._error = error
         kind = FaultKind.UPDATE_ERROR if self._updating else FaultKind.ERROR
-        return Fault(kind, f"{type(error).__name__}: {error}"[:300])
+        return Fault(kind, f"{type(error).__name__}: {error}"[:300], part=self._computing)
+
+    # ------------------------------------------------------------ testing a link
+
+    def listen_for_test(
+        self, group: schemes.GroupSpec | None, shape: GradientShape, example: Any
+    ) -> Any:
+        """Like `listen`, for a group of two or none. Also compute a gradient to send."""
+        self._disconnect()
+        endpoint = None if group is None else self.listen(group, shape)
+        if self._transport is not None:
+            self._outgoing = [self._transport.allocate(shape.size).zero_()]
+            if self._learner is not None:
+                with suppress(Exception):  # only the link is being tested
+                    batch = next(gathered([example]))
+                    self._learner.gradient(batch, self.name, self._outgoing[0], None)
+        return endpoint
+
+    def test_link(self, endpoints: Sequence[Any]) -> Any:
+        """Exchange that gradient with the peer. Return "" or a `Fault`; None as in `train`."""
+        if self._running is None:
+            self._running = self._test_link(endpoints)
+        return self._advance()
+
+    def _test_link(self, endpoints: Sequence[Any]) -> Exchanges[str | Fault]:
+        if (transport := self._transport) is None:
+            return ""
+        peer, gradient = 1 - transport.group.rank, self._outgoing[0]
+        try:
+            transport.connect(endpoints)
+            receive = {peer: [torch.empty_like(gradient)]}
+            yield from exchange_into(_checked(transport), {peer: [gradient]}, receive)
+        except Exception as e:  # the back ends raise errors of many types
+            self._disconnect()
+            return _exchange_fault(e)
+        return ""
 
     # ------------------------------------------------------------ outside blocks
 
@@ -407,6 +500,12 @@ class Worker:
     def distances(self, gradients: Sequence[Gradient]) -> Array:
         """See `learners.reducers.voted.distances`."""
         return distances(gradients)
+
+
+def _checked(transport: Transport) -> Transport:
+    """Add checksums, unless messages are views or stay on the GPUs."""
+    copies = transport.device.type == "cpu" and not isinstance(transport, SharedMemoryTransport)
+    return CheckedTransport(transport) if copies else transport
 
 
 def _load_voted(

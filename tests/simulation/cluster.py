@@ -15,7 +15,7 @@ from greenlet import getcurrent, greenlet
 
 from learners.peers.transport import ExchangeFailed, ExchangeTimeout, Transport
 from workflow.errors import NodeLost, PayloadLost
-from workflow.runtime.executor import ActorFuture, ActorHandle, flatten, unflatten
+from workflow.runtime.executor import ActorFuture, ActorHandle, Exclusion, flatten, unflatten
 
 POLL_S = 0.05
 COMPUTING = ("gradient", "vote", "evaluate_windows")
@@ -37,6 +37,7 @@ class Reference:
 @dataclass(eq=False)
 class Actor:
     name: str
+    hardware: str  # named after the first actor on it
     instance: object = None
     coroutine: greenlet | None = None
     calls: deque = field(default_factory=deque)  # (function, references); the first is running
@@ -62,8 +63,9 @@ class SimulatedCluster:
         self._batch_bytes, self._limit_s = batch_bytes, limit_s
         self.now = 1.0
         self.actors = {}  # the newest of each name
+        self.injector, self._moved = None, set()  # see `defects`; actors on spare hardware
         self._events, self._order = [], itertools.count()
-        self._driver, self._running = getcurrent(), None
+        self._driver, self.running = getcurrent(), None
 
     # ------------------------------------------------------------ time
 
@@ -86,7 +88,7 @@ class SimulatedCluster:
 
     def block(self, condition, until=math.inf):
         """Suspend the driver or the running actor until a condition holds, or a time."""
-        if (actor := self._running) is not None:
+        if (actor := self.running) is not None:
             if until < math.inf:
                 self.wake(actor, until)
             while not condition() and self.now < until:
@@ -109,9 +111,9 @@ class SimulatedCluster:
             if actor.frozen_until > self.now:
                 self.at(actor.frozen_until, resume)
             elif not actor.dead:
-                self._running = actor
+                self.running = actor
                 actor.coroutine.switch()
-                self._running = None
+                self.running = None
 
         self.at(when, resume)
 
@@ -132,7 +134,7 @@ class SimulatedCluster:
     # ------------------------------------------------------------ the executor's interface
 
     def start(self, name, kind, factory, arguments):
-        actor = self.actors[name] = Actor(name)
+        actor = self.actors[name] = Actor(name, "spare" if name in self._moved else name)
         node = ActorHandle(name=name, kind=kind, engine=actor)
 
         def serve():
@@ -213,6 +215,12 @@ class SimulatedCluster:
     def kill(self, node):
         self.crash(node.engine)
 
+    def exclude(self, node, *, whole_host):
+        spare = self.injector is not None and self.injector.defect.spare and not self._moved
+        if spare:
+            self._moved.add(node.name)
+        return Exclusion(node.engine.hardware, room=spare)
+
     def close(self):
         self._events.clear()
 
@@ -239,8 +247,8 @@ class SimulatedCluster:
         self.at(actor.replied_at, lambda: None)
 
     def make_transport(self, group, capacity):
-        self._running.transport = SimulatedTransport(group, self, self._running)
-        return self._running.transport
+        self.running.transport = SimulatedTransport(group, self, self.running)
+        return self.running.transport
 
 
 class SimulatedTransport(Transport):
@@ -255,16 +263,23 @@ class SimulatedTransport(Transport):
         self.inbox, self.closed = defaultdict(deque), False
 
     def connect(self, endpoints):
+        if not all(isinstance(peer, SimulatedTransport) for peer in endpoints):
+            raise ExchangeFailed("a peer is not listening")
         self._peers = {rank: peer for rank, peer in enumerate(endpoints) if peer is not self}
         self.start({}, {})()
 
     def start(self, send, receive):
         cluster = self._cluster
         cluster.sleep(cluster.step_s * cluster.rng.uniform(0.25, 0.75))  # twice in each step
+        if cluster.injector is not None:
+            cluster.injector.before_sending(self.actor)
         for rank, peer in self._peers.items():
             tensors = [tensor.clone() for tensor in send.get(rank, ())]
             self.sent_bytes += sum(tensor.nbytes for tensor in tensors)
-            self._send(rank, peer, tensors)
+            if cluster.injector is not None:
+                tensors = cluster.injector.deliver(self.actor, peer.actor, tensors)
+            if tensors is not None:
+                self._send(rank, peer, tensors)
 
         def wait():
             inboxes = [self.inbox[rank] for rank in self._peers]
@@ -272,12 +287,18 @@ class SimulatedTransport(Transport):
             def closed():
                 return any(inbox and inbox[0] is None for inbox in inboxes)
 
+            self.waiting_for(0)
             cluster.block(lambda: all(inboxes) or closed(), cluster.now + self.timeout_s)
+            self.waiting_for(None)
             if closed():
                 raise ExchangeFailed("a peer disconnected")
             if not all(inboxes):
                 raise ExchangeTimeout("late")
-            return {rank: self.inbox[rank].popleft() for rank in self._peers}
+            received = {rank: self.inbox[rank].popleft() for rank in self._peers}
+            for rank, tensors in received.items():
+                if [*map(len, tensors)] != [*map(len, receive.get(rank, ()))]:
+                    raise ExchangeFailed("a peer sent tensors of unexpected sizes")
+            return received
 
         return wait
 

@@ -3,6 +3,7 @@
 python -m tests.simulation.schedules FIRST LAST    # checks the seeds FIRST to LAST - 1
 """
 
+import gc
 import logging
 import random
 import sys
@@ -20,12 +21,15 @@ import torch
 
 from learners.learner import TorchLearner
 from learners.peers import worker
+from tests.simulation import defects
 from tests.simulation.cluster import SimulatedCluster, Stuck
 from tests.support.runs import small_config
+from workflow.digests import digest_of_weights
 from workflow.driver import checkpointer, sources
 from workflow.driver.folder import make_run_folder
 from workflow.driver.plan import plan
 from workflow.driver.run import Run
+from workflow.state.checkpoint import list_checkpoints, read_checkpoint
 from workflow.state.journal import read_journal
 
 CONFIG = """
@@ -44,10 +48,11 @@ learners:
 reducer: {timeout_s: 4}
 diagnosis: {enabled: false}
 """
+IN_LEARNERS = ("learners.peers.worker", "learners.peers.transport")  # modules that take the time
 SAMPLES = 7 * 3  # one output of eight is held out
 VOTES = "reducer.redundancy=3"
 ATTACK = "learners.attacks={{0: {{use: 'learners.attacks:{}'}}}}".format
-OPTIONS = {  # name: (fewest learners, settings); all but the median have the clean mean's weights
+OPTIONS = {  # name: (fewest learners, settings); see `has_clean_weights`
     "mean": (1, ()),
     "ring": (2, ("reducer.averaging=Ring",)),
     "sharded optimizer": (2, ("reducer.sends=weights",)),
@@ -61,6 +66,10 @@ OPTIONS = {  # name: (fewest learners, settings); all but the median have the cl
     "votes with an attacker": (4, (VOTES, ATTACK("SignFlip"), "reducer.max_byzantine=1")),
     "median": (3, ("reducer.rule=median",)),
     "median with NaN": (4, ("reducer.rule=median", ATTACK("NotANumber"))),
+    "median with equivocation": (3, ("reducer.rule=median", ATTACK("Equivocate"))),
+    "votes with equivocation": (4, (VOTES, ATTACK("Equivocate"), "reducer.max_byzantine=1")),
+    "replicas with equivocation": (3, ("reducer.replicas=3", ATTACK("Equivocate"))),
+    "trimmed mean": (3, ("reducer.rule=trimmed_mean",)),
 }
 
 
@@ -132,14 +141,35 @@ class Schedule:
     step_s: float
     latency_s: float
     batch_bytes: int
+    defect: defects.Defect | None = None
+
+
+def is_robust(option):
+    return "median" in option or "trimmed" in option
+
+
+def draw_defect(rng, option, learners):
+    """Return a defect that leaves a quorum or is the user's, or None."""
+    kinds = [*defects.OF_THE_USER, *defects.EVERYWHERE]
+    if learners > 1 and "with" not in option:
+        kinds += 2 * defects.HARDWARE
+    kind = rng.choice(kinds)
+    learner, peer = (f"learner-{i % learners}" for i in rng.sample(range(max(2, learners)), 2))
+    # Two of three learners are too few to trim, and nothing shows which end of a link is at fault.
+    no_quorum = (kind, option, learners) == ("broken link", "trimmed mean", 3)
+    unused = kind in ("failed update", "bad optimizer") and option == "sharded optimizer"
+    if no_quorum or unused or rng.random() < 0.35:
+        return None
+    once, spare = rng.random() < 0.3, rng.random() < 0.3
+    return defects.Defect(kind, rng.randrange(5), learner, peer, once=once, spare=spare)
 
 
 def draw(seed):
     rng = random.Random(seed)
     option = rng.choice(["mean", "mean", *OPTIONS])
     least, settings = OPTIONS[option]
-    learners = rng.randint(least, max(4, least))
-    parts = learners if "median" in option else rng.randint(1, 3)
+    learners = rng.randint(least, 5)
+    parts = learners if is_robust(option) else rng.randint(1, 3)
     work = (
         f"replay.micro_batches={parts}",
         f"replay.batches_per_sample={parts * rng.choice([0.25, 0.5])}",
@@ -175,6 +205,7 @@ def draw(seed):
         step_s=step_s,
         latency_s=rng.choice([1e-4, 2e-3]),
         batch_bytes=rng.choice([2**10, 2**10, 2**22, 2**25]),
+        defect=draw_defect(rng, option, learners),
     )
 
 
@@ -186,9 +217,9 @@ def execute(schedule, place):
         step_s=schedule.step_s,
         latency_s=schedule.latency_s,
         batch_bytes=schedule.batch_bytes,
-        limit_s=600.0,
+        limit_s=900.0,
     )
-    planned = [*schedule.faults]
+    planned, defect = [*schedule.faults], schedule.defect
 
     def inject(fault):
         if fault.frozen_s is None:
@@ -200,12 +231,20 @@ def execute(schedule, place):
         for fault in [fault for fault in planned if run.training.steps >= fault.step]:
             planned.remove(fault)
             cluster.at(cluster.now + fault.delay_s, partial(inject, fault))
+        if defect and not cluster.injector.active and run.training.steps >= defect.step:
+            cluster.injector.active = True
+            if defect.kind == "busy driver":
+                cluster.sleep(defects.SLOW_S)
 
     with pytest.MonkeyPatch.context() as patch:
         for module in timed_modules():
             patch.setattr(module, "time", cluster)
         patch.setattr(worker, "make_transport", cluster.make_transport)
         patch.setattr(checkpointer, "ThreadPoolExecutor", Immediate)
+        patch.setattr("secrets.token_hex", lambda: str(schedule.seed))
+        if defect:
+            cluster.injector = defects.Injector(defect, cluster)
+            cluster.injector.install(patch)
         patch.setattr("os.fsync", lambda file: None)
         folder = make_run_folder(place / "run", "")
         run = SimulatedRun(built, folder, cluster, on_turn)
@@ -218,7 +257,7 @@ def execute(schedule, place):
 @cache
 def timed_modules():
     packages = ("driver", "training", "ingest", "runtime")
-    prefixes = (*(f"workflow.{name}." for name in packages), "learners.peers.worker")
+    prefixes = (*(f"workflow.{name}." for name in packages), *IN_LEARNERS)
     found = [module for name, module in [*sys.modules.items()] if name.startswith(prefixes)]
     return [module for module in found if vars(module).get("time") is time]
 
@@ -240,28 +279,74 @@ def check(seed):
     try:
         with tempfile.TemporaryDirectory() as place:
             summary, events = execute(schedule, Path(place))
-        assert summary["status"] == "ended", summary["reason"]
-        assert summary["ledger_closed"], summary["ledger"]["open"]
-        steps = [event["step"] for event in events if event["event"] == "reduce/update"]
-        assert steps == [*range(clean["training_steps"])], "steps are missing or repeated"
-        assert summary["weights_agree"], "the learners' weights differ"
-        attackers = {"learner-0"} if "with" in schedule.option else set()
-        assert set(summary["suspects"]) <= attackers, summary["suspects"]
-        assert summary["loss_last"] is not None, "the final validation is missing"
-        # A learner that is left alone cannot verify its gradients, so its step has no update.
-        alone = [e["step"] for e in events if e["event"] == "vote/deal" and len(e["among"]) == 1]
-        skipped = [e["step"] for e in events if e["event"] == "reduce/skipped"]
-        unverified = skipped and set(skipped) <= set(alone)
-        if "median" not in schedule.option and not (summary["steps_redrawn"] or unverified):
-            assert summary["weights_digest"] == clean["weights_digest"], "the weights are wrong"
-            assert summary["ledger"]["drawn"] == clean["ledger"]["drawn"], "rows are miscounted"
+            saved = list_checkpoints(Path(place, "run"))
+            state = read_checkpoint(saved[0])[0] if saved else None
+        check_blame(schedule, summary, events)
+        if summary["status"] == "failed" and schedule.defect:
+            check_failure(schedule, summary, events, state)
+        else:
+            check_success(schedule, summary, events, clean)
+            assert digest_of_weights(state) == summary["weights_digest"], "other weights were saved"
     except Exception as error:
         raise AssertionError(f"seed {seed}: {error}\n{schedule}") from error
     return summary
 
 
+def check_blame(schedule, summary, events):
+    """No honest learner is named or excluded, and none is replaced for being slow."""
+    defect = schedule.defect
+    faulty = {"learner-0"} if "with" in schedule.option else set()
+    if defect and defect.kind in defects.HARDWARE and defect.kind != "broken link":
+        faulty.add(defect.learner)
+    if defect and defect.kind == "device assert":  # an only learner cannot be told from its data
+        faulty |= {e["learner"] for e in events if "it raised a GPU error" in e.get("why", "")}
+    excluded = {e["learner"] for e in events if e["event"] in ("learner/excluded", "vote/excluded")}
+    assert set(summary["suspects"]) <= faulty, summary["suspects"]
+    assert excluded <= faulty, f"{excluded} were excluded"
+    assert not [e for e in events if e["event"] == "reducer/excluded"], "a reducer was excluded"
+    if not schedule.faults and (not defect or defect.kind in (*defects.EVERYWHERE, "slow")):
+        assert not summary["restarts"] or "with" in schedule.option, "an actor was replaced"
+
+
+def check_failure(schedule, summary, events, state):
+    """Only the user's faults end a run, and the newest weights that survive are saved."""
+    kind = schedule.defect.kind
+    assert kind in defects.OF_THE_USER, summary["reason"]
+    assert "injected" in summary["reason"], summary["reason"]
+    digests = {e["step"] + 1: e["value"] for e in events if e["event"] == "weights/digest"}
+    if state is not None:
+        steps = int(state["optimizer/last_step"]) + 1
+        assert digests.get(steps, digest_of_weights(state)) == digest_of_weights(state)
+    all_spoilt = kind == "bad optimizer" or kind == "device assert"
+    if summary["training_steps"] and not (all_spoilt or schedule.faults):
+        assert state is not None, "no weights were saved"
+        assert digest_of_weights(state) == digests[max(digests)], "older weights were saved"
+
+
+def check_success(schedule, summary, events, clean):
+    assert summary["status"] == "ended", summary["reason"]
+    assert summary["ledger_closed"], summary["ledger"]["open"]
+    steps = [event["step"] for event in events if event["event"] == "reduce/update"]
+    assert steps == [*range(clean["training_steps"])], "steps are missing or repeated"
+    assert summary["weights_agree"], "the learners' weights differ"
+    assert summary["loss_last"] is not None, "the final validation is missing"
+    if has_clean_weights(schedule, summary, events):
+        assert summary["weights_digest"] == clean["weights_digest"], "the weights are wrong"
+        assert summary["ledger"]["drawn"] == clean["ledger"]["drawn"], "rows are miscounted"
+
+
+def has_clean_weights(schedule, summary, events):
+    """Return whether a run must end with the weights of the mean without any fault."""
+    # A learner that is left alone cannot verify its gradients, so its step has no update.
+    alone = [e["step"] for e in events if e["event"] == "vote/deal" and len(e["among"]) == 1]
+    skipped = [e["step"] for e in events if e["event"] == "reduce/skipped"]
+    unverified = skipped and set(skipped) <= set(alone)
+    return not (is_robust(schedule.option) or summary["steps_redrawn"] or unverified)
+
+
 if __name__ == "__main__":
     logging.disable(logging.ERROR)
+    gc.freeze()  # the objects of the imports
     first, last = map(int, sys.argv[1:])
     failures = 0
     for seed in range(first, last):

@@ -10,11 +10,12 @@ from __future__ import annotations
 import enum
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 
 from workflow.protocols import Rule
 from workflow.types import Array
+from workflow.utils.device_errors import is_device_error
 
 
 class GradientShape(NamedTuple):
@@ -32,13 +33,23 @@ class Contribution(NamedTuple):
     part: int  # index of the micro-batch
     ranks: tuple[int, ...]  # the ranks that compute it; the first one sends it
     digest: str = ""  # if it won a vote: the ranks load it instead, and check this digest
+    auditors: tuple[int, ...] = ()  # they compute it only to compare; no other rank is told of them
+
+
+class ClaimKind(enum.Enum):
+    """What is hashed, in the order in which the values arise in a step."""
+
+    GRADIENT = enum.auto()
+    FINDINGS = enum.auto()  # the gradients that an aggregator called unusable
+    UPDATE = enum.auto()
 
 
 class Claim(NamedTuple):
     """Identifies values that several ranks hash."""
 
-    part: int | None  # the micro-batch of a gradient; None for the update
+    kind: ClaimKind
     owners: tuple[int, ...]  # the ranks that aggregate these values
+    position: int = 0  # of a gradient among those of its step
 
 
 class Summand(NamedTuple):
@@ -69,6 +80,8 @@ class Block:
         shards: The number of optimizer shards, or 0 if each learner runs the whole optimizer.
         atomic: The block changes state that only one rank holds, so a fault undoes all its steps.
         hashed: Whether the learners report a digest of their weights at the end.
+        traced: Whether all ranks hash all that they send and receive, which locates a dispute.
+        disputes: Pairs of ranks that ignore each other's digests.
     """
 
     number: int
@@ -84,6 +97,18 @@ class Block:
     shards: int = 0
     atomic: bool = False
     hashed: bool = True
+    traced: bool = False
+    disputes: tuple[tuple[int, int], ...] = ()
+
+    def as_seen_by(self, rank: int) -> Block:
+        """Return the block without the audits that other ranks carry out."""
+        if not any(one.auditors for inputs in self.steps.values() for one in inputs):
+            return self
+        steps = {
+            step: [one._replace(auditors=(rank,) * (rank in one.auditors)) for one in inputs]
+            for step, inputs in self.steps.items()
+        }
+        return replace(self, steps=steps)
 
     def owner(self, shard: int) -> int:
         """Return the rank that holds an optimizer shard, or a reducer's share of the gradients."""
@@ -136,7 +161,7 @@ class StepReport:
 class FaultKind(enum.Enum):
     """Why a rank gave up, from the most to the least telling."""
 
-    ERROR = enum.auto()  # in user code; the rank's `reraise` raises it
+    ERROR = enum.auto()  # in user code or on the device; the rank's `reraise` raises it
     UPDATE_ERROR = enum.auto()  # the same, while its state was being changed
     INPUT_LOST = enum.auto()  # a frame of a micro-batch, with its machine
     FORGED = enum.auto()  # a gradient does not match the digest that won the vote
@@ -153,6 +178,18 @@ class Fault:
     why: str
     names: tuple[str, ...] = ()  # of forged gradients
     claims: Mapping[Claim, str] = field(default_factory=dict)  # its digests in a dispute
+    accused: tuple[int, ...] = ()  # the ranks that sent it other digests than its own
+    part: int | None = None  # the micro-batch whose gradient raised the error
+
+    def is_error(self) -> bool:
+        """Return whether the rank raised an exception."""
+        return self.kind in (FaultKind.ERROR, FaultKind.UPDATE_ERROR)
+
+    def spoils_state(self) -> bool:
+        """Return whether the rank's weights are half changed, or on a GPU that has failed."""
+        return self.kind is FaultKind.UPDATE_ERROR or (
+            self.is_error() and is_device_error(self.why)
+        )
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -165,15 +202,5 @@ class BlockReport:
     sent_bytes: int = 0
     total_s: float = 0.0
     overhead_s: float = 0.0  # for hashing the weights, and for saving them in an atomic block
+    working_s: float = 0.0  # the time in which it did not wait for its peers
     events: Sequence[tuple[str, Mapping[str, Any]]] = ()
-
-
-def first_dispute(faults: Mapping[int, Fault]) -> tuple[Claim, dict[int, str]] | None:
-    """Return values on which ranks differ, gradients first, and their digests by rank."""
-    seen: dict[Claim, dict[int, str]] = defaultdict(dict)
-    for rank, fault in faults.items():
-        for claim, digest in fault.claims.items():
-            seen[claim][rank] = digest
-    disputed = [claim for claim, by in seen.items() if len(set(by.values())) > 1]
-    first = min(disputed, key=lambda claim: (claim.part is None, claim.owners), default=None)
-    return None if first is None else (first, seen[first])

@@ -11,6 +11,7 @@ import logging
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 from workflow.driver.context import RunContext
@@ -72,9 +73,10 @@ class BestCheckpoint:
         windows = host.keep(
             run.exam.windows.arrays(run.feed.moments, rows=run.config.held_out.keep)
         )
-        calls = {"new": host.call(learner, "evaluate_windows", windows)}
+        validate = partial(run.team.validate, learner, "evaluate_windows", kind="all samples")
+        calls = {"new": validate(windows)}
         if self._state is not None:
-            calls["best"] = host.call(learner, "evaluate_windows", windows, host.keep(self._state))
+            calls["best"] = validate(windows, host.keep(self._state))
         return calls
 
     def ranked(self, step: int, calls: Mapping[str, ActorFuture]) -> Ranking | None:

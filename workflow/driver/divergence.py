@@ -23,8 +23,8 @@ def request_losses(run: RunContext, learner: ActorHandle) -> dict[str, ActorFutu
     rows = run.config.held_out.evaluate_rows
     windows = run.host.keep(run.exam.windows.arrays(run.feed.moments, rows=rows))
     return {
-        "first": run.host.call(learner, "evaluate_windows", windows, run.team.initial_state),
-        "last": run.host.call(learner, "evaluate_windows", windows),
+        "first": run.team.validate(learner, "evaluate_windows", windows, run.team.initial_state),
+        "last": run.team.validate(learner, "evaluate_windows", windows),
     }
 
 

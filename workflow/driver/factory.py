@@ -158,6 +158,8 @@ class ActorFactory:
             plugin=wanted.use is not None,
             optimizer=plan.optimizer,
             threads=self._config.learners.threads,
+            checksums=wanted.copies == 1
+            and (plan.reducer_ranks or (plan.mean and not wanted.votes)),
         )
         options = {
             "use": use,

@@ -99,7 +99,7 @@ class Plan:
         """Gradients required for an update: the configured quorum, or more if the rule needs it."""
         most = self.gradients
         wanted = range(self.configured_quorum, most)
-        return next((offers for offers in wanted if _accepts_count(self.rule, offers)), most)
+        return next((offers for offers in wanted if accepts_count(self.rule, offers)), most)
 
     @property
     def configured_quorum(self) -> int:
@@ -399,7 +399,7 @@ def _check_rule(rule: Rule, offers: int) -> None:
         ) from e
 
 
-def _accepts_count(rule: Rule, offers: int) -> bool:
+def accepts_count(rule: Rule, offers: int) -> bool:
     """Return whether the rule produces an update from this many gradients."""
     try:
         some = np.arange(1, offers + 1, dtype=np.float32)[:, None]

@@ -620,6 +620,7 @@ class Run:
             self.feed.moments,
             self.team.initial_state,
             within_s=max(RESULT_TIMEOUT_S, patience_s),
+            learners=self.team,
         )
         self.peaks = summary.peak_memory(self.host, self._nodes())
         if self.keeper.best and not len(self.exam.windows):

@@ -48,9 +48,11 @@ def build_pipeline(
         quorum=plan.quorum,
         inline=inline,
     )
-    return StepEngine(
+    engine = StepEngine(
         driver, config, feed=feed, learners=evaluator, group=group, planner=lambda _: planner
     )
+    learners.suspects = engine.suspects
+    return engine
 
 
 def describe_split(plan: Plan, batch: Batch) -> str:

@@ -8,7 +8,7 @@ from workflow import plugins
 from workflow.averaging import Cheapest, Direct
 from workflow.averaging.traits import RuleTraits
 from workflow.driver.factory import ActorFactory
-from workflow.driver.plan import Plan
+from workflow.driver.plan import Plan, accepts_count
 from workflow.driver.stages import build_pipeline
 from workflow.driver.topology import why_stepwise
 from workflow.protocols import Rule
@@ -51,6 +51,7 @@ def build_trainer(
         silent_s=config.learners.silent_s,
         compare_weights=not asked.votes,
         local=config.cluster.address is None,
+        least=_fewest_learners(plan),
     )
     start = actors.reducer if plan.reducer_ranks else None
     reducers = ReducerGroup(driver, asked, start=start, carried=_carried_state(driver, plan))
@@ -93,15 +94,16 @@ def build_trainer(
             ),
             votes=votes,
             trust=Trust(
-                driver.journal,
+                driver,
                 learners,
                 reducers,
                 rule=rule,
                 evidence=votes.coordinator.evidence if votes else None,
                 copies=asked.copies,
-                suspects=suspects,
             ),
             quorum=plan.configured_quorum,
+            rule_for=partial(_rule_for, plan),
+            sharded=rule.by_column,
             single_steps=actors.inline,
         )
 
@@ -129,6 +131,27 @@ def make_coordinator(
         deadline_s=config.reducer.deadline_s,
         suspects=suspects,
     )
+
+
+def _fewest_learners(plan: Plan) -> int:
+    """Return the number of learners that training needs, if all others are known to be faulty."""
+    if plan.config.reducer.votes:
+        return plan.redundancy.least()
+    if plan.stand_in:
+        return 1
+    least = plan.quorum
+    while plan.config.reducer.use is None and least > plan.configured_quorum:
+        if not accepts_count(_rule_for(plan, least - 1), least - 1):
+            break
+        least -= 1
+    return least
+
+
+def _rule_for(plan: Plan, learners: int) -> Rule:
+    """Return the rule with one tolerated fault less for each learner that is gone."""
+    lower = plugins.load("learners.reducers.mixing:reduce_tolerance", "reducer.rule")
+    rule: Rule = lower(plan.rule, plan.config.learners.count - learners)
+    return rule
 
 
 def _carried_state(driver: DriverContext, plan: Plan) -> CarriedState:

@@ -12,7 +12,7 @@ from weakref import WeakKeyDictionary
 
 from workflow.diagnosis.collector import DELIBERATE
 from workflow.errors import BillowError, NodeLost
-from workflow.runtime.executor import ActorFuture, ActorHandle, Executor
+from workflow.runtime.executor import ActorFuture, ActorHandle, Executor, result_of
 from workflow.state.journal import Journal
 from workflow.state.ledger import Ledger
 
@@ -123,7 +123,7 @@ class Dispatcher:
             noted = self.raised
             try:
                 try:
-                    receipt = self._host.result(call)
+                    receipt = result_of(self._host, call)
                 except BillowError as e:
                     pending.failed(e)
                     continue

@@ -16,9 +16,10 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Protocol
 
-from workflow.errors import BillowError, NodeLost, PayloadLost
+from workflow.errors import BillowError, DeviceFailed, NodeLost, PayloadLost
 from workflow.recipes import invoke
 from workflow.stored import LocalSource, Source
+from workflow.utils.device_errors import is_device_error
 
 
 @dataclass(eq=False, kw_only=True)
@@ -316,6 +317,19 @@ class InlineExecutor:
         self._dead.clear()
 
 
+def result_of(host: Executor, call: ActorFuture) -> Any:
+    """Like `Executor.result`, but raise DeviceFailed if the error is that of a learner's GPU."""
+    try:
+        return host.result(call)
+    except NodeLost:
+        raise
+    except Exception as e:
+        text = f"{type(e).__name__}: {e}"
+        if call.node.kind == "learner" and is_device_error(text):
+            raise DeviceFailed(f"{call.node.name}: {text.splitlines()[0][:300]}") from e
+        raise
+
+
 def object_exists(host: Executor, payload: Any) -> bool:
     """Return whether an object still exists. This fetches it, so use it only after a loss."""
     try:
@@ -344,7 +358,7 @@ def gather_results(
         done = host.wait(list(left.values()), 1.0)
         for name in [n for n, call in left.items() if call in done]:
             try:
-                given[name] = host.result(left.pop(name))
+                given[name] = result_of(host, left.pop(name))
             except BillowError:
                 continue  # a failed call has no result
     return given

@@ -11,24 +11,23 @@ import logging
 import math
 import time
 from collections.abc import Callable, Mapping
-from functools import partial
 from typing import Any
 
-from workflow.averaging.blocks import FaultKind
 from workflow.config.loader import Config
 from workflow.errors import QuorumError
-from workflow.runtime.dispatcher import DriverContext, on_actor_lost
-from workflow.runtime.executor import ActorFuture
+from workflow.runtime.dispatcher import DriverContext
 from workflow.training.batch_scheduler import BatchScheduler
+from workflow.training.block_errors import BlockErrors
 from workflow.training.group import RankGroup, Replies
 from workflow.training.learner_group import LearnerGroup
-from workflow.training.protocols import Auxiliaries, Planner, StepResult
+from workflow.training.protocols import Auxiliaries, Planner, Review, StepResult
 from workflow.training.step_recorder import STORE_SHARE, StepRecorder
 
 log = logging.getLogger(__name__)
 
 OVERHEAD = 0.02  # blocks are longer if their fixed cost would exceed this share of their time
-MAX_FAILURES = 5  # in a row and of unknown cause; they must also last for the run's patience
+MAX_FAILURES = 12  # in a row and of unknown cause; they must also last for the run's patience
+WARN_FAILURES = 5
 RETRY_S = 1.0  # between later attempts
 
 
@@ -59,11 +58,12 @@ class StepEngine(StepRecorder):
             driver, feed, max_skipped=config.reducer.max_skipped, store_bytes=self._store_bytes
         )
         self._driver, self._config, self._group = driver, config, group
+        learners.suspects = self.suspects
         self.learners, self.planner = learners, planner(self.suspects)
         self._length, self._step_s = 1, math.inf  # steps per block; duration of a step
         self._idle_since = time.monotonic()
         self._failures: list[float] = []  # times of unexplained ones since the last step
-        self._raising: ActorFuture | None = None
+        self._errors = BlockErrors(driver, learners, group)
         self._rewound = False  # the learners have lost the steps since the checkpoint
         learners.on_rewound, group.on_failure = self._note_rewound, self._failed
 
@@ -95,8 +95,9 @@ class StepEngine(StepRecorder):
         review.finish()
         if review.steps:
             self._failures, self._rewound = [], False  # these steps have replaced any lost state
+            self._errors.note_progress()
         if replies.failed():
-            self._failed(replies, explained=review.explained)
+            self._failed(replies, review)
         elif review.step_s > 0:
             self._step_s = review.step_s
             wanted = math.ceil(
@@ -112,41 +113,32 @@ class StepEngine(StepRecorder):
         assert prepared is not None
         self.record(prepared, result, saved_step=self.learners.saved_step)
 
-    def _failed(self, replies: Replies, explained: bool = False) -> None:
+    def _failed(self, replies: Replies, review: Review | None = None) -> None:
         """Journal a failure, and end the run if it is an error of user code or keeps recurring."""
-        why, now = replies.why(), time.monotonic()
+        why, now, review = replies.why(), self._driver.inbox.now(), review or Review()
         self._journal.write("reduce/rolled_back", step=self.steps, why=why)
         self._length = 1
         if replies.inputs_lost():
             self.feed.redraw_lost(suspected=True)
             self.planner.drop_lost()
-        for rank, fault in replies.faults.items():
-            if fault.kind in (FaultKind.ERROR, FaultKind.UPDATE_ERROR):
-                self._reraise(replies, rank)
-                return
-        if not (explained or replies.died()):
+        if self._errors.handle(replies, review.failed_batches):
+            return
+        if not (review.explained or replies.died() or replies.raised()):
             self._failures.append(now)
-        if len(self._failures) == MAX_FAILURES:
-            log.warning("Step %d has failed %d times: %s", self.steps, MAX_FAILURES, why)
+            if len(self._failures) == WARN_FAILURES:
+                log.warning("Step %d has failed %d times: %s", self.steps, WARN_FAILURES, why)
+            if not (replies.late or replies.errors):
+                self.planner.note_failure(why)
         if len(self._failures) > MAX_FAILURES and now - self._failures[0] > self._driver.patience_s:
             raise QuorumError(
                 f"Step {self.steps} failed {len(self._failures)} times in a row. Check that the "
                 f"learners can reach each other (billow doctor). The last reason: {why}"
             )
 
-    def _reraise(self, replies: Replies, rank: int) -> None:
-        inbox, node = self._driver.inbox, replies.nodes[rank]
-        if any(fault.kind is FaultKind.UPDATE_ERROR for fault in replies.faults.values()):
-            inbox.raised.add("apply")
-        self._raising = inbox.expect(
-            self._driver.host.call(node, "reraise"),
-            lambda _: None,
-            on_actor_lost(partial(self.learners.lose, node)),
-        )
-
     def _paused(self) -> bool:
-        retrying = len(self._failures) > 2 and time.monotonic() < self._failures[-1] + RETRY_S
-        return retrying or self.learners.loading() or self._raising in self._driver.inbox
+        now = self._driver.inbox.now()
+        retrying = len(self._failures) > 2 and now < self._failures[-1] + RETRY_S
+        return retrying or self.learners.loading() or self._errors.busy()
 
     # ------------------------------------------------------------ the length of a block
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Callable, Generator, Sequence
 from dataclasses import dataclass, field
@@ -16,21 +17,36 @@ from workflow.runtime.executor import ActorFuture, ActorHandle
 from workflow.training.learner_group import LearnerGroup
 
 GRACE_S = 1.0  # for the other ranks to give up, after one has timed out
+REDUCER_GRACE_S = 0.25  # the same if only reducers are missing, which cost little to leave out
 
 
 @dataclass(frozen=True)
 class Request:
-    """A call to all ranks, with the arguments and the number of payloads of each."""
+    """A call to all ranks, with the arguments and the number of payloads of each.
+
+    Attributes:
+        steps: Those of a block. Inline, ranks that return None are called again.
+        atomic: Nothing of it counts if a rank fails.
+        alike: All learners do the same work, so an exception in a minority is their own fault.
+        tolerant: A `Fault` is a result like any other.
+        wait_s: How long to wait for the rest after the first answer, if not `reducer.timeout_s`.
+        early: The ranks time out early, which is meant only for reducers.
+    """
 
     method: str
     arguments: Sequence[Sequence[Any]]
     payloads: Sequence[int] = ()
-    steps: int = 0  # of a block
-    atomic: bool = False  # nothing of it counts if a rank fails
+    steps: int = 0
+    atomic: bool = False
+    alike: bool = False
+    tolerant: bool = False
+    wait_s: float = 0.0
+    early: bool = False
 
 
-# Receives the results of each request, and returns the group's `scheme` and `devices`.
-Handshake = Generator[Request, list[Any], dict[str, Any]]
+# Receives the results of each request, and returns the group's `scheme` and `devices`, or None if
+# it leaves no group.
+Handshake = Generator[Request, list[Any], dict[str, Any] | None]
 
 
 @dataclass(eq=False, kw_only=True)
@@ -42,11 +58,14 @@ class Replies:
     results: dict[int, Any] = field(default_factory=dict)
     arrived_at: dict[int, float] = field(default_factory=dict)  # time.time()
     faults: dict[int, Fault] = field(default_factory=dict)
-    errors: dict[int, BillowError] = field(default_factory=dict)
+    errors: dict[int, Exception] = field(default_factory=dict)
     late: list[int] = field(default_factory=list)
 
     def failed(self) -> bool:
         return bool(self.faults or self.errors or self.late)
+
+    def complete(self) -> bool:
+        return len(self.results) + len(self.errors) == len(self.nodes)
 
     def inputs_lost(self) -> bool:
         lost = [fault for fault in self.faults.values() if fault.kind is FaultKind.INPUT_LOST]
@@ -60,6 +79,10 @@ class Replies:
         lost = [rank for rank, error in self.errors.items() if isinstance(error, NodeLost)]
         return [rank for rank in lost if rank not in self.unstarted()]
 
+    def raised(self) -> list[int]:
+        """Return the ranks whose call raised an error that no other group would avoid."""
+        return [rank for rank, error in self.errors.items() if _is_fatal(error)]
+
     def why(self) -> str:
         """Return the most telling reason of a failure."""
         if self.errors:
@@ -68,6 +91,10 @@ class Replies:
             return f"{self.nodes[self.late[0]].name} did not respond to the other ranks"
         rank = min(self.faults, key=lambda rank: self.faults[rank].kind.value)
         return f"{self.nodes[rank].name}: {self.faults[rank].why}"
+
+
+def _is_fatal(error: Exception) -> bool:
+    return isinstance(error, ConfigError | DataError) or not isinstance(error, BillowError)
 
 
 class Membership(Protocol):
@@ -99,7 +126,8 @@ class RankGroup:
         self._driver, self._config, self._learners = driver, config, learners
         self._memberships: list[Membership] = [learners, *([reducers] if reducers else [])]
         self._pending: tuple[Request, Replies, Callable[[Replies], None]] | None = None
-        self._until = 0.0  # time.monotonic()
+        self._silent_s = 0.0  # allowed while no learner has answered
+        self._learners_until = self._reducers_until = math.inf  # for the rest, once one has
         self.nodes: list[ActorHandle] = []
         self.interfaces = config.cluster.interfaces
         self.attempt = 0
@@ -121,23 +149,20 @@ class RankGroup:
         """Return whether exactly these actors are connected, over the wanted interfaces."""
         return bool(nodes) and nodes == self.nodes and self._connected_over == self.interfaces
 
-    def form(
-        self,
-        nodes: Sequence[ActorHandle],
-        handshake: Handshake,
-        failed: Callable[[Replies], None] = lambda replies: None,
-    ) -> None:
-        """Connect a new group, or call `failed`."""
+    def form(self, nodes: Sequence[ActorHandle], handshake: Handshake) -> None:
+        """Connect a new group, or call `on_failure`."""
 
         def answered(replies: Replies) -> None:
             if replies.failed():
-                failed(replies)
                 self.on_failure(replies)
                 return
             try:
                 request = handshake.send([replies.results[rank] for rank in range(len(nodes))])
             except StopIteration as end:
-                self.hardware = end.value
+                if end.value is None:
+                    self._disband(nodes)
+                else:
+                    self.hardware = end.value
                 return
             except ConfigError:
                 self.nodes = []
@@ -153,27 +178,43 @@ class RankGroup:
         self.attempt += 1
         self._learners.hold()
         self._pending = request, Replies(nodes=self.nodes), done
-        allowed_s = self._driver.patience_s + self._config.learners.silent_s + extra_s
-        self._until = time.monotonic() + allowed_s
+        self._silent_s = self._driver.patience_s + self._config.learners.silent_s + extra_s
+        self._silent_s += request.wait_s
+        self._learners_until = self._reducers_until = math.inf
         self._submit(range(len(self.nodes)))
 
     def watch(self) -> None:
         """End a request that ranks have not answered in time."""
-        if self._pending is None or time.monotonic() < self._until:
+        if self._pending is not None and self._pending[1].complete():
+            self._continue(self._pending[1])  # the last answer exceeded the limit on restarts
+        if self._pending is None or not self._overdue(replies := self._pending[1]):
             return
-        replies, silence = self._pending[1], not self._learner_replied()
-        for rank, call in replies.calls.items():
-            if rank in replies.results or rank in replies.errors:
-                continue
+        silence = not self._learner_replied()
+        for rank in _missing(replies):
+            call = replies.calls[rank]
             self._driver.inbox.forget(call)
             if silence:  # no other learner has the weights, which these may yet change
-                replies.errors[rank] = NodeLost(f"{call.node.name}: killed after no response")
-                self._lose(call.node, replies.errors[rank])
+                error = replies.errors[rank] = NodeLost(
+                    f"{call.node.name}: killed after no response"
+                )
+                self.lose(call.node, error)
             else:
                 replies.late.append(rank)
         self._end()
 
+    def lose(self, node: ActorHandle, error: BillowError) -> None:
+        """Replace a learner or a reducer."""
+        for membership in self._memberships:
+            membership.lose(node, error)
+
     # ------------------------------------------------------------ internals
+
+    def _overdue(self, replies: Replies) -> bool:
+        inbox, missing = self._driver.inbox, _missing(replies)
+        if self._learners_until == math.inf:
+            return all(inbox.silent_s(replies.calls[rank]) > self._silent_s for rank in missing)
+        learners = any(replies.nodes[rank].kind == "learner" for rank in missing)
+        return inbox.now() > (self._learners_until if learners else self._reducers_until)
 
     def _submit(self, ranks: Sequence[int]) -> None:
         assert self._pending is not None
@@ -186,7 +227,7 @@ class RankGroup:
                 payloads=request.payloads[rank] if request.payloads else 0,
             )
             answered = partial(self._answered, replies, rank)
-            self._driver.inbox.expect(call, answered, answered)
+            self._driver.inbox.expect(call, answered, answered, raised=answered)
 
     def _answered(self, replies: Replies, rank: int, result: Any) -> None:
         if self._pending is None or self._pending[1] is not replies:
@@ -195,26 +236,39 @@ class RankGroup:
             replies.nodes[rank],
             result.fault if isinstance(result, BlockReport) else result,
         )
-        if isinstance(result, ConfigError | DataError):
-            self._pending, self.nodes = None, []
-            self._learners.release()
-            raise result
-        if isinstance(result, BillowError):
+        request = self._pending[0]
+        if isinstance(result, Exception):
+            if _is_fatal(result) and not (request.alike and node.kind == "learner"):
+                self._abandon(result)
             replies.errors[rank] = result
-            if rank in replies.died():
-                self._lose(node, result)
+            if isinstance(result, NodeLost) and rank in replies.died():
+                self.lose(node, result)
             else:
                 self._roll_back(node)  # its peers are waiting for it
         else:
             replies.results[rank], replies.arrived_at[rank] = result, time.time()
-        if isinstance(fault, Fault):
+        if isinstance(fault, Fault) and not request.tolerant:
             replies.faults[rank] = fault
         if self._learner_replied():
-            timeout = isinstance(fault, Fault) and fault.kind is FaultKind.TIMEOUT
-            left_s = GRACE_S + (0.0 if timeout else self._config.reducer.deadline_s)
-            self._until = min(self._until, time.monotonic() + left_s)
-        if len(replies.results) + len(replies.errors) == len(replies.nodes):
+            self._limit_wait(request, replies.faults.get(rank))
+        if replies.complete():
             self._continue(replies)
+
+    def _limit_wait(self, request: Request, fault: Fault | None) -> None:
+        """Set how long the other ranks may take, now that one has answered."""
+        now = self._driver.inbox.now()
+        learners_s = reducers_s = GRACE_S + (request.wait_s or self._config.reducer.deadline_s)
+        if fault is not None and fault.kind is FaultKind.TIMEOUT:
+            learners_s, reducers_s = (
+                (learners_s, REDUCER_GRACE_S) if request.early else (GRACE_S,) * 2
+            )
+        self._learners_until = min(self._learners_until, now + learners_s)
+        self._reducers_until = min(self._reducers_until, now + reducers_s)
+
+    def _abandon(self, error: Exception) -> None:
+        self._pending, self.nodes = None, []
+        self._learners.release()
+        raise error
 
     def _continue(self, replies: Replies) -> None:
         """Give the ranks of an inline block their next turn, or end the request."""
@@ -237,10 +291,17 @@ class RankGroup:
     def _end(self) -> None:
         assert self._pending is not None
         (_, replies, done), self._pending = self._pending, None
+        raised = replies.raised()
+        sound = [rank for rank in replies.results if replies.nodes[rank].kind == "learner"]
+        if len(raised) > len(sound):
+            self._abandon(replies.errors[raised[0]])
         if replies.failed():
-            self.nodes, died = [], replies.died()
-            for node in (node for rank, node in enumerate(replies.nodes) if rank not in died):
-                self._roll_back(node)
+            died = replies.died()
+            self._disband([node for rank, node in enumerate(replies.nodes) if rank not in died])
+        for rank in raised:
+            error = replies.errors[rank]
+            why = f"it raised an error that other learners did not have: {type(error).__name__}"
+            self._learners.blame(replies.nodes[rank], f"{why}: {error}"[:400], whole_host=True)
         for node in (replies.nodes[rank] for rank in replies.late):
             fields = {"learner" if node.kind == "learner" else "node": node.name}
             why, step = "did not respond to the other ranks", self._learners.steps
@@ -251,10 +312,17 @@ class RankGroup:
         if self._pending is None:
             self._learners.release()
 
+    def _disband(self, nodes: Sequence[ActorHandle]) -> None:
+        self.nodes = []
+        for node in nodes:
+            self._roll_back(node)
+
     def _roll_back(self, node: ActorHandle) -> None:
         call = self._driver.host.call(node, "roll_back", self.attempt)
-        self._driver.inbox.expect(call, lambda _: None, on_actor_lost(partial(self._lose, node)))
+        failed = on_actor_lost(partial(self.lose, node))
+        raised = partial(self._learners.failed, node) if node.kind == "learner" else None
+        self._driver.inbox.expect(call, lambda _: None, failed, raised=raised)
 
-    def _lose(self, node: ActorHandle, error: BillowError) -> None:
-        for membership in self._memberships:
-            membership.lose(node, error)
+
+def _missing(replies: Replies) -> list[int]:
+    return [r for r in replies.calls if r not in replies.results and r not in replies.errors]

@@ -3,24 +3,41 @@
 All learners hold bitwise equal weights. They are initialised from the same seed and apply the same
 updates in the same order. A replacement, or a learner that missed a step, copies a peer's weights
 and optimizer state between two blocks.
+
+A learner whose faults keep returning is not started again on the same GPU or host. If there is no
+other place for it, the run goes on without it.
 """
 
 from __future__ import annotations
 
 import logging
-import time
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence, Set
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
+from workflow.diagnosis.collector import DELIBERATE
 from workflow.digests import digest_of_weights
-from workflow.errors import BillowError, PayloadLost, QuorumError
+from workflow.errors import (
+    BillowError,
+    ConfigError,
+    DeviceFailed,
+    NodeLost,
+    PayloadLost,
+    QuorumError,
+    StartRefused,
+)
 from workflow.runtime.dispatcher import DriverContext, on_actor_lost
 from workflow.runtime.executor import ActorFuture, ActorHandle, RefList
+from workflow.training.fault_record import LIMIT, LOSS, PROVEN, FaultRecord
+from workflow.training.retrial import Retrial
 
 log = logging.getLogger(__name__)
+
+WARM_UP = 30  # times `silent_s`, for a learner's first pass of each kind, which may compile
+LATE_START = 10  # times `silent_s` after the first learner, training begins without the last
+SLOWER = 4  # times its last duration, for a later validation
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -43,10 +60,23 @@ class LearnerMember:
     loading: bool = False
     # Set after a timeout or while it loads a state. It gets no work until this call returns.
     behind: ActorFuture | None = None
+    created_at: float = 0.0  # on the dispatcher's clock
+    warm: bool = False  # it has computed a gradient
+    late: bool = False  # its peers gave up waiting for it, and it has not responded since
+    discarded: bool = False  # its state is unusable, and a retrial decides what becomes of it
+    validation: ActorFuture | None = None  # the latest
+    took_s: dict[str, float] = field(default_factory=dict)  # by kind of validation
 
 
 class LearnerGroup:
-    """Starts, synchronises and replaces learners."""
+    """Starts, synchronises and replaces learners.
+
+    Attributes:
+        suspects: Receives the reason for each actor that is named as faulty.
+        excluded: The learners that the run goes on without, with the reasons.
+        aside: Those that only wait outside the group, with the reasons.
+        retrial: Decides whether an exception is a learner's fault.
+    """
 
     def __init__(
         self,
@@ -57,10 +87,12 @@ class LearnerGroup:
         silent_s: float,
         compare_weights: bool = True,
         local: bool = False,
+        least: int | None = None,
     ) -> None:
         """Start the learners. Turn `compare_weights` off where voting already compares them.
 
-        With `local`, they share the driver's machine, so their results need no copy there.
+        With `local`, they share the driver's machine, so their results need no copy there. Training
+        needs `least` of them; by default all.
         """
         self._compare_weights, self._local = compare_weights, local
         self._host, self._inbox, self._journal = driver.host, driver.inbox, driver.journal
@@ -70,6 +102,7 @@ class LearnerGroup:
         self._resumed: Any = None  # reference to the state to resume from
         self.newest: WeightShards | None = None  # these outlive the learners
         self.example: Any = None  # reference to a micro-batch, on which new learners warm up
+        self.example_works = False  # it has been trained on
         self.digest = ""  # of the current weights, if known
         self.members: dict[str, LearnerMember] = {}
         self._doubted: set[str] = set()  # learners no longer used as a source of state
@@ -82,6 +115,16 @@ class LearnerGroup:
         self.slots = sorted(names)  # these name a step's gradients, whoever computes them
         self._starts: dict[str, ActorFuture] = {}
         self.on_rewound: Callable[[], None] = lambda: None  # the weights are the checkpoint's again
+        self._least = len(names) if least is None else least
+        self._record = FaultRecord(driver.inbox.now)
+        self._refused: dict[ActorHandle, str] = {}  # could not start, while no other has started
+        self._first_start_at: float | None = None
+        self._first_warm_at: float | None = None
+        self._patience_s = driver.patience_s
+        self.suspects: dict[str, str] = {}
+        self.excluded: dict[str, str] = {}
+        self.aside: dict[str, str] = {}
+        self.retrial = Retrial(driver, self)
         for name in names:
             self._spawn(name)
 
@@ -106,7 +149,7 @@ class LearnerGroup:
             self._host.kill(member.node)
             self._journal.write("learner/leave", learner=member.name, step=self.steps)
         for name in names:
-            if name not in self.members:
+            if name not in self.members and name not in self.excluded:
                 self._spawn(name)
         return True
 
@@ -123,11 +166,37 @@ class LearnerGroup:
         """Return whether training can start. Fetches the initial state once all are up."""
         if self.initial_state is not None:
             return bool(self.able())
-        if not any(m.starting for m in self.members.values()) and self.able() and not self._asked:
+        if self._enough_started() and not self._asked:
             self._asked, node = True, self.able()[0].node
             call = self._host.call(node, "state")
             self._inbox.expect(call, partial(self._received, call), partial(self._not_begun, node))
         return False
+
+    def _enough_started(self) -> bool:
+        if self._first_start_at is None or not self.able():
+            return False
+        overdue = self._inbox.now() - self._first_start_at > LATE_START * self._silent_s
+        if overdue and len(self.able()) >= self._least:
+            return True
+        return not any(member.starting for member in self.members.values())
+
+    def warm_up(self) -> bool:
+        """Have the first learners compute a gradient of `example`; return whether to go on.
+
+        Once one has finished, the others have the run's patience. Those that are later rejoin.
+        """
+        cold = [member for member in self.able() if not member.warm]
+        for member in cold:
+            if member.behind is None:
+                self._warm_up(member)
+        first = self._first_warm_at
+        return not cold or (first is not None and self._inbox.now() - first > self._patience_s)
+
+    def expects_learner(self) -> bool:
+        """Return whether a learner is starting or warming up, within the time allowed for that."""
+        now, limit_s = self._inbox.now(), WARM_UP * self._silent_s
+        coming = [m for m in self.members.values() if m.starting or (m.behind and not m.warm)]
+        return not self._closing and any(now - m.created_at < limit_s for m in coming)
 
     def _received(self, call: ActorFuture, state: Any) -> None:
         """Store the initial state on the driver's machine, where it outlives all learners."""
@@ -157,7 +226,7 @@ class LearnerGroup:
 
     def keep(self, step: int, state: Any) -> None:
         """Keep a driver-owned reference to the newest checkpoint, in case all learners die."""
-        if step <= self.steps:  # otherwise the run went back while it was being written
+        if self.saved_step <= step <= self.steps:  # the run may have moved since it was taken
             self._saved = (step, state)
 
     @property
@@ -197,6 +266,8 @@ class LearnerGroup:
         """
         self.steps += steps
         self.invalidate(self.members.keys() - digests)
+        if not digests:
+            return
         self.digest, count = Counter(digests.values()).most_common(1)[0]
         step = self.steps - 1
         for name, digest in ((name, digest) for name, digest in digests.items() if digest):
@@ -220,7 +291,7 @@ class LearnerGroup:
         self._journal.write("learner/diverged", learner=name, step=step, why=why)
         self._said.pop(name, None)
         if (member := self.members.get(name)) is not None and member.active:
-            self.lose(member.node, QuorumError(why))
+            self.blame(member.node, why)
 
     def invalidate(self, names: Set[str]) -> None:
         """Have learners copy a peer's state, as soon as they respond, before they train again."""
@@ -233,14 +304,50 @@ class LearnerGroup:
         self, windows: Any, take: Callable[[Any], None], *, method: str = "evaluate_windows"
     ) -> None:
         """Evaluate the referenced windows on one learner and pass the result to `take`."""
-
-        def lost(node: ActorHandle, error: BillowError) -> None:
-            if not isinstance(error, PayloadLost):  # lost samples cost only this pass
-                self.lose(node, error)
-
         for member in self.able()[:1]:
-            call = self._host.call(member.node, method, windows)
-            self._inbox.expect(call, take, on_actor_lost(partial(lost, member.node)))
+            self.validate(member.node, method, windows, take=take)
+
+    def validate(
+        self,
+        node: ActorHandle,
+        method: str,
+        *arguments: Any,
+        kind: str = "",
+        take: Callable[[Any], None] = lambda result: None,
+    ) -> ActorFuture:
+        """Call a method that evaluates the model, which may take long. See `Retrial` for errors.
+
+        Calls of one `kind`, by default of one method, are expected to take about as long.
+        """
+        call, began = self._host.call(node, method, *arguments), self._inbox.now()
+        member, kind = self.members[node.name], kind or method
+
+        def done(result: Any) -> None:
+            member.took_s[kind] = self._inbox.now() - began
+            take(result)
+
+        def failed(error: Exception) -> None:
+            if isinstance(error, DeviceFailed) or not isinstance(error, NodeLost):
+                self.retrial.open_for(call, arguments, error)
+            elif not isinstance(error, PayloadLost):  # lost samples cost only this pass
+                self.lose(member.node, error)
+
+        member.validation = call
+        slow_s = self.time_allowed_s(member, kind)
+        return self._inbox.expect(call, done, failed, slow_s=slow_s, raised=failed)
+
+    def time_allowed_s(self, member: LearnerMember, kind: str) -> float:
+        """Return how long a learner may work on a call without counting as silent."""
+        if kind in member.took_s:
+            return SLOWER * member.took_s[kind]
+        return WARM_UP * self._silent_s
+
+    def validation_s(self) -> float | None:
+        """Return how long pending validations should take: 0 without any, None if unknown."""
+        busy = [m for m in self.members.values() if m.validation in self._inbox]
+        if not all(member.took_s for member in busy):
+            return None
+        return max((max(member.took_s.values()) for member in busy), default=0.0)
 
     def source(self, but: LearnerMember | None = None) -> LearnerMember | None:
         """Choose a trusted learner to copy state from, preferring one that is in sync."""
@@ -272,15 +379,14 @@ class LearnerGroup:
             if waiting and (len(told) == len(asked) or agreed):
                 waiting.pop()(agreed)
 
-        def lost(name: str, node: ActorHandle, error: BillowError) -> None:
-            self.lose(node, error)
+        def lost(name: str, node: ActorHandle, error: Exception) -> None:
+            self.failed(node, error)
             tell(name, said.get(name, ""))
 
         for name in asked:
             call = self.call(name, "digest")
-            self._inbox.expect(
-                call, partial(tell, name), partial(lost, name, call.node), within_s=self._silent_s
-            )
+            failed = partial(lost, name, call.node)
+            self._inbox.expect(call, partial(tell, name), failed, self._silent_s, raised=failed)
         if not asked:
             take("")
 
@@ -305,8 +411,8 @@ class LearnerGroup:
                 self.doubt(source.name)
                 self.state(take)
 
-        def lost(error: BillowError) -> None:
-            self.lose(source.node, error)
+        def lost(error: Exception) -> None:
+            self.failed(source.node, error)
             self.state(take)
 
         self._inbox.expect(
@@ -314,6 +420,7 @@ class LearnerGroup:
             lambda state: tell("given", digest_of_weights(state)),
             lost,
             within_s=self._silent_s,
+            raised=lost,
         )
         self.agreed(partial(tell, "most"))
 
@@ -326,7 +433,24 @@ class LearnerGroup:
             self._host.call(member.node, "digest"),
             partial(self._caught_up, member),
             partial(self.lose, member.node),
+            raised=partial(self.failed, member.node),
         )
+
+    def note_late(self, name: str) -> None:
+        """Count it as a fault if this late learner turns out to be alive and not validating."""
+        if (member := self.members.get(name)) is not None:
+            member.late = member.validation not in self._inbox
+
+    def set_aside(self, reasons: Mapping[str, str]) -> None:
+        """Keep exactly these learners out of training, without blame. Call this between blocks."""
+        before, self.aside = self.aside, dict(reasons)
+        for member in [m for m in self.members.values() if m.name in before.keys() - reasons]:
+            if not (member.starting or member.active or member.behind):
+                self._rejoin(member)
+        for name in sorted(reasons.keys() - before):
+            self.members[name].active = False
+            self._journal.write("learner/aside", learner=name, why=reasons[name], step=self.steps)
+            log.warning("%s is left out for now, because %s", name, reasons[name])
 
     def close(self) -> None:
         """Stop replacing learners, and check that the remaining ones respond in time."""
@@ -342,55 +466,163 @@ class LearnerGroup:
             self._spawn(name)
 
     def watch(self) -> None:
-        """Replace learners that have been stale for longer than the timeout."""
-        now = time.monotonic()
+        """Replace stale learners that have been silent for too long, and go on with any retrial."""
         for member in list(self.members.values()):
-            late = member.behind is not None and now - member.behind.made_at > self._silent_s
-            if late and member.behind in self._inbox:
+            if self._inbox.silent_s(member.behind) > self._silent_s:
                 why = QuorumError(f"unresponsive for more than {self._silent_s:g} s")
                 self.lose(member.node, why)
+        if self._held is None:
+            self.retrial.turn()
+
+    # ------------------------------------------------------------ faults
 
     def lose(self, node: ActorHandle, error: BillowError) -> None:
         """Kill a failed learner and, unless the group is closing, start a replacement."""
+        if isinstance(error, DeviceFailed):
+            self.blame(node, f"its GPU raised an error: {error}")
+        else:
+            self._replace(node, str(error), 0 if str(error) in DELIBERATE else LOSS)
+
+    def failed(self, node: ActorHandle, error: Exception) -> None:
+        """Handle the failure of a call without data. Raises an error of the last learner."""
+        if isinstance(error, BillowError):
+            self.lose(node, error)
+        elif any(member.node is not node for member in self.able()):
+            self.blame(node, f"it raised {type(error).__name__}: {error}"[:300])
+        else:
+            raise error
+
+    def blame(self, node: ActorHandle, why: str, *, whole_host: bool = False) -> None:
+        """Name and replace a learner that is known to be at fault, or whose host is."""
+        if self._member(node) is not None:
+            self.name(node.name, why)
+            self._replace(node, why, PROVEN, whole_host=whole_host)
+
+    def name(self, name: str, why: str) -> None:
+        """List an actor among the run's suspects."""
+        self.suspects[name] = why
+        self._journal.write("learner/faulty", learner=name, why=why, step=self.steps)
+
+    def discard(self, node: ActorHandle) -> None:
+        """Never use a learner's state again."""
+        if (member := self._member(node)) is not None:
+            member.active, member.discarded = False, True
+
+    def _member(self, node: ActorHandle) -> LearnerMember | None:
+        """Return an actor's record, or None if it has been replaced."""
         member = self.members.get(node.name)
-        if member is None or member.node is not node:
-            return  # already replaced
+        return member if member is not None and member.node is node else None
+
+    def _replace(
+        self, node: ActorHandle, why: str, points: int, *, whole_host: bool = False
+    ) -> None:
+        if (member := self._member(node)) is None:
+            return
         del self.members[node.name]
         self._inbox.forget(member.behind)
         self._host.kill(node)
-        self._journal.write("learner/lost", learner=node.name, why=str(error), step=self.steps)
+        self._journal.write("learner/lost", learner=node.name, why=why, step=self.steps)
         if self._closing:
-            self._unreplaced.append((node.name, str(error)))
-        else:
-            self._restarts.note(node.name, str(error))
+            self._unreplaced.append((node.name, why))
+            return
+        self._record.add(node.name, points)
+        dispensable = len(self.members) >= self._least
+        returned = points >= LIMIT or self._record.stands_out(node.name, self.members)
+        if returned and (dispensable or points > LOSS):
+            self._exclude(node, why, whole_host=whole_host, dispensable=dispensable)
+        if node.name not in self.excluded:
+            self._restarts.note(node.name, why)
             self._spawn(node.name)
 
-    # ------------------------------------------------------------ internals
+    def _exclude(self, node: ActorHandle, why: str, *, whole_host: bool, dispensable: bool) -> None:
+        """Go on without a learner's hardware, and without the learner if it fits nowhere else."""
+        exclusion = self._host.exclude(node, whole_host=whole_host)
+        if not (exclusion.room or dispensable):
+            if exclusion.hardware:
+                raise QuorumError(
+                    f"{node.name} keeps failing on {exclusion.hardware}, and training needs at "
+                    f"least {self._least} learners. Resume on other hardware. Last failure: {why}"
+                )
+            return
+        self._record.forget(node.name)
+        self.suspects[node.name] = why
+        if not exclusion.room:
+            self.excluded[node.name] = why
+            self.aside.pop(node.name, None)
+        without = [*filter(None, [exclusion.hardware]), *[node.name] * (not exclusion.room)]
+        text = (
+            f"{node.name} keeps failing, so the run goes on without {' and '.join(without)}: {why}"
+        )
+        log.warning("%s", text)
+        self._journal.write(
+            "learner/excluded",
+            learner=node.name,
+            hardware=exclusion.hardware,
+            replaced=exclusion.room,
+            why=why,
+            step=self.steps,
+        )
+
+    # ------------------------------------------------------------ joining
 
     def _spawn(self, name: str) -> None:
         node, call = self._start(name)
-        member = self.members[name] = LearnerMember(name=name, node=node)
+        member = self.members[name] = LearnerMember(name, node, created_at=self._inbox.now())
         self._starts[name] = call
-        self._inbox.expect(call, partial(self._started, member), partial(self.lose, node))
+        self._inbox.expect(call, partial(self._started, member), partial(self._not_started, node))
+
+    def _not_started(self, node: ActorHandle, error: BillowError) -> None:
+        """A refusal is the user's error if no learner can start, and otherwise the hardware's."""
+        if not isinstance(error, StartRefused):
+            self.lose(node, error)
+            return
+        self._refused[node] = str(error)
+        if self._first_start_at is not None:
+            self._exclude_refused()
+        elif len(self._refused) == len(self.members):
+            raise ConfigError(str(error))
+
+    def _exclude_refused(self) -> None:
+        refused, self._refused = self._refused, {}
+        for node, why in refused.items():
+            self._replace(node, why, LIMIT)
 
     def _started(self, member: LearnerMember, about: Mapping[str, Any]) -> None:
         member.starting = False
         member.node.pid, member.node.host = about["pid"], about["host"]
         member.address = about.get("address", member.address)
+        if self._first_start_at is None:
+            self._first_start_at = self._inbox.now()
+            self._exclude_refused()
         if self.initial_state is None:
             self._join(member, "")
         elif self.example is None:
             self._rejoin(member)
         else:
-            member.behind = self._inbox.expect(
-                self._host.call(member.node, "warm_up", self.example),
-                partial(self._caught_up, member),
-                partial(self._not_warmed_up, member),
-            )
+            self._warm_up(member)
 
-    def _not_warmed_up(self, member: LearnerMember, error: BillowError) -> None:
+    def _warm_up(self, member: LearnerMember) -> None:
+        member.created_at = self._inbox.now()
+        call = self._host.call(member.node, "warm_up", self.example)
+        member.behind = self._inbox.expect(
+            call,
+            partial(self._warmed_up, member),
+            partial(self._not_warmed_up, member, call),
+            slow_s=WARM_UP * self._silent_s,
+        )
+
+    def _warmed_up(self, member: LearnerMember, result: Any) -> None:
+        member.warm = True
+        if self._first_warm_at is None:
+            self._first_warm_at = self._inbox.now()
+        self._caught_up(member, "")
+
+    def _not_warmed_up(self, member: LearnerMember, call: ActorFuture, error: BillowError) -> None:
         if isinstance(error, PayloadLost):
-            self._caught_up(member, "")
+            self._warmed_up(member, None)
+        elif isinstance(error, DeviceFailed) and not self.example_works:
+            member.behind = None
+            self.retrial.open_for(call, [self.example], error)
         else:
             self.lose(member.node, error)
 
@@ -402,6 +634,9 @@ class LearnerGroup:
 
     def _heal(self, member: LearnerMember) -> None:
         """Copy a peer's state to a learner; retry with another if the majority disagrees."""
+        if member.discarded or member.name in self.aside:
+            member.active, member.loading, member.behind = False, False, None
+            return
         digests: dict[str, str] = {}
         source = self.source(but=member)
         if source is not None:
@@ -410,14 +645,39 @@ class LearnerGroup:
         else:
             state, digests["majority"] = self._of_nobody(member), ""
         member.active = member.loading = True
+        failed = partial(self._not_copied, member, source, state)
         member.behind = self._inbox.expect(
             self._host.call(member.node, "load_state", state),
             partial(self._copied, member, source, digests, "loaded"),
-            partial(self.lose, member.node),
+            failed,
+            raised=failed,
         )
         if source is None and (newest := self.newest) is not None:
             call = self._host.call(member.node, "take_weights", newest.step, RefList(newest.shares))
             self._inbox.expect(call, lambda _: None, partial(self._not_there, member))
+
+    def _not_copied(
+        self, member: LearnerMember, source: LearnerMember | None, state: Any, error: Exception
+    ) -> None:
+        """Find out whether the source or the receiver of a state has failed."""
+        if source is not None and self.members.get(member.name) is member:
+            member.active, member.loading, member.behind = False, False, None
+            if isinstance(error, PayloadLost):  # the source has died, which its own calls show
+                self.lose(source.node, error)
+                self._rejoin(member)
+                return
+            if type(error) is not NodeLost and self._raises(state):
+                self.failed(source.node, error)
+                self._rejoin(member)
+                return
+        self.failed(member.node, error)
+
+    def _raises(self, reference: Any) -> bool:
+        try:
+            self._host.fetch(reference)
+        except Exception:  # that of the call which should have made it
+            return True
+        return False
 
     def _not_there(self, member: LearnerMember, error: BillowError) -> None:
         """Handle a failed transfer of the newest weights; if they are lost, roll back."""
@@ -462,11 +722,13 @@ class LearnerGroup:
         self._healed(member, digests["loaded"])
 
     def _healed(self, member: LearnerMember, digest: str) -> None:
-        member.behind, member.loading, self.digest = None, False, digest
+        if member.loading:
+            member.behind, member.loading = None, False
+        self.digest = digest
         self._join(member, digest)
 
     def _join(self, member: LearnerMember, digest: str) -> None:
-        member.active = True
+        member.active = not member.discarded and member.name not in self.aside
         self._journal.write(
             "learner/join",
             learner=member.name,
@@ -478,5 +740,11 @@ class LearnerGroup:
 
     def _caught_up(self, member: LearnerMember, digest: str) -> None:
         member.behind = None
+        if member.late:
+            member.late = False
+            self._record.add(member.name, LOSS)
+            if self._record.stands_out(member.name, self.members):
+                self.blame(member.node, "its peers keep timing out while they wait for it")
+                return
         if not member.active:
             self._rejoin(member)

@@ -113,6 +113,7 @@ class Review:
     Attributes:
         steps: Those that count, even if a later one failed.
         explained: Whether the cause of a failure is known, so that the next plan avoids it.
+        failed_batches: References to the micro-batches whose gradient raised an error, by rank.
         step_s: The duration of a step, or 0 if the block does not show it.
         overhead_s: The time that any block takes besides its steps.
         finish: Is called after the steps have been recorded.
@@ -120,6 +121,7 @@ class Review:
 
     steps: Sequence[StepResult] = ()
     explained: bool = False
+    failed_batches: Mapping[int, Any] = field(default_factory=dict)
     step_s: float = 0.0
     overhead_s: float = 0.0
     finish: Callable[[], None] = lambda: None
@@ -144,6 +146,9 @@ class Planner(Protocol):
 
     def review(self, replies: Replies) -> Review:
         """Return the outcome of the latest block."""
+
+    def note_failure(self, why: str) -> None:
+        """Learn that a handshake or a block has failed, although all ranks responded."""
 
     def drop_lost(self) -> None:
         """Do without the objects that were lost with their machine."""

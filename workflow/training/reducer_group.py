@@ -11,12 +11,15 @@ import numpy as np
 
 from workflow.config.schema import ReducerConfig
 from workflow.digests import digest_of
-from workflow.errors import BillowError, PayloadLost
+from workflow.errors import BillowError, NodeLost, PayloadLost
 from workflow.runtime.dispatcher import DriverContext, on_actor_lost
 from workflow.runtime.executor import ActorFuture, ActorHandle, RefList, actor_index, object_exists
 from workflow.training.carried import CarriedState
 from workflow.training.protocols import Load
 from workflow.types import Array
+from workflow.votes.poll import majority
+
+ESSENTIAL_S = 3.0  # for a late reducer without which training stands, if it holds no state
 
 
 class ReducerGroup:
@@ -42,6 +45,7 @@ class ReducerGroup:
         self.nodes: list[ActorHandle] = []
         self.addresses: dict[ActorHandle, str] = {}
         self.step = 0  # for the journal
+        self._moved: set[str] = set()
         self._responsive: set[ActorHandle] = set()
         self._saved: Any = None  # reference to the state of a `reducer.use` class
         count = config.count * config.copies if self.wanted else 0
@@ -69,14 +73,26 @@ class ReducerGroup:
         self._remove(node)
         self._driver.journal.write("reducer/excluded", node=node.name, why=why, step=self.step)
 
+    def move(self, node: ActorHandle, why: str) -> None:
+        """Replace a reducer whose links fail. The second time, avoid its host or do without it."""
+        returned = node.name in self._moved
+        self._moved.add(node.name)
+        no_room = returned and not self._driver.host.exclude(node, whole_host=True).room
+        if no_room and len(self.nodes) > majority(self._config.copies):
+            self.exclude(node, why)
+        else:
+            self.lose(node, NodeLost(why))
+
     def wait_for(self, name: str) -> None:
         for node in [node for node in self._responsive if node.name == name]:
             self._responsive.remove(node)
+            essential = len(self._responsive) < majority(self._config.copies)
+            replaceable = essential and self._config.use is None
             self._driver.inbox.expect(
                 self._driver.host.about(node),
                 lambda _, node=node: self._responded(node),  # type: ignore[misc]
                 partial(self.lose, node),
-                within_s=self._driver.patience_s,
+                within_s=ESSENTIAL_S if replaceable else self._driver.patience_s,
             )
 
     def compare(self, gradients: Sequence[Any], take: Callable[[Array], None]) -> None:

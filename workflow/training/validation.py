@@ -7,14 +7,12 @@ window and the backward transfer. summary.json contains the forgetting matrix.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from functools import partial
 from typing import Any
 
 import numpy as np
 
 from workflow.config.schema import HeldOutConfig
-from workflow.errors import NodeLost
 from workflow.protocols import Normaliser
 from workflow.ragged import collates
 from workflow.runtime.executor import RESULT_TIMEOUT_S, ActorHandle, Executor, gather_results
@@ -87,30 +85,35 @@ class Validator:
         first: Any,
         *,
         within_s: float = RESULT_TIMEOUT_S,
+        learners: LearnerGroup | None = None,
     ) -> dict[str, Terms]:
         """Validate once more; return the "first" and "last" weights' losses on all samples.
 
-        They are missing if the learner died or took longer than `within_s`.
+        They are missing if the learner died or took longer than `within_s`. With `learners`, they
+        are also missing after an error, on which that group then decides.
         """
         if not len(self.windows):
             return {}
         questions = host.keep(self.windows.arrays(moments, rows=self._config.evaluate_rows))
         everything = host.keep(self.windows.arrays(moments, rows=self._config.keep))
+        call = partial(host.call if learners is None else learners.validate, node)
         calls = {
-            "exam": host.call(node, "evaluate_windows", questions),
-            "first": host.call(node, "evaluate_windows", everything, first),
-            "last": host.call(node, "evaluate_windows", everything),
+            "exam": call("evaluate_windows", questions),
+            "first": call("evaluate_windows", everything, first),
+            "last": call("evaluate_windows", everything),
         }
         if self._previews.method:
             ready, show = self._previews.request(step, self.windows, moments)
-            calls["preview"] = host.call(node, self._previews.method, host.keep(ready))
+            calls["preview"] = call(self._previews.method, host.keep(ready))
         if rollout := self._rollout(moments):
-            calls["rollout"] = host.call(node, "predict", host.keep(rollout))
-        told = gather_results(host, calls, within_s=within_s)
-        if "last" not in told:
-            with suppress(NodeLost):
-                for call in host.wait([calls["last"]], 0.0):
-                    host.result(call)  # raises the model's error
+            calls["rollout"] = call("predict", host.keep(rollout))
+        try:
+            told = gather_results(host, calls, within_s=within_s)
+        except Exception:
+            if learners is None:
+                raise
+            return {}
+        if not {"first", "last"} <= told.keys():
             return {}
         self.baselines.conclude(host, node, step, moments)
         if "preview" in told:

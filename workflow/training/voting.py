@@ -10,14 +10,14 @@ and only the winning gradients are transferred to the reducer. The voting logic 
 from __future__ import annotations
 
 import math
-import time
+import secrets
 from collections import Counter, deque
 from collections.abc import Callable, Mapping, Sequence, Set
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
-from workflow.errors import BillowError, ConfigError, NodeLost, PayloadLost, QuorumError
+from workflow.errors import ConfigError, DeviceFailed, NodeLost, PayloadLost, QuorumError
 from workflow.runtime.dispatcher import DriverContext
 from workflow.runtime.executor import ActorFuture, ActorHandle
 from workflow.training.batch_scheduler import PreparedStep
@@ -27,7 +27,7 @@ from workflow.types import Array
 from workflow.votes.ballots import Ballot, BallotFault
 from workflow.votes.evidence import Evidence
 from workflow.votes.hosts import across_hosts
-from workflow.votes.manifest import Manifest, MicroBatchSpec, assign_step, step_key
+from workflow.votes.manifest import AUDITED, Manifest, MicroBatchSpec, assign_step, step_key
 from workflow.votes.placements import Placement, Redrawn
 from workflow.votes.poll import PollStatus, majority
 from workflow.votes.redundancy import Redundancy
@@ -70,8 +70,9 @@ class StepVote:
     round: VotingRound | None = None
     open: dict[Task, ActorFuture] = field(default_factory=dict)
     answers: dict[Task, tuple[ActorFuture, Mapping[str, Any]]] = field(default_factory=dict)
-    began: float = field(default_factory=lambda: time.monotonic())  # [s] start of the first attempt
-    since: float = field(default_factory=lambda: time.monotonic())  # [s]
+    began: float = 0.0  # [s] start of the first attempt, on the dispatcher's clock
+    since: float = 0.0  # [s] of the latest request
+    asked_at: dict[Task, float] = field(default_factory=dict)  # [s]
     told: bool = False
     short_with: set[str] | None = None  # the learners that were too few for a majority
     near: dict[int, Task | None] = field(default_factory=dict)  # winners within the tolerance
@@ -161,13 +162,18 @@ class VoteCoordinator:
         self._patience_s, self._deadline_s = driver.patience_s, deadline_s
         self._redundancy, self._seed, self._suspects = redundancy, seed, suspects
         self._tolerance, self._compare = tolerance, compare
-        self._placement = placement
+        self._placement, self._secret = placement, secrets.token_hex()
         self.evidence = Evidence(liars=liars)
         self._unlike: Counter[str] = Counter()  # weight mismatches per learner
         self._took_s: deque[float] = deque(maxlen=REMEMBERED)  # durations of recent ballots
         self._busy: Counter[str] = Counter()  # pending gradients, including earlier steps
         self._vote: StepVote | None = None
+        self._postponed: StepVote | None = None
         self._alone: Set[str] = set()  # learners present when waiting for others timed out
+
+    def least(self) -> int:
+        """Return the number of learners that a majority needs."""
+        return self._redundancy.least() + len(self.evidence.excluded.keys() & self._team.members)
 
     def ready(self) -> bool:
         """Return whether a majority is possible now; raise QuorumError if it never will be."""
@@ -183,19 +189,16 @@ class VoteCoordinator:
 
     def begin(self, prepared: PreparedStep, decided: Callable[[VoteResult], None]) -> None:
         """Start computing and voting on a step's gradients; call `decided` with the result."""
-        self._begin(StepVote(prepared, decided, sorted(prepared.batches)))
+        self._begin(StepVote(prepared, decided, sorted(prepared.batches), began=self._inbox.now()))
 
     def _begin(self, vote: StepVote) -> None:
         self._vote = vote
         vote.basis = {name: {} for name in self._used()}
         for name in vote.basis:
             call = self._team.call(name, "basis")
-            self._inbox.expect(
-                call,
-                partial(self._holds, vote, name),
-                partial(self._gone, vote, name, call.node),
-                within_s=self._patience_s,
-            )
+            gone = partial(self._gone, vote, name, call.node)
+            holds = partial(self._holds, vote, name)
+            self._inbox.expect(call, holds, gone, within_s=self._patience_s, raised=gone)
 
     def accepts(self, receipt: Mapping[str, Any]) -> bool:
         """Return whether all gradients matched their digests; request replacements if not."""
@@ -213,7 +216,7 @@ class VoteCoordinator:
                     vote.round.delivered(source, place, right=False)
                 else:
                     vote.round.polls[place].drop(near[0], BallotFault.PAYLOAD)
-        vote.told, vote.since = False, time.monotonic()
+        vote.told, vote.since = False, self._inbox.now()
         self._go_on(vote)
         return False
 
@@ -235,11 +238,16 @@ class VoteCoordinator:
         vote = self._vote
         if vote is None:
             return
-        if vote.short_with is not None:
+        if vote is self._postponed:
+            if not (self._team.retrial.busy()) and self.ready():
+                self._begin(
+                    StepVote(vote.prepared, vote.decided, vote.parts, began=self._inbox.now())
+                )
+        elif vote.short_with is not None:
             self._try_again(vote, vote.short_with)
-        elif vote.round and not vote.told and time.monotonic() - vote.since > self._allowed_s():
+        elif vote.round and not vote.told and self._inbox.now() - vote.since > self._allowed_s():
             why = f"over {self._allowed_s():.3g} s"
-            vote.since = time.monotonic()
+            vote.since = self._inbox.now()
             for name in vote.round.give_up():
                 self._journal.write("learner/late", step=vote.prepared.step, learner=name, why=why)
                 self._team.wait_for(name)
@@ -252,7 +260,7 @@ class VoteCoordinator:
         return min(self._deadline_s, max(LEAST_S, straggler_timeout(self._took_s)))
 
     def _try_again(self, vote: StepVote, before: set[str]) -> None:
-        if time.monotonic() - vote.began > self._patience_s:
+        if self._inbox.now() - vote.began > self._patience_s:
             vote.short_with = None
             if vote.round is None and not before <= self._alone:
                 self._alone = before  # no others joined, so decide with those present
@@ -281,7 +289,9 @@ class VoteCoordinator:
             return
         told = {name: basis["weights"] for name, basis in vote.basis.items() if basis}
         digest, count = Counter(told.values()).most_common(1)[0] if told else ("", 0)
-        everybody = len(self._team.members) - len(self.evidence.excluded)
+        everybody = len(
+            self._team.members.keys() - self.evidence.excluded - self._team.aside.keys()
+        )
         alone = vote.basis.keys() <= self._alone
         liars = 0 if alone else min(self.evidence.left(), (everybody - 1) // 2)
         if count >= majority(len(vote.basis)) and count > liars:
@@ -314,7 +324,7 @@ class VoteCoordinator:
         manifest, deal = self._assign(vote.prepared, vote.parts, weights, environment, among)
         self._journal.write("vote/deal", **deal, unlike=sorted(set(used) - set(alike)))
         vote.round = VotingRound(manifest, alike, liars=self.evidence.left())
-        vote.since = time.monotonic()
+        vote.since = self._inbox.now()
         self._go_on(vote)
 
     def _assign(
@@ -328,6 +338,9 @@ class VoteCoordinator:
         """Return a step's manifest, and the journal fields from which it can be audited."""
         step, there = prepared.step, self._team.in_step()
         key = step_key(self._seed, step, weights)
+        secret = step_key(self._seed, step, self._secret)
+        copies = self._redundancy.copies(len(parts), self.evidence, step=step, key=secret)
+        audit_key = secret if AUDITED in copies else ""
         deal = partial(
             assign_step,
             step,
@@ -335,7 +348,8 @@ class VoteCoordinator:
             weights=weights,
             environment=environment,
             parts=[micro_batch_spec(prepared.manifests[part]) for part in parts],
-            copies=self._redundancy.copies(len(parts), self.evidence, step=step, key=key),
+            copies=copies,
+            audit_key=audit_key,
             learners=among,
             probation=[
                 n for n in self.evidence.probation(step) if n in there and not self._busy[n]
@@ -360,6 +374,7 @@ class VoteCoordinator:
             "among": among,
             "placement": str(placement),
             **({"hosts": hosts} if hosts else {}),
+            **({"audit_key": audit_key} if audit_key else {}),
         }
 
     def _refuse_unlike(self, vote: StepVote) -> None:
@@ -384,7 +399,7 @@ class VoteCoordinator:
             there = self._team.in_step()
             for name, place in tasks:
                 if name in there:
-                    vote.since = time.monotonic()  # each new request gets the full timeout
+                    vote.since = self._inbox.now()  # each new request gets the full timeout
                     self._ask(vote, name, place)
                 else:
                     vote.round.lose(name)
@@ -454,20 +469,21 @@ class VoteCoordinator:
         assert vote.round is not None
         batch = vote.prepared.batches[vote.parts[place]]
         call = self._team.call(name, "vote", batch, payloads=1)
-        vote.open[name, place] = call
+        vote.open[name, place], vote.asked_at[name, place] = call, self._inbox.now()
         self._busy[name] += 1
         self._inbox.expect(
             call,
             partial(self._voted, vote, (name, place)),
             partial(self._no_vote, vote, (name, place)),
             within_s=self._patience_s if name in vote.round.manifest.shadows else math.inf,
+            raised=partial(self._no_vote, vote, (name, place)),
         )
 
     def _voted(self, vote: StepVote, task: Task, receipt: Mapping[str, Any]) -> None:
         assert vote.round is not None
         name, place = task
         self._busy[name] -= 1
-        self._took_s.append(time.monotonic() - vote.open[task].made_at)
+        self._took_s.append(self._inbox.now() - vote.asked_at[task])
         vote.answers[task] = vote.open.pop(task), receipt
         step = vote.prepared.step
         self._journal.write(
@@ -483,12 +499,14 @@ class VoteCoordinator:
         vote.round.hear(Ballot(learner=name, step=step, part=place, **told))
         self._next(vote)
 
-    def _no_vote(self, vote: StepVote, task: Task, error: BillowError) -> None:
-        if not isinstance(error, NodeLost):
-            raise error  # from the model or its inputs, so a replacement would fail too
+    def _no_vote(self, vote: StepVote, task: Task, error: Exception) -> None:
+        assert vote.round is not None
         self._busy[task[0]] -= 1
         call = vote.open.pop(task)
-        if not isinstance(error, PayloadLost):
+        if isinstance(error, DeviceFailed) or not isinstance(error, NodeLost):
+            self._team.retrial.open_for(call, [vote.prepared.batches[vote.parts[task[1]]]], error)
+            self._restart(vote)
+        elif not isinstance(error, PayloadLost):
             self._gone(vote, task[0], call.node, error)
         elif vote.told or vote.over:
             self._next(vote)
@@ -498,9 +516,15 @@ class VoteCoordinator:
             left = [part for part in vote.parts if part != vote.parts[task[1]]]
             self._begin(StepVote(vote.prepared, vote.decided, left, began=vote.began))
 
-    def _gone(self, vote: StepVote, name: str, node: ActorHandle, error: BillowError) -> None:
+    def _restart(self, vote: StepVote) -> None:
+        """Begin an undecided vote again once the retrial is over. Others would only fail too."""
+        if not (vote.told or vote.over):
+            vote.over, self._postponed = True, vote
+        self._next(vote)
+
+    def _gone(self, vote: StepVote, name: str, node: ActorHandle, error: Exception) -> None:
         """Replace a failed learner and continue the vote without it."""
-        self._team.lose(node, error)
+        self._team.failed(node, error)
         if vote.round is None:
             vote.basis.pop(name, None)
             if vote.basis:

@@ -2,7 +2,8 @@
 
 Groups are drawn from a public key, a hash of the run's seed, the step and the digest of the step's
 initial weights. They cannot be predicted before the previous step is committed, and can be verified
-afterwards with `audit`.
+afterwards with `audit`. Auditors are drawn from a second key, which learners cannot compute, and
+do not affect who else is chosen.
 """
 
 from __future__ import annotations
@@ -17,7 +18,9 @@ from typing import Any
 from workflow.digests import DIGEST_BYTES
 from workflow.errors import DataError
 from workflow.votes.hosts import across_hosts
-from workflow.votes.placements import Placement
+from workflow.votes.placements import Groups, Placement, shuffled
+
+AUDITED = 2  # copies of a micro-batch that one learner computes and another checks
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -67,6 +70,7 @@ def assign_step(
     learners: Sequence[str],
     placement: Placement,
     probation: Sequence[str] = (),
+    audit_key: str = "",
 ) -> Manifest:
     """Build a step's manifest deterministically, regardless of the order of `learners`."""
     if len(copies) != len(parts) or not all(r > 0 for r in copies):
@@ -83,7 +87,7 @@ def assign_step(
         key=key,
         parts=tuple(parts),
         copies=tuple(copies),
-        groups=placement.groups(names, copies, key=key),
+        groups=_groups(placement, names, copies, key, audit_key),
         shadows={
             name: int(step_key(0, i, key), 16) % len(parts)
             for i, name in enumerate(sorted(set(probation)))
@@ -92,9 +96,23 @@ def assign_step(
     )
 
 
+def _groups(
+    placement: Placement, names: Sequence[str], copies: Sequence[int], key: str, audit_key: str
+) -> Groups:
+    if not audit_key:
+        return placement.groups(names, copies, key=key)
+    public = placement.groups(names, [1 if r == AUDITED else r for r in copies], key=key)
+    groups = []
+    for part, (r, group) in enumerate(zip(copies, public, strict=True)):
+        others = [name for name in names if name not in group] if r == AUDITED else []
+        groups.append((*group, *shuffled(others, f"{audit_key}/{part}")[:1]))
+    return tuple(groups)
+
+
 def audit(deal: Mapping[str, Any], *, seed: int, placement: Placement) -> bool:
     """Return whether the groups in a `vote/deal` journal event follow from the seed."""
     key = step_key(seed, deal["step"], deal["weights"])
     names = sorted({*deal["among"]} - {*deal["shadows"]})
-    groups = across_hosts(placement, deal.get("hosts", {})).groups(names, deal["copies"], key=key)
+    placement = across_hosts(placement, deal.get("hosts", {}))
+    groups = _groups(placement, names, deal["copies"], key, deal.get("audit_key", ""))
     return bool(key == deal["key"] and [list(group) for group in groups] == deal["groups"])

@@ -23,7 +23,7 @@ class Redundancy(Protocol):
             parts: Number of micro-batches.
             evidence: The disagreements and exclusions so far.
             step: The training step.
-            key: The step's public key, for random choices.
+            key: A key for random choices, which the learners cannot compute.
         """
         ...
 
@@ -66,7 +66,7 @@ class Adaptive:
     (audits * p) micro-batches.
 
     Attributes:
-        audits: Fraction of micro-batches computed twice, in (0, 1]. Drawn from the step's key.
+        audits: Fraction of micro-batches computed twice, in (0, 1]. Drawn in secret.
         calm: Steps without a disagreement before returning to audits; at least 1.
     """
 

@@ -15,6 +15,7 @@ from workflow.averaging.mesh import mesh
 from workflow.cli.app import main
 from workflow.errors import ConfigError, NodeLost, PayloadLost
 from workflow.runtime.executor import InlineExecutor, _Raised
+from workflow.training.planners.trust import Trust
 from workflow.types import Gradient, Update
 
 STEPS = 14
@@ -222,7 +223,7 @@ def test_a_learner_that_missed_the_last_chunk_copies_a_peer(peers, monkeypatch):
 
     def die_while_sending(self, send, receive):
         wait = start(self, send, receive)
-        if steps[-1] == 5 and self.group.rank == 1 and len(send[0]) == 2 and pending:
+        if steps[-1] == 5 and self.group.rank == 1 and len(send[0]) == 3 and pending:
             self._peers[0].inbox[1].pop()
             raise NodeLost(f"learner-1: killed {pending.pop()}")
         return wait
@@ -236,15 +237,18 @@ def test_a_learner_that_missed_the_last_chunk_copies_a_peer(peers, monkeypatch):
 
 
 @pytest.mark.parametrize("shared", [MEDIAN, VOTES])
-def test_a_corrupt_shard_is_rejected_and_its_learner_stops_aggregating(peers, shared):
-    finished = peers(shared, f"reducer.attacks={FLIP}")
+def test_a_corrupt_shard_is_rejected_and_its_learner_is_excluded(run_small, stepwise, shared):
+    finished = run_small(*SHORT, *shared, f"reducer.attacks={FLIP}", inline=True)
     assert set(finished.summary["suspects"]) == {"learner-1"}
-    assert len(finished.events("reduce/rolled_back")) == 1
+    assert [e["learner"] for e in finished.events("learner/excluded")] == ["learner-1"]
+    assert finished.summary["weights_agree"]
+    if shared is VOTES:  # the median has one gradient less
+        assert finished.summary["weights_digest"] == stepwise(*shared).summary["weights_digest"]
 
 
 @pytest.mark.parametrize("shared", [MEDIAN, VOTES])
 @pytest.mark.slow
-def test_different_results_for_different_peers_are_rejected(peers, monkeypatch, shared):
+def test_a_dispute_blames_neither_learner_and_separates_them(peers, monkeypatch, shared):
     gather = DirectAllReduce._gather
 
     def deceive_rank_0(self, *arguments):
@@ -262,8 +266,11 @@ def test_different_results_for_different_peers_are_rejected(peers, monkeypatch, 
         return result
 
     monkeypatch.setattr(DirectAllReduce, "_gather", deceive_rank_0)
+    monkeypatch.setattr(Trust, "tolerated", lambda self: 1)  # so that rank 0 is sent a chunk
     finished = peers(shared)
-    assert "contradicted by learner-0" in finished.summary["suspects"]["learner-1"]
+    (dispute,) = finished.events("reduce/disputed")
+    assert {dispute["learner"], *dispute["by"]} == {"learner-0", "learner-1"}
+    assert (finished.summary["suspects"], finished.summary["restarts"]) == ({}, 0)
 
 
 def test_an_outvoted_learner_is_excluded_and_blocks_grow_again(peers):
@@ -283,20 +290,24 @@ def test_a_gradient_that_is_not_finite_is_left_out_without_a_fault(peers, stepwi
 
 
 @pytest.mark.slow
-def test_an_aggregator_cannot_have_a_sound_gradient_left_out(peers, monkeypatch):
+def test_an_aggregator_cannot_have_a_sound_gradient_left_out(run_small, monkeypatch):
     aggregate = DirectAllReduce._aggregate
 
     def frame_the_first(self, *arguments):
         findings = yield from aggregate(self, *arguments)
-        if self._rank == 1:
+        if self._transport.group.members[self._rank] == 1:
             findings = {
-                owners: one._replace(unusable=one.unusable | {0}) if owners[0] == 1 else one
+                owners: one._replace(unusable=one.unusable | {0})
+                if owners[0] == self._rank
+                else one
                 for owners, one in findings.items()
             }
         return findings
 
     monkeypatch.setattr(DirectAllReduce, "_aggregate", frame_the_first)
-    assert set(peers(MEDIAN).summary["suspects"]) == {"learner-1"}
+    finished = run_small(*SHORT, *MEDIAN, inline=True)
+    assert set(finished.summary["suspects"]) == {"learner-1"}
+    assert all("learner-0" in e["used"] for e in finished.events("reduce/update"))
 
 
 def test_prefetched_batches_that_are_lost_are_drawn_again(run_small, monkeypatch):

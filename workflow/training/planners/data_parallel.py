@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
+import logging
 import math
 import time
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Any
 
 from workflow.averaging.blocks import Block, BlockReport, Contribution, FaultKind
 from workflow.config.loader import Config
+from workflow.protocols import Rule
 from workflow.runtime.dispatcher import DriverContext
 from workflow.runtime.executor import ActorHandle, RefList, actor_index
 from workflow.training.batch_scheduler import PreparedStep
@@ -19,6 +21,8 @@ from workflow.training.group import RankGroup, Replies, Request
 from workflow.training.learner_group import LearnerGroup
 from workflow.training.planners.dealing import Dealer
 from workflow.training.planners.handshake import Connector
+from workflow.training.planners.links import LinkTester
+from workflow.training.planners.pace import PaceWatch, Work
 from workflow.training.planners.reports import Assignment, ReportReader, skipped_step
 from workflow.training.planners.trust import Trust
 from workflow.training.planners.votes import VotePlanner
@@ -26,8 +30,11 @@ from workflow.training.protocols import Review, StepResult
 from workflow.training.reducer_group import ReducerGroup
 from workflow.training.voting import LEAST_S, VoteResult
 
+log = logging.getLogger(__name__)
+
 MAX_STEPS = 64  # per block
 HASH_S = 60.0  # between comparisons of weights that would have to be copied from the GPUs
+REDUCER_S = 1.0  # the least time that learners wait for reducers
 
 
 class DataParallelPlanner:
@@ -44,6 +51,8 @@ class DataParallelPlanner:
         votes: Assigns them with voting.
         trust: Chooses the aggregators.
         quorum: The number of gradients that `reducer.quorum` asks for.
+        rule_for: Returns the rule for fewer learners than the configured one needs.
+        sharded: Whether all aggregators have the same work.
         single_steps: Whether each block has one step, so that no result depends on timing.
     """
 
@@ -62,6 +71,8 @@ class DataParallelPlanner:
         votes: VotePlanner | None,
         trust: Trust,
         quorum: int,
+        rule_for: Callable[[int], Rule],
+        sharded: bool,
         single_steps: bool,
     ) -> None:
         self._driver, self._config, self._learners, self._group = driver, config, learners, group
@@ -72,32 +83,45 @@ class DataParallelPlanner:
         self._short_since: float | None = None  # start of the current shortage of learners
         self._skipped_in_row = self._timeouts = 0
         self._hashed_at = -math.inf
+        self._rule_for, self._sharded, self._warms_up = rule_for, sharded, not single_steps
+        self._links = LinkTester(driver, connector, learners, reducers, tolerated=trust.tolerated)
+        self._pace = PaceWatch()
+        learners.retrial.tolerated = trust.tolerated
 
     # ------------------------------------------------------------ planning
 
     def plan(self, steps: Sequence[PreparedStep], step_s: float) -> Request | StepResult | None:
-        first, names = steps[0], sorted(self._learners.in_step(), key=actor_index)
+        first = steps[0]
         self.reducers.step = first.step
+        if first.batches:
+            if not self._learners.example_works:
+                self._learners.example = next(iter(first.batches.values()))
+            if self._warms_up and not self._learners.warm_up():
+                return None
+        if self._set_aside():
+            return None
+        names = sorted(self._learners.in_step(), key=actor_index)
         if not names or not self._enough(names) or not self._carried.prepare(self._learners):
             return None
         if not first.batches:  # every replay shard has lost its samples
             return skipped_step(first.step, self._quorum)
-        self._learners.example = next(iter(first.batches.values()))
         if (past := self._dealer.past) is not None and first.step in past.rewound:
             past.rewound.remove(first.step)
             self._learners.rewind()
         nodes = [*(self._learners.members[name].node for name in names), *self.reducers.ready()]
-        if (roles := self._trust.roles(nodes, first.step)) is None:
+        if (roles := self._trust.roles(nodes)) is None:
             return None
         if not self._group.connects(nodes):
             self._connect(nodes, first)
             return None
+        self._timeout_s, self._early = self._choose_timeout(step_s)
+        count = len(self._learners.members)
         block = Block(
             number=self._group.attempt + 1,
             steps={},
-            aggregators=roles[0],
-            replicas=roles[1],
-            timeout_s=self._timeout_s(step_s),
+            **roles._asdict(),
+            timeout_s=self._timeout_s,
+            rule=self._rule_for(count) if self._too_few_for_rule() else None,
             idle_timeout_s=self._driver.patience_s,
             quorum=self._quorum,
             reducers=self._config.reducer.count if self.reducers.wanted else 0,
@@ -117,37 +141,72 @@ class DataParallelPlanner:
             return skipped_step(first.step, self._quorum, assignment.missing[first.step], spoilt)
         return self._request(assignment, steps)
 
+    def _too_few_for_rule(self) -> bool:
+        """Return whether the rule must tolerate fewer faults, as faulty learners are gone."""
+        each_learner_counts = self._votes is None and not self._dealer.recompute
+        return each_learner_counts and len(self._learners.members) < self._dealer.quorum
+
+    def _needed(self) -> int:
+        """Return the number of learners that a step needs."""
+        if self._votes is not None:
+            return self._votes.coordinator.least()
+        if self._dealer.recompute:
+            return 1
+        return min(self._dealer.quorum, len(self._learners.members))
+
+    def _set_aside(self) -> bool:
+        """Leave out the learners that cannot be paired, if possible. Return whether it changed."""
+        members, before = self._learners.members, self._learners.aside
+        aside = {
+            n: why for n, why in (self._links.aside() | self._trust.aside()).items() if n in members
+        }
+        if len(members) - len(aside) < self._needed():
+            aside = {}
+        if changed := aside.keys() != before.keys():
+            self._learners.set_aside(aside)
+        return changed
+
     def _enough(self, names: Sequence[str]) -> bool:
         """Return whether a step can reach its quorum, or waiting for learners has timed out."""
         dealer = self._dealer
         if self._votes is not None:
             return self._votes.result is not None or self._votes.coordinator.ready()
         # After a skipped step, the quorum was evidently too few.
-        wanted = len(self._learners.members) if self._skipped_in_row else dealer.quorum
+        everyone = len(self._learners.members) - len(self._learners.aside)
+        wanted = everyone if self._skipped_in_row else self._needed()
         if dealer.recompute or dealer.past or len(names) >= wanted:
             self._short_since = None
             return True
-        self._short_since = self._short_since or time.monotonic()
-        waited_s = time.monotonic() - self._short_since
-        return waited_s > self._driver.patience_s / (1 + self._skipped_in_row)
+        now = self._driver.inbox.now()
+        if self._short_since is None or self._learners.expects_learner():
+            self._short_since = now
+        return now - self._short_since > self._driver.patience_s / (1 + self._skipped_in_row)
 
     def _connect(self, nodes: Sequence[ActorHandle], first: PreparedStep) -> None:
         known = {m.node: m.address for m in self._learners.able()} | self.reducers.addresses
         addresses = [known[node] for node in nodes]
-        example = self._learners.example
-        handshake = self._connector.handshake(
-            nodes, addresses, self._group.interfaces, example=example, step=first.step
+        example = next(iter(first.batches.values()))
+        procedure = self._links.test if self._links.due() else self._connector.handshake
+        interfaces = self._group.interfaces
+        self._group.form(
+            nodes, procedure(nodes, addresses, interfaces, example=example, step=first.step)
         )
-        self._group.form(nodes, handshake, self._connector.failed)
 
-    def _timeout_s(self, step_s: float) -> float:
-        """Wait less for redundant work, and longer if the step has timed out on all ranks."""
-        timeout_s = self._config.reducer.deadline_s
-        # A pending call, such as a validation, may keep a voter from starting the block.
+    def _choose_timeout(self, step_s: float) -> tuple[float, bool]:
+        """Return how long ranks wait for each other, and whether that is meant only for reducers.
+
+        They wait less for work that others can do, and longer if all have timed out before.
+        """
+        timeout_s, early = self._config.reducer.deadline_s, False
+        validation_s = self._learners.validation_s()  # which keeps a learner from starting
         if self._votes and not self._driver.inbox.waits_for(self._group.nodes):
             timeout_s = min(timeout_s, max(LEAST_S, 10 * step_s))
+        elif self.reducers.wanted and validation_s is not None and not self._timeouts:
+            early = max(REDUCER_S, 4 * step_s) < timeout_s
+            timeout_s = min(timeout_s, max(REDUCER_S, 4 * step_s))
         slow_s = 2 * step_s if math.isfinite(step_s) else 0.0
-        return float(max(timeout_s * 2 ** min(self._timeouts, 8), slow_s))
+        timeout_s = max(timeout_s * 2 ** min(self._timeouts, 8), slow_s)
+        return timeout_s + 2 * (validation_s or 0.0), early
 
     def _assign(
         self, block: Block, names: Sequence[str], steps: Sequence[PreparedStep]
@@ -190,15 +249,19 @@ class DataParallelPlanner:
         for step, inputs in zip(steps, block.steps.values(), strict=False):
             for one in inputs:
                 item = vote.offers[one.name].payloads[0] if vote else step.batches[one.part]
-                for rank in one.ranks:
+                for rank in one.ranks + one.auditors:
                     items[rank].append(item)
         arguments = []
         for rank, some in enumerate(items):
             state, outputs = self._carried.lend(block, rank)
-            arguments.append((block, RefList(some), [*state], RefList([*state.values()]), outputs))
+            seen = block.as_seen_by(rank)
+            arguments.append((seen, RefList(some), [*state], RefList([*state.values()]), outputs))
             assignment.outputs.append(outputs)
-        self._assignment = assignment
-        return Request("train", arguments, [*map(len, assignment.outputs)], len(block.steps))
+        self._assignment, self._prepared = assignment, steps
+        payloads = [*map(len, assignment.outputs)]
+        return Request(
+            "train", arguments, payloads, len(block.steps), alike=True, early=self._early
+        )
 
     # ------------------------------------------------------------ reviewing
 
@@ -208,6 +271,9 @@ class DataParallelPlanner:
         block, reports = assignment.block, replies.results
         counts = {r: len(one.steps) for r, one in reports.items() if nodes[r].kind == "learner"}
         counts |= dict.fromkeys((r for r in replies.unstarted() if nodes[r].kind == "learner"), 0)
+        spoilt = {rank for rank, fault in replies.faults.items() if fault.spoils_state()}
+        if counts.keys() - spoilt:
+            counts = {rank: steps for rank, steps in counts.items() if rank not in spoilt}
         if block.atomic and replies.failed():
             counts = dict.fromkeys((r for r, n in enumerate(nodes) if n.kind == "learner"), 0)
         count = self._trust.finished_steps([*counts.values()])
@@ -218,10 +284,34 @@ class DataParallelPlanner:
         if count:
             witness = _witness({rank: reports[rank] for rank in in_sync})
             review = self._reader.read(assignment, replies, witness, self._connector.schedule)
-            review.finish = partial(self._committed, replies, in_sync, review.steps)
+            sound = [rank for rank in in_sync if rank not in spoilt]
+            review.finish = partial(self._committed, replies, sound, review.steps)
+            self._links.note_progress()
         if replies.failed():
             review.explained = self._learn_from(replies, min(block.steps) + count)
+            review.failed_batches = {
+                rank: self._prepared[len(reports[rank].steps)].batches[fault.part]
+                for rank, fault in replies.faults.items()
+                if fault.is_error() and fault.part is not None
+            }
+        elif assignment.vote is None:
+            self._watch_pace(replies)
         return review
+
+    def _watch_pace(self, replies: Replies) -> None:
+        block = self._assignment.block
+        inputs = [one for some in block.steps.values() for one in some]
+        gradients = Counter(rank for one in inputs for rank in one.ranks + one.auditors)
+        busy = set(block.aggregators if self._sharded else block.aggregators[: block.replicas])
+        work = {
+            node: Work(gradients[rank], rank in busy, replies.results[rank].working_s)
+            for rank, node in enumerate(replies.nodes)
+            if node.kind == "learner"
+        }
+        for node, factor in self._pace.take(work).items():
+            why = f"it sets the pace: on {node.host}, it takes {factor:.1f} times as long as others"
+            log.warning("%s slows training down, because %s.", node.name, why)
+            self._learners.name(node.name, why)
 
     def _committed(self, replies: Replies, in_sync: list[int], steps: Sequence[StepResult]) -> None:
         assignment = self._assignment
@@ -233,6 +323,9 @@ class DataParallelPlanner:
                 k: v for keys, call in outputs for k, v in zip(keys, call.payloads, strict=True)
             }
             self._learners.newest = self._carried.update(values, last - skipped)
+        if parts := [*steps[-1].parts.values()]:
+            self._learners.example = self._prepared[len(steps) - 1].batches[parts[0]]
+            self._learners.example_works = True
         self._reader.journal_block(assignment, replies, len(steps))
         digests = {replies.nodes[rank].name: replies.results[rank].weights for rank in in_sync}
         self._learners.advance(len(steps), digests)
@@ -256,19 +349,26 @@ class DataParallelPlanner:
             parts = [one.part for one in inputs if rank in one.ranks]
             self._dealer.note_death(step, replies.nodes[rank].name, parts)
         self._timeouts += FaultKind.TIMEOUT in kinds and not replies.late
+        shortened = self._early or self._timeout_s < self._config.reducer.deadline_s
+        for rank in replies.late if not shortened else ():
+            self._learners.note_late(replies.nodes[rank].name)
         if self._votes is not None and FaultKind.FORGED in kinds:
             forged = self._trust.forged(replies, inputs, step)
             if forged and self._votes.result is not None:
                 self._votes.close(forged)
             return bool(forged)
         if FaultKind.DISPUTE not in kinds:
-            return False
-        if self._votes is not None and self._trust.contested(replies):
+            return shortened and FaultKind.TIMEOUT in kinds
+        settled = self._trust.settle(replies, assignment.block)
+        if self._votes is not None and not settled and self._trust.contested(replies):
             self._votes.note_disagreement(step)
             return True
-        return self._trust.settle(replies, step)
+        return settled
 
     # ------------------------------------------------------------ the rest of `Planner`
+
+    def note_failure(self, why: str) -> None:
+        self._links.note_failure(why)
 
     def drop_lost(self) -> None:
         self._carried.drop_lost()

@@ -5,22 +5,44 @@ from __future__ import annotations
 import logging
 import secrets
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Generator, Sequence
+from dataclasses import dataclass
 from typing import Any
 
 from workflow.averaging.blocks import GradientShape
 from workflow.averaging.plans import AllReducePlan, LinkCosts, direct
-from workflow.averaging.schemes import AUTO, GLOO, IN_PROCESS, NCCL, choose, group_specs
+from workflow.averaging.schemes import (
+    AUTO,
+    GLOO,
+    IN_PROCESS,
+    NCCL,
+    Capabilities,
+    GroupSpec,
+    choose,
+    group_specs,
+)
 from workflow.averaging.strategies import Averaging, Cheapest, Grid
 from workflow.config.loader import Config
 from workflow.errors import ConfigError
 from workflow.runtime.dispatcher import DriverContext
 from workflow.runtime.executor import ActorHandle, actor_index
-from workflow.training.group import Handshake, Replies, Request
+from workflow.training.group import Handshake, Request
 
 log = logging.getLogger(__name__)
 
 ALL_TO_ALL = 64  # aggregators up to which the default schedule is the direct one
+
+
+@dataclass(frozen=True, kw_only=True)
+class Survey:
+    """What some ranks offer, by rank, and the scheme that follows from it."""
+
+    nodes: Sequence[ActorHandle]
+    offered: Sequence[Capabilities]
+    shape: GradientShape
+    scheme: str
+    rejected: dict[str, str]  # the obstacles of other schemes
+    timeout_s: float  # for connecting
 
 
 class Connector:
@@ -43,7 +65,9 @@ class Connector:
         self._config, self._journal, self._averaging = config.reducer, driver.journal, averaging
         self._inline, self._patience_s = inline, driver.patience_s
         self._wanted: str = AUTO if inline else config.cluster.scheme
-        self._connecting = self._nccl_error = ""  # the scheme that is being tried; why NCCL failed
+        self._nccl_error = ""  # why it was given up
+        self._tried: str | None = None  # the scheme of the last handshake
+        self._connected: set[str] = set()  # the schemes that have worked
         self._must_repeat = config.reducer.votes and config.reducer.tolerance is None
         self.on_device = False
         self._shape: GradientShape | None = None
@@ -63,6 +87,34 @@ class Connector:
         step: int,
     ) -> Handshake:
         """Connect learners, followed by any reducers. `example` refers to a micro-batch."""
+        survey = yield from self.survey(nodes, addresses, interfaces, example)
+        if self._must_repeat:
+            yield from self._check_repeatability(nodes, example)
+        places = self.places(survey, range(len(nodes)))
+        endpoints = yield Request("listen", [(one, survey.shape) for one in places], alike=True)
+        yield Request("connect", [(endpoints, self.plan)] * len(nodes), alike=True)
+        self._connected.add(survey.scheme)
+        learners = sum(node.kind == "learner" for node in nodes)
+        devices = [one.device for one in survey.offered[:learners]]
+        hardware = {"scheme": survey.scheme, "devices": devices}
+        self._journal.write(
+            "reduce/group",
+            step=step,
+            learners=[node.name for node in nodes],
+            plan=self.schedule,
+            rejected=survey.rejected,
+            **hardware,
+        )
+        return hardware
+
+    def survey(
+        self,
+        nodes: Sequence[ActorHandle],
+        addresses: Sequence[str],
+        interfaces: Sequence[str],
+        example: Any,
+    ) -> Generator[Request, list[Any], Survey]:
+        """Ask the ranks what they offer, and choose the schedule and the scheme."""
         learners = [node for node in nodes if node.kind == "learner"]
         interfaces = () if self._inline else interfaces  # this host need not have them
         described = yield Request(
@@ -71,65 +123,69 @@ class Connector:
                 (address, interfaces, example if node in learners else None, self._shape)
                 for node, address in zip(nodes, addresses, strict=True)
             ],
+            alike=True,
         )
         offered = [capabilities for capabilities, _ in described]
         shape = self._shape = Counter(shape for _, shape in described if shape).most_common(1)[0][0]
         aggregators = nodes[len(learners) :] or learners
         self.plan = self._schedule([actor_index(node.name) for node in aggregators], shape.size)
-        if self._must_repeat:
-            yield from self._check_repeatability(nodes, example)
         mean = self._averaging is not None and not self._config.votes
         dense = self.plan is None and self._config.sends == "update"
         scheme, rejected = choose(offered, self._wanted, mean=mean, direct=dense)
         if scheme == NCCL and self._nccl_error:
             scheme, rejected[NCCL] = GLOO, f"it could not connect: {self._nccl_error}"
-        scheme = self._connecting = IN_PROCESS if self._inline else scheme
+        scheme = self._tried = IN_PROCESS if self._inline else scheme
         inline_gpu = self._inline and mean and dense and all(one.gpu for one in offered)
         self.on_device = scheme == NCCL or inline_gpu
-        places = group_specs(
-            offered,
-            scheme,
-            timeout_s=self._patience_s if scheme == NCCL else self._config.deadline_s,
+        timeout_s = self._patience_s if scheme == NCCL else self._config.deadline_s
+        return Survey(
+            nodes=nodes,
+            offered=offered,
+            shape=shape,
+            scheme=scheme,
+            rejected=rejected,
+            timeout_s=timeout_s,
+        )
+
+    def places(self, survey: Survey, ranks: Sequence[int]) -> list[GroupSpec]:
+        """Return the places in a new group of some of the surveyed ranks."""
+        nodes = [survey.nodes[rank] for rank in ranks]
+        only_learners = all(node.kind == "learner" for node in nodes)
+        return group_specs(
+            [survey.offered[rank] for rank in ranks],
+            survey.scheme,
+            timeout_s=survey.timeout_s,
             secret=secrets.token_bytes(32),
-            members=tuple(actor_index(node.name) for node in nodes) if nodes == learners else (),
+            members=tuple(actor_index(node.name) for node in nodes) if only_learners else (),
             on_device=self.on_device,
         )
-        endpoints = yield Request("listen", [(place, shape) for place in places])
-        yield Request("connect", [(endpoints, self.plan)] * len(nodes))
-        self._connecting = ""
-        hardware = {"scheme": scheme, "devices": [one.device for one in offered[: len(learners)]]}
-        self._journal.write(
-            "reduce/group",
-            step=step,
-            learners=[node.name for node in nodes],
-            plan=self.schedule,
-            rejected=rejected,
-            **hardware,
+
+    def give_up_nccl(self, why: str) -> bool:
+        """Use Gloo from now on if NCCL was not demanded and has never connected. Return if so."""
+        if self._tried != NCCL or self._wanted != AUTO or NCCL in self._connected:
+            return False
+        self._nccl_error = why
+        log.warning(
+            "NCCL cannot connect (%s). Using Gloo, which copies every gradient through host "
+            "memory. Run `billow doctor` with NCCL_DEBUG=INFO to find the cause.",
+            why,
         )
-        return hardware
+        return True
 
-    def failed(self, replies: Replies) -> None:
-        """Give up on NCCL if all ranks were there and it did not connect, unless it was chosen."""
-        scheme, self._connecting = self._connecting, ""
-        if scheme == NCCL and self._wanted == AUTO and not (replies.errors or replies.late):
-            self._nccl_error = replies.why()
-            log.warning(
-                "NCCL cannot connect (%s). Using Gloo, which copies every gradient through host "
-                "memory. Run `billow doctor` with NCCL_DEBUG=INFO to find the cause.",
-                self._nccl_error,
-            )
-
-    def _check_repeatability(self, nodes: Sequence[ActorHandle], example: Any) -> Handshake:
+    def _check_repeatability(
+        self, nodes: Sequence[ActorHandle], example: Any
+    ) -> Generator[Request, list[Any], None]:
         """Refuse exact votes if most learners cannot repeat their own gradient."""
         learners = [node.kind == "learner" for node in nodes]
-        found = yield Request("repeat", [(example if one else None,) for one in learners])
+        found = yield Request(
+            "repeat", [(example if one else None,) for one in learners], alike=True
+        )
         self._must_repeat = False
         if 2 * len(problems := [why for why in found if why]) > sum(learners):
             raise ConfigError(
                 f"reducer.redundancy: votes compare gradients bit for bit, but {problems[0]}. Set "
                 "reducer.tolerance, for example to 1e-4."
             )
-        return {}
 
     def _schedule(self, cells: list[int], size: int) -> AllReducePlan | None:
         few = isinstance(self._averaging, Cheapest) and len(cells) <= ALL_TO_ALL

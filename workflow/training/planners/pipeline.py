@@ -243,6 +243,9 @@ class PipelinePlanner:
 
     # ------------------------------------------------------------ the rest of `Planner`
 
+    def note_failure(self, why: str) -> None:
+        """Do nothing: the stages connect again."""
+
     def drop_lost(self) -> None:
         self._evaluator.recover()
 

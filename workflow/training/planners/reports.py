@@ -87,8 +87,8 @@ class ReportReader:
         losses = dict(zip((one.name for one in inputs), shared.totals, strict=True))
         if number in assignment.deals:
             events.append(("vote/deal", assignment.deals[number]))
-        for name, part, ranks, _ in inputs if vote is None else ():
-            for rank in ranks:
+        for name, part, ranks, _, auditors in inputs if vote is None else ():
+            for rank in ranks + auditors:
                 by, unknown = assignment.nodes[rank].name, ({"total": losses[name]}, 0.0)
                 terms, busy_s = reports[rank].losses[name] if rank in reports else unknown
                 loss = {"value": terms["total"], "terms": terms, "busy_s": busy_s}

@@ -15,6 +15,7 @@ from workflow.protocols import Rule
 from workflow.state.step_log import StepLog
 from workflow.training.batch_scheduler import PreparedStep
 from workflow.training.voting import VoteCoordinator, VoteResult, micro_batch_name
+from workflow.votes.manifest import AUDITED
 
 MAX_BACKOFF = 256  # steps with ballots after repeated disagreements
 
@@ -55,10 +56,12 @@ class VotePlanner:
             return None
         if (deal := self.coordinator.assign_ahead(prepared, weights)) is None:
             return None
-        inputs = [
-            Contribution(micro_batch_name(part), part, tuple(map(names.index, group)))
-            for part, group in zip(deal["parts"], deal["groups"], strict=True)
-        ]
+        inputs = []
+        for part, group in zip(deal["parts"], deal["groups"], strict=True):
+            ranks = tuple(map(names.index, group))
+            voters = 1 if len(ranks) == AUDITED else len(ranks)
+            name = micro_batch_name(part)
+            inputs.append(Contribution(name, part, ranks[:voters], auditors=ranks[voters:]))
         return inputs, deal
 
     def collect(self, prepared: PreparedStep) -> VoteResult | None:

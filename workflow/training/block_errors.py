@@ -1,0 +1,88 @@
+"""Act on the exceptions that ranks raised in a block."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from functools import partial
+from typing import Any
+
+from workflow.averaging.blocks import Fault, FaultKind
+from workflow.errors import BillowError, DeviceFailed, NodeLost
+from workflow.runtime.dispatcher import DriverContext
+from workflow.runtime.executor import ActorFuture, ActorHandle
+from workflow.training.group import RankGroup, Replies
+from workflow.training.learner_group import LearnerGroup
+from workflow.training.retrial import Case, original
+from workflow.utils.device_errors import is_device_error
+
+REPEATS = 2  # of a step whose aggregation or update raises, before the error is the user's
+
+
+class BlockErrors:
+    """Has a failed gradient tried on other learners, and any other work on the next group."""
+
+    def __init__(self, driver: DriverContext, learners: LearnerGroup, group: RankGroup) -> None:
+        self._driver, self._learners, self._group = driver, learners, group
+        self._raising: ActorFuture | None = None
+        self._repeats = 0
+        self._replaced: dict[str, str] = {}  # their errors, until the step succeeds without them
+
+    def busy(self) -> bool:
+        """Return whether training must wait for a decision."""
+        return self._raising in self._driver.inbox or self._learners.retrial.busy()
+
+    def note_progress(self) -> None:
+        """Name the ranks whose error did not recur on the others."""
+        for name, why in self._replaced.items():
+            self._learners.name(name, f"it raised an error that other ranks did not have: {why}")
+        self._repeats, self._replaced = 0, {}
+
+    def handle(self, replies: Replies, batches: Mapping[int, Any]) -> bool:
+        """Return whether any rank raised. `batches` are those of failed gradients, by rank."""
+        errors = {rank: fault for rank, fault in replies.faults.items() if fault.is_error()}
+        for rank, fault in errors.items():
+            if fault.spoils_state():
+                self._learners.discard(replies.nodes[rank])
+        raised = {replies.nodes[rank] for rank in errors}
+        others_left = any(member.node not in raised for member in self._learners.able())
+        self._repeats += bool(errors.keys() - batches.keys())
+        for rank, fault in errors.items():
+            node = replies.nodes[rank]
+            if rank in batches:
+                self._open_case(node, fault, "try_gradient", batches[rank])
+            elif not others_left or self._repeats > REPEATS:
+                self._open_case(node, fault, "")
+            elif fault.kind is FaultKind.UPDATE_ERROR and _overtaken(replies, rank):
+                self._learners.blame(node, f"it alone could not apply an update: {fault.why}")
+            else:
+                self._replaced[node.name] = fault.why
+                self._group.lose(node, NodeLost(f"{node.name}: {fault.why}"))
+        return bool(errors)
+
+    def _open_case(self, node: ActorHandle, fault: Fault, method: str, *arguments: Any) -> None:
+        self._learners.retrial.open(
+            Case(
+                method=method,
+                arguments=arguments,
+                errors={node: fault.why},
+                give_up=partial(self._reraise, node),
+                on_device=node.kind == "learner" and is_device_error(fault.why),
+            )
+        )
+
+    def _reraise(self, node: ActorHandle) -> None:
+        def failed(error: BillowError) -> None:
+            if isinstance(error, DeviceFailed) or not isinstance(error, NodeLost):
+                raise original(error)
+            self._group.lose(node, error)  # the step is repeated, and raises again
+
+        call = self._driver.host.call(node, "reraise")
+        self._raising = self._driver.inbox.expect(
+            call, lambda _: None, failed, within_s=self._driver.patience_s
+        )
+
+
+def _overtaken(replies: Replies, rank: int) -> bool:
+    """Return whether another learner finished the step in which a rank failed."""
+    learners = [one for r, one in replies.results.items() if replies.nodes[r].kind == "learner"]
+    return any(len(report.steps) > len(replies.results[rank].steps) for report in learners)
