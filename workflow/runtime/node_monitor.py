@@ -57,7 +57,7 @@ class NodeMonitor:
         self._options: dict[str, str] = {}  # of the raylet
         self._stat: int | None = None
         self._reserve: StoreReserve | None = None
-        self._raylet_dead = False
+        self._raylet_dead = self._in_job = False
         with suppress(psutil.Error, OSError):
             self._find(raylet_socket)
         self._thread = threading.Thread(target=self._watch, name="node", daemon=True)
@@ -110,8 +110,9 @@ class NodeMonitor:
             command = " ".join(_command(child))
             self._processes |= {name: child for name, p in AGENTS.items() if p.search(command)}
         parent, session = raylet.parent(), f"--session-name={self._options.get('--session-name')}"
+        self._in_job = parent is not None and NODE_MODULE in _command(parent)
         # Another head may be configured to recover, so its loss is left to `HeadMonitor`.
-        if parent is not None and (self._own or NODE_MODULE in _command(parent)):
+        if parent is not None and (self._own or self._in_job):
             for child in parent.children():
                 if child.name() == "gcs_server" and session in _command(child):
                     self._processes[HEAD] = child
@@ -146,10 +147,11 @@ class NodeMonitor:
         with suppress(OSError):
             if shutil.disk_usage(self._options["--plasma_directory"]).free < FULL_BYTES:
                 return self._store_full()
+        logs = "" if self._in_job else f", and Ray's logs in {self._options['--log_dir']}"
         return ClusterLost(
             f"Ray's {name} on {socket.gethostname()} has ended, and Ray cannot work without it. "
-            f"Check `dmesg` for a lack of memory, and Ray's logs in {self._options['--log_dir']}. "
-            "Use `billow run --resume` to continue from the last checkpoint."
+            f"Check `dmesg` for a lack of memory{logs}. Use `billow run --resume` to continue "
+            "from the last checkpoint."
         )
 
     def _exhausted(self) -> MachineLimit | None:

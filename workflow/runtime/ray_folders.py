@@ -25,6 +25,7 @@ MAX_TEMP_PATH = 31  # Ray's socket paths below this folder must fit into 107 byt
 SHORT, MEMORY = Path("/tmp"), Path("/dev/shm")
 PROBE_BYTES = 2**16
 FULL_SHARE = 0.95  # of a disk, above which Ray refuses objects that do not fit into its store
+EARLY_SHARE = 0.01  # by which the run ends earlier, so that no frame is refused
 CURRENT, SPARE, DISK = "current", "spare", "disk"  # two links, and the folder that they choose
 SPILL_ADVICE = (
     "Free some space, set RAY_TMPDIR to a larger local disk, or keep fewer samples "
@@ -130,6 +131,7 @@ def _why_full(folder: Path) -> str:
     try:
         usage = shutil.disk_usage(folder)
         share = float(os.environ.get("RAY_local_fs_capacity_threshold", FULL_SHARE))  # noqa: SIM112
+        share -= EARLY_SHARE
         if usage.free < (1 - share) * usage.total:
             return f"that disk is over {share:.0%} full"
         _probe(folder)  # a quota does not show in the free space

@@ -67,10 +67,10 @@ OWN_RAY = {  # defaults for a Ray that Billow starts
 # Ray terminates a driver whose node is declared dead, or whose head has been gone for a minute.
 # On one machine the run notices both by itself, and needs the time for its checkpoint and summary.
 LOCAL_RAY = {"RAY_gcs_rpc_server_reconnect_timeout_s": "600"}
-LOCAL_HEAD = {
-    "RAY_health_check_failure_threshold": "1000000000",
-    # A raylet whose agent has died then keeps the actors for 10 s, instead of signing off at once.
-    "RAY_testing_asio_delay_us": "NodeInfoGcsService.grpc_server.UnregisterNode=60000000:60000000",
+LOCAL_HEAD = {"RAY_health_check_failure_threshold": "1000000000"}
+# A raylet whose agent has died then keeps its actors for 10 s, instead of signing off at once.
+OWN_HEAD = {
+    "RAY_testing_asio_delay_us": "NodeInfoGcsService.grpc_server.UnregisterNode=60000000:60000000"
 }
 CONNECT_S = 10  # time for a head or a local node that is still starting
 # A silent node counts as dead after about 30 s, which is below the run's timeouts.
@@ -196,7 +196,7 @@ def start_node(
         dashboard_agent_listen_port=0,
     )
     with _at_address(address), without_api_server():
-        node = _Start(stopping, {}).run(
+        node = _Start(stopping, local=False).run(
             lambda: ray._private.node.Node(parameters(), head=head is None, shutdown_at_exit=False)
         )
     monitor = NodeMonitor(node.raylet_socket_name, own=True)
@@ -321,8 +321,9 @@ class _Start:
     for a process that has already crashed.
     """
 
-    def __init__(self, stopping: Callable[[], bool], head_variables: dict[str, str]) -> None:
-        self._stopping, self._head_variables = stopping, head_variables
+    def __init__(self, stopping: Callable[[], bool], *, local: bool) -> None:
+        self._stopping, self._local = stopping, local
+        self._head_variables = OWN_HEAD | (LOCAL_HEAD if local else {})
         self._until = time.monotonic() + START_S
         self._processes: list[subprocess.Popen[bytes]] = []
         self._logs: Path | None = None
@@ -354,7 +355,9 @@ class _Start:
         for file in sorted(self._logs.glob("*.err")):
             with suppress(OSError):
                 words += FATAL.findall(file.read_text(errors="replace"))[:1]
-        return " ".join([*words, f"Read its logs in {self._logs}, and run `billow doctor`."])
+        if self._local:  # a job removes them
+            words.append(f"Its logs are in {self._logs}.")
+        return " ".join([*words, "Check the installation with `billow doctor`."])
 
     def _configuring_processes(self) -> AbstractContextManager[None]:
         """Make the processes that Ray starts look up no route, and die with the raylet."""
@@ -508,7 +511,7 @@ def _init_in_thread(stopping: Callable[[], bool], **options: Any) -> None:
     """
     result: Future[None] = Future()
     interrupted = threading.Event()
-    start = _Start(lambda: interrupted.is_set() or stopping(), LOCAL_HEAD)
+    start = _Start(lambda: interrupted.is_set() or stopping(), local=True)
 
     def initialise() -> None:
         signal.pthread_sigmask(signal.SIG_BLOCK, STOPS)

@@ -28,7 +28,7 @@ def test_a_full_disk_matters_only_once_ray_spills(link, monkeypatch):
     monkeypatch.setenv(THRESHOLD, "0")
     assert ray_folders.spill_problem(link) == ""
     (link / "ray_spilled_objects_1" / "old").touch()
-    monkeypatch.setenv(THRESHOLD, "1")
+    monkeypatch.setenv(THRESHOLD, "2")
     assert ray_folders.spill_problem(link) == ""
 
 
