@@ -30,14 +30,24 @@ class HeadMonitor:
         """Whether too many consecutive probes have failed."""
         return self._misses >= self._most
 
+    def answers(self) -> bool:
+        """Return whether the head can be queried now. A query of a lost head never returns."""
+        return not self._met or (not self._misses and self._probe())
+
     def close(self) -> None:
         """Stop probing."""
         self._over.set()
 
     def _watch(self) -> None:
         while not self._over.wait(EVERY_S):
-            try:
-                socket.create_connection(self._place, timeout=EVERY_S).close()
+            if self._probe():
                 self._met, self._misses = True, 0
-            except OSError:
+            else:
                 self._misses += self._met
+
+    def _probe(self) -> bool:
+        try:
+            socket.create_connection(self._place, timeout=EVERY_S).close()
+        except OSError:
+            return False
+        return True

@@ -426,7 +426,8 @@ class RayExecutor:
     def shortage(self) -> str:
         """Describe the resources that unstarted actors are waiting for, or return ""."""
         reserves = any((*self._cpus.values(), *self._gpus.values()))
-        if reserves and not self._alone and time.monotonic() - self._shortage_at > REFRESH_S:
+        due = reserves and not self._alone and time.monotonic() - self._shortage_at > REFRESH_S
+        if due and self._ray_works():
             self._shortage_at = time.monotonic()
             lacks = self.lacks(self._counts)
             self._shortage = f"the run needs {lacks}" if lacks else self._unscheduled()
@@ -484,6 +485,9 @@ class RayExecutor:
         on: ClusterNode | None = None,
     ) -> tuple[ActorHandle, ActorFuture]:
         """Start an actor on the node that suits its kind, or on the node `on`."""
+        while self._monitor.problem is None and not self._ray_works():  # the head may return
+            time.sleep(REFRESH_S)
+            self._report_problem()
         if self._monitor.problem is not None:  # the run is ending, and Ray might never answer
             raise self._monitor.problem
         # Only readers get the large malloc cache, which takes tens of MB as it slowly fills.
@@ -639,7 +643,7 @@ class RayExecutor:
 
     def nodes_lost(self) -> int:
         due = not self._alone and time.monotonic() - self._counted_at > REFRESH_S
-        if due and not self._ray_lost():
+        if due and self._ray_works():
             # Report the previous count, so that Ray has marked that node's objects as lost.
             self._dead, self._dead_now = self._dead_now, _dead_nodes()
             self._counted_at = time.monotonic()
@@ -698,6 +702,9 @@ class RayExecutor:
 
     def _ray_lost(self) -> bool:
         return self._head.lost or self._monitor.head_dead() or self._monitor.raylet_dead()
+
+    def _ray_works(self) -> bool:
+        return not self._ray_lost() and self._head.answers()
 
     def close(self) -> None:
         """Kill this executor's actors, and release Ray if this executor acquired it."""

@@ -1,13 +1,14 @@
 """Ray's folders, the advice about limits, and the link that a run cannot lose."""
 
 import resource
+import socket
 from types import SimpleNamespace
 
 import pytest
 
 from tests.support.runs import small_config
 from workflow.errors import MachineLimit
-from workflow.runtime import ray_executor, ray_folders
+from workflow.runtime import head_monitor, ray_executor, ray_folders
 from workflow.utils import limits
 from workflow.utils.network import INTERFACE
 
@@ -78,3 +79,13 @@ def test_the_links_of_ray_and_the_stream_are_named(tmp_path, monkeypatch, caplog
     ray_executor._name_vital_links(small_config(tmp_path), "10.0.0.1", journal)
     assert (events["link/vital"]["ray"], events["link/vital"]["stream"]) == ("ib0", stream)
     assert f"The run cannot lose {vital}" in caplog.text
+
+
+def test_a_head_that_stops_listening_is_not_queried(monkeypatch):
+    monkeypatch.setattr(head_monitor, "EVERY_S", 0.05)
+    with socket.create_server(("127.0.0.1", 0)) as head:
+        monitor = head_monitor.HeadMonitor(f"127.0.0.1:{head.getsockname()[1]}", own=False)
+        for _ in range(2):  # the first probe has then been recorded
+            head.accept()[0].close()
+    assert not monitor.answers()
+    monitor.close()
