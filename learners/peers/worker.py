@@ -146,7 +146,7 @@ class Worker:
     ) -> None:
         self.wrapped, self.name, self._remote = wrapped, name, remote
         self._aggregation, self._shard_attack = aggregation, shard_attack
-        self._attacks, self._equivocation = attacks, equivocation
+        self._equivocation = equivocation
         self._learner: Adapter | None = None if reducer else adapt(wrapped, name, attacks=attacks)
         self._transport: Transport | None = None
         self._channel: Transport | None = None  # the same, with any checksums
@@ -169,8 +169,6 @@ class Worker:
 
     def warm_up(self, example: Any) -> None:
         """Pay for the first backward pass, and any compilation, before peers have to wait."""
-        if self._attacks:  # which may remember their calls
-            return
         try:
             self.try_gradient(example)
         except Exception as e:  # any other error recurs, and is reported, in a block

@@ -82,7 +82,11 @@ class BestCheckpoint:
     def ranked(self, step: int, calls: Mapping[str, ActorFuture]) -> Ranking | None:
         """Return the ranking after a completed `request`, without adopting it."""
         fetch, old = self._run.host.fetch, self.ranking
-        losses = {name: mean_losses(fetch(call.receipt))["total"] for name, call in calls.items()}
+        try:
+            results = {name: fetch(call.receipt) for name, call in calls.items()}
+        except Exception:  # the learner group decides whose fault it is
+            return old
+        losses = {name: mean_losses(result)["total"] for name, result in results.items()}
         losses = {name: loss for name, loss in losses.items() if math.isfinite(loss)}
         if losses.get("new", math.inf) < losses.get("best", math.inf):
             return Ranking(step=step, loss=losses["new"], compared=step, stale=0)

@@ -37,7 +37,7 @@ from workflow.digests import digest_of_weights
 from workflow.driver import divergence, summary
 from workflow.driver.best_checkpoint import BestCheckpoint, Ranking
 from workflow.driver.context import RunContext
-from workflow.errors import BillowError, CheckpointError
+from workflow.errors import BillowError, CheckpointError, NodeLost
 from workflow.recipes import BatchRecipe
 from workflow.runtime.dispatcher import STARTUP_S
 from workflow.runtime.executor import ActorFuture, ActorHandle, RefList, gather_results
@@ -370,7 +370,7 @@ class Checkpointer:
                     f"The weights of {snapshot.source} differ from those of most learners."
                 )
             self._verified = snapshot.step, self._lasting(snapshot.weights, state)
-            ranking = self._rank(snapshot)
+            ranking, model_error = self._rank(snapshot)
             path = write_checkpoint(
                 run.folder / "checkpoints",
                 step=snapshot.step,
@@ -390,8 +390,10 @@ class Checkpointer:
             name = checkpoint_path(run.folder, snapshot.step).name
             run.journal.write("checkpoint/weights", value=name, step=snapshot.step)
             self._refused = isinstance(e.__cause__, BillowError)  # another attempt may succeed
-            if e.__cause__ and not isinstance(e.__cause__, BillowError | OSError | SafetensorError):
-                raise e.__cause__ from None
+            if not isinstance(e.__cause__, BillowError | OSError | SafetensorError):
+                model_error = model_error or e.__cause__
+            if model_error is not None:
+                raise model_error from None
             return
         except BillowError as e:
             self._refuse(e)
@@ -406,6 +408,8 @@ class Checkpointer:
             busy_s=time.monotonic() - began,
             **({BEST: vars(ranking)} if ranking else {}),
         )
+        if model_error is not None:
+            raise model_error
 
     def _written(
         self, snapshot: RunSnapshot, ranking: Ranking | None, state: Mapping[str, Array]
@@ -417,13 +421,16 @@ class Checkpointer:
         if self.best:
             self.best.adopt(ranking, snapshot.step, state)
 
-    def _rank(self, snapshot: RunSnapshot) -> Ranking | None:
+    def _rank(self, snapshot: RunSnapshot) -> tuple[Ranking | None, BaseException | None]:
+        """Return the ranking, and any error in the model, which must not cost the checkpoint."""
         if self.best is None:
-            return None
+            return None, None
         try:
-            return self.best.ranked(snapshot.step, snapshot.rivals)
-        except Exception:  # the learner group handles it, and it must not cost the checkpoint
-            return self.best.ranking
+            return self.best.ranked(snapshot.step, snapshot.rivals), None
+        except NodeLost:
+            raise
+        except Exception as e:
+            return self.best.ranking, e
 
     def _save_frames(self, folder: Path, pieces: Sequence[Piece]) -> frame_files.Files:
         if self.frames_in_driver:

@@ -65,6 +65,7 @@ class LearnerMember:
     late: bool = False  # its peers gave up waiting for it, and it has not responded since
     discarded: bool = False  # its state is unusable, and a retrial decides what becomes of it
     validation: ActorFuture | None = None  # the latest
+    validation_limit_s: float = 0.0
     took_s: dict[str, float] = field(default_factory=dict)  # by kind of validation
 
 
@@ -332,8 +333,10 @@ class LearnerGroup:
             elif not isinstance(error, PayloadLost):  # lost samples cost only this pass
                 self.lose(member.node, error)
 
-        member.validation = call
         slow_s = self.time_allowed_s(member, kind)
+        if member.validation in self._inbox:
+            slow_s += member.validation_limit_s
+        member.validation, member.validation_limit_s = call, slow_s
         return self._inbox.expect(call, done, failed, slow_s=slow_s, raised=failed)
 
     def time_allowed_s(self, member: LearnerMember, kind: str) -> float:
@@ -646,10 +649,12 @@ class LearnerGroup:
             state, digests["majority"] = self._of_nobody(member), ""
         member.active = member.loading = True
         failed = partial(self._not_copied, member, source, state)
+        validating = source is not None and source.validation in self._inbox
         member.behind = self._inbox.expect(
             self._host.call(member.node, "load_state", state),
             partial(self._copied, member, source, digests, "loaded"),
             failed,
+            slow_s=source.validation_limit_s if source and validating else 0.0,
             raised=failed,
         )
         if source is None and (newest := self.newest) is not None:
