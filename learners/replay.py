@@ -421,6 +421,9 @@ class Shard:
             "counts": np.array(counts, dtype=np.int64),
         }
 
+    def revisit(self, state: Mapping[str, Array]) -> None:
+        """Receive an earlier `state`, and do nothing; see `ShardSupervisor.call`."""
+
     def load_state(self, state: Mapping[str, Array]) -> None:
         """Restore a state exactly; raise CheckpointError if it is incomplete or too large.
 

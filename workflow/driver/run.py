@@ -102,7 +102,8 @@ class Run:
         self._on_turn, self._saved, self._past = on_turn, saved, past
         self.config = plan.config
         self.began = time.time()
-        self.ledger = Ledger()
+        replay = self.config.replay
+        self.ledger = Ledger(in_use=self.config.parts * (replay.now + replay.reservoir))
         self.journal = Journal(run_file(folder), "run", hold_s=HOLD_S)
         self.exam = Validator(
             self.config.held_out,

@@ -42,7 +42,7 @@ PASSED_OVER = "its queue dropped it, or no reader was there"
 COLUMNS = 7  # stream, iteration, box, flags, drawn, replayed, ends
 PRODUCED, RECEIVED, TRANSFORMED = 1, 2, 4  # flags
 FLAG_VALUES = 8  # a packed entry is flags + FLAG_VALUES * the number of its outcomes
-RECENT = 8192  # entries kept as objects; the oldest eighth is packed when there are more
+RECENT, LEAST_RECENT = 8192, 2048  # bounds on the entries that are kept as objects
 
 
 class BoxOutcome(enum.Enum):
@@ -80,7 +80,9 @@ def _unpack(flags: int, fates: Iterable[Outcome], drawn: int = 0, replayed: int 
 class LedgerEntries(Mapping[Key, LedgerEntry]):
     """All entries of a ledger. Lookups may return copies; use `edit` to change an entry."""
 
-    def __init__(self) -> None:
+    def __init__(self, in_use: int | None = None) -> None:
+        # Beyond this many recent entries, the oldest eighth is packed.
+        self._limit = RECENT if in_use is None else min(RECENT, max(LEAST_RECENT, 2 * in_use))
         self.recent: OrderedDict[Key, LedgerEntry] = OrderedDict()  # least recently used first
         self.changed: set[Key] = set()  # recent entries, since the last checkpoint
         self.packed = PackedMap()  # a recent entry supersedes its row here
@@ -173,7 +175,7 @@ class LedgerEntries(Mapping[Key, LedgerEntry]):
         if (entry := self.recent.get(key)) is not None:
             self.recent.move_to_end(key)
             return entry
-        if len(self.recent) >= RECENT:
+        if len(self.recent) >= self._limit:
             self._pack_oldest()
         if (value := self._packed_value(key)) is None:
             entry = LedgerEntry()
@@ -202,7 +204,7 @@ class LedgerEntries(Mapping[Key, LedgerEntry]):
 
     def _pack_oldest(self) -> None:
         values = {}
-        for _ in range(RECENT // 8):
+        for _ in range(self._limit // 8):
             key, entry = self.recent.popitem(last=False)
             self.changed.discard(key)
             stream, iteration, box, flags, drawn, replayed, end = self.row(key, entry)
@@ -277,10 +279,13 @@ class Balance:
 
 
 class Ledger:
-    """Tracks every box. The driver updates it from the actors' result metadata."""
+    """Tracks every box. The driver updates it from the actors' result metadata.
 
-    def __init__(self) -> None:
-        self.entries = LedgerEntries()
+    `in_use` is the number of boxes that replay can hold, whose entries change often.
+    """
+
+    def __init__(self, in_use: int | None = None) -> None:
+        self.entries = LedgerEntries(in_use)
         self.bytes = ByteCounts()  # of the iterations passed on to training
         # Boxes whose iteration number is unknown or repeated, by (stream, fate, why).
         self.unnumbered: Counter[tuple[str, BoxOutcome, str]] = Counter()

@@ -62,12 +62,20 @@ class ShardSupervisor:
         self._backlog = 0  # repeated work that precedes new calls
         self._generation = 0  # results from earlier generations are ignored
         self._restorable = bool(capacity)  # whether the snapshot and the log are complete
+        self._by_reference = False
         self.rewound = False  # whether it ever went back to a checkpoint
         self.node = self._spawn()
 
     def call(self, call: ShardCall) -> None:
-        """Make a call, and repeat it on any replacement."""
+        """Make a call, and repeat it on any replacement.
+
+        For each result in which an actor returns a borrowed reference, Ray keeps a record in that
+        actor, until the actor drops the reference or receives it as an argument again. Frames stay
+        in a reservoir ever longer, so the shard is regularly sent its last snapshot.
+        """
         if self._capacity and (self._samples >= self._capacity or self._calls >= MAX_LOG):
+            if self._by_reference and self._snapshot is not None:
+                self._driver.host.call(self.node, "revisit", self._snapshot)
             call.snapshot = self._driver.host.call(self.node, "state").receipt
             self._samples = self._calls = 0
         self._samples += call.samples
@@ -82,7 +90,7 @@ class ShardSupervisor:
         """
         if not self._capacity:
             self._calls = MAX_LOG  # the log is incomplete, so take a snapshot at once
-        self._capacity = max(1, held // OFTEN)
+        self._capacity, self._by_reference = max(1, held // OFTEN), True
 
     def load_state(self, state: Mapping[str, Array]) -> None:
         """Load a checkpoint's state, and then repeat the calls since the last snapshot."""
