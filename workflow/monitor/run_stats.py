@@ -479,7 +479,7 @@ _LOUD = {
     "run/state", "run/end", "stream/state", "reduce/skipped", "fault/inject", "fault/missed",
     "checkpoint/written", "checkpoint/refused", "learner/doubted", "learner/late",
     "learner/rewound", "reducer/excluded", "vote/excluded", "cluster/small", "learner/diverged",
-    "reduce/group", "ensemble/queued",
+    "reduce/group", "ensemble/queued", "learner/faulty", "learner/excluded", "learner/aside",
 }  # fmt: skip
 _LOUD_VERBS = {"lost", "join", "start", "restart", "resume", "end", "torn", "broken"}
 
