@@ -13,7 +13,7 @@ from __future__ import annotations
 import logging
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence, Set
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
@@ -31,6 +31,7 @@ from workflow.errors import (
 from workflow.runtime.dispatcher import DriverContext, on_actor_lost
 from workflow.runtime.executor import ActorFuture, ActorHandle, RefList
 from workflow.training.fault_record import LIMIT, LOSS, PROVEN, FaultRecord
+from workflow.training.learner_member import LearnerMember as LearnerMember
 from workflow.training.retrial import Retrial
 
 log = logging.getLogger(__name__)
@@ -46,27 +47,6 @@ class WeightShards:
 
     step: int
     shares: Sequence[Any]  # object references
-
-
-@dataclass
-class LearnerMember:
-    """The driver's record of one learner."""
-
-    name: str
-    node: ActorHandle
-    address: str = "127.0.0.1"  # of its node
-    starting: bool = True
-    active: bool = False  # it has the current weights, or is loading them
-    loading: bool = False
-    # Set after a timeout or while it loads a state. It gets no work until this call returns.
-    behind: ActorFuture | None = None
-    created_at: float = 0.0  # on the dispatcher's clock
-    warm: bool = False  # it has computed a gradient
-    late: bool = False  # its peers gave up waiting for it, and it has not responded since
-    discarded: bool = False  # its state is unusable, and a retrial decides what becomes of it
-    validation: ActorFuture | None = None  # the latest
-    validation_limit_s: float = 0.0
-    took_s: dict[str, float] = field(default_factory=dict)  # by kind of validation
 
 
 class LearnerGroup:
@@ -667,11 +647,11 @@ class LearnerGroup:
         """Find out whether the source or the receiver of a state has failed."""
         if source is not None and self.members.get(member.name) is member:
             member.active, member.loading, member.behind = False, False, None
-            if isinstance(error, PayloadLost):  # the source has died, which its own calls show
-                self.lose(source.node, error)
+            if isinstance(error, PayloadLost) and self._member(source.node) is None:
                 self._rejoin(member)
                 return
-            if type(error) is not NodeLost and self._raises(state):
+            raised = isinstance(error, DeviceFailed) or not isinstance(error, NodeLost)
+            if raised and self._raises(state):
                 self.failed(source.node, error)
                 self._rejoin(member)
                 return

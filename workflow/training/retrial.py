@@ -10,17 +10,43 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
-from workflow.errors import DeviceFailed, NodeLost, PayloadLost
+from workflow.errors import BillowError, DeviceFailed, NodeLost, PayloadLost
 from workflow.runtime.dispatcher import DriverContext
 from workflow.runtime.executor import ActorFuture, ActorHandle
+from workflow.training.learner_member import LearnerMember
 from workflow.utils.tracebacks import describe_error
 
-if TYPE_CHECKING:
-    from workflow.training.learner_group import LearnerGroup, LearnerMember
-
 WITNESSES = 3  # so many further learners may fail before an error counts as the data's
+
+
+class Learners(Protocol):
+    """What a retrial needs of a `LearnerGroup`."""
+
+    steps: int
+
+    @property
+    def newest(self) -> object: ...
+
+    @property
+    def saved_step(self) -> int: ...
+
+    def able(self) -> list[LearnerMember]: ...
+
+    def expects_learner(self) -> bool: ...
+
+    def time_allowed_s(self, member: LearnerMember, kind: str) -> float: ...
+
+    def state(self, take: Callable[[Any], None]) -> None: ...
+
+    def keep(self, step: int, state: Any) -> None: ...
+
+    def discard(self, node: ActorHandle) -> None: ...
+
+    def lose(self, node: ActorHandle, error: BillowError) -> None: ...
+
+    def blame(self, node: ActorHandle, why: str) -> None: ...
 
 
 @dataclass(eq=False, kw_only=True)
@@ -54,7 +80,7 @@ class Retrial:
         tolerated: Returns the number of learners that may be Byzantine.
     """
 
-    def __init__(self, driver: DriverContext, learners: LearnerGroup) -> None:
+    def __init__(self, driver: DriverContext, learners: Learners) -> None:
         self._driver, self._learners = driver, learners
         self._cases: deque[Case] = deque()
         self._call: ActorFuture | None = None

@@ -81,8 +81,6 @@ class LinkTester:
         self._until, self._aside_s = 0.0, ASIDE_S
 
     def note_progress(self) -> None:
-        if self._aside and self._failures + self._all_pairs_work:
-            self._aside_s *= 2
         self._failures, self._all_pairs_work = 0, False
 
     def note_failure(self, why: str) -> None:
@@ -98,8 +96,8 @@ class LinkTester:
 
     def aside(self) -> dict[str, str]:
         """Return the learners that must wait outside the group, with the reasons."""
-        if self._now() > self._until:
-            self._aside = {}
+        if self._aside and self._now() > self._until:
+            self._aside, self._aside_s = {}, 2 * self._aside_s
         return self._aside
 
     def test(

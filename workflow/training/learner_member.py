@@ -1,0 +1,28 @@
+"""What the driver knows about one learner."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+from workflow.runtime.executor import ActorFuture, ActorHandle
+
+
+@dataclass
+class LearnerMember:
+    """The driver's record of one learner."""
+
+    name: str
+    node: ActorHandle
+    address: str = "127.0.0.1"  # of its node
+    starting: bool = True
+    active: bool = False  # it has the current weights, or is loading them
+    loading: bool = False
+    # Set after a timeout or while it loads a state. It gets no work until this call returns.
+    behind: ActorFuture | None = None
+    created_at: float = 0.0  # on the dispatcher's clock
+    warm: bool = False  # it has computed a gradient
+    late: bool = False  # its peers gave up waiting for it, and it has not responded since
+    discarded: bool = False  # its state is unusable, and a retrial decides what becomes of it
+    validation: ActorFuture | None = None  # the latest
+    validation_limit_s: float = 0.0
+    took_s: dict[str, float] = field(default_factory=dict)  # by kind of validation
