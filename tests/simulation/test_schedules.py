@@ -19,9 +19,18 @@ def test_schedules(first):
     assert any(one["steps_lost"] for one in summaries)
 
 
-@pytest.mark.parametrize("seed", [2553, 3435, 18206])  # frozen in the last validation or checkpoint
-def test_schedules_that_once_failed(seed):
-    assert check(seed)["status"] == "ended"
+@pytest.mark.parametrize(
+    ("seed", "status"),
+    [
+        (93, "ended"),  # a slow validation for a checkpoint
+        (109, "ended"),  # an exception in the last validation
+        (237, "ended"),  # a dispute between the only two learners left
+        (383, "ended"),  # copying a state from a learner that validates
+        (583, "failed"),  # a batch that breaks every GPU in the warm-up
+    ],
+)
+def test_schedules_that_once_failed(seed, status):
+    assert check(seed)["status"] == status
 
 
 def test_a_seed_gives_the_same_run_every_time():
