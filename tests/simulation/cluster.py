@@ -284,8 +284,9 @@ class SimulatedTransport(Transport):
         def wait():
             inboxes = [self.inbox[rank] for rank in self._peers]
 
-            def closed():
-                return any(inbox and inbox[0] is None for inbox in inboxes)
+            def closed():  # as real transports do, it stops waiting once any peer has left
+                place = 0 if all(inboxes) else -1
+                return any(inbox and inbox[place] is None for inbox in inboxes)
 
             self.waiting_for(0)
             cluster.block(lambda: all(inboxes) or closed(), cluster.now + self.timeout_s)

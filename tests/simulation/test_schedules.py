@@ -1,11 +1,14 @@
 """Under seeded delays, kills and freezes, a run takes its steps and ends with the right weights."""
 
 import tempfile
+from dataclasses import replace
 from pathlib import Path
 
+import numpy as np
 import pytest
 
-from tests.simulation.schedules import check, clean_run, draw, execute
+from tests.simulation import defects
+from tests.simulation.schedules import Fault, check, clean_run, draw, execute
 from workflow.driver import summary
 from workflow.training.batch_scheduler import BatchScheduler
 
@@ -31,6 +34,26 @@ def test_schedules(first):
 )
 def test_schedules_that_once_failed(seed, status):
     assert check(seed)["status"] == status
+
+
+def test_these_schedules_have_every_defect():
+    drawn = {one.defect.kind for one in map(draw, range(SCHEDULES)) if one.defect}
+    assert drawn == {*defects.HARDWARE, *defects.OF_THE_USER, *defects.EVERYWHERE}
+
+
+def test_a_frozen_reducer_costs_about_a_second_of_virtual_time(tmp_path):
+    schedule = replace(
+        draw(0),
+        work=("replay.batches_per_sample=1", "replay.micro_batches=1"),
+        settings=("reducer.count=2", "reducer.timeout_s=20", "held_out.evaluate_every=100"),
+        faults=(Fault(step=3, delay_s=0.0, actor="reducer-1", frozen_s=8.0),),
+        defect=None,
+        step_s=0.05,
+    )
+    summary, events = execute(schedule, tmp_path)
+    assert summary["status"] == "ended"
+    assert [e["node"] for e in events if e["event"] == "reducer/late"] == ["reducer-1"]
+    assert 1 < np.diff([e["t"] for e in events if e["event"] == "reduce/update"]).max() < 2
 
 
 def test_a_seed_gives_the_same_run_every_time():
