@@ -5,6 +5,7 @@ import os
 import signal
 import subprocess
 import tempfile
+import time
 from contextlib import suppress
 from pathlib import Path
 
@@ -19,12 +20,13 @@ from workflow.utils.processes import is_alive, python_environment
 pytestmark = pytest.mark.slow
 
 MODULE = """
-import numpy as np, torch
+import numpy as np, time, torch
 
-def waves(outputs=100_000, cells=16):
+def waves(outputs=100_000, cells=16, then_wait_s=0):
     x = np.arange(cells, dtype="f4") / 9
     for i in range(outputs):
         yield {"u": np.sin(x + i / 10)[None] * np.cos(x - i / 30)[:, None]}
+    time.sleep(then_wait_s)
 
 def net():
     network = torch.nn.PReLU()
@@ -146,8 +148,12 @@ def test_full_shared_memory_is_named_and_the_weights_are_saved(run, tmp_path):
     [("raylet", "raylet"), ("gcs_server", "head"), ("RuntimeEnv", "runtime environment agent")],
 )
 def test_a_dead_process_of_ray_is_named(run, tmp_path, victim, name):
-    with run() as process:
+    # Ray terminates a driver that is using the object store when the raylet dies.
+    idle = ["source.producer.outputs=6", "source.producer.then_wait_s=300"]
+    with run(*idle if victim == "raylet" else ()) as process:
         wait_for_event("reduce/update", tmp_path / "run", process)
+        if victim == "raylet":
+            time.sleep(5)  # for the few remaining steps
         if victim == "gcs_server":
             named(process, victim).suspend()
             wait_until(lambda: "Continuing it" in process.output(), process)

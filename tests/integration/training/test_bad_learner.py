@@ -2,6 +2,7 @@
 
 import json
 import os
+import signal
 import subprocess
 import sys
 import time
@@ -179,19 +180,28 @@ def test_a_replacement_is_kept_off_a_bad_gpu(config, tmp_path):
     """Ray counts four GPUs, and the learners compute on a stand-in."""
     (tmp_path / "run.yaml").write_text(json.dumps(config))
     environment = gpu.with_stand_in(os.environ) | gpu.nvml(tmp_path)
-    longer = "limits.max_steps=null", "limits.steps_after_end=1000000", "learners.count=3"
+    longer = "limits.max_steps=null", "limits.steps_after_end=1000000", "learners.count=4"
+    folder = tmp_path / "run"
     bad = "learners.model.network.gpu='1'"
     command = [sys.executable, "-m", "billow", "run", "run.yaml", "--plain", "--out", "run"]
     with subprocess.Popen([*command, *longer, bad], env=environment, cwd=tmp_path) as run:
-        while run.poll() is None and not _trains_on_three(tmp_path / "run"):
-            time.sleep(0.5)
-        run.terminate()
-    (excluded,) = events(tmp_path / "run", "learner/excluded")
-    assert (excluded["hardware"][:5], excluded["replaced"]) == ("GPU 1", True)
-    devices = events(tmp_path / "run", "reduce/group")[-1]["devices"]
+
+        def wait_for(name, count=1):
+            while not (folder / "journal").exists() or len(events(folder, name)) < count:
+                assert run.poll() is None
+                time.sleep(0.5)
+            return events(folder, name)
+
+        try:
+            (excluded,) = wait_for("learner/excluded")
+            joined = wait_for("learner/join", 4)
+            honest = next(e for e in joined if e["learner"] != excluded["learner"])
+            os.kill(honest["pid"], signal.SIGKILL)  # which leaves its GPU and the bad one free
+            wait_for("learner/join", len(joined) + 1)
+            wait_for("reduce/update", len(events(folder, "reduce/update")) + 130)
+        finally:
+            run.terminate()
+    assert (excluded["hardware"][:5], excluded["replaced"]) == ("GPU 1", False)
+    assert [*billow.load_run(folder).summary["suspects"]] == [excluded["learner"]]
+    devices = events(folder, "reduce/group")[-1]["devices"]
     assert sorted(device[:5] for device in devices) == ["GPU 0", "GPU 2", "GPU 3"]
-
-
-def _trains_on_three(folder):
-    groups = events(folder, "reduce/group") if (folder / "journal/run.jsonl").exists() else []
-    return any(len(group["learners"]) == 3 for group in groups)
