@@ -9,7 +9,7 @@
     │   └── StreamTimeout           the peer did not connect or respond in time
     ├── NodeLost                    an actor died or was killed
     │   ├── DeviceFailed            its GPU raised an error, and the process cannot use it again
-    │   ├── StartRefused            it lacks a module or a usable GPU where it was started
+    │   ├── StartRefused            a learner cannot work where it was started, as on a bad GPU
     │   └── PayloadLost             an input of a call was lost with the machine that stored it
     ├── ClusterLost                 Ray did not start, or a process that it needs has ended
     ├── MachineLimit                a disk is full, or a `ulimit` is too low
@@ -69,7 +69,7 @@ class DeviceFailed(NodeLost):
 
 
 class StartRefused(NodeLost):
-    """An actor lacks a module or a usable GPU where it was started."""
+    """A learner cannot work where it was started, for example because its GPU is unusable."""
 
 
 class PayloadLost(NodeLost):

@@ -593,7 +593,7 @@ class RayExecutor:
     def _start_failure(self, actor: ActorHandle, trace: str) -> NodeLost:
         """Explain a failed start. A missing module or a ConfigError ends the run.
 
-        For a learner, that is left to its group, which knows whether the others have started.
+        A learner's ConfigError is left to its group, which knows whether the others have started.
         """
         hosts = (node.host for node in self._cluster if f"ip={node.address}," in trace)
         host = next(hosts, getattr(self._homes.get(actor.name), "host", socket.gethostname()))
@@ -609,9 +609,11 @@ class RayExecutor:
                 ". Install it on every node, start Billow in a shared folder that holds it, or "
                 "ship it with `billow submit --address`."
             )
-        if actor.kind != "learner" and not self._failed:
+        if actor.kind == "learner" and not missing:
+            return StartRefused(text)
+        if not self._failed:
             self._fatal = ConfigError(text)
-        return StartRefused(text)
+        return NodeLost(text)
 
     def fetch(self, payload: Any) -> Any:
         try:
