@@ -11,6 +11,7 @@ import enum
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from functools import cached_property
 from typing import Any, NamedTuple
 
 from workflow.protocols import Rule
@@ -100,9 +101,13 @@ class Block:
     traced: bool = False
     disputes: tuple[tuple[int, int], ...] = ()
 
+    @cached_property
+    def _audited(self) -> bool:
+        return any(one.auditors for inputs in self.steps.values() for one in inputs)
+
     def as_seen_by(self, rank: int) -> Block:
         """Return the block without the audits that other ranks carry out."""
-        if not any(one.auditors for inputs in self.steps.values() for one in inputs):
+        if not self._audited:
             return self
         steps = {
             step: [one._replace(auditors=(rank,) * (rank in one.auditors)) for one in inputs]

@@ -7,12 +7,12 @@ from functools import partial
 from typing import Any
 
 from workflow.averaging.blocks import Fault, FaultKind
-from workflow.errors import BillowError, DeviceFailed, NodeLost
+from workflow.errors import BillowError, NodeLost
 from workflow.runtime.dispatcher import DriverContext
 from workflow.runtime.executor import ActorFuture, ActorHandle
 from workflow.training.group import RankGroup, Replies
 from workflow.training.learner_group import LearnerGroup
-from workflow.training.retrial import Case, original
+from workflow.training.retrial import Case, original, was_raised
 from workflow.utils.device_errors import is_device_error
 
 REPEATS = 2  # of a step whose aggregation or update raises, before the error is the user's
@@ -72,7 +72,7 @@ class BlockErrors:
 
     def _reraise(self, node: ActorHandle) -> None:
         def failed(error: BillowError) -> None:
-            if isinstance(error, DeviceFailed) or not isinstance(error, NodeLost):
+            if was_raised(error):
                 raise original(error)
             self._group.lose(node, error)  # the step is repeated, and raises again
 

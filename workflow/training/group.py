@@ -258,10 +258,11 @@ class RankGroup:
         """Set how long the other ranks may take, now that one has answered."""
         now = self._driver.inbox.now()
         learners_s = reducers_s = GRACE_S + (request.wait_s or self._config.reducer.deadline_s)
-        if fault is not None and fault.kind is FaultKind.TIMEOUT:
-            learners_s, reducers_s = (
-                (learners_s, REDUCER_GRACE_S) if request.early else (GRACE_S,) * 2
-            )
+        timed_out = fault is not None and fault.kind is FaultKind.TIMEOUT
+        if timed_out and request.early:
+            reducers_s = REDUCER_GRACE_S
+        elif timed_out:
+            learners_s = reducers_s = GRACE_S
         self._learners_until = min(self._learners_until, now + learners_s)
         self._reducers_until = min(self._reducers_until, now + reducers_s)
 

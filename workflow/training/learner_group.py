@@ -23,7 +23,6 @@ from workflow.errors import (
     BillowError,
     ConfigError,
     DeviceFailed,
-    NodeLost,
     PayloadLost,
     QuorumError,
     StartRefused,
@@ -32,7 +31,7 @@ from workflow.runtime.dispatcher import DriverContext, on_actor_lost
 from workflow.runtime.executor import ActorFuture, ActorHandle, RefList
 from workflow.training.fault_record import LIMIT, LOSS, PROVEN, FaultRecord
 from workflow.training.learner_member import LearnerMember as LearnerMember
-from workflow.training.retrial import Retrial
+from workflow.training.retrial import Retrial, was_raised
 
 log = logging.getLogger(__name__)
 
@@ -308,10 +307,10 @@ class LearnerGroup:
             take(result)
 
         def failed(error: Exception) -> None:
-            if isinstance(error, DeviceFailed) or not isinstance(error, NodeLost):
+            if was_raised(error):
                 self.retrial.open_for(call, arguments, error)
             elif not isinstance(error, PayloadLost):  # lost samples cost only this pass
-                self.lose(member.node, error)
+                self.failed(node, error)
 
         slow_s = self.time_allowed_s(member, kind)
         if member.validation in self._inbox:
@@ -650,8 +649,7 @@ class LearnerGroup:
             if isinstance(error, PayloadLost) and self._member(source.node) is None:
                 self._rejoin(member)
                 return
-            raised = isinstance(error, DeviceFailed) or not isinstance(error, NodeLost)
-            if raised and self._raises(state):
+            if was_raised(error) and self._raises(state):
                 self.failed(source.node, error)
                 self._rejoin(member)
                 return

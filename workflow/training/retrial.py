@@ -177,7 +177,7 @@ class Retrial:
                 self._learners.lose(accused, NodeLost(why))
             return
         case.failures += 1
-        if isinstance(error, NodeLost) and not isinstance(error, DeviceFailed):
+        if isinstance(error, NodeLost) and not was_raised(error):
             self._learners.lose(node, error)
         else:
             self._note_error(case, node, error)
@@ -197,6 +197,11 @@ class Retrial:
     def _give_up(self, case: Case) -> None:
         self._cases.clear()
         case.give_up()
+
+
+def was_raised(error: Exception) -> bool:
+    """Return whether a call failed with an exception of a live actor, and not with a loss."""
+    return isinstance(error, DeviceFailed) or not isinstance(error, NodeLost)
 
 
 def original(error: Exception) -> Exception:

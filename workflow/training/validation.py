@@ -109,7 +109,7 @@ class Validator:
             calls["rollout"] = call("predict", host.keep(rollout))
         try:
             told = gather_results(host, calls, within_s=within_s)
-        except Exception:
+        except Exception:  # `validate` has registered the call, so its handler gets the error too
             if learners is None:
                 raise
             return {}

@@ -17,11 +17,12 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
-from workflow.errors import ConfigError, DeviceFailed, NodeLost, PayloadLost, QuorumError
+from workflow.errors import ConfigError, PayloadLost, QuorumError
 from workflow.runtime.dispatcher import DriverContext
 from workflow.runtime.executor import ActorFuture, ActorHandle
 from workflow.training.batch_scheduler import PreparedStep
 from workflow.training.learner_group import LearnerGroup
+from workflow.training.retrial import was_raised
 from workflow.training.stragglers import REMEMBERED, straggler_timeout
 from workflow.types import Array
 from workflow.votes.ballots import Ballot, BallotFault
@@ -503,7 +504,7 @@ class VoteCoordinator:
         assert vote.round is not None
         self._busy[task[0]] -= 1
         call = vote.open.pop(task)
-        if isinstance(error, DeviceFailed) or not isinstance(error, NodeLost):
+        if was_raised(error):
             self._team.retrial.open_for(call, [vote.prepared.batches[vote.parts[task[1]]]], error)
             self._restart(vote)
         elif not isinstance(error, PayloadLost):

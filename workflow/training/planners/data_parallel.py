@@ -114,13 +114,13 @@ class DataParallelPlanner:
         if not self._group.connects(nodes):
             self._connect(nodes, first)
             return None
-        self._timeout_s, self._early = self._choose_timeout(step_s)
+        timeout_s, self._early = self._choose_timeout(step_s)
         count = len(self._learners.members)
         block = Block(
             number=self._group.attempt + 1,
             steps={},
             **roles._asdict(),
-            timeout_s=self._timeout_s,
+            timeout_s=timeout_s,
             rule=self._rule_for(count) if self._too_few_for_rule() else None,
             idle_timeout_s=self._driver.patience_s,
             quorum=self._quorum,
@@ -349,7 +349,7 @@ class DataParallelPlanner:
             parts = [one.part for one in inputs if rank in one.ranks]
             self._dealer.note_death(step, replies.nodes[rank].name, parts)
         self._timeouts += FaultKind.TIMEOUT in kinds and not replies.late
-        shortened = self._early or self._timeout_s < self._config.reducer.deadline_s
+        shortened = self._early or assignment.block.timeout_s < self._config.reducer.deadline_s
         for rank in replies.late if not shortened else ():
             self._learners.note_late(replies.nodes[rank].name)
         if self._votes is not None and FaultKind.FORGED in kinds:
