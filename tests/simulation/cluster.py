@@ -56,11 +56,9 @@ class SimulatedCluster:
         latency_s: Typical delay of a message.
         batch_bytes: The size that replay shards report for a micro-batch.
         limit_s: Raise `Stuck` after this much virtual time.
-        object_store_mb: The size that it reports for its object store.
     """
 
-    def __init__(self, rng, *, step_s, latency_s, batch_bytes, limit_s, object_store_mb=512):
-        self._store_bytes = object_store_mb * 2**20
+    def __init__(self, rng, *, step_s, latency_s, batch_bytes, limit_s):
         self.rng, self.step_s, self._latency_s = rng, step_s, latency_s
         self._batch_bytes, self._limit_s = batch_bytes, limit_s
         self.now = 1.0
@@ -213,9 +211,6 @@ class SimulatedCluster:
 
     def keep(self, value):
         return Reference(value, ready_at=0.0)
-
-    def store_bytes(self):
-        return self._store_bytes
 
     def kill(self, node):
         self.crash(node.engine)

@@ -208,13 +208,6 @@ class Executor(Protocol):
         """
         ...
 
-    def store_bytes(self) -> int:
-        """Return the total size of the object stores of the nodes with learners or replay shards.
-
-        This makes no remote call.
-        """
-        ...
-
     def nodes_lost(self) -> int:
         """Return how many machines of the cluster are known to have died."""
         ...
@@ -231,13 +224,9 @@ class Executor(Protocol):
 
 
 class InlineExecutor:
-    """Runs all actors synchronously in the calling thread. Seeded runs are reproducible.
+    """Runs all actors synchronously in the calling thread. Seeded runs are reproducible."""
 
-    It has no object store, and reports `object_store_mb` as the size of one.
-    """
-
-    def __init__(self, *, object_store_mb: int = 512) -> None:
-        self._store_bytes = object_store_mb * 2**20
+    def __init__(self) -> None:
         self._dead: set[ActorHandle] = set()
 
     def start(
@@ -314,9 +303,6 @@ class InlineExecutor:
 
     def beside_driver(self, function: Callable[..., tuple[Any, Any]], *arguments: Any) -> Any:
         return function(*arguments)
-
-    def store_bytes(self) -> int:
-        return self._store_bytes
 
     def nodes_lost(self) -> int:
         return 0

@@ -26,7 +26,6 @@ class ClusterNode:
     address: str = ""
     cpus: float = 0.0
     gpus: float = 0.0
-    store_bytes: int = 0  # the size of its object store
     role: str = TRAINING
 
 

@@ -48,7 +48,6 @@ from workflow.runtime.executor import (
 from workflow.runtime.head_monitor import HeadMonitor
 from workflow.runtime.node_monitor import NodeMonitor
 from workflow.runtime.placement import (
-    PAIRED,
     READERS,
     ROLE,
     SHARED,
@@ -337,7 +336,6 @@ class RayExecutor:
         self._excluded: set[tuple[str, str]] = set()  # GPUs, as (host, ID)
         self._placeholders: set[ActorHandle] = set()  # the empty actors that hold them
         self._local_writer = False
-        self._store_bytes = self.cluster_nodes()[0].store_bytes
         self._spill_folder: Path | None = None
         self._fatal: ConfigError | None = None  # raised by the next `wait`
         self._dead_before = self._dead = self._dead_now = 0 if self._alone else _dead_nodes()
@@ -372,7 +370,6 @@ class RayExecutor:
                 address=node["NodeManagerAddress"],
                 cpus=node["Resources"].get("CPU", 0),
                 gpus=node["Resources"].get("GPU", 0),
-                store_bytes=int(node["Resources"].get("object_store_memory", 0)),
                 role=node.get("Labels", {}).get(ROLE, TRAINING),
             )
             for node in ray.nodes()  # type: ignore[no-untyped-call]
@@ -457,22 +454,10 @@ class RayExecutor:
             self._cluster, self._listed_at = self.cluster_nodes(), time.monotonic()
         self._moved |= {(name, host) for host in self.avoided}
         home = self._homes[name] = pinned or self._preferred_place(name, kind)
-        if kind in PAIRED:
-            self._measure_stores()
         if home is None or len(self._cluster) == 1:
             return {}
         # Ray places an actor that reserves nothing at random, so reserve a byte.
         return {"scheduling_strategy": ray_start.on_node(home.id, strict=bool(pinned)), "memory": 1}
-
-    def _measure_stores(self) -> None:
-        """Add up the stores of the live nodes on which learners or replay shards were placed."""
-        homes = (home for name, home in self._homes.items() if name.startswith(PAIRED))
-        used = {home.id for home in homes if home is not None}
-        sizes = [node.store_bytes for node in self._cluster if node.id in used]
-        self._store_bytes = sum(sizes) or self._store_bytes
-
-    def store_bytes(self) -> int:
-        return self._store_bytes
 
     def lacks(self, nodes: Mapping[str, int]) -> str:
         """Describe the resources that are short for these actor counts by kind, or return "".
