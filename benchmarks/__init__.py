@@ -2,6 +2,6 @@
 table and returns rows {"case", "unit", "billow", "peer", "peer_value", "ratio"}; a ratio above 1
 means that Billow is better."""
 
-from workflow import _compat
+from workflow import compat
 
-_compat.install(__name__)
+compat.install(__name__)

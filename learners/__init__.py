@@ -2,6 +2,6 @@
 gradients. `workflow` loads them by the names given in a config.
 """
 
-from workflow import _compat
+from workflow import compat
 
-_compat.install(__name__)
+compat.install(__name__)

@@ -44,7 +44,7 @@ from learners.networks import (
 from learners.rollout import input_frames, roll_out
 from learners.state.snapshots import with_weights
 from workflow import plugins, ragged
-from workflow._compat import canonical_specs
+from workflow.compat import canonical_specs
 from workflow.digests import digest_of_weights
 from workflow.errors import CheckpointError, ConfigError, DataError
 from workflow.state.checkpoint import (

@@ -4,8 +4,8 @@ persists progress, and `driver` runs them on an executor from `runtime`. The pub
 `billow`.
 """
 
-from workflow import _compat
+from workflow import compat
 
 __all__ = ["load_run"]  # imported on first use, through the alias table
 
-_compat.install(__name__)
+compat.install(__name__)

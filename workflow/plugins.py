@@ -28,6 +28,7 @@ from typing import Any
 
 from pydantic import PydanticUserError, TypeAdapter, ValidationError
 
+from workflow.compat.keywords import current_keywords
 from workflow.errors import ConfigError
 
 PLAIN = {  # clearer messages for some of pydantic's error types
@@ -428,6 +429,10 @@ def _plain(value: Any, where: str) -> Any:
 
 def construct(factory: type[Any], values: Mapping[str, Any], where: str) -> Any:
     """Create a dataclass from plain values, validating each against the type of its field."""
+    try:
+        values = current_keywords(factory, values)
+    except ValueError as e:
+        raise ConfigError(f"{where}: {e}") from e
     hints = typing.get_type_hints(factory)
     known = {f.name: f for f in dataclasses.fields(factory) if f.init}
     for key in values:

@@ -33,10 +33,10 @@ from learners.reducers import mean
 from learners.reducers.averager import Averager
 from learners.testing.averaging import SimulatedPeers
 from learners.testing.voting import StepFaults
-from workflow._legacy.aggregation.base import StepGradients
-from workflow._legacy.aggregation.sharded import ShardedAggregator
 from workflow.averaging import Averaging, Direct, Grid, Mesh, Ring
 from workflow.averaging.plans import LinkCosts, traffic
+from workflow.compat.adapters.training.aggregation.base import StepGradients
+from workflow.compat.adapters.training.aggregation.sharded import ShardedAggregator
 from workflow.runtime.dispatcher import Dispatcher, DriverContext, RestartBudget
 from workflow.runtime.executor import Executor
 from workflow.runtime.ray_executor import RayExecutor

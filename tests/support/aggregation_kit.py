@@ -7,10 +7,13 @@ import numpy as np
 
 from learners.reducers.averager import Averager
 from tests.support.fake_clock import FakeClock
-from workflow._legacy.aggregation import sharded
-from workflow._legacy.aggregation.base import StepGradients
-from workflow._legacy.aggregation.sharded import AggregationAttempt, ShardedAggregator
 from workflow.averaging import Direct
+from workflow.compat.adapters.training.aggregation import sharded
+from workflow.compat.adapters.training.aggregation.base import StepGradients
+from workflow.compat.adapters.training.aggregation.sharded import (
+    AggregationAttempt,
+    ShardedAggregator,
+)
 from workflow.errors import NodeLost
 from workflow.runtime.dispatcher import Dispatcher, DriverContext, RestartBudget
 from workflow.runtime.executor import InlineExecutor

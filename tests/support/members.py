@@ -20,11 +20,11 @@ from types import SimpleNamespace
 import psutil
 import torch
 
-from learners._legacy.on_device import NcclTransport
 from learners.peers.distributed import GlooTransport
 from learners.peers.multi_link import MultiLinkTransport
 from learners.peers.shared_memory import SharedMemoryTransport
 from workflow.averaging.schemes import GroupSpec
+from workflow.compat.adapters.on_device import NcclTransport
 
 PATIENCE_S = 60
 NEVER_S = 3600  # a test that depends on this timeout fails

@@ -1,18 +1,21 @@
 """Module paths and names of earlier releases resolve to the current objects."""
 
+import inspect
 import json
 import pickle
 import subprocess
 import sys
+from dataclasses import dataclass, replace
 from importlib import import_module
 from pathlib import Path
 from pkgutil import resolve_name
-from types import SimpleNamespace
+from types import ModuleType, SimpleNamespace
 
 import pytest
 
 from tests.support.runs import small_config
-from workflow import _compat, plugins
+from workflow import compat, plugins
+from workflow.compat.keywords import accept_old_keywords
 from workflow.driver import resume
 from workflow.driver.plan import plan
 from workflow.errors import ConfigError
@@ -28,8 +31,8 @@ def python(*arguments):
 
 
 def test_module_aliases_point_to_files_and_hide_none():
-    for old in _compat.MODULES:
-        new = ROOT / _compat.canonical(old).replace(".", "/")
+    for old in compat.MODULES:
+        new = ROOT / compat.canonical(old).replace(".", "/")
         assert new.with_suffix(".py").is_file() or (new / "__init__.py").is_file(), old
         assert not (ROOT / f"{old.replace('.', '/')}.py").exists(), old
 
@@ -39,7 +42,7 @@ def test_every_old_name_is_the_current_object():
     python(
         "-c",
         "from pkgutil import resolve_name\n"
-        "from workflow._compat import NAMES, canonical\n"
+        "from workflow.compat import NAMES, canonical\n"
         "for old in NAMES: assert resolve_name(old) is resolve_name(canonical(old)), old",
     )
 
@@ -89,7 +92,7 @@ def test_a_package_that_replaced_a_module_suggests_its_names():
 def test_only_known_use_paths_are_canonicalised():
     old, new = "learners.choices:ByLoss", "learners.replay_policies:ByLoss"
     given = {"use": "mine:Exam", "label": old, "inner": [{"use": old}]}
-    assert _compat.canonical_specs(given) == {**given, "inner": [{"use": new}]}
+    assert compat.canonical_specs(given) == {**given, "inner": [{"use": new}]}
 
 
 @pytest.mark.parametrize(
@@ -105,3 +108,37 @@ def test_resume_accepts_either_spelling(tmp_path, saved_as, resumed_as):
     resume.check_compatible(planned(f"{resumed_as}:Uniform"), saved)
     with pytest.raises(ConfigError, match=r"replay\.keep\.use"):
         resume.check_compatible(planned(f"{resumed_as}:Everyone"), saved)
+
+
+@pytest.fixture
+def renamed_module():
+    module = ModuleType("renamed")
+
+    @dataclass(frozen=True)
+    class Rule:
+        max_byzantine: int = 1
+
+        def tolerates(self, gradients):
+            return gradients > 2 * self.max_byzantine
+
+    module.Rule = Rule
+    module.ratio = lambda gradients, *, max_byzantine: max_byzantine / gradients
+    accept_old_keywords(module, "Rule.tolerates", {"offers": "gradients"})
+    accept_old_keywords(module, "Rule", {"liars": "max_byzantine", "bears": "tolerates"})
+    accept_old_keywords(module, "ratio", {"offers": "gradients", "liars": "max_byzantine"})
+    return module
+
+
+def test_old_keywords_and_attributes_reach_the_new_ones(renamed_module):
+    rule = renamed_module.Rule(liars=2)
+    assert rule == renamed_module.Rule(2)
+    assert (rule.liars, rule.bears(offers=4), rule.tolerates(5)) == (2, False, True)
+    assert replace(rule, liars=3).max_byzantine == 3
+    assert renamed_module.ratio(offers=4, liars=1) == renamed_module.ratio(4, max_byzantine=1)
+    assert [*inspect.signature(renamed_module.Rule).parameters] == ["max_byzantine", "liars"]
+
+
+def test_a_plug_in_takes_one_spelling_of_a_key(renamed_module):
+    assert plugins.construct(renamed_module.Rule, {"liars": "2"}, "rule").max_byzantine == 2
+    with pytest.raises(ConfigError, match="rule: 'liars' and 'max_byzantine' are two spellings"):
+        plugins.construct(renamed_module.Rule, {"liars": 2, "max_byzantine": 3}, "rule")

@@ -22,7 +22,7 @@ from pathlib import Path
 from typing import Any
 
 from workflow import plugins, ragged, stored
-from workflow._compat import canonical_specs
+from workflow.compat import canonical_specs
 from workflow.config.aliases import Spellings
 from workflow.driver.adapters import unwrap_optimizer
 from workflow.driver.context import RunContext

@@ -41,7 +41,7 @@ def build_trainer(
     if config.learners.stages is not None:
         return build_pipeline(driver, plan, feed, inline=actors.inline)
     if why_stepwise(config, plan.averaging):
-        build = plugins.load("workflow._legacy.factory:build_loop", "reducer")
+        build = plugins.load("workflow.compat.adapters.training.factory:build_loop", "reducer")
         trainer: Trainer = build(driver, plan, actors, feed, past)
         return trainer
     learners = LearnerGroup(

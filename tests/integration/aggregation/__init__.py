@@ -1,1 +1,1 @@
-"""Integration tests of `workflow._legacy.aggregation`."""
+"""Integration tests of `workflow.compat.adapters.training.aggregation`."""

@@ -5,8 +5,8 @@ import signal
 import pytest
 
 from benchmarks.aggregation.averaging import COUNT, Rounds
-from workflow._legacy.aggregation.link_probe import LinkProbe
 from workflow.averaging import Cheapest, Grid
+from workflow.compat.adapters.training.aggregation.link_probe import LinkProbe
 from workflow.errors import ConfigError
 from workflow.runtime.executor import InlineExecutor
 from workflow.runtime.ray_executor import RayExecutor

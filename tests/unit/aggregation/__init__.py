@@ -1,1 +1,1 @@
-"""Unit tests of `workflow._legacy.aggregation`."""
+"""Unit tests of `workflow.compat.adapters.training.aggregation`."""

@@ -3,8 +3,8 @@
 from types import SimpleNamespace
 from unittest.mock import Mock
 
-from workflow._legacy.aggregation.base import StepGradients
-from workflow._legacy.aggregation.replicated import ReplicatedAggregator
+from workflow.compat.adapters.training.aggregation.base import StepGradients
+from workflow.compat.adapters.training.aggregation.replicated import ReplicatedAggregator
 from workflow.runtime.executor import ActorHandle
 
 

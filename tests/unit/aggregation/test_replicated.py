@@ -9,9 +9,12 @@ from learners.reducers.averager import Averager
 from learners.reducers.reducer import Reducer
 from learners.reducers.replica import ReplicaReducer
 from tests.support.aggregation_kit import NAMES, Reducing, use_fake_clock
-from workflow._legacy.aggregation.replicated import ReplicaGroupAggregator, ReplicatedAggregator
-from workflow._legacy.aggregation.sharded import ShardedAggregator
 from workflow.averaging import Direct
+from workflow.compat.adapters.training.aggregation.replicated import (
+    ReplicaGroupAggregator,
+    ReplicatedAggregator,
+)
+from workflow.compat.adapters.training.aggregation.sharded import ShardedAggregator
 from workflow.digests import digest_of
 from workflow.state.journal import Journal
 

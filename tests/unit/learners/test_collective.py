@@ -8,7 +8,6 @@ import pytest
 import torch
 from torch import nn
 
-from learners._legacy.on_device import DeviceAllReduce
 from learners.learner import TorchLearner
 from learners.optimizers import SGD
 from learners.peers import buckets, collective
@@ -22,6 +21,7 @@ from learners.state.layout import FlatLayout
 from learners.testing.peers import local_group, together
 from workflow.averaging.blocks import Block, Contribution, GradientShape, StepReport
 from workflow.averaging.schemes import GLOO_COLLECTIVE, GroupSpec
+from workflow.compat.adapters.on_device import DeviceAllReduce
 from workflow.types import Batch
 
 

@@ -18,8 +18,8 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
-from workflow._legacy.aggregation.base import Aggregator, StepGradients
-from workflow._legacy.learner_group import UpdatedLearnerGroup
+from workflow.compat.adapters.training.aggregation.base import Aggregator, StepGradients
+from workflow.compat.adapters.training.learner_group import UpdatedLearnerGroup
 from workflow.errors import BillowError, NodeLost, PayloadLost
 from workflow.ingest import partition
 from workflow.runtime.dispatcher import DriverContext

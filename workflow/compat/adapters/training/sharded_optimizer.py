@@ -15,7 +15,11 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any
 
-from workflow._legacy.aggregation.base import Aggregator, StepGradients, WeightShards
+from workflow.compat.adapters.training.aggregation.base import (
+    Aggregator,
+    StepGradients,
+    WeightShards,
+)
 from workflow.errors import BillowError, PayloadLost
 from workflow.runtime.dispatcher import DriverContext
 from workflow.runtime.executor import ActorHandle, RefList, object_exists

@@ -1,5 +1,5 @@
 """The training loop of earlier releases, in which the driver coordinates every step.
 
-It keeps their classes importable; see workflow/_compat.py. Only the settings named by
+It keeps their classes importable; see workflow/compat/. Only the settings named by
 `workflow.driver.topology.why_stepwise` still run it.
 """

@@ -16,7 +16,7 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any
 
-from workflow._legacy.aggregation.base import (
+from workflow.compat.adapters.training.aggregation.base import (
     Aggregator,
     ReplicatedUpdate,
     StepGradients,
@@ -25,7 +25,7 @@ from workflow._legacy.aggregation.base import (
     request_reduce,
     start_reducer,
 )
-from workflow._legacy.aggregation.sharded import ShardedAggregator
+from workflow.compat.adapters.training.aggregation.sharded import ShardedAggregator
 from workflow.digests import digest_of
 from workflow.errors import BillowError, PayloadLost, QuorumError
 from workflow.runtime.dispatcher import DriverContext

@@ -17,7 +17,9 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
-from workflow._legacy.aggregation.base import (
+from workflow.averaging.plans import AllReducePlan, LinkCosts, execute_plan
+from workflow.averaging.strategies import Averaging, Direct
+from workflow.compat.adapters.training.aggregation.base import (
     Aggregator,
     StepGradients,
     drop_lost_gradients,
@@ -25,9 +27,7 @@ from workflow._legacy.aggregation.base import (
     remove_lost_reducer,
     start_reducer,
 )
-from workflow._legacy.aggregation.link_probe import LinkProbe
-from workflow.averaging.plans import AllReducePlan, LinkCosts, execute_plan
-from workflow.averaging.strategies import Averaging, Direct
+from workflow.compat.adapters.training.aggregation.link_probe import LinkProbe
 from workflow.errors import BillowError, PayloadLost
 from workflow.runtime.dispatcher import DriverContext
 from workflow.runtime.executor import ActorFuture, ActorHandle, RefList, object_exists

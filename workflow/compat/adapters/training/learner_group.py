@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from functools import cached_property, partial
 from typing import Any
 
-from workflow._legacy.aggregation.base import UpdateBroadcast
+from workflow.compat.adapters.training.aggregation.base import UpdateBroadcast
 from workflow.errors import BillowError, PayloadLost, QuorumError
 from workflow.runtime.executor import ActorFuture, ActorHandle
 from workflow.training.learner_group import LearnerGroup, LearnerMember, WeightShards

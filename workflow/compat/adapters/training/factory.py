@@ -7,12 +7,15 @@ from functools import partial
 from typing import Any
 
 from workflow import plugins
-from workflow._legacy.aggregation.base import Aggregator, SingleAggregator
-from workflow._legacy.aggregation.replicated import ReplicaGroupAggregator, ReplicatedAggregator
-from workflow._legacy.aggregation.sharded import ShardedAggregator
-from workflow._legacy.learner_group import UpdatedLearnerGroup
-from workflow._legacy.loop import TrainingLoop
-from workflow._legacy.sharded_optimizer import ShardedOptimizer
+from workflow.compat.adapters.training.aggregation.base import Aggregator, SingleAggregator
+from workflow.compat.adapters.training.aggregation.replicated import (
+    ReplicaGroupAggregator,
+    ReplicatedAggregator,
+)
+from workflow.compat.adapters.training.aggregation.sharded import ShardedAggregator
+from workflow.compat.adapters.training.learner_group import UpdatedLearnerGroup
+from workflow.compat.adapters.training.loop import TrainingLoop
+from workflow.compat.adapters.training.sharded_optimizer import ShardedOptimizer
 from workflow.driver.factory import ActorFactory
 from workflow.driver.plan import Plan
 from workflow.driver.training import make_coordinator

@@ -1,0 +1,52 @@
+"""Released names of validation, evaluation and inference."""
+
+MODULES: dict[str, str] = {
+    "learners.evaluation.guesses": "learners.evaluation.predictors",
+    "learners.evaluation.judgement": "learners.evaluation.evaluator",
+    "learners.evaluation.measures": "learners.evaluation.metrics",
+    "learners.evaluation.pictures": "learners.evaluation.plots",
+    "workflow.driver.checkpoint_samples": "workflow.evaluation.checkpoint_samples",
+    "workflow.driver.evaluate": "workflow.evaluation.evaluate",
+    "workflow.driver.evaluate_fields": "workflow.evaluation.evaluate_fields",
+    "workflow.driver.export": "workflow.evaluation.export",
+    "workflow.evaluate": "workflow.driver.evaluate",
+    "workflow.exam": "workflow.training.validation",
+    "workflow.heldout": "workflow.training.held_out",
+}
+
+NAMES: dict[str, str] = {
+    "learners.evaluation.baselines:Known": "TrainingSet",
+    "learners.evaluation.baselines:Linear": "RidgeBaseline",
+    "learners.evaluation.baselines:Nearest": "NearestSampleBaseline",
+    "learners.evaluation.baselines:RegionMean": "RegionMeanBaseline",
+    "learners.evaluation.baselines:applied": "apply_ridge",
+    "learners.evaluation.evaluator:COLUMNS": "learners.evaluation.results:COLUMNS",
+    "learners.evaluation.evaluator:Judgement": "Evaluation",
+    "learners.evaluation.evaluator:Row": "learners.evaluation.results:Row",
+    "learners.evaluation.evaluator:Seen": "learners.evaluation.results:BoxResult",
+    "learners.evaluation.evaluator:judge": "evaluate_predictors",
+    "learners.evaluation.evaluator:measured": "compute_errors",
+    "learners.evaluation.metrics:covered": "coverage",
+    "learners.evaluation.metrics:direction_right": "direction_accuracy",
+    "learners.evaluation.metrics:nominal": "nominal_coverage",
+    "learners.evaluation.metrics:outer": "tail_count",
+    "learners.evaluation.metrics:width": "interval_width",
+    "learners.evaluation.predictors:Again": "ResamplingPredictor",
+    "learners.evaluation.predictors:Decoded": "AutoencoderPredictor",
+    "learners.evaluation.predictors:Guess": "Prediction",
+    "learners.evaluation.predictors:Guesser": "Predictor",
+    "learners.evaluation.predictors:Scale": "Scaler",
+    "learners.evaluation.predictors:Trained": "ModelPredictor",
+    "learners.evaluation.regions:order": "region_sort_key",
+    "learners.learner:Learner": "TorchLearner",
+    "workflow.driver.evaluate:Trained": "TrainedRun",
+    "workflow.driver.evaluate:find": "find_trained_run",
+    "workflow.driver.evaluate:frames_of": "read_frames",
+    "workflow.driver.evaluate:recordings": "find_recordings",
+    "workflow.driver.evaluate:samples_of": "make_samples",
+    "workflow.training.held_out:Window": "HeldOutWindow",
+    "workflow.training.validation:Exam": "Validator",
+    "workflow.training.validation:mean": "mean_losses",
+}
+
+KEYWORDS: dict[str, dict[str, str]] = {}
