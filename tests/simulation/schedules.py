@@ -25,7 +25,7 @@ from tests.simulation import defects
 from tests.simulation.cluster import SimulatedCluster, Stuck
 from tests.support.runs import small_config
 from workflow.digests import digest_of_weights
-from workflow.driver import checkpointer, sources
+from workflow.driver import snapshot, sources
 from workflow.driver.folder import make_run_folder
 from workflow.driver.plan import plan
 from workflow.driver.run import Run
@@ -246,7 +246,7 @@ def execute(schedule, place):
         for module in timed_modules():
             patch.setattr(module, "time", cluster)
         patch.setattr(worker, "make_transport", cluster.make_transport)
-        patch.setattr(checkpointer, "ThreadPoolExecutor", Immediate)
+        patch.setattr(snapshot, "ThreadPoolExecutor", Immediate)
         patch.setattr(TorchLearner, "evaluate", counting_steps(TorchLearner.evaluate))
         patch.setattr("secrets.token_hex", lambda: str(schedule.seed))
         if defect:

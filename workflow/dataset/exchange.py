@@ -72,6 +72,10 @@ class BatchExchange:
             self._wanted_at = time.monotonic()
             self._changed.notify_all()
 
+    def served(self) -> int:
+        """Return the number of steps so far."""
+        return self._steps
+
     def unread(self) -> tuple[int, dict[int, Sequence[Any]]]:
         """Return the number of steps so far, and the steps that some rank has yet to read."""
         with self._changed:

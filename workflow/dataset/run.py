@@ -5,28 +5,30 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
 
 import numpy as np
 
+from workflow.dataset.delivery import BatchDelivery
 from workflow.dataset.exchange import BatchExchange
-from workflow.dataset.state import DatasetCheckpoint, unread_steps, write_state
+from workflow.dataset.state import (
+    DatasetCheckpoint,
+    DatasetCheckpointer,
+    StateRequests,
+    unread_steps,
+)
 from workflow.driver import resume, sources
 from workflow.driver.bottleneck import BottleneckMeter
+from workflow.driver.conclusion import DRAIN_S
 from workflow.driver.factory import ActorFactory
 from workflow.driver.plan import Plan
-from workflow.driver.run import DRAIN_S, Run
-from workflow.errors import BillowError, CheckpointError, PayloadLost
-from workflow.recipes import BatchRecipe
+from workflow.driver.run import BaseRun
 from workflow.runtime.dispatcher import DriverContext
-from workflow.runtime.executor import ActorHandle
 from workflow.state.checkpoint import FOLDER
-from workflow.training.batch_scheduler import BatchScheduler, PreparedStep
-from workflow.training.protocols import Trainer
-from workflow.types import Array, Batch, Key, Sample
+from workflow.types import Array, Batch, Sample
 
 POLL_S = 0.005
 IDLE_TURNS = 8  # passes of the loop without progress before it starts to sleep
@@ -67,40 +69,13 @@ class WholeSampleShard:
             self._shard.load_state(state)
 
 
-@dataclass
-class Progress:
-    """The part of `Trainer` that the source supervisor and the summary read."""
-
-    feed: BatchScheduler
-    steps: int = 0
-    skipped: int = 0
-    lost: int = 0
-    redrawn: int = 0
-    last_skip: str = "a rank's batch was lost"
-    waited_s: float = 0.0
-    first_step_at: float | None = None  # time.time()
-    suspects: dict[str, str] = field(default_factory=dict)
-
-    def idle(self) -> bool:
-        return self.feed.idle()
-
-    def state(self) -> dict[str, Any]:
-        since = self.first_step_at
-        trained_s = None if since is None else time.time() - since
-        counters = {name: getattr(self, name) for name in ("steps", "skipped", "waited_s")}
-        return {**counters, "trained_s": trained_s}
-
-    def load_state(self, state: Mapping[str, Any]) -> None:
-        self.steps, self.skipped = state["steps"], state["skipped"]
-        self.waited_s = state["waited_s"]
-        if state["trained_s"] is not None:
-            self.first_step_at = time.time() - state["trained_s"]
-
-
-class DatasetRun(Run):
+class DatasetRun(BaseRun):
     """Puts (batch, moments) pairs into `exchange` as the ranks request them.
 
     With `saved`, it continues that checkpoint, and the ranks begin with step `first`.
+
+    Attributes:
+        closed: Why the run should stop; set by another thread.
     """
 
     def __init__(
@@ -116,29 +91,27 @@ class DatasetRun(Run):
         super().__init__(plan, folder, inline=not ray, signals=True, saved=saved)
         self.exchange = BatchExchange(plan.config.parts, first)
         self.meter = BottleneckMeter(self, inline=not ray, overlapping=True)
-        self._checkpoint: DatasetCheckpoint | None = None  # the newest
-        if saved is not None:
-            for batches in unread_steps(saved, first=first, ranks=plan.config.parts):
-                self.exchange.put(batches)
-            token, steps = saved.facts["token"], saved.facts["step"]
-            self._checkpoint = DatasetCheckpoint(folder / FOLDER / saved.path.name, token, steps)
-        self._served = 0 if saved is None else saved.facts["step"]  # until `training` is restored
-        self._gathered: tuple[list[Any], list[Batch]] | None = None  # references, and values
-        self._saving = threading.Condition()
-        self._save_asked = self._over = False
-        self._save_error = ""
+        self.closed = ""
         self._restored = threading.Event()  # `held_out` is complete
+        self._validation_lock = threading.Lock()
+        self._progress = (0, 0)  # steps and iterations at the last pass of the loop
+        self._idle_turns = 0
+        newest = None
         if saved is None:
             self._restored.set()
-        self.closed = ""  # why the run should stop; set by another thread
-        self._windows_lock = threading.Lock()
+        else:
+            for batches in unread_steps(saved, first=first, ranks=plan.config.parts):
+                self.exchange.put(batches)
+            path = folder / FOLDER / saved.path.name
+            newest = DatasetCheckpoint(path, saved.facts["token"], self.exchange.served())
+        self._requests = StateRequests(newest)
 
     def held_out(self, moments: Mapping[str, Array]) -> dict[str, Array]:
         """Return all validation samples, normalised. Any thread may call this."""
         if self.plan.normaliser is not None and not moments:
             return {}
         self._restored.wait()
-        with self._windows_lock:
+        with self._validation_lock:
             windows = [*self.exam.windows.arrays(moments, rows=self.config.held_out.keep).values()]
         names = windows[0] if windows else ()
         return {name: np.concatenate([window[name] for window in windows]) for name in names}
@@ -151,40 +124,15 @@ class DatasetRun(Run):
         Raises:
             CheckpointError: It could not be written.
         """
-        with self._saving:
-            steps = self._served
-            if steps and not self._covers(steps):
-                self._save_asked = True
-                self._saving.wait_for(lambda: self._over or not self._save_asked)
-            if steps and not self._covers(steps):
-                why = self._save_error or f"the run failed: {self.reason}"
-                raise CheckpointError(f"Cannot save the state of the dataset: {why}")
-            return self._checkpoint
+        return self._requests.wait_for(self.exchange.served())
 
     def go(self) -> dict[str, Any]:
         try:
             return super().go()
         finally:
             self._restored.set()
-            with self._saving:
-                self._over = True
-                self._saving.notify_all()
-
-    def _covers(self, steps: int) -> bool:
-        return self._checkpoint is not None and self._checkpoint.steps >= steps
-
-    def _save(self) -> None:
-        """Write a checkpoint, unless this step has one: the ranks may hold states that name it."""
-        with self._saving:
-            try:
-                if self._served and not self._covers(self._served):
-                    with self._windows_lock:
-                        self._checkpoint = write_state(self, self.exchange)
-            except BillowError as e:
-                self._save_error = str(e)
-                self.journal.write("checkpoint/refused", why=str(e))
-            self._save_asked = False
-            self._saving.notify_all()
+            why = self.keeper.error if self.keeper else ""
+            self._requests.refuse(why or f"the run failed: {self.reason}", for_good=True)
 
     def connecting(self) -> bool:
         """Return whether the loop may be blocked in opening the stream."""
@@ -196,88 +144,45 @@ class DatasetRun(Run):
         return sources.make_source(self.plan, self.folder, inline=inline)
 
     def _build_training(self, driver: DriverContext, nodes: ActorFactory) -> None:
-        self.training = cast(Trainer, Progress(self.feed))
-
-    def _training_actors(self) -> list[ActorHandle]:
-        return []
+        self.training = BatchDelivery(driver, self.feed, self.exchange)
 
     def _train(self) -> None:
         if self._saved is not None:
-            with self._windows_lock:
+            with self._validation_lock:
                 resume.restore_data(self, self._saved)
         self._restored.set()
-        self._heartbeat.by_itself = False
-        idle = 0
-        while not self._finished():
-            before = self.training.steps, self.intake.iterations
-            wanted = self.exchange.wanted()
-            self._turn()
-            idle = idle + 1 if before == (self.training.steps, self.intake.iterations) else 0
-            if idle > IDLE_TURNS and wanted:
-                time.sleep(POLL_S)
-            elif idle > IDLE_TURNS:
-                self.exchange.wanted(POLL_S)
-        self._heartbeat.by_itself = True
+        self.keeper = DatasetCheckpointer(
+            self, self.exchange, self._requests, self._validation_lock
+        )
+        self._loop()
         self._leave_stream(self.host)
         until = self.inbox.now() + DRAIN_S
         while self.inbox.busy() and self.inbox.now() < until:
             self.inbox.turn(POLL_S)
-        self._save()  # for a `state_dict` after the end
+        self.keeper.finish()  # for a `state_dict` after the end
 
-    def _turn(self) -> None:
-        if self._save_asked:
-            self._save()
-        if self.exchange.wanted():
-            self._deliver()
-        elif coming := self.feed.peek(1):
-            self._batches_of(coming[0])  # while the ranks compute
-        self._stop.waiting = self.inline and not self.intake.iterations
-        self.meter.time("produce", self.epochs.produce)
-        self._feed()
-        self.intake.turn()
-        self._stop.waiting = False
-        self.meter.turn(waiting=self.exchange.wanted())
+    def _nothing_to_save(self) -> bool:
+        return not self.intake.iterations
+
+    def _wait(self) -> None:
+        """Poll, because no call completes when a rank requests a batch."""
+        progress = (self.training.steps, self.intake.iterations)
+        self._idle_turns = self._idle_turns + 1 if progress == self._progress else 0
+        self._progress = progress
+        if self._idle_turns > IDLE_TURNS:
+            if self.exchange.wanted():
+                time.sleep(POLL_S)
+            else:
+                self.exchange.wanted(POLL_S)
         self.inbox.turn(0.0)
-        with self._windows_lock:
+
+    def _supervise(self) -> None:
+        with self._validation_lock:
             self._supervise_source()
         self._heartbeat.turn()
 
-    def _deliver(self) -> None:
-        """Pass on the next step. If a lost shard left one rank without a batch, all skip it."""
-        step = self.feed.take()
-        if step is None:
-            return
-        batches, self._gathered = self._batches_of(step), None
-        if len(batches) < self.config.parts:
-            self.training.steps += 1
-            self.training.skipped += 1
-            return
-        self._served = self.training.steps + 1  # before a rank can ask for a state after it
-        if self.training.first_step_at is not None:
-            self.training.waited_s += self.exchange.waited_s()
-        self.exchange.put([(batch, step.manifests[0]["moments"]) for batch in batches])
-        for batch in batches:
-            rows = [Key(*row) for row in batch.rows]
-            self.ledger.trained(rows[: batch.from_now], rows[batch.from_now :])
-        self.journal.write("dataset/step", step=self.training.steps)
-        self.training.steps += 1
-        self.training.first_step_at = self.training.first_step_at or time.time()
-
-    def _batches_of(self, step: PreparedStep) -> list[Batch]:
-        """Return a step's batches, or none if any was lost. They are gathered only once."""
-        references = [batch for _, batch in sorted(step.batches.items())]
-        known = self._gathered
-        if known is None or [*map(id, known[0])] != [*map(id, references)]:
-            try:
-                fetched = map(self.host.fetch, references)
-                batches = [b.gather() if isinstance(b, BatchRecipe) else b for b in fetched]
-            except PayloadLost:
-                batches = []
-            known = self._gathered = references, batches
-        return known[1]
-
     def _finished(self) -> bool:
         if self.closed or self.stop_asked:
-            self.status, self.reason = "stopped", self.closed or f"by {self.stop_asked}"
+            self._set_outcome("stopped", self.closed or f"by {self.stop_asked}")
             return True
         return self._exhausted()

@@ -7,25 +7,21 @@ but some rank has not read yet, so that one checkpoint serves the position of ev
 from __future__ import annotations
 
 import secrets
-from collections.abc import Mapping
+import threading
+from collections.abc import Mapping, Sequence
+from contextlib import AbstractContextManager
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
 from workflow.dataset.exchange import BatchExchange
 from workflow.driver import resume
-from workflow.driver.checkpointer import batch_to_arrays, data_state
-from workflow.driver.context import RunContext
+from workflow.driver.context import DataContext
 from workflow.driver.plan import Plan
-from workflow.driver.shard_io import ShardIO
-from workflow.errors import CheckpointError, NodeLost
-from workflow.runtime.executor import gather_results
+from workflow.driver.snapshot import DataSnapshot, SnapshotWriter, batch_to_arrays, with_prefixes
+from workflow.errors import BillowError, CheckpointError
 from workflow.state.checkpoint import FOLDER, ResumeState, list_checkpoints, write_checkpoint
-from workflow.state.ledger import LedgerTable
 from workflow.types import Array
-
-ATTEMPTS = 3  # to get the state of every replay shard
-POLL_S = 0.005
 
 
 @dataclass(frozen=True)
@@ -34,57 +30,141 @@ class DatasetCheckpoint:
 
     path: Path
     token: str
-    steps: int
+    served: int  # the steps that it covers
 
 
-def write_state(run: RunContext, exchange: BatchExchange) -> DatasetCheckpoint:
-    """Write a checkpoint from the run's own thread. Raise a BillowError if that fails."""
-    parts = _shard_states(run)
-    run.exam.windows.collect(run.host, run.feed.held_out)
-    parts["ledger"] = LedgerTable().of(run.ledger)
-    parts["held_out"] = run.exam.state()
-    parts["windows"] = run.intake.under_way.windows_state()
-    for name, batch in run.feed.batches().items():
-        parts[f"batches/{name}"] = batch_to_arrays(run.host.fetch(batch))
-    plain = data_state(run)
-    for prepared in plain["feed"]["prepared"]:  # the statistics in a manifest are not JSON
-        for part, manifest in prepared["manifests"].items():
-            prepared["manifests"][part] = manifest = {**manifest}
-            parts[f"moments/{prepared['step']}/{part}"] = manifest.pop("moments", {})
-    served, unread = exchange.unread()
-    for step, batches in unread.items():
+class StateRequests:
+    """Lets the threads of the ranks wait for a checkpoint, which the run's thread takes."""
+
+    def __init__(self, newest: DatasetCheckpoint | None) -> None:
+        self._changed = threading.Condition()
+        self._newest = newest
+        self._wanted = 0  # the steps that a checkpoint must cover
+        self._error = ""
+        self._closed = False
+
+    def covers(self, served: int) -> bool:
+        """Return whether so many steps need no new checkpoint."""
+        return served <= (self._newest.served if self._newest else 0)
+
+    def pending(self) -> bool:
+        """Return whether a rank waits for a checkpoint."""
+        return not self.covers(self._wanted)
+
+    def wait_for(self, served: int) -> DatasetCheckpoint | None:
+        """Return a checkpoint that covers so many steps, or None for no steps.
+
+        Raises:
+            CheckpointError: It could not be written.
+        """
+        with self._changed:
+            self._wanted = max(self._wanted, served)
+            self._changed.wait_for(
+                lambda: self.covers(served) or self._wanted < served or self._closed
+            )
+            if not self.covers(served):
+                raise CheckpointError(f"Cannot save the state of the dataset: {self._error}")
+            return self._newest
+
+    def fulfil(self, checkpoint: DatasetCheckpoint) -> None:
+        """Publish a new checkpoint."""
+        with self._changed:
+            self._newest = checkpoint
+            self._changed.notify_all()
+
+    def refuse(self, why: str, *, for_good: bool = False) -> None:
+        """Fail the pending requests and, `for_good`, all that need a new checkpoint."""
+        with self._changed:
+            self._error = why
+            self._wanted = 0
+            self._closed = for_good
+            self._changed.notify_all()
+
+
+@dataclass(eq=False, kw_only=True)
+class DatasetSnapshot(DataSnapshot):
+    """A snapshot with the steps that some rank has yet to read."""
+
+    served: int
+    unread: Mapping[int, Sequence[Any]]  # each rank's (batch, moments), by step
+
+
+class DatasetCheckpointer(SnapshotWriter[DatasetSnapshot]):
+    """Writes a checkpoint when a rank asks for its state, and at the end.
+
+    A step gets at most one, because the ranks may hold states that name it.
+
+    Args:
+        run: The run.
+        exchange: Holds the served steps.
+        requests: The ranks' requests.
+        validation_lock: Guards the validation samples, which the ranks' threads also read.
+    """
+
+    def __init__(
+        self,
+        run: DataContext,
+        exchange: BatchExchange,
+        requests: StateRequests,
+        validation_lock: AbstractContextManager[Any],
+    ) -> None:
+        super().__init__(run)
+        self._exchange = exchange
+        self._requests = requests
+        self._validation_lock = validation_lock
+
+    def _overdue(self) -> bool:
+        return self._requests.pending()
+
+    def _can_take_final(self) -> bool:
+        return not self._requests.covers(self._exchange.served())
+
+    def _take(self, *, final: bool) -> None:
+        with self._validation_lock:
+            super()._take(final=final)
+
+    def _extend(self, data: DataSnapshot, *, final: bool) -> DatasetSnapshot:
+        served, unread = self._exchange.unread()
+        return DatasetSnapshot(**vars(data), served=served, unread=unread)
+
+    def _write(self, snapshot: DatasetSnapshot) -> None:
+        run = self._data
+        token = secrets.token_hex(8)
+        try:
+            arrays = snapshot.arrays(run.host.fetch) | _own_arrays(snapshot)
+            plain = {**snapshot.plain, "served": snapshot.served, "order": [*arrays]}
+            path = write_checkpoint(
+                run.folder / FOLDER,
+                step=snapshot.step,
+                state={},
+                moments=snapshot.moments,
+                facts={"token": token, "kept": resume.fixed_settings(run.plan)},
+                keep=len(list_checkpoints(run.folder)) + 1,  # the user may hold any of the states
+                rest=ResumeState(arrays=arrays, plain=plain),
+                run_tasks=self._shard_io.run,
+            )
+        except BillowError as e:
+            self._refuse(e)
+            self._requests.refuse(str(e))
+            return
+        self.error = ""
+        run.journal.write("checkpoint/written", value=path.name, step=snapshot.step)
+        self._requests.fulfil(DatasetCheckpoint(path, token, snapshot.served))
+
+
+def _own_arrays(snapshot: DatasetSnapshot) -> dict[str, Array]:
+    """Return the unread batches, and move the statistics out of the manifests, which are JSON."""
+    groups: dict[str, Mapping[str, Array]] = {}
+    for prepared in snapshot.plain["feed"]["prepared"]:
+        manifests = prepared["manifests"]
+        for part in manifests:
+            manifests[part] = {**manifests[part]}  # the scheduler still uses the original
+            groups[f"moments/{prepared['step']}/{part}"] = manifests[part].pop("moments", {})
+    for step, batches in snapshot.unread.items():
         for rank, (batch, moments) in enumerate(batches):
-            parts[f"unread/{step}/{rank}"] = batch_to_arrays(batch)
-            parts[f"unread_moments/{step}"] = moments
-    arrays = {f"{part}/{name}": a for part, held in parts.items() for name, a in held.items()}
-    token = secrets.token_hex(8)
-    path = write_checkpoint(
-        run.folder / FOLDER,
-        step=run.training.steps,
-        state={},
-        moments=run.feed.moments,
-        facts={"token": token, "kept": resume.fixed_settings(run.plan)},
-        keep=len(list_checkpoints(run.folder)) + 1,  # the user may still hold any of the states
-        rest=ResumeState(arrays=arrays, plain={**plain, "served": served, "order": [*arrays]}),
-        run_tasks=ShardIO(run.host).run,
-    )
-    run.journal.write("checkpoint/written", value=path.name, step=run.training.steps)
-    return DatasetCheckpoint(path, token, run.training.steps)
-
-
-def _shard_states(run: RunContext) -> dict[str, Mapping[str, Array]]:
-    """Return the state of each replay shard after its pending calls, replacing dead shards."""
-    for _ in range(ATTEMPTS):
-        while run.inbox.waits_for(run.feed.shards):
-            run.inbox.turn(POLL_S)
-        shards = {f"replay/{part}": shard for part, shard in enumerate(run.feed.shards)}
-        calls = {name: run.host.call(shard, "state") for name, shard in shards.items()}
-        if len(states := gather_results(run.host, calls)) == len(shards):
-            return states
-        for part, (name, shard) in enumerate(shards.items()):
-            if name not in states:
-                run.feed.lose(part, shard, NodeLost(f"{shard.name} did not deliver its state"))
-    raise CheckpointError("A replay shard did not deliver its state. No checkpoint was written.")
+            groups[f"unread/{step}/{rank}"] = batch_to_arrays(batch)
+            groups[f"unread_moments/{step}"] = moments
+    return with_prefixes(groups)
 
 
 def read_state(plan: Plan, state: Mapping[str, Any]) -> resume.LoadedCheckpoint:

@@ -15,7 +15,7 @@ from collections import Counter
 from collections.abc import Callable, Mapping
 from typing import Any, Literal
 
-from workflow.driver.context import RunContext
+from workflow.driver.context import DataContext
 from workflow.state.bottleneck import EVENT, STAGES
 
 SLACK = 0.25
@@ -31,7 +31,7 @@ class BottleneckMeter:
         overlapping: Whether the learners compute while the other stages do.
     """
 
-    def __init__(self, run: RunContext, *, inline: bool, overlapping: bool) -> None:
+    def __init__(self, run: DataContext, *, inline: bool, overlapping: bool) -> None:
         self._run, self._inline, self._overlapping = run, inline, overlapping
         self.earlier: Mapping[str, float] = {}  # seconds by stage, before a resume
         self._timed = {"feed": 0.0, "produce": 0.0}

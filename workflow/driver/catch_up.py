@@ -13,7 +13,6 @@ import logging
 from workflow.driver import resume
 from workflow.driver.context import RunContext
 from workflow.state.journal import read_journal
-from workflow.types import Key
 
 log = logging.getLogger(__name__)
 
@@ -38,13 +37,11 @@ class CatchUp:
 
     def turn(self) -> bool:
         """Enter the steps whose micro-batches are ready, and return whether there were any."""
-        run, before = self._run, self._run.training.steps
+        run = self._run
+        before = run.training.steps
         while self.remain() and (prepared := run.feed.take()) is not None:
-            for manifest in () if prepared.step in self._skipped else prepared.manifests.values():
-                rows, recent = [Key(*row) for row in manifest["rows"]], manifest["from_now"]
-                if run.feed.rewound:
-                    run.ledger.readmit(rows)
-                run.ledger.trained(rows[:recent], rows[recent:])
+            if prepared.step not in self._skipped:
+                run.feed.enter_trained(prepared, prepared.manifests)
             run.training.steps += 1
         return run.training.steps > before
 

@@ -17,7 +17,7 @@ from workflow.state.journal import Journal
 from workflow.state.ledger import Ledger
 from workflow.training.batch_scheduler import BatchScheduler
 from workflow.training.learner_group import LearnerGroup
-from workflow.training.protocols import Trainer
+from workflow.training.protocols import ModelTrainer, Trainer
 from workflow.training.validation import Validator
 
 
@@ -31,8 +31,8 @@ class Meter(Protocol):
     def write(self) -> None: ...
 
 
-class RunContext(Protocol):
-    """The components and results of a run; implemented by `workflow.driver.run.Run`.
+class DataContext(Protocol):
+    """The components and results of any run; implemented by `workflow.driver.run.BaseRun`.
 
     Components are missing if the run failed before it built them.
     """
@@ -54,8 +54,6 @@ class RunContext(Protocol):
     recorders: dict[str, Recorders]
     intake: IngestCoordinator
     feed: BatchScheduler
-    team: LearnerGroup
-    training: Trainer
     exam: Validator
     losses: dict[str, dict[str, float]]
     digests: dict[str, str]
@@ -65,8 +63,23 @@ class RunContext(Protocol):
     @property
     def meter(self) -> Meter: ...
 
+    @property
+    def training(self) -> Trainer: ...
+
+    def divergence(self) -> dict[str, Any] | None:
+        """Return the summary's `divergence`."""
+
     def replaced(self) -> int:
         """Return the number of actors that were replaced."""
 
     def fail(self, reason: str) -> None:
         """Mark the run as failed."""
+
+
+class RunContext(DataContext, Protocol):
+    """Those of a run with learners; implemented by `workflow.driver.run.Run`."""
+
+    team: LearnerGroup
+
+    @property
+    def training(self) -> ModelTrainer: ...

@@ -12,9 +12,10 @@ from functools import partial
 from typing import Any
 
 from workflow.digests import digest_of_weights
-from workflow.driver.checkpointer import LOADS_STATE, Checkpointer, Weights
+from workflow.driver.checkpointer import Checkpointer, Weights
 from workflow.driver.context import RunContext
 from workflow.driver.factory import ActorFactory
+from workflow.driver.snapshot import LOADS_STATE
 from workflow.errors import BillowError
 from workflow.runtime.executor import InlineExecutor, RefList
 from workflow.types import Array

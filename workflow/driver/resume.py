@@ -25,7 +25,7 @@ from workflow import plugins, ragged, stored
 from workflow.compat import canonical_specs
 from workflow.config.aliases import Spellings
 from workflow.driver.adapters import unwrap_optimizer
-from workflow.driver.context import RunContext
+from workflow.driver.context import DataContext, RunContext
 from workflow.driver.folder import make_run_folder
 from workflow.driver.plan import Plan
 from workflow.driver.shard_io import ShardIO
@@ -393,7 +393,7 @@ def restore(run: RunContext, saved: LoadedCheckpoint) -> None:
     run.team.go_on(saved.facts["step"], run.host.keep(saved.state))
 
 
-def restore_data(run: RunContext, saved: LoadedCheckpoint) -> None:
+def restore_data(run: DataContext, saved: LoadedCheckpoint) -> None:
     """Load everything but the state of the learners and reducers."""
     loaded = dataclasses.replace(saved.rest, arrays=ShardIO(run.host).load(saved.rest.arrays))
     saved = dataclasses.replace(saved, rest=loaded)
@@ -425,7 +425,7 @@ def restore_data(run: RunContext, saved: LoadedCheckpoint) -> None:
     _discard_damaged(run, saved)
 
 
-def _discard_damaged(run: RunContext, saved: LoadedCheckpoint) -> None:
+def _discard_damaged(run: DataContext, saved: LoadedCheckpoint) -> None:
     """Count the frames that could not be loaded, and remove their samples from replay."""
     pieces = stored.pieces_in(saved.rest.arrays.values())
     if not (lost := _count_lost(pieces)):
@@ -464,7 +464,7 @@ def resume_event_fields(saved: LoadedCheckpoint) -> dict[str, Any]:
 
 
 def drop_unfinished_boxes(
-    run: RunContext, saved: LoadedCheckpoint, ahead: Iterable[Key] = ()
+    run: DataContext, saved: LoadedCheckpoint, ahead: Iterable[Key] = ()
 ) -> None:
     """Count as lost the boxes of a live stream that were seen but are not in the checkpoint.
 
@@ -489,7 +489,7 @@ def drop_unfinished_boxes(
             run.ledger.end(key, BoxOutcome.LOST, by="run", why=FORGOTTEN)
 
 
-def count_gap(run: RunContext) -> None:
+def count_gap(run: DataContext) -> None:
     """Count as lost the iterations that a live stream sent while the run was stopped.
 
     No reader saw them, so they are inferred from the earlier output period. None are counted if the
@@ -551,7 +551,7 @@ def _batches(saved: LoadedCheckpoint) -> set[str]:
 def batch_from_arrays(
     arrays: Mapping[str, Array], normaliser: Normaliser | None = None
 ) -> Batch | BatchRecipe:
-    """Rebuild a batch from the output of `workflow.driver.checkpointer.batch_to_arrays`."""
+    """Rebuild a batch from the output of `workflow.driver.snapshot.batch_to_arrays`."""
     about = decode_json(arrays["of"])
     rows = tuple(Key(*row) for row in about.pop("rows"))
     data, raw, moments = (

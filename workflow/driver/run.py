@@ -12,7 +12,7 @@ import shutil
 import signal
 import socket
 import time
-from collections import deque
+from abc import ABC, abstractmethod
 from collections.abc import Callable
 from contextlib import nullcontext
 from functools import partial
@@ -22,10 +22,13 @@ from typing import Any
 from workflow.driver import catch_up, ending, ensembles, recording, resume, sources, summary
 from workflow.driver.bottleneck import BottleneckMeter
 from workflow.driver.caches import CacheStarter
-from workflow.driver.checkpointer import LOADS_STATE, Checkpointer
+from workflow.driver.checkpointer import Checkpointer
+from workflow.driver.conclusion import Conclusion
+from workflow.driver.divergence import find_divergence
 from workflow.driver.factory import ActorFactory, stores_frames
 from workflow.driver.plan import Plan
 from workflow.driver.scaling import Scaler
+from workflow.driver.snapshot import LOADS_STATE, SnapshotWriter
 from workflow.driver.source_restarts import SourceSupervisor
 from workflow.driver.telemetry import Telemetry, start_telemetry
 from workflow.driver.training import build_trainer
@@ -39,7 +42,6 @@ from workflow.ingest.ordered import OrderedStages
 from workflow.monitor.memory import MemorySampler
 from workflow.runtime.dispatcher import Dispatcher, DriverContext, RestartBudget
 from workflow.runtime.executor import (
-    RESULT_TIMEOUT_S,
     ActorHandle,
     Executor,
     InlineExecutor,
@@ -53,6 +55,7 @@ from workflow.state.step_log import StepLog
 from workflow.training.batch_scheduler import BatchScheduler
 from workflow.training.pacing import make_pacing
 from workflow.training.previews import predicted_fields
+from workflow.training.protocols import ModelTrainer, Trainer
 from workflow.training.validation import Validator
 from workflow.types import StreamState
 from workflow.utils.limits import with_advice
@@ -65,27 +68,16 @@ log = logging.getLogger(__name__)
 TURN_S = 0.2  # longest wait for a result before timeouts are checked
 DROPS_FROM = 20  # boxes to receive before limits.max_dropped applies
 LEAVE_S = 5.0  # timeout for transform actors to disconnect
-DRAIN_S = 60.0  # timeout for pending calls at the end of a run
-VALIDATION_PATIENCE = 10  # times learners.timeout_s, for the final validation
-SLOW_VALIDATION = "The final validation did not finish. Raise learners.timeout_s if it is slow."
 STATIC_HINT = " If a field is static and written only once, list it in NextStep's 'given'."
 
 
-class Run:
-    """One execution of a plan.
+class BaseRun(ABC):
+    """The life cycle and the main loop of a run. A subclass supplies the trainer.
 
-    Args:
-        plan: The components to run.
-        folder: An existing run folder.
-        inline: Run every actor in the calling thread, without Ray.
-        on_turn: Called on every pass of the main loop.
-        saved: The checkpoint to resume from.
-        past: Step log of an earlier run. Each update then uses the same gradients as it did.
-        signals: Stop with a checkpoint on SIGINT, SIGTERM, SIGUSR1 and SIGUSR2.
-
-    Attributes:
-        refused: Whether it failed because it could not continue from `saved`.
+    For the arguments, see `Run`.
     """
+
+    training: Trainer
 
     def __init__(
         self,
@@ -93,13 +85,13 @@ class Run:
         folder: Path,
         *,
         inline: bool,
-        on_turn: Callable[[], None] = lambda: None,
-        saved: resume.LoadedCheckpoint | None = None,
-        past: StepLog | None = None,
-        signals: bool = False,
+        saved: resume.LoadedCheckpoint | None,
+        signals: bool,
     ) -> None:
-        self.plan, self.folder, self.inline = plan, folder, inline
-        self._on_turn, self._saved, self._past = on_turn, saved, past
+        self.plan = plan
+        self.folder = folder
+        self.inline = inline
+        self._saved = saved
         self.config = plan.config
         self.began = time.time()
         replay = self.config.replay
@@ -114,22 +106,20 @@ class Run:
             model=plan.model,
             history=windows.history if (windows := chains.time_windows(plan.chain)) else 0,
         )
-        self._signals, self._stop = signals, StopRequests()
-        self.status, self.reason = "failed", ""
+        self._signals = signals
+        self._stop = StopRequests()
+        self.status = "failed"
+        self.reason = ""
         self.losses: dict[str, dict[str, float]] = {}
         self.digests: dict[str, str] = {}
         self.peaks: dict[str, int] = {}
         self.damaged_frames = 0
-        self.refused = False
-        self._first_step = None if saved is None else saved.facts["step"]
-        self._restoring = self._feed_failed = False
+        self._feed_failed = False
         self.restarts = RestartBudget(
             limit=self.config.learners.max_restarts,
             progress=lambda: getattr(getattr(self, "training", None), "steps", 0),
         )
-        self._faults = FaultInjector(self.config.faults, self.journal, self._pid)
-        self.keeper: Checkpointer | None = None
-        self._telemetry: Telemetry | None = None
+        self.keeper: SnapshotWriter[Any] | None = None
         self.meter = BottleneckMeter(self, inline=inline, overlapping=not inline)
         self._caches = CacheStarter(folder, self.journal)
         self._memory = MemorySampler(
@@ -177,17 +167,15 @@ class Run:
             if self.status == "ended":
                 self.reason = self.epochs.after_the_end()
         except StopWaiting:
-            self.status, self.reason = "stopped", f"by {self.stop_asked}, before training began"
+            self._set_outcome("stopped", f"by {self.stop_asked}, before training began")
         except BillowError as e:
-            self.status, self.refused = "failed", self._is_refusal(e)
-            self.reason = "\n".join([f"{type(e).__name__}: {e}", *user_lines(e)])
+            self._note_error(e, "\n".join([f"{type(e).__name__}: {e}", *user_lines(e)]))
             log.error("%s", self.reason)
         except Exception as e:  # from a plug-in, or a bug in Billow
-            self.status, self.reason = "failed", describe_error(e)
-            self.refused = self._is_refusal(e)
+            self._note_error(e, describe_error(e))
             log.error("%s", self.reason, exc_info=not user_lines(e))
         except BaseException as e:  # record it in the summary, then propagate
-            self.status, self.reason = "failed", repr(e)
+            self._set_outcome("failed", repr(e))
             raise
         finally:
             self._stop.waiting = False
@@ -200,23 +188,16 @@ class Run:
             self.journal.close()
         return summary
 
-    def advanced(self) -> bool:
-        """Return whether a resumed run has trained beyond its checkpoint."""
-        return self.keeper is not None and (
-            max(self.training.steps, self.keeper.saved_step) > (self._first_step or 0)
-        )
+    def _set_outcome(self, status: str, reason: str) -> None:
+        self.status = status
+        self.reason = reason
 
-    def _is_refusal(self, error: Exception) -> bool:
-        if self._first_step is None or self.advanced():
-            return False
-        unloaded = hasattr(self, "inbox") and bool(self.inbox.raised & LOADS_STATE)
-        return self._restoring or unloaded or isinstance(error, ConfigError | CheckpointError)
+    def _note_error(self, error: Exception, reason: str) -> None:
+        self._set_outcome("failed", reason)
 
     def _close(self, host: Executor | None) -> dict[str, Any]:
         """Stop everything that the run started, then write and return the summary."""
-        steps = [self._faults.close, *([self._telemetry.close] if self._telemetry else [])]
-        steps += [partial(self._leave_stream, host), self.source.stop]
-        for step in [*steps, *([self.keeper.close] if self.keeper else [])]:
+        for step in self._closing_steps(host):
             try:
                 step()
             except Exception as e:  # the summary is still due
@@ -228,6 +209,12 @@ class Run:
             if host is not None:
                 host.close()
             shutil.rmtree(self.folder / "replay", ignore_errors=True)  # samples beyond memory_mb
+
+    def _closing_steps(self, host: Executor | None) -> list[Callable[[], None]]:
+        steps: list[Callable[[], None]] = [partial(self._leave_stream, host), self.source.stop]
+        if self.keeper is not None:
+            steps.append(self.keeper.close)
+        return steps
 
     def ask_to_stop(self, number: int = signal.SIGINT, frame: Any = None) -> None:
         """Stop at the next step boundary with a checkpoint, or at once on a repeated SIGINT."""
@@ -246,7 +233,7 @@ class Run:
         """Mark the run as failed, keeping the reason of an earlier failure."""
         log.error("%s", reason)
         earlier = self.reason if self.status == "failed" else ""
-        self.status, self.reason = "failed", "; ".join(filter(None, [earlier, reason]))
+        self._set_outcome("failed", "; ".join(filter(None, [earlier, reason])))
 
     # ------------------------------------------------------------ building
 
@@ -303,10 +290,9 @@ class Run:
         self._build_training(driver, nodes)
         self._build_ingest(driver, nodes)
 
+    @abstractmethod
     def _build_training(self, driver: DriverContext, nodes: ActorFactory) -> None:
-        self.training = build_trainer(driver, self.plan, nodes, self.feed, self._past)
-        self.team = self.training.learners
-        self.training.before_queued_block = self._validate
+        """Set `training`."""
 
     def _build_ingest(self, driver: DriverContext, nodes: ActorFactory) -> None:
         config, plan = self.config, self.plan
@@ -359,6 +345,213 @@ class Run:
 
     # ------------------------------------------------------------ the loop
 
+    @abstractmethod
+    def _train(self) -> None:
+        """Restore any checkpoint, set the checkpointer, run `_loop`, and save the result."""
+
+    def _loop(self) -> None:
+        """Give every component its turn until the run is over. None of them blocks on Ray."""
+        assert self.keeper is not None
+        self._heartbeat.by_itself = False
+        while not self._finished():
+            # Inline, compiling and opening the stream block this thread, so a signal may raise.
+            self._stop.waiting = self.inline and self._nothing_to_save()
+            self.meter.time("produce", self.epochs.produce)
+            if self._may_train():
+                self.training.turn()  # the learners need not wait while batches are requested
+                self._feed()
+                self.training.turn()
+            self.intake.turn()
+            self._stop.waiting = False
+            self.meter.turn(waiting=self.training.between_steps())
+            self._wait()
+            self.keeper.turn()
+            self._supervise()
+        self._heartbeat.by_itself = True
+
+    @abstractmethod
+    def _finished(self) -> bool:
+        """Return whether the run is over, and set its status and reason."""
+
+    def _nothing_to_save(self) -> bool:
+        return not (self.intake.iterations or self.training.steps)
+
+    def _may_train(self) -> bool:
+        """Return whether steps may start and batches be drawn, which a due checkpoint forbids."""
+        assert self.keeper is not None
+        return not self.keeper.due()
+
+    def _wait(self) -> None:
+        """Wait for the results of actors, and pass them to their handlers."""
+        self.inbox.turn(TURN_S)
+
+    @abstractmethod
+    def _supervise(self) -> None:
+        """Do the periodic work, which includes `_supervise_source`."""
+
+    def _feed(self) -> None:
+        try:
+            self.meter.time("feed", partial(self.feed.turn, self.intake.ready))
+        except Exception:
+            self._feed_failed = True  # an iteration may be consumed but not yet in replay
+            raise
+
+    def _supervise_source(self) -> None:
+        self.intake.watch()
+        self.epochs.watch()
+        begun = self.intake.under_way.begun
+        ways = {"": self.intake.contact} | self.intake.matching.contacts()
+        for name, recorder in self.recorders.items():
+            recorder.watch(self.source, ways[name], begun=begun)
+        if begun and self._saved is not None:
+            resume.count_gap(self)
+            self._saved = None  # free its copy of the replay buffers
+        self._watch_drops()
+        self.exam.windows.collect(self.host, self.feed.held_out)
+        self._memory.turn()
+        self._caches.turn()
+
+    def _exhausted(self) -> bool:
+        """Return whether the step limit or the end of the data is reached, and set the status."""
+        limit = self.config.limits.max_steps
+        if limit is not None and self.training.steps >= limit:
+            self._set_outcome("stopped", f"limits.max_steps: {limit} reached")
+            return True
+        if not (self.intake.over() and not self.intake.ready and self.training.idle()):
+            return False
+        if self.intake.standing.state is StreamState.PRODUCER_LOST:
+            self._set_outcome("failed", self.epochs.lost_for_good())
+            return True
+        if lost := self.intake.matching.lost():
+            self._set_outcome("failed", f"{self.intake.stream} ended, but {lost}")
+            return True
+        after_end = self.config.limits.steps_after_end
+        if self.feed.pacing.warm and self.feed.pacing.after_end < after_end:
+            self.feed.pacing.after_end = after_end
+            return False
+        self._set_outcome("ended", "")
+        return True
+
+    def _watch_drops(self) -> None:
+        """Raise DataError if the fraction of dropped boxes exceeds limits.max_dropped."""
+        received, spoilt = self.intake.under_way.received, self.intake.under_way.spoilt
+        limit = self.config.limits.max_dropped
+        if received >= DROPS_FROM and spoilt > limit * received:
+            reasons = self.ledger.balance().reasons
+            worst = max((r for r in reasons if r.startswith("dropped")), key=reasons.__getitem__)
+            raise DataError(
+                f"limits.max_dropped: {spoilt} of {received} boxes were dropped, above the limit "
+                f"of {limit:.0%}. Most common reason: {worst}. The stream contains "
+                f"{', '.join(self.intake.under_way.offers)}. Fix the stream or the transforms."
+                + (STATIC_HINT if "missing:" in worst else "")
+            )
+
+    def _local_actors(self) -> list[ActorHandle]:
+        handles = [*self._training_actors(), *self.feed.shards]
+        handles += [r.node for r in self.intake.readers.values()]
+        handles += [p.node for p in self.intake.matching.partners if p.node is not None]
+        if (ordered := self.intake.under_way.ordered) is not None:
+            handles += ordered.actors.values()
+        here = socket.gethostname()  # a remote pid would name an unrelated local process
+        return [h for h in handles if h.host == here]
+
+    def _training_actors(self) -> list[ActorHandle]:
+        return []
+
+    # ------------------------------------------------------------ the end
+
+    def _leave_stream(self, host: Executor | None) -> None:
+        """Disconnect all readers, which unblocks a writer that is waiting for them."""
+        if host is not None and hasattr(self, "intake"):
+            newest = max((r.seen for r in self.intake.readers.values()), default=-1)
+            seen = {"": None if self.intake.standing.over() else newest}
+            seen |= self.intake.matching.seen()
+            for name, recorder in self.recorders.items():
+                recorder.finish(seen[name])
+            gather_results(host, self.intake.leave(), within_s=LEAVE_S)
+
+    def replaced(self) -> int:
+        """Return the number of actor and producer restarts, including those before a resume."""
+        comebacks = self.epochs.comebacks if hasattr(self, "epochs") else 0
+        return self.restarts.earlier + self.restarts.count + comebacks
+
+    def divergence(self) -> dict[str, Any] | None:
+        """Return the summary's `divergence`."""
+        return None
+
+    def _summary(self) -> dict[str, Any]:
+        if self.status == "failed":
+            self.reason = with_advice(self.reason)
+        return summary.write_summary(self)
+
+
+class Run(BaseRun):
+    """One execution of a plan.
+
+    Args:
+        plan: The components to run.
+        folder: An existing run folder.
+        inline: Run every actor in the calling thread, without Ray.
+        on_turn: Called on every pass of the main loop.
+        saved: The checkpoint to resume from.
+        past: Step log of an earlier run. Each update then uses the same gradients as it did.
+        signals: Stop with a checkpoint on SIGINT, SIGTERM, SIGUSR1 and SIGUSR2.
+
+    Attributes:
+        refused: Whether it failed because it could not continue from `saved`.
+    """
+
+    training: ModelTrainer
+    keeper: Checkpointer | None
+
+    def __init__(
+        self,
+        plan: Plan,
+        folder: Path,
+        *,
+        inline: bool,
+        on_turn: Callable[[], None] = lambda: None,
+        saved: resume.LoadedCheckpoint | None = None,
+        past: StepLog | None = None,
+        signals: bool = False,
+    ) -> None:
+        super().__init__(plan, folder, inline=inline, saved=saved, signals=signals)
+        self._on_turn = on_turn
+        self._past = past
+        self._first_step = None if saved is None else saved.facts["step"]
+        self._restoring = False
+        self._faults = FaultInjector(self.config.faults, self.journal, self._pid)
+        self._telemetry: Telemetry | None = None
+        self.refused = False
+
+    def advanced(self) -> bool:
+        """Return whether a resumed run has trained beyond its checkpoint."""
+        if self.keeper is None:
+            return False
+        return max(self.training.steps, self.keeper.saved_step) > (self._first_step or 0)
+
+    def divergence(self) -> dict[str, Any] | None:
+        return find_divergence(self)
+
+    def _note_error(self, error: Exception, reason: str) -> None:
+        super()._note_error(error, reason)
+        if self._first_step is None or self.advanced():
+            return
+        unloaded = hasattr(self, "inbox") and bool(self.inbox.raised & LOADS_STATE)
+        mismatch = isinstance(error, ConfigError | CheckpointError)
+        self.refused = self._restoring or unloaded or mismatch
+
+    def _closing_steps(self, host: Executor | None) -> list[Callable[[], None]]:
+        steps = [self._faults.close]
+        if self._telemetry is not None:
+            steps.append(self._telemetry.close)
+        return steps + super()._closing_steps(host)
+
+    def _build_training(self, driver: DriverContext, nodes: ActorFactory) -> None:
+        self.training = build_trainer(driver, self.plan, nodes, self.feed, self._past)
+        self.team = self.training.learners
+        self.training.before_queued_block = self._validate
+
     def _train(self) -> None:
         self._telemetry = start_telemetry(self)
         facts = self._saved.facts if self._saved else None
@@ -370,17 +563,16 @@ class Run:
                 self._catch_up(catch_up.CatchUp(self, self._saved))
             self._faults.resume(self.training.steps)
         keeper = self.keeper = Checkpointer(self, facts)
+        leave = partial(self._leave_stream, self.host)
         try:
+            self._scaler = Scaler(self.plan, self.folder, self.training)
             self._loop()
             if self.team.initial_state is None and self.stop_asked:
                 raise StopWaiting  # the learners may never get their resources
-            last_step = self.training.steps
-            ending.save_weights(self, keeper)
-            self._drain_calls()
-            self._conclude(last_step)
+            Conclusion(self, keeper, leave=leave, watch_faults=self._faults.turn).carry_out()
         except (Exception, SystemExit) as e:
-            self._heartbeat.by_itself, self._stop.waiting = True, False
-            leave = partial(self._leave_stream, self.host)
+            self._heartbeat.by_itself = True
+            self._stop.waiting = False
             ending.save_after_error(self, keeper, e, leave=leave, feed_failed=self._feed_failed)
             raise
         ending.attempt(partial(keeper.give_up_rest, keeper.error))
@@ -399,36 +591,13 @@ class Run:
             self._on_turn()
         steps.finish()
 
-    def _loop(self) -> None:
+    def _may_train(self) -> bool:
         assert self.keeper is not None
-        self._heartbeat.by_itself = False
-        scaler = Scaler(self.plan, self.folder, self.training)
-        while not self._finished():
-            # Inline, compiling and opening the stream block this thread before there is any state.
-            fresh = not (self.intake.iterations or self.training.steps)
-            self._stop.waiting = self.inline and fresh
-            self.meter.time("produce", self.epochs.produce)
-            if self.keeper.awaits_replay():
-                self.feed.look_ahead(self.training.steps, 0)
-                self._feed()
-            if scaler.turn() and not (self.keeper.due() or self.keeper.compares()):
-                self.training.turn()  # the learners need not wait while batches are requested
-                self._feed()
-                self.training.turn()
-            self.intake.turn()
-            self._stop.waiting = False
-            self.meter.turn(waiting=self.training.between_steps())
-            self.inbox.turn(TURN_S)
-            self.keeper.turn()
-            self._supervise()
-        self._heartbeat.by_itself = True
-
-    def _feed(self) -> None:
-        try:
-            self.meter.time("feed", partial(self.feed.turn, self.intake.ready))
-        except Exception:
-            self._feed_failed = True  # an iteration may be consumed but not yet in replay
-            raise
+        if self.keeper.awaits_replay():
+            self.feed.look_ahead(self.training.steps, 0)
+            self._feed()
+        resized = self._scaler.turn()
+        return resized and super()._may_train() and not self.keeper.compares()
 
     def _supervise(self) -> None:
         """Do the periodic work: timeouts, recorders, fault injection and validation."""
@@ -453,25 +622,9 @@ class Run:
         shortage = "" if can_train else getattr(self.host, "shortage", str)()
         return shortage or (self.intake.waiting_for() if self.training.idle() else "")
 
-    def _supervise_source(self) -> None:
-        self.intake.watch()
-        self.epochs.watch()
-        begun = self.intake.under_way.begun
-        ways = {"": self.intake.contact} | self.intake.matching.contacts()
-        for name, recorder in self.recorders.items():
-            recorder.watch(self.source, ways[name], begun=begun)
-        if begun and self._saved is not None:
-            resume.count_gap(self)
-            self._saved = None  # free its copy of the replay buffers
-        self._watch_drops()
-        self.exam.windows.collect(self.host, self.feed.held_out)
-        self._memory.turn()
-        self._caches.turn()
-
     def _finished(self) -> bool:
-        """Return whether the run is over, and set its status and reason."""
         if self.stop_asked:
-            self.status, self.reason = "stopped", f"by {self.stop_asked}"
+            self._set_outcome("stopped", f"by {self.stop_asked}")
             self.training.drain()
             return self.training.between_steps()
         if not self.team.prepared():
@@ -481,44 +634,9 @@ class Run:
             return False
         if (best := self.keeper.best) and best.ranking and best.exhausted():
             why = f"no lower validation loss since step {best.ranking.step}"
-            self.status, self.reason = "stopped", f"validation.patience: {why}"
+            self._set_outcome("stopped", f"validation.patience: {why}")
             return True
         return self._exhausted()
-
-    def _exhausted(self) -> bool:
-        """Return whether the step limit or the end of the data is reached, and set the status."""
-        limit = self.config.limits.max_steps
-        if limit is not None and self.training.steps >= limit:
-            self.status, self.reason = "stopped", f"limits.max_steps: {limit} reached"
-            return True
-        if not (self.intake.over() and not self.intake.ready and self.training.idle()):
-            return False
-        if self.intake.standing.state is StreamState.PRODUCER_LOST:
-            self.status, self.reason = "failed", self.epochs.lost_for_good()
-            return True
-        if lost := self.intake.matching.lost():
-            self.status, self.reason = "failed", f"{self.intake.stream} ended, but {lost}"
-            return True
-        after_end = self.config.limits.steps_after_end
-        if self.feed.pacing.warm and self.feed.pacing.after_end < after_end:
-            self.feed.pacing.after_end = after_end
-            return False
-        self.status, self.reason = "ended", ""
-        return True
-
-    def _watch_drops(self) -> None:
-        """Raise DataError if the fraction of dropped boxes exceeds limits.max_dropped."""
-        received, spoilt = self.intake.under_way.received, self.intake.under_way.spoilt
-        limit = self.config.limits.max_dropped
-        if received >= DROPS_FROM and spoilt > limit * received:
-            reasons = self.ledger.balance().reasons
-            worst = max((r for r in reasons if r.startswith("dropped")), key=reasons.__getitem__)
-            raise DataError(
-                f"limits.max_dropped: {spoilt} of {received} boxes were dropped, above the limit "
-                f"of {limit:.0%}. Most common reason: {worst}. The stream contains "
-                f"{', '.join(self.intake.under_way.offers)}. Fix the stream or the transforms."
-                + (STATIC_HINT if "missing:" in worst else "")
-            )
 
     def _pid(self, name: str) -> int | None:
         if name == "producer" or name.startswith("rank-"):
@@ -527,132 +645,8 @@ class Run:
             return self.recorders[""].pid if self.recorders else None
         return next((h.pid for h in self._local_actors() if h.name == name), None)
 
-    def _local_actors(self) -> list[ActorHandle]:
-        handles = [*self._training_actors(), *self.feed.shards]
-        handles += [r.node for r in self.intake.readers.values()]
-        handles += [p.node for p in self.intake.matching.partners if p.node is not None]
-        if (ordered := self.intake.under_way.ordered) is not None:
-            handles += ordered.actors.values()
-        here = socket.gethostname()  # a remote pid would name an unrelated local process
-        return [h for h in handles if h.host == here]
-
     def _training_actors(self) -> list[ActorHandle]:
         return [*(m.node for m in self.team.members.values()), *self.training.reducers.nodes]
-
-    # ------------------------------------------------------------ measuring
-
-    def _drain_calls(self) -> None:
-        """Wait for all pending calls without starting new work."""
-        self._leave_stream(self.host)
-        self.team.close()
-        self.feed.discard_lost()
-        until = self.inbox.now() + DRAIN_S
-        while len(self.inbox) and self.inbox.now() < until:
-            if self.stop_asked and self.team.able() and not self.inbox.busy():
-                break  # a replacement may never get its resources
-            self.inbox.turn(TURN_S)
-            self.team.watch()
-            self.training.watch()
-            self._faults.turn(self.training.steps)
-        self.exam.windows.collect(self.host, self.feed.held_out)
-
-    def _leave_stream(self, host: Executor | None) -> None:
-        """Disconnect all readers, which unblocks a writer that is waiting for them."""
-        if host is not None and hasattr(self, "intake"):
-            newest = max((r.seen for r in self.intake.readers.values()), default=-1)
-            seen = {"": None if self.intake.standing.over() else newest}
-            seen |= self.intake.matching.seen()
-            for name, recorder in self.recorders.items():
-                recorder.finish(seen[name])
-            gather_results(host, self.intake.leave(), within_s=LEAVE_S)
-
-    def _conclude(self, last_step: int) -> None:
-        """Save and validate the final weights, trying again as long as learners fail meanwhile."""
-        repeated = False  # once, for a learner that was frozen and has recovered
-        while True:
-            if self._weights_lost(last_step):
-                self._recover_weights(last_step)
-                self._drain_calls()
-                continue
-            learners = self.team.able()
-            if not (problem := self._measure()):
-                return
-            self._drain_calls()  # notices dead and frozen learners
-            same = self.team.able() == learners
-            if same and problem == SLOW_VALIDATION and not repeated:
-                repeated = True
-            elif same or (self.stop_asked and not self.team.able()):
-                self.fail(problem)
-                return
-
-    def _weights_lost(self, last_step: int) -> bool:
-        missing = not self.team.able() or self.training.steps < last_step
-        return missing and self.team.initial_state is not None and not self.stop_asked
-
-    def _recover_weights(self, last_step: int) -> None:
-        """Replace learners that died after the last step, and repeat the steps that they lost."""
-        self.team.reopen()
-        while self._weights_lost(last_step) or not self.training.between_steps():
-            if self.training.steps < last_step and not self.stop_asked:
-                self.feed.turn(deque())
-                self.training.turn()
-            self.inbox.turn(TURN_S)
-            self.team.watch()
-            self.training.watch()
-
-    def _measure(self) -> str:
-        """Collect digests, write the final checkpoint and validate. Return what went wrong."""
-        learners = self.team.able()
-        if not self.team.prepared():
-            return ""
-        self.digests = summary.collect_digests(self.host, learners)
-        if self.digests and self.config.learners.stages:
-            names = [node.name for node in self.training.reducers.nodes] or [*self.digests]
-            self.digests = dict.fromkeys(names, *self.digests.values())  # of the joined stages
-        if self.team.initial_state is None:
-            return ""
-        assert self.keeper is not None
-        self.keeper.finish()  # first, so that a resumed run does not see the final validation
-        saved = self.keeper.saved_step >= self.training.steps
-        what = "checkpoint is incomplete" if saved else "weights were not saved"
-        problem = self.keeper.error and f"The final {what}: {self.keeper.error}"
-        if not (learners := self.team.able()):
-            return problem or ("" if self.stop_asked else "No learner was left to validate.")
-        patience_s = 0.0 if self.stop_asked else VALIDATION_PATIENCE * self.config.learners.silent_s
-        self.losses = self.exam.conclude(
-            self.host,
-            learners[0].node,
-            self.training.steps,
-            self.feed.moments,
-            self.team.initial_state,
-            within_s=max(RESULT_TIMEOUT_S, patience_s),
-            learners=self.team,
-        )
-        self.peaks = summary.peak_memory(self.host, self._nodes())
-        if self.keeper.best and not len(self.exam.windows):
-            log.warning("There were no validation samples to choose the best checkpoint with.")
-        if problem or self.losses or self.stop_asked or not len(self.exam.windows):
-            return problem
-        return SLOW_VALIDATION
-
-    def replaced(self) -> int:
-        """Return the number of actor and producer restarts, including those before a resume."""
-        comebacks = self.epochs.comebacks if hasattr(self, "epochs") else 0
-        return self.restarts.earlier + self.restarts.count + comebacks
-
-    def _nodes(self) -> list[ActorHandle]:
-        return [
-            *(m.node for m in self.team.able()),
-            *(r.node for r in self.intake.readers.values() if r.left),
-            *(p.node for p in self.intake.matching.partners if p.node is not None and p.left),
-            *self.feed.shards,
-            *self.training.reducers.nodes,
-        ]
-
-    def _summary(self) -> dict[str, Any]:
-        if self.status == "failed":
-            self.reason = with_advice(self.reason)
-        return summary.write_summary(self)
 
 
 def _why_no_masks(plan: Plan) -> str:

@@ -10,7 +10,7 @@ from workflow.driver.plan import Plan
 from workflow.plugins import MAX_REPEATS
 from workflow.runtime.executor import actor_index
 from workflow.state.scale_request import LearnerRange
-from workflow.training.protocols import Trainer
+from workflow.training.protocols import ModelTrainer
 
 POLL_S = 1.0
 
@@ -37,7 +37,7 @@ def learner_range(plan: Plan) -> LearnerRange:
 class Scaler:
     """Carries out the requests of `billow scale` between two training steps."""
 
-    def __init__(self, plan: Plan, folder: Path, training: Trainer) -> None:
+    def __init__(self, plan: Plan, folder: Path, training: ModelTrainer) -> None:
         self._folder, self._training, self._range = folder, training, learner_range(plan)
         self._wanted, self._polled_at = self._range.count, -math.inf
         self._range.publish(folder)

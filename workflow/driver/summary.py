@@ -12,8 +12,7 @@ from contextlib import suppress
 from typing import Any
 
 from workflow.driver import resume
-from workflow.driver.context import RunContext
-from workflow.driver.divergence import find_divergence
+from workflow.driver.context import DataContext
 from workflow.driver.folder import write_json
 from workflow.driver.plan import Plan
 from workflow.ensemble.report import ensemble_summary
@@ -67,7 +66,7 @@ def checkpoint_metadata(plan: Plan, digest: str) -> dict[str, Any]:
     }
 
 
-def write_summary(run: RunContext) -> dict[str, Any]:
+def write_summary(run: DataContext) -> dict[str, Any]:
     """Reconcile the ledger with the producer's journal, and write summary.json."""
     run.meter.write()
     summary = summarise(run)
@@ -79,7 +78,7 @@ def write_summary(run: RunContext) -> dict[str, Any]:
     return summary
 
 
-def summarise(run: RunContext) -> dict[str, Any]:
+def summarise(run: DataContext) -> dict[str, Any]:
     """Return the summary of a run. Every key is present even if the run failed at the start."""
     _enter_unread(run)
     run.ledger.reconcile()
@@ -87,7 +86,7 @@ def summarise(run: RunContext) -> dict[str, Any]:
     balance = close_ledger(run)
     if run.status != "failed" and (problem := _problem(run, balance)):
         run.fail(problem)
-    if divergence := find_divergence(run):
+    if divergence := run.divergence():
         log.warning("The run %s.", divergence["message"])
         run.reason = "; ".join(filter(None, [run.reason, divergence["message"]]))
     wall_s = time.time() - run.began
@@ -142,7 +141,7 @@ def summarise(run: RunContext) -> dict[str, Any]:
         "suspects": dict(training.suspects) if training else {},
         "scheme": None,
         "devices": [],
-        **getattr(training, "hardware", {}),
+        **(training.hardware if training else {}),
         "restarts": run.replaced(),
         "learners_alive": len(run.digests),
         "weights_digest": agreed[0][0] if agreed else None,
@@ -158,7 +157,7 @@ def summarise(run: RunContext) -> dict[str, Any]:
     }
 
 
-def _best(run: RunContext) -> dict[str, Any] | None:
+def _best(run: DataContext) -> dict[str, Any] | None:
     """Return the ranking in the newest checkpoint; see `workflow.driver.best_checkpoint`."""
     for path in list_checkpoints(run.folder):
         with suppress(CheckpointError):
@@ -166,7 +165,7 @@ def _best(run: RunContext) -> dict[str, Any] | None:
     return None
 
 
-def _newest_checkpoint(run: RunContext) -> dict[str, Any] | None:
+def _newest_checkpoint(run: DataContext) -> dict[str, Any] | None:
     """Return its name and step, and why it has only weights, if so."""
     for path in list_checkpoints(run.folder):
         with suppress(CheckpointError):
@@ -175,7 +174,7 @@ def _newest_checkpoint(run: RunContext) -> dict[str, Any] | None:
     return None
 
 
-def _problem(run: RunContext, balance: Balance) -> str:
+def _problem(run: DataContext, balance: Balance) -> str:
     """Return why a run that raised no error has failed all the same, or an empty string."""
     if not balance.closed:
         return f"The ledger does not close: {'; '.join(balance.open[:3])}."
@@ -195,7 +194,7 @@ def _problem(run: RunContext, balance: Balance) -> str:
     return f"No training step was taken: {_why_untrained(run, balance)}"
 
 
-def _steps_owed(run: RunContext, balance: Balance) -> int:
+def _steps_owed(run: DataContext, balance: Balance) -> int:
     """Return the steps that the limits and the ledger's samples call for.
 
     This does not use the scheduler's count of samples or steps, so that it checks them.
@@ -209,7 +208,7 @@ def _steps_owed(run: RunContext, balance: Balance) -> int:
     return pacing.steps_for(samples, after_end=max(pacing.after_end, limits.steps_after_end))
 
 
-def _why_untrained(run: RunContext, balance: Balance) -> str:
+def _why_untrained(run: DataContext, balance: Balance) -> str:
     pacing = run.feed.pacing
     if not balance.produced:
         return "the source delivered no boxes."
@@ -227,7 +226,7 @@ def _why_untrained(run: RunContext, balance: Balance) -> str:
     )
 
 
-def _enter_unread(run: RunContext) -> None:
+def _enter_unread(run: DataContext) -> None:
     """Enter the boxes that readers had seen but not read when the run ended."""
     if (intake := getattr(run, "intake", None)) is None:
         return
@@ -241,7 +240,11 @@ def _enter_unread(run: RunContext) -> None:
 
 
 def rates(
-    run: RunContext, balance: Balance, produced: Mapping[str, Any], wall_s: float, training_s: float
+    run: DataContext,
+    balance: Balance,
+    produced: Mapping[str, Any],
+    wall_s: float,
+    training_s: float,
 ) -> dict[str, float | None]:
     """Return each stage's throughput in items or bytes per second of its active time."""
     training, intake = getattr(run, "training", None), getattr(run, "intake", None)
@@ -260,7 +263,7 @@ def rates(
     }
 
 
-def producer_stats(run: RunContext) -> dict[str, Any]:
+def producer_stats(run: DataContext) -> dict[str, Any]:
     """Enter the producer's boxes in the ledger; return its timings, memory and queue counters."""
     facts: dict[str, Any] = {"blocked_s": 0.0, "wall_s": 0.0, "peaks": {}, "queue": Counter()}
     tiles = range(run.plan.config.source.tile_count)  # they replace the boxes that were written
@@ -291,7 +294,7 @@ def producer_stats(run: RunContext) -> dict[str, Any]:
     return facts
 
 
-def close_ledger(run: RunContext) -> Balance:
+def close_ledger(run: DataContext) -> Balance:
     """Give every remaining box an outcome, and return the balance."""
     intake = getattr(run, "intake", None)
     whys = {

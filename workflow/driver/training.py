@@ -24,7 +24,7 @@ from workflow.training.planners.dealing import Dealer
 from workflow.training.planners.handshake import Connector
 from workflow.training.planners.trust import Trust
 from workflow.training.planners.votes import VotePlanner
-from workflow.training.protocols import Trainer
+from workflow.training.protocols import ModelTrainer
 from workflow.training.reducer_group import ReducerGroup
 from workflow.training.voting import Compare, VoteCoordinator
 
@@ -35,14 +35,14 @@ def build_trainer(
     actors: ActorFactory,
     feed: BatchScheduler,
     past: StepLog | None,
-) -> Trainer:
+) -> ModelTrainer:
     """Return the training loop of a run. With `past`, it repeats the steps of that log."""
     config, asked = plan.config, plan.config.reducer
     if config.learners.stages is not None:
         return build_pipeline(driver, plan, feed, inline=actors.inline)
     if why_stepwise(config, plan.averaging):
         build = plugins.load("workflow.compat.adapters.training.factory:build_loop", "reducer")
-        trainer: Trainer = build(driver, plan, actors, feed, past)
+        trainer: ModelTrainer = build(driver, plan, actors, feed, past)
         return trainer
     learners = LearnerGroup(
         driver,

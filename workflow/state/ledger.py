@@ -359,7 +359,7 @@ class Ledger:
                 entry = self.entries.edit(key)
                 if WAS_TRAINED not in entry.fates:
                     entry.fates.append(WAS_TRAINED)
-                    first_used.append(key)
+                    first_used.append(Key(*key))
                 entry.drawn += 1
                 entry.replayed += again
         return first_used

@@ -30,7 +30,7 @@ from workflow.runtime.executor import (
 from workflow.state.ledger import BoxOutcome
 from workflow.training.pacing import Pacing
 from workflow.training.replay_shards import ShardCall, ShardSupervisor
-from workflow.training.shard_work import Draw, Insertion, ShardWork
+from workflow.training.shard_work import Draw, Insertion, SampleUse, ShardWork
 from workflow.training.shard_work import PreparedStep as PreparedStep
 from workflow.types import Array, Batch, Key, Sample
 
@@ -239,14 +239,32 @@ class BatchScheduler:
         self._prepared.clear()
         self.pacing.extra -= max(0, self.pacing.owed - self._batches_made)
 
-    def tell(self, step: int, part: int, rows: Sequence[Key], loss: float) -> None:
-        """Record a loss, to be passed to loss-prioritised shards `lag` steps later."""
-        if step < self._repeats_until:
+    def enter_trained(self, prepared: PreparedStep, parts: Iterable[int]) -> SampleUse:
+        """Enter in the ledger that a step has trained on these of its micro-batches."""
+        recent: list[Key] = []
+        replayed: list[Key] = []
+        for part in parts:
+            manifest = prepared.manifests[part]
+            keys = manifest["rows"]
+            recent += keys[: manifest["from_now"]]
+            replayed += keys[manifest["from_now"] :]
+        if self.rewound:
+            self._ledger.readmit(recent + replayed)
+        first_used = self._ledger.trained(recent, replayed)
+        return SampleUse(len(recent) + len(replayed), len(replayed), first_used)
+
+    def note_losses(self, prepared: PreparedStep, losses: Iterable[tuple[int, float]]) -> None:
+        """Record (micro-batch, loss) pairs. Loss-prioritised shards get them `lag` steps later."""
+        wanted = self._lag or self._on_loss is not None
+        if not wanted or prepared.step < self._repeats_until:
             return
-        if self._on_loss is not None:
-            self._on_loss(rows, loss)
-        if self._lag:
-            self.losses.setdefault(step, {}).setdefault(part, []).append((rows, loss))
+        for part, loss in losses:
+            keys = [Key(*key) for key in prepared.manifests[part]["rows"]]
+            if self._on_loss is not None:
+                self._on_loss(keys, loss)
+            if self._lag:
+                by_part = self.losses.setdefault(prepared.step, {})
+                by_part.setdefault(part, []).append((keys, loss))
 
     def idle(self) -> bool:
         """Return whether every step that is due has been drawn and taken."""

@@ -36,7 +36,7 @@ RETRY_S = 1.0  # between later attempts
 
 
 class StepEngine(StepRecorder):
-    """Runs the training steps of a run in blocks; implements `Trainer`.
+    """Runs the training steps of a run in blocks; implements `ModelTrainer`.
 
     Args:
         driver: The run's shared services.
@@ -232,7 +232,7 @@ class StepEngine(StepRecorder):
             self.repeat_from(self.learners.saved_step)
             self.learners.steps = self.steps
 
-    # ------------------------------------------------------------ the rest of `Trainer`
+    # ------------------------------------------------------------ the rest of `ModelTrainer`
 
     @property
     def reducers(self) -> Auxiliaries:

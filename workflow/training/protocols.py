@@ -17,7 +17,7 @@ Load = Callable[[str], Mapping[str, Array]]  # returns a checkpoint's named arra
 
 
 class Progress(Protocol):
-    """The counters of training. See `StepRecorder`."""
+    """The counters of training. See `StepCounters`."""
 
     feed: BatchScheduler
     steps: int
@@ -52,7 +52,26 @@ class Auxiliaries(Protocol):
 
 
 class Trainer(Progress, Protocol):
-    """What a run sees of its training.
+    """Takes the steps of a run from its micro-batches: the learners do, or a dataset's user."""
+
+    @property
+    def hardware(self) -> Mapping[str, Any]:
+        """The summary's `scheme` and `devices`, as far as they are known."""
+
+    def turn(self) -> None:
+        """Start or queue the next work, if it is ready."""
+
+    def between_steps(self) -> bool:
+        """Return whether no training step is in progress."""
+
+    def state(self) -> dict[str, Any]:
+        """Return the JSON-compatible state. Call this between steps."""
+
+    def load_state(self, state: Mapping[str, Any]) -> None: ...
+
+
+class ModelTrainer(Trainer, Protocol):
+    """A trainer whose learners hold the model.
 
     Attributes:
         before_queued_block: Is called with its first step. Validations that it starts see the
@@ -67,17 +86,11 @@ class Trainer(Progress, Protocol):
     @property
     def reducers(self) -> Auxiliaries: ...
 
-    def turn(self) -> None:
-        """Start or queue the next work, if it is ready."""
-
     def drain(self) -> None:
         """Queue no further work, so that `between_steps` becomes true."""
 
     def watch(self) -> None:
         """Check for timeouts."""
-
-    def between_steps(self) -> bool:
-        """Return whether no training step is in progress."""
 
     def settled(self) -> bool:
         """Return whether a call to a learner would now see the weights after `steps` steps."""
@@ -90,11 +103,6 @@ class Trainer(Progress, Protocol):
 
     def avoid_interface(self, name: str) -> bool:
         """Take training off one of several network interfaces, and return whether it is off it."""
-
-    def state(self) -> dict[str, Any]:
-        """Return the JSON-compatible state. Call this between steps."""
-
-    def load_state(self, state: Mapping[str, Any]) -> None: ...
 
 
 @dataclass(kw_only=True)

@@ -19,6 +19,15 @@ class PreparedStep:
     requested: bool = False  # the shards were asked for its micro-batches
 
 
+@dataclass
+class SampleUse:
+    """What the micro-batches of one step added to the ledger."""
+
+    drawn: int = 0  # samples, with repeats
+    replayed: int = 0  # those of them from a reservoir
+    first_used: list[Key] = field(default_factory=list)
+
+
 @dataclass(frozen=True)
 class Insertion:
     """Samples of one or more iterations. Both fields are by shard."""

@@ -6,8 +6,7 @@ from collections import deque
 from dataclasses import dataclass, field
 
 from workflow.state.ledger import Ledger
-from workflow.training.batch_scheduler import PreparedStep
-from workflow.types import Key
+from workflow.training.shard_work import PreparedStep, SampleUse
 
 MIN_STEP_BYTES = 2**14  # charged for a step's references and manifests
 
@@ -18,9 +17,7 @@ class StepRecord:
 
     step: int
     skipped: bool
-    drawn: int = 0  # rows
-    replayed: int = 0
-    first_used: list[Key] = field(default_factory=list)
+    use: SampleUse = field(default_factory=SampleUse)
 
 
 class StepHistory:
@@ -55,7 +52,8 @@ class StepHistory:
         steps = [self._batches.get(r.step) or PreparedStep(step=r.step) for r in self._records]
         skipped = sum(record.skipped for record in self._records)
         for record in self._records:
-            self._ledger.withdraw(record.first_used, drawn=record.drawn, replayed=record.replayed)
+            use = record.use
+            self._ledger.withdraw(use.first_used, drawn=use.drawn, replayed=use.replayed)
         self._records.clear()
         self._batches.clear()
         return steps, skipped

@@ -4,72 +4,39 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Callable, Mapping
-from typing import Any
+from collections.abc import Callable
 
 from workflow.errors import NonFiniteLoss, QuorumError
 from workflow.runtime.dispatcher import DriverContext
 from workflow.state.journal import REPEAT
 from workflow.training.batch_scheduler import BatchScheduler, PreparedStep
+from workflow.training.counters import StepCounters
 from workflow.training.protocols import StepResult
 from workflow.training.step_history import StepHistory, StepRecord
-from workflow.types import Key
 
 log = logging.getLogger(__name__)
 
 STORE_SHARE = 1 / 8  # of Ray's object store for prefetched batches, and again for used ones
 
 
-class StepRecorder:
-    """Counts the steps of a run.
+class StepRecorder(StepCounters):
+    """Records the steps of the learners.
 
-    Attributes:
-        steps: The number of steps taken.
-        skipped: Those of them without an update.
-        last_skip: Why the latest of those had none.
-        lost: Steps that were discarded with the learners' weights, and taken again.
-        redrawn: Those of them whose micro-batches had to be drawn anew.
-        suspects: Why an actor is distrusted, by name.
-        waited_s: Idle time since the first step.
-        first_step_at: From `time.time`.
+    Args:
+        driver: The run's shared services.
+        feed: Supplies the micro-batches.
+        max_skipped: The most consecutive steps without an update.
+        store_bytes: The size of the object store, a share of which keeps used batches.
     """
 
     def __init__(
         self, driver: DriverContext, feed: BatchScheduler, *, max_skipped: int, store_bytes: int
     ) -> None:
-        self._ledger, self._journal, self.feed = driver.ledger, driver.journal, feed
-        self._max_skipped, self._skipped_in_row = max_skipped, 0
+        super().__init__(feed)
+        self._journal = driver.journal
+        self._max_skipped = max_skipped
         self._history = StepHistory(driver.ledger, budget_bytes=STORE_SHARE * store_bytes)
-        self.steps = self.skipped = self.lost = self.redrawn = 0
-        self.last_skip = ""
-        self.suspects: dict[str, str] = {}
-        self.waited_s = 0.0
-        self.first_step_at: float | None = None
         self.before_queued_block: Callable[[int], None] = lambda step: None
-
-    def state(self) -> dict[str, Any]:
-        """Return the JSON-compatible counters. Call this between steps."""
-        since = self.first_step_at
-        return {
-            "steps": self.steps,
-            "skipped": self.skipped,
-            "skipped_in_row": self._skipped_in_row,
-            "lost": self.lost,
-            "redrawn": self.redrawn,
-            "suspects": {**self.suspects},
-            "waited_s": self.waited_s,
-            "trained_s": None if since is None else time.time() - since,
-        }
-
-    def load_state(self, state: Mapping[str, Any]) -> None:
-        """Restore the counters."""
-        self.steps, self.skipped = state["steps"], state["skipped"]
-        self._skipped_in_row = state["skipped_in_row"]
-        self.lost, self.redrawn = state.get("lost", 0), state.get("redrawn", 0)
-        self.suspects.update(state["suspects"])  # in place: shared with the planner
-        self.waited_s = state["waited_s"]
-        if state["trained_s"] is not None:
-            self.first_step_at = time.time() - state["trained_s"]
 
     def record(self, prepared: PreparedStep, result: StepResult, *, saved_step: int) -> None:
         """Enter a finished step. Those before `saved_step` can no longer be lost."""
@@ -79,21 +46,13 @@ class StepRecorder:
             self._journal.write(event, **{"t": receipt["t"], "step": prepared.step, **fields})
         self._journal.write("reduce/update", **receipt)
         record = StepRecord(step=prepared.step, skipped=bool(receipt["reason"]))
-        if receipt["reason"]:
+        if record.skipped:
             self._skip(prepared.step, receipt["reason"], non_finite=result.non_finite)
         else:
-            self._skipped_in_row, rewound = 0, self.feed.rewound
-            for name in receipt["used"]:
-                part = result.parts[name]
-                manifest = prepared.manifests[part]
-                rows = [row if type(row) is Key else Key(*row) for row in manifest["rows"]]
-                if rewound:
-                    self._ledger.readmit(rows)
-                recent, replayed = rows[: manifest["from_now"]], rows[manifest["from_now"] :]
-                record.first_used += self._ledger.trained(recent, replayed)
-                record.drawn += len(rows)
-                record.replayed += len(replayed)
-                self.feed.tell(prepared.step, part, rows, result.losses[name])
+            self._skipped_in_row = 0
+            losses = [(result.parts[name], result.losses[name]) for name in receipt["used"]]
+            record.use = self.feed.enter_trained(prepared, [part for part, _ in losses])
+            self.feed.note_losses(prepared, losses)
         self._history.forget(before=saved_step)
         self._history.add(record, prepared, step_bytes=self.feed.step_bytes)
         self.steps += 1
@@ -109,8 +68,11 @@ class StepRecorder:
                 "The weights were lost. Repeating steps %d to %d, %d of them on new batches.",
                 *(first, self.steps - 1, redrawn),
             )
-        self.lost, self.redrawn = self.lost + len(steps), self.redrawn + redrawn
-        self.steps, self.skipped, self._skipped_in_row = first, self.skipped - skipped, 0
+        self.lost += len(steps)
+        self.redrawn += redrawn
+        self.steps = first
+        self.skipped -= skipped
+        self._skipped_in_row = 0
         self.feed.repeat(steps)
 
     def _skip(self, step: int, why: str, *, non_finite: bool) -> None:
@@ -123,7 +85,8 @@ class StepRecorder:
         self._journal.write("reduce/skipped", step=step, why=why)
         self.last_skip = why
         if self._skipped_in_row > self._max_skipped:
-            raise (NonFiniteLoss if non_finite else QuorumError)(
+            error = NonFiniteLoss if non_finite else QuorumError
+            raise error(
                 f"reducer.max_skipped: {self._skipped_in_row} consecutive training steps produced "
                 f"no update (the limit is {self._max_skipped}). Last reason: {why}. {advice}"
             )

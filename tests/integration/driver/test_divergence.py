@@ -23,7 +23,7 @@ def every_checkpoint(monkeypatch):
 
     def turn_and_wait(checkpointer):
         turn(checkpointer)
-        checkpointer._until_answered()
+        checkpointer._complete_snapshot()
         checkpointer.wait()
 
     monkeypatch.setattr(Checkpointer, "turn", turn_and_wait)

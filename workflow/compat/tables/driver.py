@@ -63,7 +63,7 @@ NAMES: dict[str, str] = {
     "workflow.config.schema:Transforms": "TransformsConfig",
     "workflow.driver.checkpointer:Cut": "RunSnapshot",
     "workflow.driver.checkpointer:Keeper": "Checkpointer",
-    "workflow.driver.checkpointer:of_batch": "batch_to_arrays",
+    "workflow.driver.checkpointer:of_batch": "workflow.driver.snapshot:batch_to_arrays",
     "workflow.driver.estimate:Line": "EstimateRow",
     "workflow.driver.factory:Nodes": "ActorFactory",
     "workflow.driver.recorder_main:archive_of": "archive_path",

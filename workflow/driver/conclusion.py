@@ -1,0 +1,171 @@
+"""Finish a run that has ended without an error: save and validate its final weights.
+
+Learners may still fail meanwhile. They are then replaced, and the steps that they lost repeated.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import deque
+from collections.abc import Callable
+
+from workflow.driver import ending, summary
+from workflow.driver.checkpointer import Checkpointer
+from workflow.driver.context import RunContext
+from workflow.runtime.executor import RESULT_TIMEOUT_S, ActorHandle
+
+log = logging.getLogger(__name__)
+
+TURN_S = 0.2  # longest wait for a result before timeouts are checked
+DRAIN_S = 60.0  # timeout for pending calls at the end of a run
+VALIDATION_PATIENCE = 10  # times learners.timeout_s, for the final validation
+SLOW_VALIDATION = "The final validation did not finish. Raise learners.timeout_s if it is slow."
+
+
+class Conclusion:
+    """The work after the last step.
+
+    Args:
+        run: The run, which receives the losses, digests and memory peaks.
+        checkpointer: Its checkpointer.
+        leave: Disconnects the readers.
+        watch_faults: Continues the injected faults, given the step.
+    """
+
+    def __init__(
+        self,
+        run: RunContext,
+        checkpointer: Checkpointer,
+        *,
+        leave: Callable[[], None],
+        watch_faults: Callable[[int], None],
+    ) -> None:
+        self._run = run
+        self._checkpointer = checkpointer
+        self._leave = leave
+        self._watch_faults = watch_faults
+        self._last_step = run.training.steps
+
+    def carry_out(self) -> None:
+        """Save and validate the final weights, trying again as long as learners fail meanwhile."""
+        run = self._run
+        ending.save_weights(run, self._checkpointer)
+        self._drain_calls()
+        repeated = False  # once, for a learner that was frozen and has recovered
+        while True:
+            if self._weights_lost():
+                self._recover_weights()
+                self._drain_calls()
+                continue
+            learners = run.team.able()
+            problem = self._measure()
+            if not problem:
+                return
+            self._drain_calls()  # notices dead and frozen learners
+            same_learners = run.team.able() == learners
+            if same_learners and problem == SLOW_VALIDATION and not repeated:
+                repeated = True
+            elif same_learners or (run.stop_asked and not run.team.able()):
+                run.fail(problem)
+                return
+
+    def _drain_calls(self) -> None:
+        """Wait for all pending calls without starting new work."""
+        run = self._run
+        self._leave()
+        run.team.close()
+        run.feed.discard_lost()
+        until = run.inbox.now() + DRAIN_S
+        while len(run.inbox) and run.inbox.now() < until:
+            if run.stop_asked and run.team.able() and not run.inbox.busy():
+                break  # a replacement may never get its resources
+            self._turn()
+            self._watch_faults(run.training.steps)
+        run.exam.windows.collect(run.host, run.feed.held_out)
+
+    def _turn(self) -> None:
+        self._run.inbox.turn(TURN_S)
+        self._run.team.watch()
+        self._run.training.watch()
+
+    def _weights_lost(self) -> bool:
+        run = self._run
+        if run.team.initial_state is None or run.stop_asked:
+            return False
+        return not run.team.able() or run.training.steps < self._last_step
+
+    def _recover_weights(self) -> None:
+        """Replace learners that died after the last step, and repeat the steps that they lost."""
+        run = self._run
+        run.team.reopen()
+        while self._weights_lost() or not run.training.between_steps():
+            if run.training.steps < self._last_step and not run.stop_asked:
+                run.feed.turn(deque())
+                run.training.turn()
+            self._turn()
+
+    def _measure(self) -> str:
+        """Collect digests, write the final checkpoint and validate. Return what went wrong."""
+        run = self._run
+        if not run.team.prepared():
+            return ""
+        run.digests = self._collect_digests()
+        if run.team.initial_state is None:
+            return ""
+        problem = self._save()  # first, so that a resumed run does not see the final validation
+        if run.team.able():
+            validated = self._validate()
+            failure = SLOW_VALIDATION
+        else:
+            validated = False
+            failure = "No learner was left to validate."
+        if problem or validated or run.stop_asked:
+            return problem
+        return failure
+
+    def _collect_digests(self) -> dict[str, str]:
+        run = self._run
+        digests = summary.collect_digests(run.host, run.team.able())
+        if not (digests and run.config.learners.stages):
+            return digests
+        names = [node.name for node in run.training.reducers.nodes] or [*digests]
+        return dict.fromkeys(names, *digests.values())  # of the joined stages
+
+    def _save(self) -> str:
+        """Write the final checkpoint. Return what went wrong."""
+        checkpointer = self._checkpointer
+        checkpointer.finish()
+        if not checkpointer.error:
+            return ""
+        if checkpointer.saved_step >= self._run.training.steps:
+            return f"The final checkpoint is incomplete: {checkpointer.error}"
+        return f"The final weights were not saved: {checkpointer.error}"
+
+    def _validate(self) -> bool:
+        """Validate the first and the final weights. Return False if that did not finish."""
+        run = self._run
+        patience_s = 0.0 if run.stop_asked else VALIDATION_PATIENCE * run.config.learners.silent_s
+        run.losses = run.exam.conclude(
+            run.host,
+            run.team.able()[0].node,
+            run.training.steps,
+            run.feed.moments,
+            run.team.initial_state,
+            within_s=max(RESULT_TIMEOUT_S, patience_s),
+            learners=run.team,
+        )
+        run.peaks = summary.peak_memory(run.host, self._live_actors())
+        has_samples = len(run.exam.windows) > 0
+        if self._checkpointer.best and not has_samples:
+            log.warning("There were no validation samples to choose the best checkpoint with.")
+        return bool(run.losses) or not has_samples
+
+    def _live_actors(self) -> list[ActorHandle]:
+        run = self._run
+        return [
+            *(member.node for member in run.team.able()),
+            *(reader.node for reader in run.intake.readers.values() if reader.left),
+            *(p.node for p in run.intake.matching.partners if p.node is not None and p.left),
+            *run.feed.shards,
+            *run.training.reducers.nodes,
+        ]
