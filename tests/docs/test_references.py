@@ -11,6 +11,7 @@ import pytest
 import billow
 from tests.docs.pages import DOCS, PAGES, ROOT, blocks, name, prose
 from workflow.cli.app import _benchmarks, _parse, _parser
+from workflow.compat import canonical
 
 PACKAGES = "billow|workflow|producers|transforms|learners|benchmarks"
 each_page = pytest.mark.parametrize("page", PAGES, ids=name)
@@ -68,6 +69,35 @@ def test_api_page_lists_exactly_the_public_names():
         if signature:
             parameters = inspect.signature(getattr(billow, public)).parameters
             assert re.findall(r"[(* ](\w+)", signature) == list(parameters)
+
+
+def public_paths():
+    """Return the "module:Name" of every entry in the API page's table of modules."""
+    rows = re.findall(
+        r"^\| `(\w+\.[\w.]+)` \| ((?:`\w+`(?:, )?)+) \|$", prose(DOCS / "api.md"), re.M
+    )
+    return {f"{module}:{one}" for module, names in rows for one in re.findall(r"\w+", names)}
+
+
+def test_public_plug_ins_exist_under_their_current_paths():
+    paths = public_paths()
+    assert "transforms.fields:NextStep" in paths
+    for path in paths:
+        assert canonical(path) == path
+        assert resolve_name(path).__doc__
+
+
+def test_the_manual_and_the_examples_use_only_public_names():
+    shipped = [*ROOT.glob("configs/**/*.yaml"), *ROOT.glob("examples/**/*.[py][ya]*")]
+    for_users = [page for page in PAGES if page.name not in ("architecture.md", "CONTRIBUTING.md")]
+    used = set()
+    for file in [*for_users, *(file for file in shipped if file.suffix != ".pyc")]:
+        text = file.read_text(encoding="utf-8")
+        used |= set(re.findall(rf"\b(?:{PACKAGES})\.[\w.]+:\w+", text))
+        for module, names in re.findall(rf"from ((?:{PACKAGES})\.[\w.]+) import ([\w, ]+)", text):
+            used |= {f"{module}:{one}" for one in re.findall(r"\w+", names)}
+    assert "learners.supervised:Supervised" in used
+    assert used - public_paths() == set()
 
 
 def test_cli_page_lists_exactly_the_commands_and_flags():
