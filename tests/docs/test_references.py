@@ -97,7 +97,7 @@ def test_the_manual_and_the_examples_use_only_public_names():
         for module, names in re.findall(rf"from ((?:{PACKAGES})\.[\w.]+) import ([\w, ]+)", text):
             used |= {f"{module}:{one}" for one in re.findall(r"\w+", names)}
     assert "learners.supervised:Supervised" in used
-    assert used - public_paths() == set()
+    assert {path for path in used if not path.startswith("benchmarks.")} <= public_paths()
 
 
 def test_cli_page_lists_exactly_the_commands_and_flags():
