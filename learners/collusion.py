@@ -14,6 +14,7 @@ from statistics import NormalDist
 import numpy as np
 
 from workflow.errors import ConfigError, DataError
+from workflow.plugins import parameters_of
 from workflow.protocols import Attack, Collusion, Rule
 from workflow.types import Array
 
@@ -28,8 +29,8 @@ class ALittleIsEnough:
 
     z: float | None = None
 
-    def lie(self, honest: Array, *, liars: int, rule: Rule) -> Array:
-        z = largest_z(len(honest), liars) if self.z is None else self.z
+    def lie(self, honest: Array, *, max_byzantine: int, rule: Rule) -> Array:
+        z = largest_z(len(honest), max_byzantine) if self.z is None else self.z
         return np.asarray(_mean(honest) - z * _spread(honest), dtype=np.float32)
 
 
@@ -42,7 +43,7 @@ class InnerProduct:
 
     scale: float = 0.1
 
-    def lie(self, honest: Array, *, liars: int, rule: Rule) -> Array:
+    def lie(self, honest: Array, *, max_byzantine: int, rule: Rule) -> Array:
         return np.asarray(-self.scale * _mean(honest), dtype=np.float32)
 
 
@@ -52,7 +53,7 @@ class Mimic:
 
     whom: int = 0
 
-    def lie(self, honest: Array, *, liars: int, rule: Rule) -> Array:
+    def lie(self, honest: Array, *, max_byzantine: int, rule: Rule) -> Array:
         return np.array(honest[self.whom % len(honest)], dtype=np.float32)
 
 
@@ -82,7 +83,7 @@ class Worst:
         if self.tries < 1:
             raise ConfigError(f"Worst.tries must be at least 1, got {self.tries}.")
 
-    def lie(self, honest: Array, *, liars: int, rule: Rule) -> Array:
+    def lie(self, honest: Array, *, max_byzantine: int, rule: Rule) -> Array:
         mean = _mean(honest)
         way = _spread(honest) if self.away is AttackDirection.SPREAD else mean
 
@@ -90,7 +91,7 @@ class Worst:
             return np.asarray(mean - length * way, dtype=np.float32)
 
         def harm(length: float) -> float:
-            update = rule(_with_byzantine(honest, at(length), liars))
+            update = rule(_with_byzantine(honest, at(length), max_byzantine))
             return float(np.linalg.norm(update - mean))
 
         return at(most_harmful_scale(harm, tries=self.tries))
@@ -100,32 +101,36 @@ def apply_attack(
     attack: Attack | Collusion,
     honest: Array,
     *,
-    liars: int,
+    max_byzantine: int,
     rule: Rule,
     step: int,
     rng: np.random.Generator,
 ) -> Array:
-    """Return the honest gradients (h, d) followed by the Byzantine ones, (h + liars, d).
+    """Return the honest gradients (h, d) followed by f = `max_byzantine` others, (h + f, d).
 
     With a non-colluding attack, each Byzantine worker distorts one of the honest gradients.
     """
     if callable(attack):
-        own = [honest[i % len(honest)] for i in range(liars)]
+        own = [honest[i % len(honest)] for i in range(max_byzantine)]
         return np.stack([*honest, *(attack(values, step=step, rng=rng) for values in own)])
-    return _with_byzantine(honest, attack.lie(honest, liars=liars, rule=rule), liars)
+    lie: Callable[..., Array] = attack.lie
+    # Users' attacks may still take `liars`, as the built-in attacks of earlier releases did.
+    keyword = "max_byzantine" if "max_byzantine" in (parameters_of(lie) or ()) else "liars"
+    gradient = lie(honest, rule=rule, **{keyword: max_byzantine})
+    return _with_byzantine(honest, gradient, max_byzantine)
 
 
-def largest_z(honest: int, liars: int) -> float:
+def largest_z(honest: int, max_byzantine: int) -> float:
     """Return the largest undetected deviation for ALIE, in standard deviations.
 
     Raises:
         DataError: Byzantine workers are the majority.
     """
-    supporters = (honest + liars) // 2 + 1 - liars
+    supporters = (honest + max_byzantine) // 2 + 1 - max_byzantine
     if supporters < 1:
         raise DataError(
-            f"ALittleIsEnough cannot derive z when Byzantine workers are the majority ({liars} "
-            f"Byzantine, {honest} honest). Set z explicitly."
+            "ALittleIsEnough cannot derive z when Byzantine workers are the majority "
+            f"({max_byzantine} Byzantine, {honest} honest). Set z explicitly."
         )
     return NormalDist().inv_cdf((honest - supporters) / honest) if supporters < honest else 0.0
 
@@ -142,8 +147,8 @@ def most_harmful_scale(harm: Callable[[float], float], *, tries: int) -> float:
     return best
 
 
-def _with_byzantine(honest: Array, lie: Array, liars: int) -> Array:
-    return np.concatenate([honest, np.repeat(lie[None], liars, axis=0)])
+def _with_byzantine(honest: Array, lie: Array, max_byzantine: int) -> Array:
+    return np.concatenate([honest, np.repeat(lie[None], max_byzantine, axis=0)])
 
 
 def _mean(honest: Array) -> Array:

@@ -43,7 +43,7 @@ class Holder:
         self._part = part
         self._values = np.random.default_rng(part).standard_normal(values, dtype=np.float32)
 
-    def offer(self, step: int) -> tuple[None, Gradient]:
+    def gradient(self, step: int) -> tuple[None, Gradient]:
         """Its vector."""
         name, part = NAMES[self._part], self._part
         return None, Gradient(
@@ -96,12 +96,17 @@ def _ours(host: RayExecutor, values: int) -> float:
 
 
 def _round(host: RayExecutor, holders: list[ActorHandle], reducer: ActorHandle, step: int) -> float:
-    offers = [host.call(node, "offer", step, payloads=1) for node in holders]
-    for call in offers:
+    gradients = [host.call(node, "gradient", step, payloads=1) for node in holders]
+    for call in gradients:
         host.result(call)
     began = time.perf_counter()
     reduced = host.call(
-        reducer, "reduce", step, RefList([call.payloads[0] for call in offers]), NAMES, payloads=1
+        reducer,
+        "reduce",
+        step,
+        RefList([call.payloads[0] for call in gradients]),
+        NAMES,
+        payloads=1,
     )
     takes = [host.call(node, "take", reduced.payloads[0]) for node in holders]
     if len({host.result(call) for call in takes}) != 1:

@@ -61,35 +61,41 @@ ATTACKS: dict[str, Attack | Collusion] = {
     "adaptive worst case": Worst(away=AttackDirection.SPREAD, tries=8),
 }
 RULES: dict[str, Callable[[int], Rule]] = {
-    "mean": lambda liars: Mean(),
-    "median": lambda liars: Median(),
-    "trimmed mean": lambda liars: TrimmedMean(trim=liars),
-    "geometric median": lambda liars: GeometricMedian(),
-    "centred clipping": lambda liars: CentredClipping(),
-    "Multi-Krum": lambda liars: MultiKrum(liars=liars),
-    "mixed trimmed mean": lambda liars: NearestNeighbourMixing(
-        liars=liars, rule=TrimmedMean(trim=liars)
+    "mean": lambda max_byzantine: Mean(),
+    "median": lambda max_byzantine: Median(),
+    "trimmed mean": lambda max_byzantine: TrimmedMean(trim=max_byzantine),
+    "geometric median": lambda max_byzantine: GeometricMedian(),
+    "centred clipping": lambda max_byzantine: CentredClipping(),
+    "Multi-Krum": lambda max_byzantine: MultiKrum(max_byzantine=max_byzantine),
+    "mixed trimmed mean": lambda max_byzantine: NearestNeighbourMixing(
+        max_byzantine=max_byzantine, rule=TrimmedMean(trim=max_byzantine)
     ),
 }
-Scores = dict[tuple[int, str, str], float]  # of liars, attack, rule
+Scores = dict[tuple[int, str, str], float]  # by Byzantine workers, attack, rule
 
 
 def run(*, quick: bool) -> list[dict[str, Any]]:
-    """Train all, and print a table for each task and number of liars."""
+    """Train all, and print a table for each task and number of Byzantine workers."""
     rows = []
     for task, scores in trained_all(quick=quick):
         clean = scores[0, HONEST, "mean"]
-        for liars in sorted({liars for liars, *_ in scores} - {0}):
-            show(task, scores, liars)
+        for max_byzantine in sorted({max_byzantine for max_byzantine, *_ in scores} - {0}):
+            show(task, scores, max_byzantine)
         rows += [
-            row(f"{task.name}, {liars} x {attack}, {rule}", "score", score, "honest mean", clean)
-            for (liars, attack, rule), score in scores.items()
+            row(
+                f"{task.name}, {max_byzantine} x {attack}, {rule}",
+                "score",
+                score,
+                "honest mean",
+                clean,
+            )
+            for (max_byzantine, attack, rule), score in scores.items()
         ]
     return rows
 
 
 def trained_all(*, quick: bool) -> list[tuple[Task, Scores]]:
-    """All combinations of each task; if quick, two liars and two attacks."""
+    """All combinations of each task; if quick, two Byzantine workers and two attacks."""
     console, tasks = Console(), [plasma()]
     if importlib.util.find_spec("sklearn") is None:
         console.print("skipping the digits task: scikit-learn is not installed")
@@ -110,39 +116,42 @@ def trained_all(*, quick: bool) -> list[tuple[Task, Scores]]:
     return found
 
 
-def trained(task: Task, rule: Rule, attack: Attack | Collusion | None, liars: int) -> float:
+def trained(task: Task, rule: Rule, attack: Attack | Collusion | None, max_byzantine: int) -> float:
     """The score after a training in which so many learners lie."""
     learner = TorchLearner(name="all", model=task.model, optimizer=task.optimizer, seed=1)
-    reducer, rng = Reducer(rule=rule, quorum=LEARNERS // 2 + 1), np.random.default_rng(liars)
+    reducer = Reducer(rule=rule, quorum=LEARNERS // 2 + 1)
+    rng = np.random.default_rng(max_byzantine)
     for step in range(task.steps):
-        batches = [task.batch(step, part) for part in range(LEARNERS - liars)]
+        batches = [task.batch(step, part) for part in range(LEARNERS - max_byzantine)]
         values = np.stack([learner.gradient(batch)[1].values for batch in batches])
         if attack is not None:
-            values = apply_attack(attack, values, liars=liars, rule=rule, step=step, rng=rng)
-        offers = [
-            Gradient(learner=name, step=step, part=part, values=offer, rows=(), digest="")
-            for part, (name, offer) in enumerate(zip(NAMES, values, strict=True))
+            values = apply_attack(
+                attack, values, max_byzantine=max_byzantine, rule=rule, step=step, rng=rng
+            )
+        gradients = [
+            Gradient(learner=name, step=step, part=part, values=gradient, rows=(), digest="")
+            for part, (name, gradient) in enumerate(zip(NAMES, values, strict=True))
         ]
-        learner.apply(reducer.reduce(step, offers, NAMES)[1])
+        learner.apply(reducer.reduce(step, gradients, NAMES)[1])
     return learner.evaluate(task.held_out)[task.score]
 
 
 # ---------------------------------------------------------------- what is shown
 
 
-def table(scores: Scores, liars: int) -> list[list[str]]:
+def table(scores: Scores, max_byzantine: int) -> list[list[str]]:
     """A head, and a line for each attack: the score with each rule."""
-    attacks = [HONEST, *dict.fromkeys(attack for n, attack, _ in scores if n == liars)]
-    lines = [[f"{liars} of {LEARNERS} lie", *RULES]]
+    attacks = [HONEST, *dict.fromkeys(attack for n, attack, _ in scores if n == max_byzantine)]
+    lines = [[f"{max_byzantine} of {LEARNERS} lie", *RULES]]
     for attack in attacks:
-        of = 0 if attack == HONEST else liars
+        of = 0 if attack == HONEST else max_byzantine
         lines.append([attack, *(f"{scores[of, attack, rule]:.3g}" for rule in RULES)])
     return lines
 
 
-def show(task: Task, scores: Scores, liars: int) -> None:
-    """Print the table of a number of liars."""
-    head, *lines = table(scores, liars)
+def show(task: Task, scores: Scores, max_byzantine: int) -> None:
+    """Print the table of a number of Byzantine workers."""
+    head, *lines = table(scores, max_byzantine)
     shown = Table(title=task.name)
     for name in head:
         shown.add_column(name, justify="left" if name == head[0] else "right")
@@ -156,8 +165,8 @@ def save(found: Sequence[tuple[Task, Scores]], folder: Path) -> None:
     parts = ["# Rules under attack", "", *(__doc__ or "").strip().splitlines()[5:], ""]
     for task, scores in found:
         parts += [f"## {task.name[0].upper()}{task.name[1:]}", ""]
-        for liars in sorted({n for n, *_ in scores} - {0}):
-            head, *lines = table(scores, liars)
+        for max_byzantine in sorted({n for n, *_ in scores} - {0}):
+            head, *lines = table(scores, max_byzantine)
             parts += [_line(head), _line(["---", *["---:"] * len(RULES)]), *map(_line, lines), ""]
     parts += [
         "![Heat map of the scores](attacks.png)",
@@ -173,7 +182,7 @@ def _line(cells: Sequence[str]) -> str:
 
 
 def draw(found: Sequence[tuple[Task, Scores]], picture: Path) -> None:
-    """How many times worse than nine honest learners and the mean, for the most liars."""
+    """Plot the scores under the most attackers, relative to the mean of nine honest learners."""
     import matplotlib
 
     matplotlib.use("Agg")
@@ -184,9 +193,11 @@ def draw(found: Sequence[tuple[Task, Scores]], picture: Path) -> None:
         1, len(found), figsize=(6.2 * len(found), 4.6), layout="constrained", squeeze=False
     )
     for (task, scores), axis in zip(found, axes[0], strict=True):
-        liars, clean = max(n for n, *_ in scores), scores[0, HONEST, "mean"]
-        attacks = list(dict.fromkeys(attack for n, attack, _ in scores if n == liars))
-        worse = np.array([[scores[liars, a, rule] / clean for rule in RULES] for a in attacks])
+        max_byzantine, clean = max(n for n, *_ in scores), scores[0, HONEST, "mean"]
+        attacks = list(dict.fromkeys(attack for n, attack, _ in scores if n == max_byzantine))
+        worse = np.array(
+            [[scores[max_byzantine, a, rule] / clean for rule in RULES] for a in attacks]
+        )
         image = axis.imshow(np.clip(worse, 1, 100), norm=LogNorm(1, 100), cmap="cividis_r")
         for (y, x), value in np.ndenumerate(worse):
             colour = "white" if value > 10 else "black"
@@ -194,7 +205,7 @@ def draw(found: Sequence[tuple[Task, Scores]], picture: Path) -> None:
             axis.text(x, y, said, ha="center", va="center", fontsize=8, color=colour)
         axis.set_xticks(range(len(RULES)), list(RULES), rotation=35, ha="right")
         axis.set_yticks(range(len(attacks)), attacks)
-        axis.set_title(f"{task.name.partition(':')[0]}, {liars} of {LEARNERS} lie")
+        axis.set_title(f"{task.name.partition(':')[0]}, {max_byzantine} of {LEARNERS} lie")
     figure.colorbar(image, ax=axes[0], label="score relative to the mean rule without attack")
     figure.savefig(picture, dpi=110)
 

@@ -30,28 +30,30 @@ from learners.collusion import ALittleIsEnough
 from learners.reducers import mean
 
 PEER = "byzfl"
-EQUAL = 1e-4  # difference of two updates, in standard deviations of the offers
-SLOW = "minimum_diameter"  # looks at every set of offers
+EQUAL = 1e-4  # difference of two updates, in standard deviations of the gradients
+SLOW = "minimum_diameter"  # looks at every set of gradients
 
 
 @dataclass(frozen=True, kw_only=True)
 class Case:
-    """So many offers of so many values, some of them lies."""
+    """The number of gradients, how many of them are Byzantine, and their size."""
 
-    offers: int
-    liars: int
+    gradients: int
+    max_byzantine: int
     values: int
     skip: str = ""
 
     def __str__(self) -> str:
-        return f"{self.offers} gradients ({self.liars} Byzantine) x {self.values:,}"
+        return f"{self.gradients} gradients ({self.max_byzantine} Byzantine) x {self.values:,}"
 
 
-QUICK = (Case(offers=15, liars=3, values=1_000_000),)
+QUICK = (Case(gradients=15, max_byzantine=3, values=1_000_000),)
 MORE = (
-    Case(offers=15, liars=3, values=100_000),
-    Case(offers=7, liars=1, values=1_000_000),
-    Case(offers=45, liars=5, values=200_000, skip=SLOW),  # ByzFL takes 8 GB for a million
+    Case(gradients=15, max_byzantine=3, values=100_000),
+    Case(gradients=7, max_byzantine=1, values=1_000_000),
+    Case(
+        gradients=45, max_byzantine=5, values=200_000, skip=SLOW
+    ),  # ByzFL takes 8 GB for a million
 )
 
 
@@ -74,9 +76,9 @@ def _compared(case: Case, *, peer: bool) -> list[dict[str, Any]]:
         ours, theirs = Path(place, "ours"), Path(place, "theirs")
         for folder in (ours, theirs):
             folder.mkdir()
-        np.save(ours / "offers.npy", _offers(case))
-        (theirs / "offers.npy").symlink_to(ours / "offers.npy")
-        options = [f"--liars={case.liars}", f"--skip={case.skip}"]
+        np.save(ours / "gradients.npy", _gradients(case))
+        (theirs / "gradients.npy").symlink_to(ours / "gradients.npy")
+        options = [f"--max-byzantine={case.max_byzantine}", f"--skip={case.skip}"]
         mine = _timed([sys.executable, "-m", "benchmarks.aggregation.reduce_case", ours, *options])
         its: dict[str, Any] = {"cpu_ms": {}}
         if peer:
@@ -87,12 +89,12 @@ def _compared(case: Case, *, peer: bool) -> list[dict[str, Any]]:
         ]
 
 
-def _offers(case: Case) -> Any:
+def _gradients(case: Case) -> Any:
     honest = np.random.default_rng(1).standard_normal(
-        (case.offers - case.liars, case.values), dtype=np.float32
+        (case.gradients - case.max_byzantine, case.values), dtype=np.float32
     )
-    lie = ALittleIsEnough(z=1.5).lie(honest, liars=case.liars, rule=mean)
-    return np.concatenate([honest, np.repeat(lie[None], case.liars, axis=0)])
+    lie = ALittleIsEnough(z=1.5).lie(honest, max_byzantine=case.max_byzantine, rule=mean)
+    return np.concatenate([honest, np.repeat(lie[None], case.max_byzantine, axis=0)])
 
 
 def _timed(command: list[str | Path]) -> dict[str, Any]:

@@ -11,25 +11,25 @@ def main() -> None:
 
     import learners.reducers as r
 
-    offers = np.load(options.folder / "offers.npy")
-    liars = options.liars
-    trimmed = r.TrimmedMean(trim=liars)
+    gradients = np.load(options.folder / "gradients.npy")
+    max_byzantine = options.max_byzantine
+    trimmed = r.TrimmedMean(trim=max_byzantine)
     rules = {
         "mean": r.mean,
         "median": r.median,
         "trimmed_mean": trimmed,
-        "mean_around_median": r.MeanAroundMedian(liars=liars),
+        "mean_around_median": r.MeanAroundMedian(max_byzantine=max_byzantine),
         "geometric_median": r.geometric_median,
         "centred_clipping": r.CentredClipping(rounds=1),
-        "krum": r.Krum(liars=liars),
-        "multi_krum": r.MultiKrum(liars=liars),
-        "minimum_diameter": r.MinimumDiameter(liars=liars),
-        "bulyan": r.Bulyan(liars=liars),
-        "mixing, mean": r.NearestNeighbourMixing(rule=r.mean, liars=liars),
-        "mixing, trimmed_mean": r.NearestNeighbourMixing(rule=trimmed, liars=liars),
-        "adaptive clipping, mean": r.AdaptiveClipping(rule=r.mean, liars=liars),
+        "krum": r.Krum(max_byzantine=max_byzantine),
+        "multi_krum": r.MultiKrum(max_byzantine=max_byzantine),
+        "minimum_diameter": r.MinimumDiameter(max_byzantine=max_byzantine),
+        "bulyan": r.Bulyan(max_byzantine=max_byzantine),
+        "mixing, mean": r.NearestNeighbourMixing(rule=r.mean, max_byzantine=max_byzantine),
+        "mixing, trimmed_mean": r.NearestNeighbourMixing(rule=trimmed, max_byzantine=max_byzantine),
+        "adaptive clipping, mean": r.AdaptiveClipping(rule=r.mean, max_byzantine=max_byzantine),
     }
-    report(options, rules, offers.copy, "")
+    report(options, rules, gradients.copy, "")
 
 
 if __name__ == "__main__":

@@ -65,46 +65,50 @@ class Found:
     votes: list[float] = field(default_factory=list)
 
 
-def trial(count: int, liars: int, how: str, *, settle: bool, seed: int, found: Found) -> None:
-    """One run, until all liars are out."""
+def trial(
+    count: int, max_byzantine: int, how: str, *, settle: bool, seed: int, found: Found
+) -> None:
+    """Simulate one run, until all Byzantine workers are excluded."""
     names = [f"learner-{i:02}" for i in range(count)]
-    lying = set(np.random.default_rng(seed).choice(names, liars, replace=False).tolist())
+    byzantine = set(
+        np.random.default_rng(seed).choice(names, max_byzantine, replace=False).tolist()
+    )
     parts = count // COPIES
     voted = SimulatedRun(
-        {name: HOW[how] if name in lying else HonestWorker() for name in names},
+        {name: HOW[how] if name in byzantine else HonestWorker() for name in names},
         seed=seed,
         parts=parts,
-        evidence=Evidence(liars=liars, away=FOR_EVER),
+        evidence=Evidence(max_byzantine=max_byzantine, away=FOR_EVER),
         settle=settle,
     )
     enough = majority(COPIES) if isinstance(HOW[how], ColludingWorker) else 1
-    left, told_lies = lying, set[str]()
+    left, attacked = byzantine, set[str]()
     while len(left) >= enough and voted.step < MOST_STEPS:
-        told = voted.take()
-        left = lying - set(voted.evidence.excluded)
-        told_lies |= {name for name, _ in told["lied"]}
+        outcome = voted.take()
+        left = byzantine - set(voted.evidence.excluded)
+        attacked |= {name for name, _ in outcome["lied"]}
         found.wrong += sum(
-            (verdict.source, verdict.part) in told["lied"] for verdict in told["verdicts"]
+            (verdict.source, verdict.part) in outcome["lied"] for verdict in outcome["verdicts"]
         )
-        found.votes.append(sum(len(v.votes) for v in told["verdicts"]) / parts)
+        found.votes.append(sum(len(v.votes) for v in outcome["verdicts"]) / parts)
     found.steps.append(voted.step)
     found.named += not left
-    found.never += bool(left) and not left & told_lies
-    found.once += bool(left & told_lies)
-    found.honest += len(set(voted.evidence.excluded) - lying)
+    found.never += bool(left) and not left & attacked
+    found.once += bool(left & attacked)
+    found.honest += len(set(voted.evidence.excluded) - byzantine)
 
 
 def honest_steps(steps: int) -> tuple[int, int]:
-    """Without a liar, a learner lost every other step: (pairs that disagreed, excluded)."""
+    """Lose an honest learner every other step; return the disagreements and the exclusions."""
     names = [f"learner-{i}" for i in range(4)]
     voted = SimulatedRun(
-        dict.fromkeys(names, HonestWorker()), seed=1, parts=1, evidence=Evidence(liars=1)
+        dict.fromkeys(names, HonestWorker()), seed=1, parts=1, evidence=Evidence(max_byzantine=1)
     )
     rng = np.random.default_rng(0)
     for _ in range(steps):
-        one = str(rng.choice(names))
-        dies = StepFaults(dies_after={one: int(rng.integers(3))})
-        voted.take([StepFaults(), StepFaults(), dies, StepFaults(frozen=[one])][rng.integers(4)])
+        name = str(rng.choice(names))
+        dies = StepFaults(dies_after={name: int(rng.integers(3))})
+        voted.take([StepFaults(), StepFaults(), dies, StepFaults(frozen=[name])][rng.integers(4)])
     return len(voted.evidence.pairs), len(voted.evidence.excluded)
 
 
@@ -115,7 +119,7 @@ def costs(values: int) -> None:
     for learners in (45, 105, 315):
         parts = learners // COPIES
         rng = np.random.default_rng(parts)
-        offers = [
+        gradients = [
             Gradient(
                 learner=f"learner-{part}",
                 step=0,
@@ -126,13 +130,13 @@ def costs(values: int) -> None:
             )
             for part in range(parts)
         ]
-        voted = {f"part-{o.part:03}": digest_of({"values": o.values}) for o in offers}
+        voted = {f"part-{o.part:03}": digest_of({"values": o.values}) for o in gradients}
         reducer, taken = VotedReducer(rule=median, quorum=parts), []
         for _ in range(15):
             began = time.process_time()
-            receipt, _ = reducer.reduce(0, offers, voted)
+            metadata, _ = reducer.reduce(0, gradients, voted)
             taken.append(1e3 * (time.process_time() - began))
-            assert len(receipt["used"]) == parts
+            assert len(metadata["used"]) == parts
         print(f"| {learners} | {parts} | {min(taken):.0f} | {min(taken) / learners:.1f} |")
 
 
@@ -150,14 +154,14 @@ def main() -> None:
         "| learners | Byzantine | attack | settled | detected | never | once "
         "| honest | steps | wrong | votes |\n" + "|---" * 11 + "|"
     )
-    for count, liars in ((9, 2), (15, 2), (15, 4)):
+    for count, max_byzantine in ((9, 2), (15, 2), (15, 4)):
         for how in HOW:
             for settle in (False, True):
                 found = Found()
                 for seed in range(asked.runs):
-                    trial(count, liars, how, settle=settle, seed=seed, found=found)
+                    trial(count, max_byzantine, how, settle=settle, seed=seed, found=found)
                 print(
-                    f"| {count} | {liars} | {how} | {'yes' if settle else 'no'} "
+                    f"| {count} | {max_byzantine} | {how} | {'yes' if settle else 'no'} "
                     f"| {found.named} of {asked.runs} | {found.never} | {found.once} "
                     f"| {found.honest} "
                     f"| {np.median(found.steps):g}, {max(found.steps)} "

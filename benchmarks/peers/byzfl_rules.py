@@ -27,14 +27,14 @@ before = importlib.import_module("byzfl.aggregators.preaggregators")
 
 
 def after(step, rule):
-    """The rule on what the step makes of the offers."""
-    return lambda offers: rule(step(offers))
+    """The rule on what the step makes of the gradients."""
+    return lambda gradients: rule(step(gradients))
 
 
 def main() -> None:
     torch.set_num_threads(1)
-    offers = torch.from_numpy(np.load(OPTIONS.folder / "offers.npy"))
-    f = OPTIONS.liars
+    gradients = torch.from_numpy(np.load(OPTIONS.folder / "gradients.npy"))
+    f = OPTIONS.max_byzantine
     named = {
         "mean": rules.Average(),
         "median": rules.Median(),
@@ -49,7 +49,7 @@ def main() -> None:
         "mixing, trimmed_mean": after(before.NNM(f=f), rules.TrMean(f=f)),
         "adaptive clipping, mean": after(before.ARC(f=f), rules.Average()),
     }
-    report(OPTIONS, named, offers.clone, metadata.version("byzfl"))
+    report(OPTIONS, named, gradients.clone, metadata.version("byzfl"))
 
 
 if __name__ == "__main__":

@@ -19,9 +19,11 @@ def arguments(description: str | None) -> argparse.Namespace:
     parser.add_argument(
         "folder",
         type=Path,
-        help="folder with the gradients, offers.npy (k, d); receives the updates",
+        help="folder with the gradients, gradients.npy (k, d); receives the updates",
     )
-    parser.add_argument("--liars", type=int, required=True, help="Byzantine workers to tolerate")
+    parser.add_argument(
+        "--max-byzantine", type=int, required=True, help="Byzantine workers to tolerate"
+    )
     parser.add_argument("--skip", default="", help="comma-separated rules to skip")
     for name in ("OMP", "OPENBLAS", "MKL"):
         os.environ[f"{name}_NUM_THREADS"] = "1"
@@ -31,12 +33,12 @@ def arguments(description: str | None) -> argparse.Namespace:
 def report(
     options: argparse.Namespace,
     rules: Mapping[str, Callable[[Any], Any]],
-    offers: Callable[[], Any],
+    gradients: Callable[[], Any],
     version: str,
 ) -> None:
-    """Time the rules, keep each one's update as NAME.npy beside offers.npy, print a JSON line.
+    """Time the rules, keep each one's update as NAME.npy beside gradients.npy, print a JSON line.
 
-    `offers` makes a fresh copy, since some rules write into what they are given.
+    `gradients` makes a fresh copy, since some rules write into what they are given.
     """
     import numpy as np
 
@@ -44,7 +46,7 @@ def report(
     for name in (n for n in rules if n not in options.skip.split(",")):
         laps: list[float] = []
         while len(laps) < LEAST or (len(laps) < CALLS and sum(laps) < ENOUGH_S):
-            given = offers()
+            given = gradients()
             began = time.process_time()
             update = rules[name](given)
             laps.append(time.process_time() - began)

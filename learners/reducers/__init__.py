@@ -1,7 +1,8 @@
 """Aggregation rules by config name, as in `rule: median`. See docs/robust-aggregation.md.
 
-To set options, write `rule: {use: learners.reducers:TrimmedMean, trim: 2}`. A rule's `liars` or
-`trim` option is the number of Byzantine workers it tolerates; the presets here use 1.
+To set options, write `rule: {use: learners.reducers:TrimmedMean, trim: 2}`. A rule's
+`max_byzantine` or `trim` option is the number of Byzantine workers it tolerates; the presets here
+use 1.
 """
 
 from learners.reducers.centres import CentredClipping, GeometricMedian
@@ -12,14 +13,14 @@ from learners.reducers.rules import Mean, MeanAroundMedian, Median, TrimmedMean
 mean = Mean()
 median = Median()
 trimmed_mean = TrimmedMean(trim=1)
-mean_around_median = MeanAroundMedian(liars=1)
+mean_around_median = MeanAroundMedian(max_byzantine=1)
 geometric_median = GeometricMedian()
 centred_clipping = CentredClipping()
-krum = Krum(liars=1)
-multi_krum = MultiKrum(liars=1)
-bulyan = Bulyan(liars=1)
-minimum_diameter = MinimumDiameter(liars=1)
-mixed_trimmed_mean = NearestNeighbourMixing(rule=trimmed_mean, liars=1)
+krum = Krum(max_byzantine=1)
+multi_krum = MultiKrum(max_byzantine=1)
+bulyan = Bulyan(max_byzantine=1)
+minimum_diameter = MinimumDiameter(max_byzantine=1)
+mixed_trimmed_mean = NearestNeighbourMixing(rule=trimmed_mean, max_byzantine=1)
 
 NAMES = (
     "mean", "median", "trimmed_mean", "mean_around_median", "geometric_median", "centred_clipping",

@@ -18,6 +18,7 @@ import numpy as np
 
 from learners.reducers.mixing import kappa_of
 from learners.reducers.nearest import rank_by_score
+from workflow.averaging.traits import tolerated_faults
 from workflow.protocols import Rule
 from workflow.types import Array
 
@@ -26,26 +27,33 @@ def guarantee(rule: Rule, squared: Array) -> dict[str, Any]:
     """Compute a step's robustness bounds from the squared gradient distances (k, k).
 
     Returns:
-        A dict with `rule`, `offers` (k), `liars` (the rule's tolerance, or the largest minority if
-        it declares none), `kappa`, `spread` (of the closest k - liars gradients) and two bounds on
-        the distance to the honest mean: `likely` holds if those closest gradients are honest, and
-        `bound` holds whichever are Byzantine. `kappa` and both bounds are None if no finite kappa
-        is known.
+        The `guarantee` field of the step's journal event:
+            rule: The rule, as text.
+            offers: The number of gradients, k.
+            liars: The rule's tolerance f, or the largest minority if it declares none.
+            kappa: None if no finite kappa is known; both bounds are then None too.
+            spread: The spread of the closest k - f gradients.
+            likely: A bound on the distance to the honest mean, if those gradients are honest.
+            bound: A bound that holds whichever gradients are Byzantine.
     """
     k = len(squared)
-    liars = getattr(rule, "liars", getattr(rule, "trim", (k - 1) // 2))
-    kappa = kappa_of(rule, k, liars) if k > 2 * liars else math.inf
-    keep = max(1, k - liars)
+    max_byzantine = tolerated_faults(rule)
+    if max_byzantine is None:
+        max_byzantine = (k - 1) // 2
+    kappa = kappa_of(rule, k, max_byzantine) if k > 2 * max_byzantine else math.inf
+    keep = max(1, k - max_byzantine)
     among = squared
     if keep < k:
-        closest = np.argsort(squared[rank_by_score(squared, liars)[0]], kind="stable")[:keep]
+        closest = np.argsort(squared[rank_by_score(squared, max_byzantine)[0]], kind="stable")[
+            :keep
+        ]
         among = squared[np.ix_(closest, closest)]
     spread = float(among.sum() / (2 * keep**2))
     known = math.isfinite(kappa)
     return {
         "rule": str(rule),
         "offers": k,
-        "liars": liars,
+        "liars": max_byzantine,
         "kappa": kappa if known else None,
         "spread": spread,
         "likely": math.sqrt(kappa * spread) if known else None,

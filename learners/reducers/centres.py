@@ -25,16 +25,16 @@ class GeometricMedian:
     result is a weighted mean whose weights depend only on the Gram matrix.
     """
 
-    def __call__(self, offers: Array) -> Array:
-        check_gradient_count(offers, more_than=0, rule=self)
-        gram = medoid_centred_gram(offers, squared_distances(offers))
-        return weighted_sum(offers, self.weights(gram))
+    def __call__(self, gradients: Array) -> Array:
+        check_gradient_count(gradients, more_than=0, rule=self)
+        gram = medoid_centred_gram(gradients, squared_distances(gradients))
+        return weighted_sum(gradients, self.weights(gram))
 
     def weights(self, gram: Array) -> Array:
         return median_weights(gram)
 
-    def kappa(self, offers: int, liars: int) -> float:
-        return 4 * (1 + byzantine_ratio(offers, liars)) ** 2
+    def kappa(self, gradients: int, max_byzantine: int) -> float:
+        return 4 * (1 + byzantine_ratio(gradients, max_byzantine)) ** 2
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -57,10 +57,10 @@ class CentredClipping:
         if self.radius <= 0 or self.rounds < 1:
             raise ConfigError(f"CentredClipping requires radius > 0, rounds >= 1, got {self}.")
 
-    def __call__(self, offers: Array) -> Array:
-        check_gradient_count(offers, more_than=0, rule=self)
+    def __call__(self, gradients: Array) -> Array:
+        check_gradient_count(gradients, more_than=0, rule=self)
         return weighted_sum(
-            offers, self.weights(medoid_centred_gram(offers, squared_distances(offers)))
+            gradients, self.weights(medoid_centred_gram(gradients, squared_distances(gradients)))
         )
 
     def weights(self, gram: Array) -> Array:

@@ -14,7 +14,7 @@ from numba.core.cgutils import voidptr_t
 from numba.extending import intrinsic
 
 BLOCK = 1024  # gradient values per block
-OFFERS = types.Array(types.float32, 2, "C", readonly=True)
+GRADIENTS = types.Array(types.float32, 2, "C", readonly=True)
 GROUPS = types.int64[:, ::1]
 ADDRESSES = types.uintp[::1]
 WEIGHTS = types.float64[::1]
@@ -42,28 +42,28 @@ def _four_squared_distances(a, b, c, d, e):
     return to_b, to_c, to_d, to_e
 
 
-@njit([types.void(OFFERS, types.float64[:, ::1])], cache=True)
-def add_squared_distances(offers, squared):
+@njit([types.void(GRADIENTS, types.float64[:, ::1])], cache=True)
+def add_squared_distances(gradients, squared):
     """Add the squared distances of gradients (k, d) to the lower triangle of `squared`."""
-    k, size = offers.shape
+    k, size = gradients.shape
     for begin in range(0, size, BLOCK):
         end = min(begin + BLOCK, size)
         for i in range(k):
-            mine = offers[i, begin:end]
+            mine = gradients[i, begin:end]
             for j in range(0, i - i % 4, 4):
                 a, b, c, d = _four_squared_distances(
                     mine,
-                    offers[j, begin:end],
-                    offers[j + 1, begin:end],
-                    offers[j + 2, begin:end],
-                    offers[j + 3, begin:end],
+                    gradients[j, begin:end],
+                    gradients[j + 1, begin:end],
+                    gradients[j + 2, begin:end],
+                    gradients[j + 3, begin:end],
                 )
                 squared[i, j] += a
                 squared[i, j + 1] += b
                 squared[i, j + 2] += c
                 squared[i, j + 3] += d
             for j in range(i - i % 4, i):
-                squared[i, j] += _squared_distance(mine, offers[j, begin:end])
+                squared[i, j] += _squared_distance(mine, gradients[j, begin:end])
 
 
 @njit(fastmath=REORDER)
@@ -181,7 +181,7 @@ def put_mean_with_products(addresses, mean, gram):
         _add_products(addresses, begin, end, gram)
 
 
-@njit([types.void(OFFERS, types.float64[:, ::1])], cache=True)
+@njit([types.void(GRADIENTS, types.float64[:, ::1])], cache=True)
 def add_products(rows, gram):
     """Add all dot products of the rows (k, d) to the lower triangle of `gram` (k, k)."""
     addresses = np.array([rows[i].ctypes.data for i in range(len(rows))], np.uintp)
@@ -201,8 +201,8 @@ def _add(total, share, a):
         total[i] += share * a[i]
 
 
-@njit([types.void(OFFERS, types.int64, types.int64, GROUPS, types.float32[:, ::1])], cache=True)
-def put_means(offers, first_column, last_column, groups, means):
+@njit([types.void(GRADIENTS, types.int64, types.int64, GROUPS, types.float32[:, ::1])], cache=True)
+def put_means(gradients, first_column, last_column, groups, means):
     """Write the mean of the gradients in each row of `groups` to `means` (g, columns).
 
     Values are scaled before they are added, to avoid overflow.
@@ -219,10 +219,10 @@ def put_means(offers, first_column, last_column, groups, means):
                 _add_four(
                     total,
                     share,
-                    offers[group[n], begin:end],
-                    offers[group[n + 1], begin:end],
-                    offers[group[n + 2], begin:end],
-                    offers[group[n + 3], begin:end],
+                    gradients[group[n], begin:end],
+                    gradients[group[n + 1], begin:end],
+                    gradients[group[n + 2], begin:end],
+                    gradients[group[n + 3], begin:end],
                 )
             for n in range(last, len(group)):
-                _add(total, share, offers[group[n], begin:end])
+                _add(total, share, gradients[group[n], begin:end])

@@ -14,33 +14,33 @@ from workflow.types import Array
 WORK = 2**24  # multiplications up to which all pairwise products are exact
 
 
-def mean_with_products(offers: Sequence[Array], out: Array | None = None) -> tuple[Array, Array]:
+def mean_with_products(gradients: Sequence[Array], out: Array | None = None) -> tuple[Array, Array]:
     """Return the mean (d,) and the Gram matrix (k + 1, k + 1) of the gradients and the mean.
 
     Gradients are summed in order in float64, as in `mean_of_rows`, into `out` if given. To keep the
     cost linear in k, the angles between more than 8 large gradients are estimated from a subset of
     their values. Norms and angles to the mean are always exact.
     """
-    k, size = len(offers), len(offers[0])
+    k, size = len(gradients), len(gradients[0])
     update = np.empty(size, np.float32) if out is None else out
     exact = k <= FEW or k * k * size <= WORK
     if k * size < MANY:
-        update[:] = mean_of_rows(offers)
-        return update, gram_matrix([*offers, update]) if exact else _estimate(offers, update)
+        update[:] = mean_of_rows(gradients)
+        return update, gram_matrix([*gradients, update]) if exact else _estimate(gradients, update)
     from learners.reducers import kernels  # numba
 
-    offers = [np.ascontiguousarray(offer, np.float32) for offer in offers]
-    addresses, half = row_addresses([*offers, update]), np.zeros((k + 1, k + 1))
+    gradients = [np.ascontiguousarray(gradient, np.float32) for gradient in gradients]
+    addresses, half = row_addresses([*gradients, update]), np.zeros((k + 1, k + 1))
     if not exact:
         kernels.put_sum(addresses[:-1], np.ones(k), k, update)
-        return update, _estimate(offers, update)
+        return update, _estimate(gradients, update)
     kernels.put_mean_with_products(addresses, update, half)
-    return update, symmetrise(half, [*offers, update])
+    return update, symmetrise(half, [*gradients, update])
 
 
-def _estimate(offers: Sequence[Array], update: Array) -> Array:
-    rows = [*offers, update]
-    stride = 2 * len(offers) + 1  # odd, so that it does not follow a column of a weight matrix
+def _estimate(gradients: Sequence[Array], update: Array) -> Array:
+    rows = [*gradients, update]
+    stride = 2 * len(gradients) + 1  # odd, so that it does not follow a column of a weight matrix
     norms = np.array([euclidean_norm(row) for row in rows])
     with np.errstate(over="ignore", invalid="ignore"):
         gram = cosines(gram_matrix([row[::stride] for row in rows])) * np.outer(norms, norms)

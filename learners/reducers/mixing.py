@@ -22,6 +22,7 @@ from learners.reducers.rules import (
     mean_of_rows,
     weighted_sum,
 )
+from workflow.averaging.traits import declared_tolerances
 from workflow.errors import ConfigError
 from workflow.plugins import MAX_REPEATS, at_most
 from workflow.protocols import Rule
@@ -32,43 +33,47 @@ MARKS = 4096  # approximate number of gradient values hashed to choose a bucket
 
 @dataclass(frozen=True, kw_only=True)
 class NearestNeighbourMixing:
-    """Replace each gradient with the mean of its k - liars nearest, including itself.
+    """Replace each gradient with the mean of its k - f nearest, including itself.
 
     This gives rules optimal robustness on heterogeneous data (Allouah et al. 2023, arXiv
     2302.01772).
 
     Attributes:
         rule: Rule applied to the mixed gradients.
-        liars: Byzantine workers tolerated. Requires k > 2 x liars gradients.
+        max_byzantine: Byzantine workers tolerated, f. Requires k > 2f gradients.
     """
 
     rule: Rule
-    liars: int
+    max_byzantine: int
 
     def __post_init__(self) -> None:
-        check_byzantine_count(self.liars, self)
+        check_byzantine_count(self.max_byzantine, self)
 
-    def __call__(self, offers: Array) -> Array:
-        check_gradient_count(offers, more_than=2 * self.liars, rule=self)
+    def __call__(self, gradients: Array) -> Array:
+        check_gradient_count(gradients, more_than=2 * self.max_byzantine, rule=self)
         from learners.reducers import kernels  # numba; see pairwise.py
 
-        given = np.ascontiguousarray(offers, dtype=np.float32)
+        given = np.ascontiguousarray(gradients, dtype=np.float32)
         order = np.argsort(squared_distances(given), axis=1, kind="stable")
-        nearest = np.ascontiguousarray(order[:, : len(offers) - self.liars])
+        nearest = np.ascontiguousarray(order[:, : len(gradients) - self.max_byzantine])
         if getattr(self.rule, "of_sums", False):  # a mean of means is one weighted sum
-            counts = np.bincount(nearest.ravel(), minlength=len(offers))
+            counts = np.bincount(nearest.ravel(), minlength=len(gradients))
             return weighted_sum(given, counts, over=nearest.size)
 
         def put(begin: int, end: int, block: Array) -> None:
             kernels.put_means(given, begin, end, nearest, block)
 
-        return aggregate_transformed((len(offers), offers.shape[1]), put, self.rule)
+        return aggregate_transformed((len(gradients), gradients.shape[1]), put, self.rule)
 
-    def kappa(self, offers: int, liars: int) -> float:
-        if liars > self.liars:
+    def kappa(self, gradients: int, max_byzantine: int) -> float:
+        if max_byzantine > self.max_byzantine:
             return math.inf
-        inner = kappa_of(self.rule, offers, self.liars)
-        return 8 * self.liars / (offers - self.liars) * (inner + 1) if self.liars else inner
+        inner = kappa_of(self.rule, gradients, self.max_byzantine)
+        return (
+            8 * self.max_byzantine / (gradients - self.max_byzantine) * (inner + 1)
+            if self.max_byzantine
+            else inner
+        )
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -92,51 +97,51 @@ class Bucketing:
         if self.size < 1:
             raise ConfigError(f"Bucketing.size must be at least 1, got {self.size}.")
 
-    def __call__(self, offers: Array) -> Array:
-        check_gradient_count(offers, more_than=0, rule=self)
-        some = offers[:, :: max(1, offers.shape[1] // MARKS)]
+    def __call__(self, gradients: Array) -> Array:
+        check_gradient_count(gradients, more_than=0, rule=self)
+        some = gradients[:, :: max(1, gradients.shape[1] // MARKS)]
         order = np.argsort([zlib.crc32(row.tobytes()) for row in some], kind="stable")
         buckets = [order[i : i + self.size] for i in range(0, len(order), self.size)]
 
         def put(begin: int, end: int, block: Array) -> None:
             for row, bucket in zip(block, buckets, strict=True):
-                row[:] = mean_of_rows(offers[bucket, begin:end])
+                row[:] = mean_of_rows(gradients[bucket, begin:end])
 
-        return aggregate_transformed((len(buckets), offers.shape[1]), put, self.rule)
+        return aggregate_transformed((len(buckets), gradients.shape[1]), put, self.rule)
 
 
 @dataclass(frozen=True, kw_only=True)
 class AdaptiveClipping:
     """Clip the largest gradients (Allouah et al. 2024, arXiv 2405.14432, "ARC").
 
-    The floor(2 x liars x (k - liars) / k) largest are clipped to the norm of the next one.
+    The floor(2f (k - f) / k) largest are clipped to the norm of the next one.
 
     Attributes:
         rule: Rule applied to the clipped gradients.
-        liars: Byzantine workers tolerated. Requires k > 2 x liars gradients.
+        max_byzantine: Byzantine workers tolerated, f. Requires k > 2f gradients.
     """
 
     rule: Rule
-    liars: int
+    max_byzantine: int
 
     def __post_init__(self) -> None:
-        check_byzantine_count(self.liars, self)
+        check_byzantine_count(self.max_byzantine, self)
 
-    def __call__(self, offers: Array) -> Array:
-        check_gradient_count(offers, more_than=2 * self.liars, rule=self)
-        k = len(offers)
-        length = np.array([euclidean_norm(offer) for offer in offers])
+    def __call__(self, gradients: Array) -> Array:
+        check_gradient_count(gradients, more_than=2 * self.max_byzantine, rule=self)
+        k = len(gradients)
+        length = np.array([euclidean_norm(gradient) for gradient in gradients])
         if not np.isfinite(length).all():
-            check_finite(offers)
-        longest = np.sort(length)[k - 1 - 2 * self.liars * (k - self.liars) // k]
+            check_finite(gradients)
+        longest = np.sort(length)[k - 1 - 2 * self.max_byzantine * (k - self.max_byzantine) // k]
         long = np.flatnonzero(length > longest)
         scale = (longest / length[long]).astype(np.float32)[:, None]
 
         def put(begin: int, end: int, block: Array) -> None:
-            block[:] = offers[:, begin:end]
+            block[:] = gradients[:, begin:end]
             block[long] *= scale
 
-        return aggregate_transformed((k, offers.shape[1]), put, self.rule)
+        return aggregate_transformed((k, gradients.shape[1]), put, self.rule)
 
 
 def aggregate_transformed(
@@ -158,12 +163,14 @@ def aggregate_transformed(
     return np.concatenate(updates)
 
 
-def euclidean_norm(offer: Array) -> float:
+def euclidean_norm(gradient: Array) -> float:
     """Return the Euclidean norm, computed in float32 blocks or in float64 on overflow."""
-    parts = (offer[i : i + BLOCK] for i in range(0, len(offer), BLOCK))
+    parts = (gradient[i : i + BLOCK] for i in range(0, len(gradient), BLOCK))
     with np.errstate(over="ignore", invalid="ignore"):
         squared = sum(float(part @ part) for part in parts)
-    return math.sqrt(squared) if math.isfinite(squared) else float(lengths(gram_matrix([offer]))[0])
+    return (
+        math.sqrt(squared) if math.isfinite(squared) else float(lengths(gram_matrix([gradient]))[0])
+    )
 
 
 def reduce_tolerance(rule: Any, found: int) -> Any:
@@ -171,14 +178,14 @@ def reduce_tolerance(rule: Any, found: int) -> Any:
     if not found or not is_dataclass(rule):
         return rule
     assert not isinstance(rule, type)
-    told = {name: getattr(rule, name) for name in ("liars", "trim") if hasattr(rule, name)}
-    fewer: dict[str, Any] = {name: max(0, liars - found) for name, liars in told.items()}
+    tolerances = declared_tolerances(rule)
+    fewer: dict[str, Any] = {name: max(0, count - found) for name, count in tolerances.items()}
     if hasattr(rule, "rule"):
         fewer["rule"] = reduce_tolerance(rule.rule, found)
     return replace(rule, **fewer)
 
 
-def kappa_of(rule: Rule, offers: int, liars: int) -> float:
+def kappa_of(rule: Rule, gradients: int, max_byzantine: int) -> float:
     """Return the rule's kappa (learners/reducers/bounds.py), or inf if it declares none."""
     stated = getattr(rule, "kappa", None)
-    return math.inf if stated is None else float(stated(offers, liars))
+    return math.inf if stated is None else float(stated(gradients, max_byzantine))

@@ -1,7 +1,7 @@
 """Aggregation rules that select the gradients which are closest together.
 
-Throughout, k is the number of gradients and `liars` the number of Byzantine workers tolerated. A
-rule raises DataError if k is too small.
+Throughout, k is the number of gradients and f is `max_byzantine`, the number of Byzantine workers
+tolerated. A rule raises DataError if k is too small.
 """
 
 from __future__ import annotations
@@ -28,103 +28,110 @@ SUBSETS = 20_000  # maximum number of subsets that MinimumDiameter searches
 
 @dataclass(frozen=True, kw_only=True)
 class Krum:
-    """Select the gradient that is closest to its k - liars nearest, including itself.
+    """Select the gradient that is closest to its k - f nearest, including itself.
 
     See Blanchard et al. 2017. The neighbour count follows Allouah et al. 2023 (arXiv 2302.01772),
-    whose bound requires only k > 2 x liars.
+    whose bound requires only k > 2f.
     """
 
-    liars: int
+    max_byzantine: int
 
     def __post_init__(self) -> None:
-        check_byzantine_count(self.liars, self)
+        check_byzantine_count(self.max_byzantine, self)
 
-    def __call__(self, offers: Array) -> Array:
-        check_gradient_count(offers, more_than=2 * self.liars, rule=self)
-        return np.array(offers[rank_by_score(squared_distances(offers), self.liars)[0]], np.float32)
+    def __call__(self, gradients: Array) -> Array:
+        check_gradient_count(gradients, more_than=2 * self.max_byzantine, rule=self)
+        return np.array(
+            gradients[rank_by_score(squared_distances(gradients), self.max_byzantine)[0]],
+            np.float32,
+        )
 
     def weights(self, gram: Array) -> Array:
-        check_gradient_count(gram, more_than=2 * self.liars, rule=self)
-        return _equal(rank_by_score(distances_from_gram(gram), self.liars)[:1], len(gram))
+        check_gradient_count(gram, more_than=2 * self.max_byzantine, rule=self)
+        return _equal(rank_by_score(distances_from_gram(gram), self.max_byzantine)[:1], len(gram))
 
-    def kappa(self, offers: int, liars: int) -> float:
-        return math.inf if liars > self.liars else 6 * (1 + byzantine_ratio(offers, self.liars))
+    def kappa(self, gradients: int, max_byzantine: int) -> float:
+        return (
+            math.inf
+            if max_byzantine > self.max_byzantine
+            else 6 * (1 + byzantine_ratio(gradients, self.max_byzantine))
+        )
 
 
 @dataclass(frozen=True, kw_only=True)
 class MultiKrum:
-    """Average the k - liars gradients with the best Krum scores. Requires k > 2 x liars."""
+    """Average the k - f gradients with the best Krum scores. Requires k > 2f."""
 
-    liars: int
+    max_byzantine: int
 
     def __post_init__(self) -> None:
-        check_byzantine_count(self.liars, self)
+        check_byzantine_count(self.max_byzantine, self)
 
-    def __call__(self, offers: Array) -> Array:
-        check_gradient_count(offers, more_than=2 * self.liars, rule=self)
-        return weighted_sum(offers, self._chosen(squared_distances(offers)))
+    def __call__(self, gradients: Array) -> Array:
+        check_gradient_count(gradients, more_than=2 * self.max_byzantine, rule=self)
+        return weighted_sum(gradients, self._chosen(squared_distances(gradients)))
 
     def weights(self, gram: Array) -> Array:
-        check_gradient_count(gram, more_than=2 * self.liars, rule=self)
+        check_gradient_count(gram, more_than=2 * self.max_byzantine, rule=self)
         return self._chosen(distances_from_gram(gram))
 
     def _chosen(self, squared: Array) -> Array:
-        best = rank_by_score(squared, self.liars)[: len(squared) - self.liars]
+        best = rank_by_score(squared, self.max_byzantine)[: len(squared) - self.max_byzantine]
         return _equal(best, len(squared))
 
-    def kappa(self, offers: int, liars: int) -> float:
+    def kappa(self, gradients: int, max_byzantine: int) -> float:
         # Krum's bound applies: on average, the best scores are no worse than the honest ones.
-        return Krum(liars=self.liars).kappa(offers, liars)
+        return Krum(max_byzantine=self.max_byzantine).kappa(gradients, max_byzantine)
 
 
 @dataclass(frozen=True, kw_only=True)
 class Bulyan:
-    """Select k - 2 x liars gradients by repeated Krum, then average around their median.
+    """Select k - 2f gradients by repeated Krum, then average around their median.
 
-    In each coordinate, the 2 x liars values farthest from the median are dropped. Requires k >= 4 x
-    liars + 3 (El Mhamdi et al. 2018, arXiv 1802.07927).
+    In each coordinate, the 2f values farthest from the median are dropped. Requires k >= 4f + 3
+    (El Mhamdi et al. 2018, arXiv 1802.07927).
     """
 
-    liars: int
+    max_byzantine: int
 
     def __post_init__(self) -> None:
-        check_byzantine_count(self.liars, self)
+        check_byzantine_count(self.max_byzantine, self)
 
-    def __call__(self, offers: Array) -> Array:
-        check_gradient_count(offers, more_than=4 * self.liars + 2, rule=self)
-        squared = squared_distances(offers)
-        left = np.arange(len(offers))
+    def __call__(self, gradients: Array) -> Array:
+        check_gradient_count(gradients, more_than=4 * self.max_byzantine + 2, rule=self)
+        squared = squared_distances(gradients)
+        left = np.arange(len(gradients))
         chosen: list[int] = []
-        while len(chosen) < len(offers) - 2 * self.liars:
-            best = rank_by_score(squared[np.ix_(left, left)], self.liars)[0]
+        while len(chosen) < len(gradients) - 2 * self.max_byzantine:
+            best = rank_by_score(squared[np.ix_(left, left)], self.max_byzantine)[0]
             chosen.append(int(left[best]))
             left = np.delete(left, best)
-        return mean_around_median(offers[np.sort(chosen)], without=2 * self.liars)
+        return mean_around_median(gradients[np.sort(chosen)], without=2 * self.max_byzantine)
 
 
 @dataclass(frozen=True, kw_only=True)
 class MinimumDiameter:
-    """Average the subset of k - liars gradients with the smallest diameter (MDA).
+    """Average the subset of k - f gradients with the smallest diameter (MDA).
 
     Ties go to the smallest sum of squared distances. The search is exhaustive and raises DataError
-    beyond 20,000 subsets. Requires k > 2 x liars.
+    beyond 20,000 subsets. Requires k > 2f.
     """
 
-    liars: int
+    max_byzantine: int
 
     def __post_init__(self) -> None:
-        check_byzantine_count(self.liars, self)
+        check_byzantine_count(self.max_byzantine, self)
 
-    def __call__(self, offers: Array) -> Array:
-        check_gradient_count(offers, more_than=2 * self.liars, rule=self)
-        return weighted_sum(offers, self._chosen(squared_distances(offers)))
+    def __call__(self, gradients: Array) -> Array:
+        check_gradient_count(gradients, more_than=2 * self.max_byzantine, rule=self)
+        return weighted_sum(gradients, self._chosen(squared_distances(gradients)))
 
     def weights(self, gram: Array) -> Array:
-        check_gradient_count(gram, more_than=2 * self.liars, rule=self)
+        check_gradient_count(gram, more_than=2 * self.max_byzantine, rule=self)
         return self._chosen(distances_from_gram(gram))
 
     def _chosen(self, squared: Array) -> Array:
-        keep = len(squared) - self.liars
+        keep = len(squared) - self.max_byzantine
         if (sets := math.comb(len(squared), keep)) > SUBSETS:
             raise DataError(
                 f"{self} can search at most {SUBSETS:,} subsets of {keep} gradients, got {sets:,}. "
@@ -138,26 +145,26 @@ class MinimumDiameter:
             total += between
         return _equal(subsets[np.lexsort((total, widest))[0]], len(squared))
 
-    def kappa(self, offers: int, liars: int) -> float:
+    def kappa(self, gradients: int, max_byzantine: int) -> float:
         # its mean is off by 2f/(k-f) diameters of the honest set at most, and a squared diameter
         # is at most 2 (k-f) times the mean squared distance from the mean
-        usable = liars <= self.liars and offers > 2 * self.liars
-        return 8 * self.liars**2 / (offers - self.liars) if usable else math.inf
+        usable = max_byzantine <= self.max_byzantine and gradients > 2 * self.max_byzantine
+        return 8 * self.max_byzantine**2 / (gradients - self.max_byzantine) if usable else math.inf
 
 
-def rank_by_score(squared: Array, liars: int) -> Array:
-    """Return indices (k,), best first, by summed squared distance to the k - liars nearest.
+def rank_by_score(squared: Array, max_byzantine: int) -> Array:
+    """Return indices (k,), best first, by summed squared distance to the k - f nearest.
 
     Ties, as between mutual nearest neighbours, are broken by farther neighbours so that arrival
     order does not matter.
     """
     sums = np.cumsum(np.sort(squared, axis=1), axis=1)  # column 0: itself
-    last = max(len(squared) - liars - 1, min(1, len(squared) - 1))
+    last = max(len(squared) - max_byzantine - 1, min(1, len(squared) - 1))
     return np.asarray(np.lexsort(sums[:, last:].T[::-1]))
 
 
-def _equal(chosen: Array, offers: int) -> Array:
+def _equal(chosen: Array, k: int) -> Array:
     """Return weights (k,) that average the chosen gradients."""
-    weights = np.zeros(offers)
+    weights = np.zeros(k)
     weights[chosen] = 1 / len(chosen)
     return weights

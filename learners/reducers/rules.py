@@ -31,14 +31,14 @@ class Mean:
     by_column: ClassVar[bool] = True
     of_sums: ClassVar[bool] = True  # several reducers can share the work
 
-    def __call__(self, offers: Array) -> Array:
-        check_gradient_count(offers, more_than=0, rule=self)
-        if offers.size < MANY:
-            return mean_of_rows(offers)
-        return weighted_sum(offers, np.ones(len(offers)), over=len(offers))
+    def __call__(self, gradients: Array) -> Array:
+        check_gradient_count(gradients, more_than=0, rule=self)
+        if gradients.size < MANY:
+            return mean_of_rows(gradients)
+        return weighted_sum(gradients, np.ones(len(gradients)), over=len(gradients))
 
-    def kappa(self, offers: int, liars: int) -> float:
-        return math.inf if liars else 0.0
+    def kappa(self, gradients: int, max_byzantine: int) -> float:
+        return math.inf if max_byzantine else 0.0
 
 
 @dataclass(frozen=True)
@@ -47,13 +47,13 @@ class Median:
 
     by_column: ClassVar[bool] = True
 
-    def __call__(self, offers: Array) -> Array:
-        check_gradient_count(offers, more_than=0, rule=self)
-        k = len(offers)
-        return _mean_of_sorted(offers, first=(k - 1) // 2, last=k // 2)
+    def __call__(self, gradients: Array) -> Array:
+        check_gradient_count(gradients, more_than=0, rule=self)
+        k = len(gradients)
+        return _mean_of_sorted(gradients, first=(k - 1) // 2, last=k // 2)
 
-    def kappa(self, offers: int, liars: int) -> float:
-        return 4 * (1 + byzantine_ratio(offers, liars)) ** 2
+    def kappa(self, gradients: int, max_byzantine: int) -> float:
+        return 4 * (1 + byzantine_ratio(gradients, max_byzantine)) ** 2
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -70,39 +70,39 @@ class TrimmedMean:
         if self.trim < 0:
             raise ConfigError(f"TrimmedMean.trim must be 0 or more, got {self.trim}.")
 
-    def __call__(self, offers: Array) -> Array:
-        check_gradient_count(offers, more_than=2 * self.trim, rule=self)
-        return _mean_of_sorted(offers, first=self.trim, last=len(offers) - 1 - self.trim)
+    def __call__(self, gradients: Array) -> Array:
+        check_gradient_count(gradients, more_than=2 * self.trim, rule=self)
+        return _mean_of_sorted(gradients, first=self.trim, last=len(gradients) - 1 - self.trim)
 
-    def kappa(self, offers: int, liars: int) -> float:
-        if liars > self.trim:
+    def kappa(self, gradients: int, max_byzantine: int) -> float:
+        if max_byzantine > self.trim:
             return math.inf
-        b = byzantine_ratio(offers, self.trim)
+        b = byzantine_ratio(gradients, self.trim)
         return 6 * b * (1 + b)
 
 
 @dataclass(frozen=True, kw_only=True)
 class MeanAroundMedian:
-    """The coordinate-wise mean without the `liars` values farthest from the median.
+    """The coordinate-wise mean without the `max_byzantine` values farthest from the median.
 
-    See Xie et al. 2018, arXiv 1802.10116. Raises DataError unless k > 2 x liars.
+    See Xie et al. 2018, arXiv 1802.10116. Raises DataError unless k > 2 x `max_byzantine`.
     """
 
     by_column: ClassVar[bool] = True
-    liars: int
+    max_byzantine: int
 
     def __post_init__(self) -> None:
-        check_byzantine_count(self.liars, self)
+        check_byzantine_count(self.max_byzantine, self)
 
-    def __call__(self, offers: Array) -> Array:
-        check_gradient_count(offers, more_than=2 * self.liars, rule=self)
-        return mean_around_median(offers, without=self.liars)
+    def __call__(self, gradients: Array) -> Array:
+        check_gradient_count(gradients, more_than=2 * self.max_byzantine, rule=self)
+        return mean_around_median(gradients, without=self.max_byzantine)
 
-    def kappa(self, offers: int, liars: int) -> float:
-        if liars > self.liars:
+    def kappa(self, gradients: int, max_byzantine: int) -> float:
+        if max_byzantine > self.max_byzantine:
             return math.inf
-        median = 4 * (1 + byzantine_ratio(offers, self.liars)) ** 2
-        return 4 * self.liars / (offers - self.liars) * (1 + median)
+        median = 4 * (1 + byzantine_ratio(gradients, self.max_byzantine)) ** 2
+        return 4 * self.max_byzantine / (gradients - self.max_byzantine) * (1 + median)
 
 
 def protect_statistics(
@@ -128,9 +128,13 @@ def protect_statistics(
         update[exposed] = Median()(gradients[:, exposed])
 
 
-def byzantine_ratio(offers: int, liars: int) -> float:
+def byzantine_ratio(gradients: int, max_byzantine: int) -> float:
     """Return f / (k - 2f) for f Byzantine gradients out of k, or inf if 2f >= k."""
-    return liars / (offers - 2 * liars) if offers > 2 * liars else math.inf
+    return (
+        max_byzantine / (gradients - 2 * max_byzantine)
+        if gradients > 2 * max_byzantine
+        else math.inf
+    )
 
 
 @cache
@@ -166,28 +170,28 @@ def selection(k: int, first: int, last: int) -> Array:
     return np.array(steps[::-1], np.int64).reshape(-1, 2)
 
 
-def _mean_of_sorted(offers: Array, *, first: int, last: int) -> Array:
+def _mean_of_sorted(gradients: Array, *, first: int, last: int) -> Array:
     """Mean of the sorted rows first..last of each column, added in float64."""
     from learners.reducers import sorting  # imported lazily: the mean does not need numba
 
-    given, update = _prepare_buffers(offers)
+    given, update = _prepare_buffers(gradients)
     sorting.put_mean_of_sorted(given, selection(len(given), first, last), first, last, update)
     return update
 
 
-def mean_around_median(offers: Array, *, without: int) -> Array:
+def mean_around_median(gradients: Array, *, without: int) -> Array:
     """Average each column, omitting the `without` values farthest from its median."""
     from learners.reducers import sorting
 
-    given, update = _prepare_buffers(offers)
+    given, update = _prepare_buffers(gradients)
     steps = np.array(comparators(len(given)), np.int64).reshape(-1, 2)
     sorting.put_mean_around_median(given, steps, without, update)
     return update
 
 
-def _prepare_buffers(offers: Array) -> tuple[Array, Array]:
+def _prepare_buffers(gradients: Array) -> tuple[Array, Array]:
     """Return the gradients as contiguous float32, and an output buffer."""
-    return np.ascontiguousarray(offers, np.float32), np.empty(offers.shape[1], np.float32)
+    return np.ascontiguousarray(gradients, np.float32), np.empty(gradients.shape[1], np.float32)
 
 
 def row_addresses(rows: Array | Sequence[Array]) -> Array:
@@ -219,26 +223,28 @@ def mean_of_rows(rows: Array | Sequence[Array]) -> Array:
     return update
 
 
-def weighted_sum(offers: Array, weights: Array, *, over: float = 1.0) -> Array:
+def weighted_sum(gradients: Array, weights: Array, *, over: float = 1.0) -> Array:
     """Sum gradients (k, d) with weights (k,) in float64 and divide by `over`, giving (d,)."""
     from learners.reducers import kernels  # imported lazily: numba is slow to load
 
-    given, update = _prepare_buffers(offers)
+    given, update = _prepare_buffers(gradients)
     weights = np.broadcast_to(np.asarray(weights, np.float64), len(given)).copy()
     kernels.put_sum(row_addresses(given), weights, over, update)
     return update
 
 
-def check_byzantine_count(liars: int, rule: object) -> None:
+def check_byzantine_count(max_byzantine: int, rule: object) -> None:
     """Raise ConfigError if the number of Byzantine workers is negative."""
-    if liars < 0:
-        raise ConfigError(f"{type(rule).__name__}.liars must be 0 or more, got {liars}.")
+    if max_byzantine < 0:
+        raise ConfigError(
+            f"{type(rule).__name__}.max_byzantine must be 0 or more, got {max_byzantine}."
+        )
 
 
-def check_gradient_count(offers: Array, *, more_than: int, rule: object) -> None:
-    """Raise DataError unless `offers` is 2D and has more than `more_than` rows."""
-    if offers.ndim != 2 or len(offers) <= more_than:
+def check_gradient_count(gradients: Array, *, more_than: int, rule: object) -> None:
+    """Raise DataError unless `gradients` is 2D and has more than `more_than` rows."""
+    if gradients.ndim != 2 or len(gradients) <= more_than:
         raise DataError(
             f"{rule} needs more than {more_than} gradients in an array of shape (gradients, "
-            f"values), got {offers.shape}. Use more learners, or a rule that needs fewer."
+            f"values), got {gradients.shape}. Use more learners, or a rule that needs fewer."
         )

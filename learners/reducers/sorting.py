@@ -6,18 +6,18 @@ from __future__ import annotations
 import numpy as np
 from numba import njit, types
 
-OFFERS = types.Array(types.float32, 2, "C", readonly=True)
+GRADIENTS = types.Array(types.float32, 2, "C", readonly=True)
 WIDTH = 256  # columns sorted at a time; about twenty gradients then fit in the cache
 U_WIDTH = np.uintp(WIDTH)
 STEPS = types.Array(types.int64, 2, "C", readonly=True)
 
 
 @njit(error_model="numpy")
-def _sort(offers, begin, steps, rows, place, marks):
+def _sort(gradients, begin, steps, rows, place, marks):
     """Sort up to WIDTH columns with a sorting network and return how many were sorted.
 
     Args:
-        offers: Gradients, (k, d).
+        gradients: Gradients, (k, d).
         begin: First column.
         steps: Comparators (n, 2); each puts the smaller value in its first row.
         rows: Flat (k + 2, WIDTH) output. Two rows are spare, because an in-place conditional store
@@ -25,11 +25,11 @@ def _sort(offers, begin, steps, rows, place, marks):
         place: Offset of each row in `rows`; updated in place.
         marks: (WIDTH,) output, NaN for columns that contain NaN and so have no order.
     """
-    k, size = offers.shape
+    k, size = gradients.shape
     wide = min(size - begin, WIDTH)
     marks[:] = np.float32(0)
     for i in range(k):
-        mine = offers[i, begin : begin + wide]  # a slice, else this is not vectorized
+        mine = gradients[i, begin : begin + wide]  # a slice, else this is not vectorized
         row = rows[place[i] : place[i] + np.uintp(wide)]
         for c in range(len(mine)):
             row[c] = mine[c]
@@ -63,15 +63,15 @@ def _put_mean(total, marks, number, wide, begin, update):
         update[begin + c] = np.float32(total[c] / number) + marks[c]
 
 
-@njit([types.void(OFFERS, STEPS, types.int64, types.int64, types.float32[::1])], cache=True)
-def put_mean_of_sorted(offers, steps, first, last, update):
+@njit([types.void(GRADIENTS, STEPS, types.int64, types.int64, types.float32[::1])], cache=True)
+def put_mean_of_sorted(gradients, steps, first, last, update):
     """Write the mean of sorted rows first..last of each column to `update` (d,).
 
     Rows are summed in order in float64. See `_sort` for `steps`.
     """
-    rows, place, marks, total = _scratch_buffers(len(offers))
-    for begin in range(0, offers.shape[1], WIDTH):
-        wide = _sort(offers, begin, steps, rows, place, marks)
+    rows, place, marks, total = _scratch_buffers(len(gradients))
+    for begin in range(0, gradients.shape[1], WIDTH):
+        wide = _sort(gradients, begin, steps, rows, place, marks)
         if first == last:  # the same bits, without a division
             middle, result = rows[place[first] :], update[begin : begin + wide]
             for c in range(len(result)):
@@ -85,19 +85,19 @@ def put_mean_of_sorted(offers, steps, first, last, update):
         _put_mean(total, marks, last + 1 - first, wide, begin, update)
 
 
-@njit([types.void(OFFERS, STEPS, types.int64, types.float32[::1])], cache=True)
-def put_mean_around_median(offers, steps, without, update):
+@njit([types.void(GRADIENTS, STEPS, types.int64, types.float32[::1])], cache=True)
+def put_mean_around_median(gradients, steps, without, update):
     """Write each column's mean, omitting the `without` values farthest from its median.
 
     The kept values form a window in sorted order. It slides up while its lowest value is farther
     from the median than the next value above it.
     """
-    k = len(offers)
+    k = len(gradients)
     keep = k - without
     rows, place, marks, total = _scratch_buffers(k)
     middle, start = np.zeros(WIDTH), np.zeros(WIDTH)  # start: lowest rank kept
-    for begin in range(0, offers.shape[1], WIDTH):
-        wide = _sort(offers, begin, steps, rows, place, marks)
+    for begin in range(0, gradients.shape[1], WIDTH):
+        wide = _sort(gradients, begin, steps, rows, place, marks)
         low, high = place[(k - 1) // 2], place[k // 2]
         for c in range(U_WIDTH):
             middle[c] = (np.float64(rows[low + c]) + np.float64(rows[high + c])) / 2.0

@@ -27,7 +27,7 @@ class VotedReducer:
     def reduce(
         self,
         step: int,
-        offers: Sequence[Gradient],
+        gradients: Sequence[Gradient],
         voted: Mapping[str, str],
         unverified: Sequence[str] = (),
     ) -> tuple[Mapping[str, Any], Update]:
@@ -35,7 +35,7 @@ class VotedReducer:
 
         Args:
             step: Training step.
-            offers: One gradient per decided micro-batch, sorted by name.
+            gradients: One gradient per decided micro-batch, sorted by name.
             voted: Winning digest of each micro-batch, or "" if undecided.
             unverified: Micro-batches without a majority. A rule that tolerates that many Byzantine
                 inputs is used; if none can, they are omitted.
@@ -44,24 +44,24 @@ class VotedReducer:
             Metadata and the update, as in `Reducer.reduce`. If a gradient does not match its
             digest, nothing is aggregated and the metadata lists its micro-batch in `forged`.
         """
-        if wrong := find_forged(offers, voted):
+        if wrong := find_forged(gradients, voted):
             why = f"gradient does not match the voted digest: {', '.join(wrong)}"
             nothing = Update(step=step, values=None, heard=(), missing=(), suspects={}, reason=why)
             return {"step": step, "forged": wrong, "reason": why, "suspects": {}}, nothing
-        parts = by_micro_batch(offers, voted)
-        rule = rule_tolerating(self._rule, offers=len(parts), liars=len(unverified))
+        parts = by_micro_batch(gradients, voted)
+        rule = rule_tolerating(self._rule, gradients=len(parts), max_byzantine=len(unverified))
         if rule is None:
             parts = [part for part in parts if part.learner not in unverified]
-        receipt, update = self._reducer.reduce(step, parts, sorted(voted), rule=rule)
-        return {**receipt, "forged": [], "unverified": sorted(unverified)}, update
+        metadata, update = self._reducer.reduce(step, parts, sorted(voted), rule=rule)
+        return {**metadata, "forged": [], "unverified": sorted(unverified)}, update
 
     def observe(self, step: int, names: Sequence[str], gram: Array) -> dict[str, Any]:
         """Like `Reducer.observe`, for a step whose votes were unanimous."""
         return {**self._reducer.observe(step, names, gram), "forged": [], "unverified": []}
 
-    def distances(self, offers: Sequence[Gradient]) -> Array:
+    def distances(self, gradients: Sequence[Gradient]) -> Array:
         """See `distances`."""
-        return distances(offers)
+        return distances(gradients)
 
     def state(self) -> Mapping[str, Array]:
         """Return the state to checkpoint."""
@@ -72,34 +72,34 @@ class VotedReducer:
         self._reducer.load_state(state)
 
 
-def find_forged(offers: Sequence[Gradient], voted: Mapping[str, str]) -> list[str]:
+def find_forged(gradients: Sequence[Gradient], voted: Mapping[str, str]) -> list[str]:
     """Return the micro-batches whose gradient does not match the voted digest."""
     return [
         part.learner
-        for part in by_micro_batch(offers, voted)
+        for part in by_micro_batch(gradients, voted)
         if digest_of({"values": part.values}) != voted[part.learner]
     ]
 
 
-def by_micro_batch(offers: Sequence[Gradient], voted: Mapping[str, str]) -> list[Gradient]:
+def by_micro_batch(gradients: Sequence[Gradient], voted: Mapping[str, str]) -> list[Gradient]:
     """Label the gradients with the names of the decided micro-batches."""
     decided = sorted(name for name, digest in voted.items() if digest)
-    return label_by_sender(offers, decided)
+    return label_by_sender(gradients, decided)
 
 
-def rule_tolerating(rule: Rule, *, offers: int, liars: int) -> Rule | None:
-    """Return a rule that tolerates `liars`: `rule` itself, else a trimmed mean, else None."""
-    if not liars or math.isfinite(kappa_of(rule, offers, liars)):
+def rule_tolerating(rule: Rule, *, gradients: int, max_byzantine: int) -> Rule | None:
+    """Return `rule` if it tolerates so many faults, else a trimmed mean that does, else None."""
+    if not max_byzantine or math.isfinite(kappa_of(rule, gradients, max_byzantine)):
         return rule
-    return TrimmedMean(trim=liars) if offers > 2 * liars else None
+    return TrimmedMean(trim=max_byzantine) if gradients > 2 * max_byzantine else None
 
 
-def distances(offers: Sequence[Gradient]) -> Array:
+def distances(gradients: Sequence[Gradient]) -> Array:
     """Return the pairwise distances (k, k), relative to the larger norm of each pair.
 
     The distance is inf if either gradient is non-finite or their sizes differ.
     """
-    values = [offer.values.astype(np.float64) for offer in offers]
+    values = [gradient.values.astype(np.float64) for gradient in gradients]
     lengths = [float(np.linalg.norm(v)) for v in values]
     far = np.full((len(values), len(values)), np.inf)
     for i, j in combinations_with_replacement(np.flatnonzero(np.isfinite(lengths)), 2):

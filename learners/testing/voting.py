@@ -191,7 +191,7 @@ class SimulatedRun:
         manifest = self._deal()
         used = [name for name in self.conduct if name not in self.evidence.excluded]
         exchange = SimulatedExchange(
-            VotingRound(manifest, used, liars=self.evidence.left() if self._settle else 0),
+            VotingRound(manifest, used, max_byzantine=self.evidence.left() if self._settle else 0),
             gradient=self._gradient,
             conduct=self.conduct,
             faults=faults or StepFaults(),
@@ -201,8 +201,8 @@ class SimulatedRun:
         verdicts = exchange.run()
         excluded = self.evidence.take(manifest, verdicts, exchange.round.heard.values())
         if exchange.payloads:
-            offers = np.stack([exchange.payloads[part] for part in sorted(exchange.payloads)])
-            self.weights = self.weights - np.float32(0.1) * self._rule(offers)
+            gradients = np.stack([exchange.payloads[part] for part in sorted(exchange.payloads)])
+            self.weights = self.weights - np.float32(0.1) * self._rule(gradients)
         self.step += 1
         return {
             "manifest": manifest,

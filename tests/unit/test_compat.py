@@ -142,3 +142,13 @@ def test_a_plug_in_takes_one_spelling_of_a_key(renamed_module):
     assert plugins.construct(renamed_module.Rule, {"liars": "2"}, "rule").max_byzantine == 2
     with pytest.raises(ConfigError, match="rule: 'liars' and 'max_byzantine' are two spellings"):
         plugins.construct(renamed_module.Rule, {"liars": 2, "max_byzantine": 3}, "rule")
+
+
+@pytest.mark.parametrize("name", ["bears", "tolerates"])
+def test_a_subclass_overrides_a_method_under_either_name(renamed_module, name):
+    def opposite(self, gradients):
+        return not getattr(super(subclass, self), name)(gradients)
+
+    subclass = type("Opposite", (renamed_module.Rule,), {name: opposite})
+    assert subclass(liars=1).bears(2)
+    assert subclass(liars=1).tolerates(2)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Mapping
+from dataclasses import FrozenInstanceError, is_dataclass
 from functools import wraps
 from operator import attrgetter
 from types import ModuleType
@@ -39,28 +40,108 @@ def current_keywords(cls: type, values: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _adapt_class(cls: Any, renamed: Mapping[str, str]) -> None:
+    own = vars(cls).get(OLD_KEYWORDS)
     setattr(cls, OLD_KEYWORDS, {**getattr(cls, OLD_KEYWORDS, {}), **renamed})
     for old, new in renamed.items():
-        setattr(cls, old, _forwarding(new))
-    cls.__init__ = _translating(cls.__init__, renamed)
+        is_method = inspect.isfunction(inspect.getattr_static(cls, new, None))
+        setattr(cls, old, _method_alias(cls, new) if is_method else _attribute_alias(new))
+    constructor = _adapt_constructor(cls)
+    if own is None:  # a class has several entries if it has several paths
+        _adapt_future_subclasses(cls)
+        if is_dataclass(cls):
+            _adapt_generated_constructors(cls)
+    if is_dataclass(cls):
+        vars(cls)["__new__"].__func__.__signature__ = inspect.signature(constructor)
 
 
-def _forwarding(name: str) -> property:
-    return property(attrgetter(name), lambda instance, value: setattr(instance, name, value))
+def _attribute_alias(name: str) -> property:
+    def assign(instance: Any, value: Any) -> None:
+        try:
+            setattr(instance, name, value)
+        except FrozenInstanceError:  # only `object.__setattr__(self, old, value)` gets this far
+            object.__setattr__(instance, name, value)
+
+    return property(attrgetter(name), assign)
+
+
+def _method_alias(cls: type, name: str) -> Callable[..., Any]:
+    """Return a method that calls this class's version, so that `super().old()` terminates."""
+
+    @wraps(getattr(cls, name))
+    def alias(*positional: Any, **keywords: Any) -> Any:
+        return getattr(cls, name)(*positional, **keywords)
+
+    return alias
+
+
+def _adapt_constructor(cls: Any) -> Callable[..., Any]:
+    constructor = _translating(cls.__init__, getattr(cls, OLD_KEYWORDS))
+    if constructor is not cls.__init__:
+        cls.__init__ = constructor
+    return constructor
+
+
+def _adapt_future_subclasses(cls: Any) -> None:
+    """Make what a subclass defines under an old name override the new name."""
+    own_hook = vars(cls).get("__init_subclass__")
+
+    def hook(subclass: Any, /, **options: Any) -> None:
+        for old, new in getattr(cls, OLD_KEYWORDS).items():
+            _override(subclass, old, new)
+        if own_hook is None:
+            super(cls, subclass).__init_subclass__(**options)
+        else:
+            own_hook.__func__(subclass, **options)
+
+    cls.__init_subclass__ = classmethod(hook)
+
+
+def _override(subclass: type, old: str, new: str) -> None:
+    defined = vars(subclass)
+    if inspect.isfunction(defined.get(new)) and old not in defined:
+        setattr(subclass, old, defined[new])
+    if new in defined:
+        return
+    if old in defined:
+        value = defined[old]
+        setattr(subclass, new, value)
+        if not hasattr(value, "__get__"):  # a default value must not hide the attribute's alias
+            delattr(subclass, old)
+    annotations = inspect.get_annotations(subclass)
+    if old in annotations:  # `@dataclass` runs after this, and would add a second field
+        annotations[new] = annotations.pop(old)
+        subclass.__annotations__ = annotations
+
+
+def _adapt_generated_constructors(cls: Any) -> None:
+    """Let subclasses that are dataclasses take the old keywords too.
+
+    `@dataclass` writes their `__init__` after `__init_subclass__` has run. It is therefore adapted
+    in `__new__`, when it is first called with an old keyword.
+    """
+
+    def create(subclass: Any, /, *positional: Any, **keywords: Any) -> Any:
+        if subclass is not cls and not keywords.keys().isdisjoint(getattr(cls, OLD_KEYWORDS)):
+            _adapt_constructor(subclass)
+        return super(cls, subclass).__new__(subclass)
+
+    cls.__new__ = staticmethod(create)
 
 
 def _translating(function: Callable[..., Any], renamed: Mapping[str, str]) -> Callable[..., Any]:
     """Return a function that takes the old keywords too, and lists them in its signature."""
     signature = inspect.signature(function)
-    arguments = {old: new for old, new in renamed.items() if new in signature.parameters}
+    known = signature.parameters
+    arguments = {old: new for old, new in renamed.items() if new in known and old not in known}
     if not arguments:
         return function
 
     @wraps(function)
     def translate(*positional: Any, **keywords: Any) -> Any:
         # The old spelling wins, because `dataclasses.replace` also passes every current field.
-        for old in arguments.keys() & keywords.keys():
-            keywords[arguments[old]] = keywords.pop(old)
+        if keywords:
+            for old in arguments.keys() & keywords.keys():
+                keywords[arguments[old]] = keywords.pop(old)
         return function(*positional, **keywords)
 
     added = [

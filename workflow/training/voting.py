@@ -46,7 +46,7 @@ Compare = Callable[[Sequence[Any], Callable[[Array], None]], None]  # references
 class VoteResult:
     """The outcome of a step's vote, keyed by micro-batch name ("part-0")."""
 
-    offers: Mapping[str, ActorFuture]
+    gradients: Mapping[str, ActorFuture]
     losses: Mapping[str, float]
     digests: Mapping[str, str]  # "" if learners disagree or none computed the gradient
     unverified: frozenset[str]  # uncontested, but with too few votes
@@ -134,7 +134,7 @@ def vote_result(vote: StepVote) -> VoteResult:
     told = {name: vote.answers[task][1] for name, task in tasks.items()}
     digests = {name: receipt["digest"] for name, receipt in told.items()}
     return VoteResult(
-        offers={name: vote.answers[task][0] for name, task in tasks.items()},
+        gradients={name: vote.answers[task][0] for name, task in tasks.items()},
         losses={name: receipt["loss"]["total"] for name, receipt in told.items()},
         digests={**dict.fromkeys(map(micro_batch_name, vote.parts), ""), **digests},
         unverified=frozenset(unverified),
@@ -154,7 +154,7 @@ class VoteCoordinator:
         placement: Placement,
         tolerance: float | None,
         compare: Compare,
-        liars: int,
+        max_byzantine: int,
         seed: int,
         deadline_s: float,
         suspects: dict[str, str],
@@ -164,7 +164,7 @@ class VoteCoordinator:
         self._redundancy, self._seed, self._suspects = redundancy, seed, suspects
         self._tolerance, self._compare = tolerance, compare
         self._placement, self._secret = placement, secrets.token_hex()
-        self.evidence = Evidence(liars=liars)
+        self.evidence = Evidence(max_byzantine=max_byzantine)
         self._unlike: Counter[str] = Counter()  # weight mismatches per learner
         self._took_s: deque[float] = deque(maxlen=REMEMBERED)  # durations of recent ballots
         self._busy: Counter[str] = Counter()  # pending gradients, including earlier steps
@@ -296,8 +296,8 @@ class VoteCoordinator:
             self._team.members.keys() - self.evidence.excluded - self._team.aside.keys()
         )
         alone = vote.basis.keys() <= self._alone
-        liars = 0 if alone else min(self.evidence.left(), (everybody - 1) // 2)
-        if count >= majority(len(vote.basis)) and count > liars:
+        max_byzantine = 0 if alone else min(self.evidence.left(), (everybody - 1) // 2)
+        if count >= majority(len(vote.basis)) and count > max_byzantine:
             self._deal(vote, digest)
         elif len(told) == len(vote.basis) < everybody:
             vote.short_with = set(vote.basis)  # rejoining learners may complete a majority
@@ -326,7 +326,7 @@ class VoteCoordinator:
         among = free if len(free) >= self._redundancy.least() else alike
         manifest, deal = self._assign(vote.prepared, vote.parts, weights, environment, among)
         self._journal.write("vote/deal", **deal, unlike=sorted(set(used) - set(alike)))
-        vote.round = VotingRound(manifest, alike, liars=self.evidence.left())
+        vote.round = VotingRound(manifest, alike, max_byzantine=self.evidence.left())
         vote.since = self._inbox.now()
         self._go_on(vote)
 

@@ -32,11 +32,13 @@ class Exclusion:
 class Evidence:
     """Tracks disagreements between learners and the resulting exclusions."""
 
-    def __init__(self, *, liars: int, memory: int = 1000, away: int = 50, clean: int = 50) -> None:
+    def __init__(
+        self, *, max_byzantine: int, memory: int = 1000, away: int = 50, clean: int = 50
+    ) -> None:
         """Create an empty record.
 
         Args:
-            liars: Maximum number of Byzantine or faulty learners within `memory` steps.
+            max_byzantine: Maximum number of Byzantine or faulty learners within `memory` steps.
             memory: Number of steps for which a disagreement is kept.
             away: Steps from exclusion to probation; doubles with each repeated exclusion.
             clean: Consecutive correct votes on probation required for readmission.
@@ -44,12 +46,17 @@ class Evidence:
         Raises:
             ConfigError: An argument is less than 1.
         """
-        if min(liars, memory, away, clean) < 1:
+        if min(max_byzantine, memory, away, clean) < 1:
             raise ConfigError(
-                "Evidence: 'liars', 'memory', 'away' and 'clean' must be at least 1 "
-                f"(got {liars}, {memory}, {away}, {clean})."
+                "Evidence: 'max_byzantine', 'memory', 'away' and 'clean' must be at least 1 "
+                f"(got {max_byzantine}, {memory}, {away}, {clean})."
             )
-        self._liars, self._memory, self._away, self._clean = liars, memory, away, clean
+        self._max_byzantine, self._memory, self._away, self._clean = (
+            max_byzantine,
+            memory,
+            away,
+            clean,
+        )
         self.pairs: dict[tuple[str, str], int] = {}  # pair of learners -> step of last disagreement
         self.excluded: dict[str, Exclusion] = {}
         self._before: dict[str, int] = {}  # past exclusion counts of readmitted learners
@@ -91,7 +98,7 @@ class Evidence:
 
     def left(self) -> int:
         """Return an upper bound on the number of Byzantine workers not yet excluded."""
-        return max(0, self._liars - len(self.excluded))
+        return max(0, self._max_byzantine - len(self.excluded))
 
     def opponents(self) -> dict[str, set[str]]:
         """Map each learner to those it disagreed with, ignoring excluded learners."""
@@ -138,7 +145,7 @@ class Evidence:
         self, step: int, verdicts: Sequence[Verdict], before: set[str], close: Container[Any]
     ) -> None:
         """Exclude learners outvoted by more voters than can be faulty, ignoring `before`."""
-        left = self._liars - len(before)
+        left = self._max_byzantine - len(before)
         for verdict in verdicts:
             counted = {n: digest for n, digest in verdict.votes.items() if n not in before}
             agreed = list(counted.values()).count(verdict.digest)

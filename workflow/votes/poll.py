@@ -4,9 +4,9 @@ A digest needs an absolute majority of r, not of the learners present, so a cras
 correct result but cannot make a wrong one win. If at most (r - 1) / 2 of the assigned learners are
 Byzantine, the winner is bitwise equal to the honest gradient.
 
-Given a bound q on Byzantine workers (`liars`), a contested vote is escalated: more learners are
-asked until q + 1 agree, at least one of which is honest. Unresponsive learners are replaced, since
-they might have disagreed. Attackers then win only micro-batches assigned exclusively to them.
+Given a bound q on Byzantine workers (`max_byzantine`), a contested vote is escalated: more learners
+are asked until q + 1 agree, at least one of which is honest. Unresponsive learners are replaced,
+since they might have disagreed. Attackers then win only micro-batches assigned exclusively to them.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ class Poll:
     part: int
     copies: int  # r
     dealt: list[str]
-    liars: int = 0  # q; 0 disables escalation, so a majority of r is enough
+    max_byzantine: int = 0  # q; 0 disables escalation, so a majority of r is enough
     votes: dict[str, str] = field(default_factory=dict)  # learner -> digest
     faults: dict[str, BallotFault] = field(default_factory=dict)  # learners without a valid vote
     dumb: set[str] = field(default_factory=set)  # voted, but cannot supply the gradient
@@ -100,7 +100,9 @@ class Poll:
         digest, count = self._leader()
         if count < self._needed(0):
             return ""
-        return digest if count > self.liars or not (self.pending() or self._missing()) else ""
+        return (
+            digest if count > self.max_byzantine or not (self.pending() or self._missing()) else ""
+        )
 
     def wanted(self) -> str:
         """Return the digest to fetch: the winner or, when closing, an uncontested one."""
@@ -117,10 +119,12 @@ class Poll:
         if self.winner():
             return 0 if self.sources() or self.pending() else 1
         hope, more, missing = self._leader()[1] + len(self.pending()), 0, self._missing()
-        while hope + more < self._needed(more) or (hope + more <= self.liars and more < missing):
+        while hope + more < self._needed(more) or (
+            hope + more <= self.max_byzantine and more < missing
+        ):
             more += 1
-        if self.liars and self._contested():  # ask enough to decide it however they vote
-            more = max(more, 2 * self.liars + 1 - len(self.dealt) + len(self.faults))
+        if self.max_byzantine and self._contested():  # ask enough to decide it however they vote
+            more = max(more, 2 * self.max_byzantine + 1 - len(self.dealt) + len(self.faults))
         return more
 
     def verdict(self) -> Verdict:
@@ -140,7 +144,7 @@ class Poll:
     def _needed(self, more: int) -> int:
         """Return the votes needed to win if `more` additional learners were asked."""
         needed = majority(max(self.copies, len(self.dealt) - len(self.faults) + more))
-        return max(needed, self.liars + 1) if self._contested() else needed
+        return max(needed, self.max_byzantine + 1) if self._contested() else needed
 
     def _contested(self) -> bool:
         return len(set(self.votes.values())) > 1

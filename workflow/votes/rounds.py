@@ -24,13 +24,15 @@ Task = tuple[str, int]  # learner, micro-batch
 class VotingRound:
     """The polls of one step. `learners` lists all that may be asked, assigned or not.
 
-    If `liars` is positive, contested votes are escalated; see `workflow.votes.poll`.
+    If `max_byzantine` is positive, contested votes are escalated; see `workflow.votes.poll`.
     """
 
-    def __init__(self, manifest: Manifest, learners: Sequence[str], *, liars: int = 0) -> None:
+    def __init__(
+        self, manifest: Manifest, learners: Sequence[str], *, max_byzantine: int = 0
+    ) -> None:
         self.manifest = manifest
         self.polls = [
-            Poll(part=part, copies=copies, dealt=list(group), liars=liars)
+            Poll(part=part, copies=copies, dealt=list(group), max_byzantine=max_byzantine)
             for part, (copies, group) in enumerate(
                 zip(manifest.copies, manifest.groups, strict=True)
             )

@@ -5,7 +5,7 @@ import pytest
 
 from benchmarks.aggregation import reduce
 
-CASE = reduce.Case(offers=7, liars=1, values=300)
+CASE = reduce.Case(gradients=7, max_byzantine=1, values=300)
 
 
 def test_without_the_peer_every_rule_of_ours_is_timed():
@@ -25,7 +25,7 @@ def test_a_ratio_stands_beside_how_far_the_updates_are_apart(tmp_path):
 
 
 def test_the_offers_are_the_honest_and_then_the_lies():
-    offers = reduce._offers(reduce.Case(offers=9, liars=2, values=500))
-    honest = offers[:7].astype(np.float64)
-    assert offers.shape == (9, 500)
-    assert offers[8] == pytest.approx(honest.mean(axis=0) - 1.5 * honest.std(axis=0), abs=1e-5)
+    gradients = reduce._gradients(reduce.Case(gradients=9, max_byzantine=2, values=500))
+    honest = gradients[:7].astype(np.float64)
+    assert gradients.shape == (9, 500)
+    assert gradients[8] == pytest.approx(honest.mean(axis=0) - 1.5 * honest.std(axis=0), abs=1e-5)

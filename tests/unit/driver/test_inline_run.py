@@ -223,7 +223,7 @@ def test_a_producer_whose_code_fails_is_lost_and_never_an_end(run_small, good):
         (["replay.batches_per_sample={least: 3, most: 2}"], r"least \(3\) must not exceed most"),
         (["reducer.rule=medium"], r"has no 'medium'\. Did you mean 'median'"),
         (["reducer.rule=wisest"], r"has no 'wisest'\. Known: bulyan, centred_clipping, geom"),
-        (["reducer.rule={use: 'learners.reducers:Krum'}"], "Krum needs liars"),
+        (["reducer.rule={use: 'learners.reducers:Krum'}"], "Krum needs max_byzantine"),
         (["learners.optimizer.parts={nobody: 2.0}"], "nobody"),
         (["reducer.rule=krum", "learners.count=2"], "from 2 gradients per step: Krum.*than 2"),
         (["learners.attacks={0: {use: 'learners.collusion:Mimic'}}"], "cannot see each other"),

@@ -20,7 +20,7 @@ def test_too_few_learners_that_can_be_trusted_end_the_run_with_the_reason():
         team=team,
         redundancy=Always(copies_each=3),
         placement=Redrawn(),
-        liars=1,
+        max_byzantine=1,
         seed=0,
         deadline_s=1.0,
         suspects={},

@@ -1,6 +1,6 @@
-"""Whole runs with votes, in virtual time: liars, deaths, frozen learners, every order of arrival.
+"""Whole runs with votes, in virtual time: attacks, deaths, frozen learners, any order of arrival.
 
-With at most (r - 1) / 2 liars the weights are those of the clean run, bit for bit.
+With at most (r - 1) / 2 max_byzantine the weights are those of the clean run, bit for bit.
 """
 
 from __future__ import annotations
@@ -49,7 +49,8 @@ def run(count, lying=(), conduct=None, *, seed=1, parts=2, copies=3, **more):
         {name: conduct if i in lying else HonestWorker() for i, name in enumerate(names(count))},
         seed=seed,
         parts=parts,
-        evidence=more.pop("evidence", None) or Evidence(liars=max(1, len(lying)), away=FOR_EVER),
+        evidence=more.pop("evidence", None)
+        or Evidence(max_byzantine=max(1, len(lying)), away=FOR_EVER),
         redundancy=more.pop("redundancy", None) or Always(copies_each=copies),
         **more,
     )
@@ -86,7 +87,7 @@ def test_few_liars_change_no_bit_whatever_they_do_and_whoever_dies(data, copies,
 def test_nobody_honest_is_ever_excluded_while_liars_are_the_minority(data, count, settle):
     """Each liar in its own way, and learners that die or stand still."""
     lying = data.draw(st.sets(st.integers(0, count - 1), max_size=(count - 1) // 2))
-    evidence = Evidence(liars=max(1, (count - 1) // 2), away=3, clean=2)
+    evidence = Evidence(max_byzantine=max(1, (count - 1) // 2), away=3, clean=2)
     voted = run(count, seed=data.draw(st.integers(0, 999)), evidence=evidence, settle=settle)
     for i in lying:
         voted.conduct[names(count)[i]] = LIARS[data.draw(st.sampled_from(sorted(LIARS)))]
@@ -191,7 +192,7 @@ class Reformed:
 
 
 def test_who_is_excluded_comes_back_after_honest_work_that_is_not_used():
-    evidence = Evidence(liars=1, away=10, clean=5)
+    evidence = Evidence(max_byzantine=1, away=10, clean=5)
     voted = run(4, (2,), Reformed(), parts=1, evidence=evidence)
     out = []
     for step in range(40):
@@ -206,7 +207,7 @@ def test_who_is_excluded_comes_back_after_honest_work_that_is_not_used():
 
 
 def test_on_probation_a_lie_makes_it_longer():
-    evidence = Evidence(liars=1, away=4, clean=3)
+    evidence = Evidence(max_byzantine=1, away=4, clean=3)
     voted = run(4, (2,), LIARS["always"], parts=1, evidence=evidence)
     for _ in range(60):
         voted.take()
@@ -215,7 +216,7 @@ def test_on_probation_a_lie_makes_it_longer():
 
 
 def test_audits_find_a_liar_at_little_more_than_the_price_of_no_votes():
-    evidence = Evidence(liars=2, away=FOR_EVER)
+    evidence = Evidence(max_byzantine=2, away=FOR_EVER)
     voted = run(6, (1,), LIARS["always"], parts=6, evidence=evidence, redundancy=Adaptive(calm=20))
     computed = []
     for _ in range(80):

@@ -1,6 +1,6 @@
 """Votes on digests: the deal, one poll, a round, and what follows from disagreements.
 
-With r learners for each part, q liars and groups of r, at most q // ((r + 1) / 2) votes are lost.
+With q attackers and groups of r learners, at most q // ((r + 1) / 2) votes are lost.
 """
 
 from __future__ import annotations
@@ -95,7 +95,7 @@ def test_redrawn_groups_let_everybody_meet_and_fixed_ones_do_not():
 
 
 def test_latin_squares_lose_as_many_parts_as_was_published():
-    """l = 5, r = 3: the worst of all sets of liars; ByzShield's table, by enumeration."""
+    """l = 5, r = 3: the worst of all sets of attackers; ByzShield's table, by enumeration."""
     groups = deal(15, parts=25, placement=Latin()).groups
     assert all(len(set(a) & set(b)) <= 3 for a, b in itertools.combinations(groups, 2))
     shared = [
@@ -103,8 +103,8 @@ def test_latin_squares_lose_as_many_parts_as_was_published():
     ]
     assert max(shared) == 1
     member = np.array([[name in group for group in groups] for name in names(15)], dtype=np.int8)
-    for liars, worst in {2: 1, 3: 3, 4: 5, 5: 8, 6: 12, 7: 14}.items():
-        sets = np.array(list(itertools.combinations(range(15), liars)))
+    for max_byzantine, worst in {2: 1, 3: 3, 4: 5, 5: 8, 6: 12, 7: 14}.items():
+        sets = np.array(list(itertools.combinations(range(15), max_byzantine)))
         lost = (member[sets].sum(axis=1) >= majority(3)).sum(axis=1)
         assert lost.max() == worst
 
@@ -121,21 +121,21 @@ def test_placements_and_deals_refuse_what_cannot_be():
 # ---------------------------------------------------------------- how many votes are lost
 
 
-def lost_votes(learners, liars, r):
-    """By number of lost votes, in how many of all sets of liars: groups multiplied out."""
-    ways = {(0, 0): 1}  # (liars placed, votes lost)
+def lost_votes(learners, max_byzantine, r):
+    """By number of lost votes, in how many of all sets of attackers: groups multiplied out."""
+    ways = {(0, 0): 1}  # (attackers placed, votes lost)
     for _ in range(learners // r):
         following = {}
         for (placed, lost), count in ways.items():
-            for here in range(min(r, liars - placed) + 1):
+            for here in range(min(r, max_byzantine - placed) + 1):
                 key = placed + here, lost + (here >= majority(r))
                 following[key] = following.get(key, 0) + count * comb(r, here)
         ways = following
-    return {lost: count for (placed, lost), count in ways.items() if placed == liars}
+    return {lost: count for (placed, lost), count in ways.items() if placed == max_byzantine}
 
 
 @pytest.mark.parametrize(
-    ("learners", "liars", "r", "mean", "none", "two", "worst"),
+    ("learners", "max_byzantine", "r", "mean", "none", "two", "worst"),
     [
         (45, 5, 3, 0.433, 0.597, 0.031, 2),
         (45, 9, 3, 1.459, 0.111, 0.471, 4),
@@ -150,25 +150,27 @@ def lost_votes(learners, liars, r):
         (6, 1, 3, 0, 1, 0, 0),
     ],
 )
-def test_lost_votes_by_counting_all_sets_of_liars(learners, liars, r, mean, none, two, worst):
-    ways, total = lost_votes(learners, liars, r), comb(learners, liars)
+def test_lost_votes_by_counting_all_sets_of_liars(
+    learners, max_byzantine, r, mean, none, two, worst
+):
+    ways, total = lost_votes(learners, max_byzantine, r), comb(learners, max_byzantine)
     assert sum(ways.values()) == total
     assert sum(lost * n for lost, n in ways.items()) / total == pytest.approx(mean, abs=6e-4)
     assert ways[0] / total == pytest.approx(none, abs=6e-4)
     assert sum(n for lost, n in ways.items() if lost > 1) / total == pytest.approx(two, abs=6e-4)
-    assert max(lost for lost, n in ways.items() if n) == worst == liars // majority(r)
+    assert max(lost for lost, n in ways.items() if n) == worst == max_byzantine // majority(r)
 
 
-@pytest.mark.parametrize(("learners", "liars", "r"), [(9, 2, 3), (9, 1, 3), (10, 3, 5)])
-def test_polls_lose_exactly_the_votes_that_were_counted(learners, liars, r):
+@pytest.mark.parametrize(("learners", "max_byzantine", "r"), [(9, 2, 3), (9, 1, 3), (10, 3, 5)])
+def test_polls_lose_exactly_the_votes_that_were_counted(learners, max_byzantine, r):
     found = {}
-    for lying in itertools.combinations(range(learners), liars):
+    for lying in itertools.combinations(range(learners), max_byzantine):
         lost = 0
         for first in range(0, learners, r):
             votes = [WRONG if i in lying else RIGHT for i in range(first, first + r)]
             lost += poll(votes, copies=r).winner() == WRONG
         found[lost] = found.get(lost, 0) + 1
-    assert found == {lost: n for lost, n in lost_votes(learners, liars, r).items() if n}
+    assert found == {lost: n for lost, n in lost_votes(learners, max_byzantine, r).items() if n}
 
 
 # ---------------------------------------------------------------- one poll
@@ -208,11 +210,11 @@ def test_as_many_more_are_asked_as_a_majority_takes():
 
 
 def test_a_contested_part_is_settled_by_more_than_can_lie():
-    assert poll([WRONG, WRONG, RIGHT], liars=2).winner() == ""
-    assert poll([WRONG, WRONG, RIGHT], liars=2).short_of() == 2
-    assert poll([WRONG, WRONG, RIGHT, RIGHT, RIGHT], liars=2).winner() == RIGHT
-    assert poll([WRONG, WRONG, None], liars=2).winner() == ""  # the third may contradict
-    assert poll([RIGHT, RIGHT, None], liars=1).winner() == RIGHT  # one of the two is honest
+    assert poll([WRONG, WRONG, RIGHT], max_byzantine=2).winner() == ""
+    assert poll([WRONG, WRONG, RIGHT], max_byzantine=2).short_of() == 2
+    assert poll([WRONG, WRONG, RIGHT, RIGHT, RIGHT], max_byzantine=2).winner() == RIGHT
+    assert poll([WRONG, WRONG, None], max_byzantine=2).winner() == ""  # the third may contradict
+    assert poll([RIGHT, RIGHT, None], max_byzantine=1).winner() == RIGHT  # one of the two is honest
 
 
 def test_two_unlike_ballots_are_a_lie_and_the_same_one_twice_is_none():
@@ -248,7 +250,7 @@ def test_who_had_other_inputs_has_no_vote_and_is_told_why(given, fault):
     (verdict,) = polls.verdicts()
     assert (verdict.standing, verdict.digest) == (PollStatus.VERIFIED, RIGHT)
     assert verdict.faults == {a: fault}
-    evidence = Evidence(liars=1)
+    evidence = Evidence(max_byzantine=1)
     assert evidence.take(polls.manifest, [verdict]) == {}
     assert evidence.pairs == {}
 
@@ -288,8 +290,8 @@ def judged(evidence, votes, *, step=0):
 
 
 def test_lost_votes_accuse_nobody_but_distinct_opponents_do():
-    """Liars x and y win every vote; the honest disagree with two, the liars with more and more."""
-    evidence = Evidence(liars=2)
+    """x and y win every vote; the honest disagree with two, the attackers with more and more."""
+    evidence = Evidence(max_byzantine=2)
     for step, honest in enumerate("aaabb"):
         assert judged(evidence, {honest: RIGHT, "x": WRONG, "y": WRONG}, step=step) == {}
     named = judged(evidence, {"c": RIGHT, "x": WRONG, "y": WRONG}, step=9)
@@ -299,7 +301,7 @@ def test_lost_votes_accuse_nobody_but_distinct_opponents_do():
 
 
 def test_once_a_liar_is_out_fewer_opponents_prove_the_next():
-    evidence = Evidence(liars=2)
+    evidence = Evidence(max_byzantine=2)
     judged(evidence, {"a": RIGHT, "b": RIGHT, "x": WRONG})
     assert evidence.excluded == {}
     judged(evidence, {"a": RIGHT, "c": RIGHT, "x": WRONG})
@@ -308,14 +310,14 @@ def test_once_a_liar_is_out_fewer_opponents_prove_the_next():
 
 
 def test_a_vote_that_is_judged_late_does_not_count_those_found_out_meanwhile():
-    evidence = Evidence(liars=2)
+    evidence = Evidence(max_byzantine=2)
     judged(evidence, {"a": RIGHT, "b": RIGHT, "c": RIGHT, "x": WRONG}, step=5)
     assert set(evidence.excluded) == {"x"}
     assert judged(evidence, {"x": WRONG, "y": WRONG, "d": RIGHT}, step=4) == {}
 
 
 def test_old_disagreements_are_forgotten():
-    evidence = Evidence(liars=2, memory=10)
+    evidence = Evidence(max_byzantine=2, memory=10)
     judged(evidence, {"a": RIGHT, "b": RIGHT, "x": WRONG}, step=0)
     judged(evidence, {"c": RIGHT, "x": WRONG}, step=11)
     assert evidence.excluded == {}
@@ -323,7 +325,7 @@ def test_old_disagreements_are_forgotten():
 
 
 def test_quiet_runs_are_audited_and_disagreements_raise_r():
-    evidence, choice = Evidence(liars=3), Adaptive(audits=0.25, calm=50)
+    evidence, choice = Evidence(max_byzantine=3), Adaptive(audits=0.25, calm=50)
     drawn = [r for s in range(400) for r in choice.copies(5, evidence, step=s, key=f"{s}")]
     assert set(drawn) == {1, 2}
     assert np.mean(drawn) == pytest.approx(1.25, abs=4 * np.sqrt(0.25 * 0.75 / 2000))
@@ -338,7 +340,7 @@ def test_settings_that_make_no_sense_are_refused():
     for make in (
         lambda: Always(copies_each=4),
         lambda: Adaptive(audits=0),
-        lambda: Evidence(liars=0),
+        lambda: Evidence(max_byzantine=0),
     ):
         with pytest.raises(ConfigError, match="must be"):
             make()
@@ -346,12 +348,12 @@ def test_settings_that_make_no_sense_are_refused():
 
 def test_what_cannot_be_compared_is_far_from_all():
     one = np.ones(3, np.float32)
-    offers = [
+    gradients = [
         Gradient(learner="a", step=0, part=0, values=values, rows=(), digest="")
         for values in (one, one * 2, one * np.nan, one[:2])
     ]
     far = np.inf
-    assert distances(offers).tolist() == [
+    assert distances(gradients).tolist() == [
         [0, 0.5, far, far],
         [0.5, 0, far, far],
         [far] * 4,

@@ -16,11 +16,23 @@ from workflow.compat.tables import (
     learners,
     monitor,
     producers,
+    rules,
     streams,
     training,
 )
 
-_AREAS = (benchmarks, driver, evaluation, ingest, learners, monitor, producers, streams, training)
+_AREAS = (
+    benchmarks,
+    driver,
+    evaluation,
+    ingest,
+    learners,
+    monitor,
+    producers,
+    rules,
+    streams,
+    training,
+)
 
 MODULES: dict[str, str] = {old: new for area in _AREAS for old, new in area.MODULES.items()}
 NAMES: dict[str, str] = {old: new for area in _AREAS for old, new in area.NAMES.items()}

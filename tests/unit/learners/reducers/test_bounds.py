@@ -1,4 +1,4 @@
-"""What rules promise against liars who see everything, and that no lie breaks the promise."""
+"""What rules promise against attackers who see everything, and that no lie breaks the promise."""
 
 from __future__ import annotations
 
@@ -45,17 +45,17 @@ ATTACKS = [
 ]
 
 
-def rules(liars):
-    trimmed = TrimmedMean(trim=liars)
+def rules(max_byzantine):
+    trimmed = TrimmedMean(trim=max_byzantine)
     return [
         median,
         geometric_median,
         trimmed,
-        MeanAroundMedian(liars=liars),
-        Krum(liars=liars),
-        MultiKrum(liars=liars),
-        MinimumDiameter(liars=liars),
-        NearestNeighbourMixing(rule=trimmed, liars=liars),
+        MeanAroundMedian(max_byzantine=max_byzantine),
+        Krum(max_byzantine=max_byzantine),
+        MultiKrum(max_byzantine=max_byzantine),
+        MinimumDiameter(max_byzantine=max_byzantine),
+        NearestNeighbourMixing(rule=trimmed, max_byzantine=max_byzantine),
     ]
 
 
@@ -63,9 +63,9 @@ def honest(k, d, shift=1.0, seed=0):
     return (np.random.default_rng([seed, k, d]).standard_normal((k, d)) + shift).astype(np.float32)
 
 
-def error_and_spread(rule, x, liars):
-    """Squared distance of the update from the honest mean; mean of the honest offers' own."""
-    good = x[: len(x) - liars].astype(np.float64)
+def error_and_spread(rule, x, max_byzantine):
+    """Squared distance of the update from the honest mean; mean of the honest gradients' own."""
+    good = x[: len(x) - max_byzantine].astype(np.float64)
     centre = good.mean(axis=0)
     return ((rule(x) - centre) ** 2).sum(), ((good - centre) ** 2).sum(axis=1).mean()
 
@@ -75,14 +75,14 @@ def error_and_spread(rule, x, liars):
     [
         (TrimmedMean(trim=2), 9, 3.36),
         (median, 9, 7.84),
-        (Krum(liars=2), 9, 8.40),
+        (Krum(max_byzantine=2), 9, 8.40),
         (TrimmedMean(trim=2), 15, 1.29),
         (median, 15, 5.59),
-        (Krum(liars=2), 15, 7.09),
+        (Krum(max_byzantine=2), 15, 7.09),
         (geometric_median, 9, 7.84),
-        (NearestNeighbourMixing(rule=TrimmedMean(trim=2), liars=2), 9, 9.97),
+        (NearestNeighbourMixing(rule=TrimmedMean(trim=2), max_byzantine=2), 9, 9.97),
         (mean, 9, np.inf),
-        (Krum(liars=1), 9, np.inf),  # told of fewer liars than there are
+        (Krum(max_byzantine=1), 9, np.inf),  # set up for fewer attackers than there are
         (median, 4, np.inf),
     ],
     ids=repr,
@@ -92,16 +92,16 @@ def test_kappa_is_that_of_the_paper(rule, k, kappa):
 
 
 @pytest.mark.parametrize("attack", ATTACKS, ids=repr)
-@pytest.mark.parametrize(("k", "liars"), [(5, 1), (5, 2), (9, 2), (11, 5)])
-def test_no_lie_breaks_the_promise(attack, k, liars):
+@pytest.mark.parametrize(("k", "max_byzantine"), [(5, 1), (5, 2), (9, 2), (11, 5)])
+def test_no_lie_breaks_the_promise(attack, k, max_byzantine):
     for d, seed in ((1, 1), (3, 2), (200, 3)):
-        for rule in rules(liars):
+        for rule in rules(max_byzantine):
             rng = np.random.default_rng(seed)
-            good = honest(k - liars, d, seed=seed)
-            x = apply_attack(attack, good, liars=liars, rule=rule, step=0, rng=rng)
+            good = honest(k - max_byzantine, d, seed=seed)
+            x = apply_attack(attack, good, max_byzantine=max_byzantine, rule=rule, step=0, rng=rng)
             assert x.shape == (k, d)
-            error, spread = error_and_spread(rule, x, liars)
-            assert error <= rule.kappa(k, liars) * spread * (1 + 1e-5), rule
+            error, spread = error_and_spread(rule, x, max_byzantine)
+            assert error <= rule.kappa(k, max_byzantine) * spread * (1 + 1e-5), rule
             if rule not in (median, geometric_median):  # they reckon with any minority
                 logged = guarantee(rule, squared_distances(x))
                 assert error**0.5 <= logged["bound"] * (1 + 1e-5), rule
@@ -121,7 +121,7 @@ def test_the_promise_is_logged_with_what_was_measured():
 
 def test_lies_that_mimic_an_offer_do_not_shrink_what_is_promised():
     x = np.array([[-1.0], [0.0], [10.0], [10.0], [10.0]], np.float32)
-    for rule in (TrimmedMean(trim=2), median, MultiKrum(liars=2)):
+    for rule in (TrimmedMean(trim=2), median, MultiKrum(max_byzantine=2)):
         error, _ = error_and_spread(rule, x, 2)
         said = guarantee(rule, squared_distances(x))
         assert said["likely"] == 0
@@ -135,17 +135,17 @@ def test_a_little_is_as_much_as_passes_for_honest():
     with pytest.raises(DataError, match="Byzantine workers are the majority"):
         largest_z(2, 5)
     good = honest(10, 400)
-    lie = ALittleIsEnough(z=1.5).lie(good, liars=2, rule=median)
+    lie = ALittleIsEnough(z=1.5).lie(good, max_byzantine=2, rule=median)
     assert np.allclose(lie, good.mean(axis=0) - 1.5 * good.std(axis=0), atol=1e-6)
 
 
 def test_the_worst_lie_does_no_less_harm_than_the_plain_one():
     good = honest(12, 300)
-    for rule in (median, TrimmedMean(trim=3), Krum(liars=3)):
+    for rule in (median, TrimmedMean(trim=3), Krum(max_byzantine=3)):
         harm = {}
         for attack in (ALittleIsEnough(), Worst(away=AttackDirection.SPREAD)):
             rng = np.random.default_rng(0)
-            x = apply_attack(attack, good, liars=3, rule=rule, step=0, rng=rng)
+            x = apply_attack(attack, good, max_byzantine=3, rule=rule, step=0, rng=rng)
             harm[type(attack)] = error_and_spread(rule, x, 3)[0]
         assert harm[Worst] >= harm[ALittleIsEnough]
 

@@ -1,4 +1,4 @@
-"""The mean of long offers, made together with their angles: the same bits as by itself."""
+"""The mean of long gradients, made together with their angles: the same bits as by itself."""
 
 import numpy as np
 import pytest
@@ -7,7 +7,7 @@ from learners.reducers import mean, means, rules
 from learners.reducers.angles import gram_matrix
 
 
-def offers(count, size, scale=1.0):
+def gradients(count, size, scale=1.0):
     rng = np.random.default_rng([count, size])
     return [scale * rng.standard_normal(size, dtype=np.float32) for _ in range(count)]
 
@@ -15,7 +15,7 @@ def offers(count, size, scale=1.0):
 @pytest.mark.parametrize(("count", "size"), [(1, 7), (3, 1024), (4, 50_001), (15, 20_000)])
 @pytest.mark.parametrize("scale", [1.0, 1e-25, 1e25], ids=["usual", "short", "long"])
 def test_the_compiled_way_makes_the_same_mean_and_products(monkeypatch, count, size, scale):
-    given = offers(count, size, np.float32(scale))
+    given = gradients(count, size, np.float32(scale))
     apart, gram = means.mean_with_products(given)
     assert mean(np.stack(given)).tobytes() == apart.tobytes()
     monkeypatch.setattr(means, "MANY", 0)
@@ -39,7 +39,7 @@ def test_a_mean_of_negative_zeros_is_zero_whoever_adds_them_up(monkeypatch):
 
 def test_compiled_loops_read_nothing_but_the_offers():
     """They are told addresses alone: what is not as long as the others is refused before."""
-    short, usual = offers(1, 600_000) + offers(1, 1_500_000)
+    short, usual = gradients(1, 600_000) + gradients(1, 1_500_000)
     with pytest.raises(ValueError, match="of equal length"):
         means.mean_with_products([usual, short])
     with pytest.raises(ValueError, match="broadcast"):

@@ -12,7 +12,7 @@ from workflow.driver.plan import _rule
 from workflow.errors import ConfigError, DataError
 
 
-def offers(k, d=20_011, seed=1):
+def gradients(k, d=20_011, seed=1):
     return np.random.default_rng([seed, k]).standard_normal((k, d)).astype(np.float32)
 
 
@@ -28,14 +28,14 @@ def test_the_network_sorts_every_order_of_zeros_and_ones(k):
 
 @pytest.mark.parametrize("k", [1, 2, 3, 4, 5, 8, 15, 33])
 def test_median_is_numpys_bit_for_bit(k):
-    assert np.array_equal(median(offers(k)), np.median(offers(k), axis=0))
+    assert np.array_equal(median(gradients(k)), np.median(gradients(k), axis=0))
 
 
 @pytest.mark.parametrize("k", [3, 4, 7, 15])
 @pytest.mark.parametrize("trim", [0, 1])
 def test_trimmed_mean_is_the_mean_of_the_sorted_middle(k, trim):
-    middle = np.sort(offers(k), axis=0)[trim : k - trim].mean(axis=0, dtype=np.float64)
-    assert np.array_equal(TrimmedMean(trim=trim)(offers(k)), middle.astype(np.float32))
+    middle = np.sort(gradients(k), axis=0)[trim : k - trim].mean(axis=0, dtype=np.float64)
+    assert np.array_equal(TrimmedMean(trim=trim)(gradients(k)), middle.astype(np.float32))
 
 
 def test_mean_adds_in_float64():
@@ -56,11 +56,11 @@ def test_the_largest_numbers_do_not_overflow():
         assert np.allclose(rule(x), 3e38)
 
 
-@pytest.mark.parametrize("liars", [1, 2])
-def test_robust_rules_stay_among_the_honest_offers(liars):
-    x = offers(7, d=500)
-    honest = x[liars:].copy()
-    x[:liars] = 1e30
+@pytest.mark.parametrize("max_byzantine", [1, 2])
+def test_robust_rules_stay_among_the_honest_offers(max_byzantine):
+    x = gradients(7, d=500)
+    honest = x[max_byzantine:].copy()
+    x[:max_byzantine] = 1e30
     for rule in (median, TrimmedMean(trim=2)):
         assert (rule(x) <= honest.max(axis=0)).all()
         assert (rule(x) >= honest.min(axis=0)).all()
@@ -69,7 +69,7 @@ def test_robust_rules_stay_among_the_honest_offers(liars):
 
 def test_trimming_everything_away_is_refused():
     with pytest.raises(DataError, match=r"TrimmedMean\(trim=2\) needs more than 4 gradients"):
-        TrimmedMean(trim=2)(offers(4, d=3))
+        TrimmedMean(trim=2)(gradients(4, d=3))
     with pytest.raises(DataError, match="more than 0 gradients"):
         mean(np.empty((0, 3), dtype=np.float32))
     with pytest.raises(ConfigError, match="trim must be 0 or more"):
@@ -80,8 +80,8 @@ def test_a_config_finds_every_rule_by_its_short_name():
     for name in reducers.NAMES:
         assert _rule(name) is getattr(reducers, name)
     inner = {"use": "learners.reducers:median"}
-    spec = {"use": "learners.reducers:NearestNeighbourMixing", "liars": 2, "rule": inner}
-    assert _rule(spec) == reducers.NearestNeighbourMixing(liars=2, rule=median)
+    spec = {"use": "learners.reducers:NearestNeighbourMixing", "max_byzantine": 2, "rule": inner}
+    assert _rule(spec) == reducers.NearestNeighbourMixing(max_byzantine=2, rule=median)
 
 
 def test_short_names_are_the_rules():

@@ -1,0 +1,90 @@
+"""Released names of aggregation rules, attacks and votes."""
+
+MODULES: dict[str, str] = {}
+
+NAMES: dict[str, str] = {
+    "learners.reducers.kernels:OFFERS": "GRADIENTS",
+    "learners.reducers.sorting:OFFERS": "GRADIENTS",
+}
+
+# Every entry of this list gets both renamings, as far as it has these arguments.
+_WITH_RENAMED_ARGUMENTS = (
+    "learners.collusion:ALittleIsEnough.lie",
+    "learners.collusion:InnerProduct.lie",
+    "learners.collusion:Mimic.lie",
+    "learners.collusion:Worst.lie",
+    "learners.collusion:apply_attack",
+    "learners.collusion:largest_z",
+    "learners.reducers.centres:CentredClipping.__call__",
+    "learners.reducers.centres:GeometricMedian.__call__",
+    "learners.reducers.centres:GeometricMedian.kappa",
+    "learners.reducers.means:mean_with_products",
+    "learners.reducers.mixing:AdaptiveClipping.__call__",
+    "learners.reducers.mixing:Bucketing.__call__",
+    "learners.reducers.mixing:NearestNeighbourMixing.__call__",
+    "learners.reducers.mixing:NearestNeighbourMixing.kappa",
+    "learners.reducers.mixing:kappa_of",
+    "learners.reducers.nearest:Bulyan.__call__",
+    "learners.reducers.nearest:Krum.__call__",
+    "learners.reducers.nearest:Krum.kappa",
+    "learners.reducers.nearest:MinimumDiameter.__call__",
+    "learners.reducers.nearest:MinimumDiameter.kappa",
+    "learners.reducers.nearest:MultiKrum.__call__",
+    "learners.reducers.nearest:MultiKrum.kappa",
+    "learners.reducers.nearest:rank_by_score",
+    "learners.reducers.pairwise:centred_gram",
+    "learners.reducers.pairwise:check_finite",
+    "learners.reducers.pairwise:medoid_centred_gram",
+    "learners.reducers.pairwise:squared_distances",
+    "learners.reducers.rules:Mean.__call__",
+    "learners.reducers.rules:Mean.kappa",
+    "learners.reducers.rules:MeanAroundMedian.__call__",
+    "learners.reducers.rules:MeanAroundMedian.kappa",
+    "learners.reducers.rules:Median.__call__",
+    "learners.reducers.rules:Median.kappa",
+    "learners.reducers.rules:TrimmedMean.__call__",
+    "learners.reducers.rules:TrimmedMean.kappa",
+    "learners.reducers.rules:byzantine_ratio",
+    "learners.reducers.rules:check_byzantine_count",
+    "learners.reducers.rules:check_gradient_count",
+    "learners.reducers.rules:mean_around_median",
+    "learners.reducers.rules:weighted_sum",
+    "learners.reducers.voted:VotedReducer.distances",
+    "learners.reducers.voted:VotedReducer.reduce",
+    "learners.reducers.voted:by_micro_batch",
+    "learners.reducers.voted:distances",
+    "learners.reducers.voted:find_forged",
+    "learners.reducers.voted:rule_tolerating",
+)
+
+# Configs name a rule by either of its paths.
+_RULES_WITH_A_TOLERANCE = (
+    "learners.reducers.mixing:AdaptiveClipping",
+    "learners.reducers.mixing:NearestNeighbourMixing",
+    "learners.reducers.nearest:Bulyan",
+    "learners.reducers.nearest:Krum",
+    "learners.reducers.nearest:MinimumDiameter",
+    "learners.reducers.nearest:MultiKrum",
+    "learners.reducers.rules:MeanAroundMedian",
+    "learners.reducers:AdaptiveClipping",
+    "learners.reducers:Bulyan",
+    "learners.reducers:Krum",
+    "learners.reducers:MeanAroundMedian",
+    "learners.reducers:MinimumDiameter",
+    "learners.reducers:MultiKrum",
+    "learners.reducers:NearestNeighbourMixing",
+)
+
+_LIARS = {"liars": "max_byzantine"}
+_OFFERS = {"offers": "gradients"}
+
+KEYWORDS: dict[str, dict[str, str]] = {
+    **dict.fromkeys(_WITH_RENAMED_ARGUMENTS, _LIARS | _OFFERS),
+    **dict.fromkeys(_RULES_WITH_A_TOLERANCE, _LIARS),
+    "learners.reducers.mixing:euclidean_norm": {"offer": "gradient"},
+    "workflow.training.voting:VoteCoordinator": _LIARS,
+    "workflow.training.voting:VoteResult": _OFFERS,
+    "workflow.votes.evidence:Evidence": _LIARS,
+    "workflow.votes.poll:Poll": _LIARS,
+    "workflow.votes.rounds:VotingRound": _LIARS,
+}
