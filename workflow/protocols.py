@@ -400,7 +400,7 @@ class Imagines(Protocol):
 class Rule(Protocol):
     """An aggregation rule: a pure function from (k, d) gradients to a (d,) update."""
 
-    def __call__(self, offers: Array) -> Array: ...
+    def __call__(self, gradients: Array, /) -> Array: ...
 
 
 @runtime_checkable
@@ -458,12 +458,12 @@ class Collusion(Protocol):
     gradients with `learners.collusion.apply_attack`.
     """
 
-    def lie(self, honest: Array, *, liars: int, rule: Rule) -> Array:
+    def lie(self, honest: Array, *, max_byzantine: int, rule: Rule) -> Array:
         """Return the (d,) vector that every Byzantine worker sends.
 
         Args:
             honest: The honest gradients, of shape (h, d).
-            liars: The number of Byzantine workers.
+            max_byzantine: The number of Byzantine workers.
             rule: The aggregation rule under attack.
         """
         ...

@@ -29,5 +29,17 @@ class RuleTraits:
             by_column=bool(getattr(rule, "by_column", False)),
             of_sums=bool(getattr(rule, "of_sums", False)),
             weighs=isinstance(rule, Weighing),
-            tolerated_faults=getattr(rule, "liars", getattr(rule, "trim", None)),
+            tolerated_faults=tolerated_faults(rule),
         )
+
+
+def declared_tolerances(rule: object) -> dict[str, int]:
+    """Return the attributes in which a rule states how many Byzantine gradients it tolerates."""
+    # Users' rules may still call it `liars`, as the built-in rules of earlier releases did.
+    count = "max_byzantine" if hasattr(rule, "max_byzantine") else "liars"
+    return {name: getattr(rule, name) for name in (count, "trim") if hasattr(rule, name)}
+
+
+def tolerated_faults(rule: object) -> int | None:
+    """Return the number of Byzantine gradients that a rule tolerates, if it declares one."""
+    return next(iter(declared_tolerances(rule).values()), None)

@@ -362,7 +362,7 @@ def _placement(config: Config, redundancy: Redundancy) -> Placement:
     )
     if config.reducer.votes:
         names = [f"learner-{i}" for i in range(config.learners.count)]
-        copies = redundancy.copies(config.parts, Evidence(liars=1), step=0, key="0")
+        copies = redundancy.copies(config.parts, Evidence(max_byzantine=1), step=0, key="0")
         placement.groups(names, copies, key="0")
     return placement
 

@@ -126,7 +126,7 @@ def make_coordinator(
         placement=plan.placement,
         tolerance=config.reducer.tolerance,
         compare=compare,
-        liars=config.reducer.most_liars(config.learners.count),
+        max_byzantine=config.reducer.most_liars(config.learners.count),
         seed=config.seed,
         deadline_s=config.reducer.deadline_s,
         suspects=suspects,
@@ -169,5 +169,5 @@ def _tolerating(rule: Rule, partial_sums: bool, gradients: int, faults: int) -> 
     if partial_sums and faults:
         return None
     choose = plugins.load("learners.reducers.voted:rule_tolerating", "reducer.rule")
-    chosen: Rule | None = choose(rule, offers=gradients, liars=faults)
+    chosen: Rule | None = choose(rule, gradients=gradients, max_byzantine=faults)
     return chosen

@@ -265,7 +265,7 @@ class DataParallelPlanner:
     def _assign_winners(self, block: Block, step: PreparedStep, vote: VoteResult) -> Assignment:
         """Let the aggregators load the gradients that won a vote."""
         assert self._votes is not None
-        parts = sorted((actor_index(name), name) for name in vote.offers)
+        parts = sorted((actor_index(name), name) for name in vote.gradients)
         inputs = [Contribution(n, part, block.aggregators, vote.digests[n]) for part, n in parts]
         if self._connector.plan is not None:
             ranks = {c.name: (s.rank,) for s in block.summands(inputs) for c in s.inputs}
@@ -274,7 +274,7 @@ class DataParallelPlanner:
         block = replace(
             block, steps={step.step: inputs}, unverified=unverified, rule=self._votes.rule
         )
-        missing = {step.step: sorted(vote.digests.keys() - vote.offers)}
+        missing = {step.step: sorted(vote.digests.keys() - vote.gradients)}
         return Assignment(block=block, nodes=self._group.nodes, missing=missing, vote=vote)
 
     def _request(self, assignment: Assignment, steps: Sequence[PreparedStep]) -> Request:
@@ -282,7 +282,7 @@ class DataParallelPlanner:
         items: list[list[Any]] = [[] for _ in assignment.nodes]
         for step, inputs in zip(steps, block.steps.values(), strict=False):
             for one in inputs:
-                item = vote.offers[one.name].payloads[0] if vote else step.batches[one.part]
+                item = vote.gradients[one.name].payloads[0] if vote else step.batches[one.part]
                 for rank in one.ranks + one.auditors:
                     items[rank].append(item)
         arguments, shared = [], SharedArgument(block)

@@ -91,11 +91,11 @@ class VotePlanner:
     def _decided(self, result: VoteResult) -> None:
         if self._step is None:
             return
-        names = set(result.offers)
+        names = set(result.gradients)
         if self._past is not None:
             update = self._past.updates[self._step]
             names &= set(update["heard"])
             result = replace(result, unverified=frozenset(update.get("unverified", ())))
         self.rule = self._tolerating(len(names), len(result.unverified))
         names -= result.unverified if self.rule is None else set()
-        self.result = replace(result, offers={name: result.offers[name] for name in names})
+        self.result = replace(result, gradients={name: result.gradients[name] for name in names})

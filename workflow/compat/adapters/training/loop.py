@@ -253,7 +253,7 @@ class TrainingLoop(StepRecorder):
 
     def _chosen(self, step: TrainingStep, chosen: VoteResult) -> None:
         """Aggregate the gradients that won the vote, which are keyed by micro-batch name."""
-        step.offers, step.losses = dict(chosen.offers), dict(chosen.losses)
+        step.offers, step.losses = dict(chosen.gradients), dict(chosen.losses)
         step.digests, step.unverified = chosen.digests, chosen.unverified
         step.non_finite = bool(chosen.spoilt)
         if self._past is not None:
