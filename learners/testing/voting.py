@@ -84,7 +84,7 @@ class SimulatedExchange:
         self._frozen, self._deadline_s = faults.frozen, deadline_s
         self._lives = dict(faults.dies_after)  # messages left
         self._allies = frozenset(n for n, c in conduct.items() if not isinstance(c, HonestWorker))
-        self._answers: dict[tuple[str, int], WorkerResponse] = {}
+        self._responses: dict[tuple[str, int], WorkerResponse] = {}
         self._right: dict[int, tuple[Array, str]] = {}  # micro-batch -> (gradient, digest)
 
     def run(self) -> list[Verdict]:
@@ -134,8 +134,8 @@ class SimulatedExchange:
         values, digest = self._right[part]
         manifest = self.round.manifest
         task = WorkerTask(learner=name, part=part, manifest=manifest, allies=self._allies)
-        answer = self._answers[name, part] = self._conduct[name](values, task)
-        for vote in answer.votes:
+        response = self._responses[name, part] = self._conduct[name](values, task)
+        for vote in response.votes:
             ballot = Ballot(
                 learner=name,
                 step=manifest.step,
@@ -146,10 +146,10 @@ class SimulatedExchange:
                 digest=digest if vote is values else digest_of({"values": vote}),
                 finite=bool(np.isfinite(vote).all()),
             )
-            self.round.hear(ballot)
+            self.round.add_ballot(ballot)
 
     def _deliver(self, name: str, part: int) -> None:
-        payload = self._answers[name, part].payload
+        payload = self._responses[name, part].payload
         if payload is None:
             self._lives[name] = 0
             self.round.lose(name)
@@ -188,7 +188,7 @@ class SimulatedRun:
 
     def take(self, faults: StepFaults | None = None, *, order: int = 0) -> dict[str, Any]:
         """Run one step and return its outcome; `order` seeds the message arrival order."""
-        manifest = self._deal()
+        manifest = self._assign()
         used = [name for name in self.conduct if name not in self.evidence.excluded]
         exchange = SimulatedExchange(
             VotingRound(manifest, used, max_byzantine=self.evidence.left() if self._settle else 0),
@@ -199,7 +199,7 @@ class SimulatedRun:
             rng=np.random.default_rng([self._seed, self.step, order]),
         )
         verdicts = exchange.run()
-        excluded = self.evidence.take(manifest, verdicts, exchange.round.heard.values())
+        excluded = self.evidence.take(manifest, verdicts, exchange.round.probation_ballots.values())
         if exchange.payloads:
             gradients = np.stack([exchange.payloads[part] for part in sorted(exchange.payloads)])
             self.weights = self.weights - np.float32(0.1) * self._rule(gradients)
@@ -217,7 +217,7 @@ class SimulatedRun:
         """Return the digest of the weights."""
         return digest_of({"weights": self.weights})
 
-    def _deal(self) -> Manifest:
+    def _assign(self) -> Manifest:
         weights = self.digest()
         key = step_key(self._seed, self.step, weights)
         probation = self.evidence.probation(self.step)

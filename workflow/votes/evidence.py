@@ -51,12 +51,10 @@ class Evidence:
                 "Evidence: 'max_byzantine', 'memory', 'away' and 'clean' must be at least 1 "
                 f"(got {max_byzantine}, {memory}, {away}, {clean})."
             )
-        self._max_byzantine, self._memory, self._away, self._clean = (
-            max_byzantine,
-            memory,
-            away,
-            clean,
-        )
+        self._max_byzantine = max_byzantine
+        self._memory = memory
+        self._away = away
+        self._clean = clean
         self.pairs: dict[tuple[str, str], int] = {}  # pair of learners -> step of last disagreement
         self.excluded: dict[str, Exclusion] = {}
         self._before: dict[str, int] = {}  # past exclusion counts of readmitted learners
@@ -65,7 +63,7 @@ class Evidence:
         self,
         manifest: Manifest,
         verdicts: Sequence[Verdict],
-        heard: Iterable[Ballot] = (),
+        probation_ballots: Iterable[Ballot] = (),
         close: Container[tuple[int, str, str]] = (),
     ) -> dict[str, str]:
         """Record a step's verdicts and return {learner: reason} for new exclusions.
@@ -73,7 +71,8 @@ class Evidence:
         `close` has (micro-batch, learner, learner) for gradients that differ within a tolerance,
         in both orders. Such a difference is no evidence.
         """
-        step, before = manifest.step, set(self.excluded)
+        step = manifest.step
+        before = set(self.excluded)
         for verdict in verdicts:
             for pair in disagreements(verdict.votes):
                 if (verdict.part, *pair) not in close:
@@ -81,13 +80,13 @@ class Evidence:
             for name, fault in verdict.faults.items():
                 if fault in PROVEN:
                     self._exclude(name, step, fault.value)
-        self._convict(step, verdicts, before, close)
-        self._judge(step)
-        for ballot in heard:
+        self._exclude_outvoted(step, verdicts, before, close)
+        self._exclude_by_disagreements(step)
+        for ballot in probation_ballots:
             verdict = verdicts[ballot.part]
             if (ballot.part, ballot.learner, verdict.source) in close:
                 verdict = replace(verdict, digest=ballot.digest)
-            self._watch(ballot, manifest, verdict)
+            self._check_probation(ballot, manifest, verdict)
         return {n: e.why for n, e in self.excluded.items() if n not in before}
 
     def exclude(self, name: str, step: int, why: str) -> dict[str, str]:
@@ -103,10 +102,10 @@ class Evidence:
     def opponents(self) -> dict[str, set[str]]:
         """Map each learner to those it disagreed with, ignoring excluded learners."""
         found: dict[str, set[str]] = defaultdict(set)
-        for one, other in self.pairs:
-            if one not in self.excluded and other not in self.excluded:
-                found[one].add(other)
-                found[other].add(one)
+        for first, second in self.pairs:
+            if first not in self.excluded and second not in self.excluded:
+                found[first].add(second)
+                found[second].add(first)
         return found
 
     def at_least(self) -> int:
@@ -135,13 +134,13 @@ class Evidence:
 
     def load_state(self, state: Mapping[str, Any]) -> None:
         """Restore a saved state."""
-        self.pairs = {(one, other): step for one, other, step in state["pairs"]}
-        self.excluded = {name: Exclusion(**told) for name, told in state["excluded"].items()}
+        self.pairs = {(first, second): step for first, second, step in state["pairs"]}
+        self.excluded = {name: Exclusion(**saved) for name, saved in state["excluded"].items()}
         self._before = {**state["before"]}
 
     # ------------------------------------------------------------ internals
 
-    def _convict(
+    def _exclude_outvoted(
         self, step: int, verdicts: Sequence[Verdict], before: set[str], close: Container[Any]
     ) -> None:
         """Exclude learners outvoted by more voters than can be faulty, ignoring `before`."""
@@ -157,7 +156,7 @@ class Evidence:
                     ):
                         self._exclude(name, step, f"{BallotFault.OUTVOTED.value}, against {agreed}")
 
-    def _judge(self, step: int) -> None:
+    def _exclude_by_disagreements(self, step: int) -> None:
         if step - min(self.pairs.values(), default=step) > self._memory:
             self.pairs = {p: s for p, s in self.pairs.items() if step - s <= self._memory}
         while left := self.left():
@@ -173,7 +172,7 @@ class Evidence:
             until = step + 1 + self._away * 2 ** (times - 1)
             self.excluded[name] = Exclusion(why=why, until=until, times=times)
 
-    def _watch(self, ballot: Ballot, manifest: Manifest, verdict: Verdict) -> None:
+    def _check_probation(self, ballot: Ballot, manifest: Manifest, verdict: Verdict) -> None:
         """Check the ballot of a learner on probation against the verified result."""
         exclusion = self.excluded.get(ballot.learner)
         if exclusion is None or verdict.standing is not PollStatus.VERIFIED:

@@ -25,10 +25,10 @@ AUDITED = 2  # copies of a micro-batch that one learner computes and another che
 
 @dataclass(frozen=True, kw_only=True)
 class MicroBatchSpec:
-    """Identifies a micro-batch by its ordered rows and a digest of rows and data."""
+    """Identifies a micro-batch by its samples, in order, and a digest of their keys and data."""
 
     data: str
-    rows: tuple[tuple[str, int, int], ...] = ()  # (stream, iteration, box)
+    rows: tuple[tuple[str, int, int], ...] = ()  # (stream, iteration, box); the name is hashed
     seed: int = 0  # for all of a learner's random draws on this micro-batch
 
 

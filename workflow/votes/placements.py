@@ -90,15 +90,15 @@ class Latin:
 def _split_into_groups(names: Sequence[str], copies: Sequence[int], *, key: str | None) -> Groups:
     """Cut consecutive groups from a queue that is refilled with permutations of the names."""
     groups = []
-    row: list[str] = []
+    queue: list[str] = []
     rounds = 0
     for size in copies:
         size = min(size, len(names))
-        if len(row) < size:  # names still queued go last, to avoid duplicates in a group
+        if len(queue) < size:  # names still queued go last, to avoid duplicates in a group
             order = list(names) if key is None else shuffled(names, f"{key}/{rounds}")
-            left = set(row)
-            row += [n for n in order if n not in left] + [n for n in order if n in left]
+            left = set(queue)
+            queue += [n for n in order if n not in left] + [n for n in order if n in left]
             rounds += 1
-        groups.append(tuple(row[:size]))
-        del row[:size]
+        groups.append(tuple(queue[:size]))
+        del queue[:size]
     return tuple(groups)

@@ -18,7 +18,7 @@ from dataclasses import dataclass, field
 
 from workflow.votes.ballots import PROVEN, Ballot, BallotFault
 
-NOBODY = ("", 0)  # no digest, no votes
+NO_VOTES = ("", 0)  # no digest, no votes
 
 
 class PollStatus(enum.Enum):
@@ -43,24 +43,24 @@ class Verdict:
 
 @dataclass
 class Poll:
-    """The vote on one micro-batch. `dealt` lists the learners asked, in order."""
+    """The vote on one micro-batch. `assigned` lists the learners asked, in order."""
 
     part: int
     copies: int  # r
-    dealt: list[str]
+    assigned: list[str]
     max_byzantine: int = 0  # q; 0 disables escalation, so a majority of r is enough
     votes: dict[str, str] = field(default_factory=dict)  # learner -> digest
     faults: dict[str, BallotFault] = field(default_factory=dict)  # learners without a valid vote
-    dumb: set[str] = field(default_factory=set)  # voted, but cannot supply the gradient
+    unreachable: set[str] = field(default_factory=set)  # voted, but cannot supply the gradient
     closing: bool = False  # no more learners will be asked
     source: str = ""  # the learner that supplied the gradient
     digest: str = ""  # of the supplied gradient
     standing: PollStatus = PollStatus.LOST
 
-    def hear(self, ballot: Ballot, why: BallotFault | None) -> None:
+    def add_ballot(self, ballot: Ballot, why: BallotFault | None) -> None:
         """Count a ballot, even a late one. `why` is its fault, or None if it is valid."""
         name = ballot.learner
-        if name not in self.dealt or self.faults.get(name) in PROVEN:
+        if name not in self.assigned or self.faults.get(name) in PROVEN:
             return
         if self.votes.get(name, ballot.digest) != ballot.digest:
             self.drop(name, BallotFault.TWO_BALLOTS)
@@ -72,14 +72,14 @@ class Poll:
 
     def drop(self, name: str, why: BallotFault) -> None:
         """Discard a learner's vote and record the fault."""
-        if name in self.dealt and self.faults.get(name) not in PROVEN:
+        if name in self.assigned and self.faults.get(name) not in PROVEN:
             self.votes.pop(name, None)
             self.faults[name] = why
 
     def lose(self, name: str) -> None:
         """Mark a learner as dead or late. Its vote counts, but it cannot supply the gradient."""
         if name in self.votes:
-            self.dumb.add(name)
+            self.unreachable.add(name)
         else:
             self.drop(name, BallotFault.LOST)
 
@@ -93,7 +93,9 @@ class Poll:
 
     def pending(self) -> list[str]:
         """Return the learners that were asked and have not replied."""
-        return [name for name in self.dealt if name not in self.votes and name not in self.faults]
+        return [
+            name for name in self.assigned if name not in self.votes and name not in self.faults
+        ]
 
     def winner(self) -> str:
         """Return the winning digest, or "" if there is none yet."""
@@ -112,7 +114,9 @@ class Poll:
     def sources(self) -> list[str]:
         """Return the learners that can supply the chosen gradient."""
         wanted = self.wanted()
-        return [n for n, digest in self.votes.items() if digest == wanted and n not in self.dumb]
+        return [
+            n for n, digest in self.votes.items() if digest == wanted and n not in self.unreachable
+        ]
 
     def short_of(self) -> int:
         """Return how many more learners are needed for a winner that can be fetched."""
@@ -124,7 +128,7 @@ class Poll:
         ):
             more += 1
         if self.max_byzantine and self._contested():  # ask enough to decide it however they vote
-            more = max(more, 2 * self.max_byzantine + 1 - len(self.dealt) + len(self.faults))
+            more = max(more, 2 * self.max_byzantine + 1 - len(self.assigned) + len(self.faults))
         return more
 
     def verdict(self) -> Verdict:
@@ -143,7 +147,7 @@ class Poll:
 
     def _needed(self, more: int) -> int:
         """Return the votes needed to win if `more` additional learners were asked."""
-        needed = majority(max(self.copies, len(self.dealt) - len(self.faults) + more))
+        needed = majority(max(self.copies, len(self.assigned) - len(self.faults) + more))
         return max(needed, self.max_byzantine + 1) if self._contested() else needed
 
     def _contested(self) -> bool:
@@ -155,13 +159,15 @@ class Poll:
         This is 0 without redundancy, or when no other learner is available.
         """
         lost = [*self.faults.values()].count(BallotFault.LOST)
-        asked = len(self.dealt) - lost
+        asked = len(self.assigned) - lost
         return max(0, self.copies - asked) if self.copies > 1 and not self.closing else 0
 
     def _leader(self) -> tuple[str, int]:
         votes = list(self.votes.values())
         return max(
-            ((digest, votes.count(digest)) for digest in set(votes)), key=_by_votes, default=NOBODY
+            ((digest, votes.count(digest)) for digest in set(votes)),
+            key=_by_votes,
+            default=NO_VOTES,
         )
 
 
@@ -177,6 +183,6 @@ def majority(r: int) -> int:
 def disagreements(votes: Mapping[str, str]) -> Iterator[tuple[str, str]]:
     """Yield the pairs of learners that voted for different digests."""
     if len(set(votes.values())) > 1:
-        for one, other in itertools.combinations(sorted(votes), 2):
-            if votes[one] != votes[other]:
-                yield one, other
+        for first, second in itertools.combinations(sorted(votes), 2):
+            if votes[first] != votes[second]:
+                yield first, second

@@ -1,7 +1,7 @@
 """The state machine for the votes of one training step.
 
     tasks()       (learner, micro-batch) pairs to compute, including reassignments
-    hear()        report a ballot; lose() reports a dead learner and give_up() a timeout
+    add_ballot()  report a ballot; lose() reports a dead learner and give_up() a timeout
     fetches()     (learner, micro-batch) pairs to transfer; delivered() reports the outcome
     verdicts()    the results, once done()
 
@@ -32,13 +32,13 @@ class VotingRound:
     ) -> None:
         self.manifest = manifest
         self.polls = [
-            Poll(part=part, copies=copies, dealt=list(group), max_byzantine=max_byzantine)
+            Poll(part=part, copies=copies, assigned=list(group), max_byzantine=max_byzantine)
             for part, (copies, group) in enumerate(
                 zip(manifest.copies, manifest.groups, strict=True)
             )
         ]
-        self.heard: dict[str, Ballot] = {}  # of learners on probation
-        self._there = shuffled(
+        self.probation_ballots: dict[str, Ballot] = {}  # by learner
+        self._available = shuffled(
             sorted(set(learners) - set(manifest.shadows)), f"{manifest.key}/again"
         )
         self._tasks = [(name, p) for p, group in enumerate(manifest.groups) for name in group]
@@ -53,7 +53,7 @@ class VotingRound:
         """Return the gradients to compute. Each task is returned only once."""
         for part in sorted(self._changed):
             if not self.polls[part].source and not self.polls[part].closing:
-                self._deal_again(self.polls[part])
+                self._assign_more(self.polls[part])
         tasks, self._tasks = self._tasks, []
         return tasks
 
@@ -80,22 +80,22 @@ class VotingRound:
 
     # ------------------------------------------------------------ events
 
-    def hear(self, ballot: Ballot) -> None:
+    def add_ballot(self, ballot: Ballot) -> None:
         """Record a ballot, unless it is unsolicited or belongs to another step."""
         if ballot.step != self.manifest.step or not 0 <= ballot.part < len(self.polls):
             return
         if self.manifest.shadows.get(ballot.learner) == ballot.part:
-            self.heard[ballot.learner] = ballot
+            self.probation_ballots[ballot.learner] = ballot
         else:
-            self.polls[ballot.part].hear(ballot, ballot_problem(ballot, self.manifest))
+            self.polls[ballot.part].add_ballot(ballot, ballot_problem(ballot, self.manifest))
             self._changed.add(ballot.part)
 
     def lose(self, name: str) -> None:
         """Remove a failed learner, so that its work is reassigned."""
-        if name in self._there:
-            self._there.remove(name)
+        if name in self._available:
+            self._available.remove(name)
         for poll in self.polls:
-            if name in poll.dealt and poll.source != name:
+            if name in poll.assigned and poll.source != name:
                 poll.lose(name)
                 self._changed.add(poll.part)
                 if self._sending.get(poll.part) == name:
@@ -128,14 +128,14 @@ class VotingRound:
 
     # ------------------------------------------------------------ internals
 
-    def _deal_again(self, poll: Poll) -> None:
+    def _assign_more(self, poll: Poll) -> None:
         """Assign as many more learners as a majority needs, least loaded first."""
         for _ in range(poll.short_of()):
-            free = [name for name in self._there if name not in poll.dealt]
+            free = [name for name in self._available if name not in poll.assigned]
             if not free:
                 break
             name = min(free, key=lambda n: self._load[n])  # ties follow the shuffled order
             self._load[name] += 1
-            poll.dealt.append(name)
+            poll.assigned.append(name)
             self._tasks.append((name, poll.part))
         poll.closing = bool(poll.short_of()) and not poll.pending()

@@ -13,11 +13,11 @@ from workflow.votes.redundancy import Always
 
 def test_too_few_learners_that_can_be_trusted_end_the_run_with_the_reason():
     members = dict.fromkeys(["learner-0", "learner-1", "learner-2"])
-    team = SimpleNamespace(members=members, in_step=lambda: sorted(members))
+    learners = SimpleNamespace(members=members, in_step=lambda: sorted(members))
     driver = SimpleNamespace(inbox=None, journal=None, patience_s=1.0)
     voting = VoteCoordinator(
         driver,
-        team=team,
+        learners=learners,
         redundancy=Always(copies_each=3),
         placement=Redrawn(),
         max_byzantine=1,

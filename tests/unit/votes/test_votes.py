@@ -52,12 +52,12 @@ def ballot(learner, digest=RIGHT, *, part=0, step=0, **more):
 
 def poll(votes, *, copies=3, **more):
     """A poll of learners a, b, ...; None has not answered, a Fault has no vote."""
-    made = Poll(part=0, copies=copies, dealt=[chr(97 + i) for i in range(len(votes))], **more)
-    for name, vote in zip(made.dealt, votes, strict=True):
+    made = Poll(part=0, copies=copies, assigned=[chr(97 + i) for i in range(len(votes))], **more)
+    for name, vote in zip(made.assigned, votes, strict=True):
         if isinstance(vote, BallotFault):
             made.drop(name, vote)
         elif vote is not None:
-            made.hear(ballot(name, vote), None)
+            made.add_ballot(ballot(name, vote), None)
     return made
 
 
@@ -186,7 +186,7 @@ def test_a_majority_is_one_of_r_and_never_of_those_who_are_there():
 @given(st.permutations([RIGHT, RIGHT, RIGHT, WRONG, "other"]), st.integers(0, 4))
 def test_the_order_of_arrival_changes_nothing(votes, late):
     made = poll([None if i == late else vote for i, vote in enumerate(votes)], copies=5)
-    made.hear(ballot(made.dealt[late], votes[late]), None)
+    made.add_ballot(ballot(made.assigned[late], votes[late]), None)
     assert made.winner() == RIGHT
     made.settle(made.sources()[0])
     assert made.verdict().standing is PollStatus.VERIFIED
@@ -219,10 +219,10 @@ def test_a_contested_part_is_settled_by_more_than_can_lie():
 
 def test_two_unlike_ballots_are_a_lie_and_the_same_one_twice_is_none():
     made = poll([RIGHT, RIGHT, RIGHT])
-    made.hear(ballot("a"), None)
+    made.add_ballot(ballot("a"), None)
     assert made.faults == {}
-    made.hear(ballot("a", WRONG), None)
-    made.hear(ballot("a"), None)  # there is no way back
+    made.add_ballot(ballot("a", WRONG), None)
+    made.add_ballot(ballot("a"), None)  # there is no way back
     assert made.faults == {"a": BallotFault.TWO_BALLOTS}
     assert made.winner() == RIGHT
 
@@ -244,7 +244,7 @@ def test_who_had_other_inputs_has_no_vote_and_is_told_why(given, fault):
     polls.tasks()
     a, b, c = names(3)
     for one in (ballot(a, WRONG, **given), ballot(b), ballot(c)):
-        polls.hear(one)
+        polls.add_ballot(one)
     ((source, part),) = polls.fetches()
     polls.delivered(source, part, right=True)
     (verdict,) = polls.verdicts()
@@ -259,7 +259,7 @@ def test_one_payload_is_sent_for_each_part_and_a_forged_one_is_replaced():
     polls = VotingRound(deal(3), names(3))
     assert len(polls.tasks()) == 3
     for name in names(3):
-        polls.hear(ballot(name))
+        polls.add_ballot(ballot(name))
     ((forger, _),) = polls.fetches()
     polls.delivered(forger, 0, right=False)
     assert polls.tasks() == []
@@ -273,7 +273,7 @@ def test_one_payload_is_sent_for_each_part_and_a_forged_one_is_replaced():
 def test_ballots_of_other_steps_parts_and_strangers_change_nothing():
     polls = VotingRound(deal(3), names(3))
     for one in (ballot("learner-00", step=1), ballot("learner-00", part=7), ballot("stranger")):
-        polls.hear(one)
+        polls.add_ballot(one)
     assert polls.polls[0].votes == {}
 
 
@@ -282,7 +282,7 @@ def test_ballots_of_other_steps_parts_and_strangers_change_nothing():
 
 def judged(evidence, votes, *, step=0):
     made = poll(list(votes.values()))
-    made.dealt = list(votes)
+    made.assigned = list(votes)
     made.votes = dict(votes)
     for source in made.sources()[:1]:
         made.settle(source)

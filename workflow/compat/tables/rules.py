@@ -3,8 +3,14 @@
 MODULES: dict[str, str] = {}
 
 NAMES: dict[str, str] = {
-    "learners.reducers.kernels:OFFERS": "GRADIENTS",
-    "learners.reducers.sorting:OFFERS": "GRADIENTS",
+    "workflow.training.voting:StepVote": "workflow.training.voting.step_vote:StepVote",
+    "workflow.training.voting:majority_environment": (
+        "workflow.compat.adapters.voting:majority_environment"
+    ),
+    "workflow.training.voting:micro_batch_spec": (
+        "workflow.training.voting.assignment:micro_batch_spec"
+    ),
+    "workflow.training.voting:vote_result": "workflow.compat.adapters.voting:vote_result",
 }
 
 # Every entry of this list gets both renamings, as far as it has these arguments.
@@ -82,9 +88,21 @@ KEYWORDS: dict[str, dict[str, str]] = {
     **dict.fromkeys(_WITH_RENAMED_ARGUMENTS, _LIARS | _OFFERS),
     **dict.fromkeys(_RULES_WITH_A_TOLERANCE, _LIARS),
     "learners.reducers.mixing:euclidean_norm": {"offer": "gradient"},
-    "workflow.training.voting:VoteCoordinator": _LIARS,
-    "workflow.training.voting:VoteResult": _OFFERS,
+    "workflow.training.voting.coordinator:VoteCoordinator": _LIARS | {"team": "learners"},
+    "workflow.training.voting.coordinator:VoteCoordinator.accepts": {"receipt": "metadata"},
+    "workflow.training.voting.step_vote:StepVote": {"answers": "replies", "told": "concluded"},
+    "workflow.training.voting.step_vote:VoteResult": _OFFERS,
     "workflow.votes.evidence:Evidence": _LIARS,
-    "workflow.votes.poll:Poll": _LIARS,
-    "workflow.votes.rounds:VotingRound": _LIARS,
+    "workflow.votes.evidence:Evidence.take": {"heard": "probation_ballots"},
+    "workflow.votes.poll:Poll": {
+        **_LIARS,
+        "dealt": "assigned",
+        "dumb": "unreachable",
+        "hear": "add_ballot",
+    },
+    "workflow.votes.rounds:VotingRound": {
+        **_LIARS,
+        "hear": "add_ballot",
+        "heard": "probation_ballots",
+    },
 }
