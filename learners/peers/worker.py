@@ -57,6 +57,7 @@ from workflow.protocols import Attack, Compression, Rule
 from workflow.streams.tuning import keep_freed_memory, release_freed_memory
 from workflow.types import Array, Batch, Gradient
 from workflow.utils.device_errors import is_device_error
+from workflow.votes.ballots import BallotReport, Basis
 
 TRANSPORTS = {
     schemes.GLOO: "learners.peers.distributed:GlooTransport",
@@ -528,9 +529,14 @@ class Worker:
                 self._transport.discard(buffer)
             release_freed_memory()
 
-    def vote(self, batch: Any) -> Any:
+    def basis(self) -> Basis:
+        """Return the digest of the weights and the fingerprint of the environment."""
+        return Basis.of(self.wrapped.basis())
+
+    def vote(self, batch: Any) -> tuple[BallotReport, Gradient]:
         """Compute a gradient and its ballot."""
-        return self.wrapped.vote(next(gathered([batch])))
+        metrics, gradient = self.wrapped.vote(next(gathered([batch])))
+        return BallotReport.of(metrics), gradient
 
     def gradient(self, batch: Any, *name: str) -> Any:
         """Compute a gradient outside a block."""

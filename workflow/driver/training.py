@@ -121,7 +121,7 @@ def make_coordinator(
     config = plan.config
     return VoteCoordinator(
         driver,
-        team=learners,
+        learners=learners,
         redundancy=plan.redundancy,
         placement=plan.placement,
         tolerance=config.reducer.tolerance,

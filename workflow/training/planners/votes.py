@@ -81,7 +81,7 @@ class VotePlanner:
     def close(self, forged: Sequence[str] = ()) -> None:
         """End the vote of a finished step, or reopen it if a winner sent something else."""
         self.result, self._step = None, self._step if forged else None
-        self.coordinator.accepts({"forged": forged})
+        self.coordinator.confirm(forged)
 
     def cancel(self) -> None:
         if self._step is not None:
