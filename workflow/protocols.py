@@ -232,14 +232,7 @@ class Survey(Protocol):
 class Transform(Protocol):
     """One stage of the transform chain. The arrays that the stages produce form the `Sample`.
 
-    Optional methods (see `workflow.ingest.chain`):
-        optional(): Records to read if the stream has them, even if `needs` lists them too.
-        fixes(): {species: count} for the species whose particle count this stage fixes.
-        takes(): {array: shape} for the outputs of earlier stages that this stage uses.
-        remembers(): Number of earlier iterations to show this stage again when a run resumes.
-        selects(box): Whether to read a box at all.
-        reads(): {species: RangeSampling} for the species to read only partially.
-        units(): {array: text} describing the outputs' units to users of the trained model.
+    Its optional members are the protocols of `workflow.transform_abilities`.
     """
 
     def needs(self) -> tuple[str, ...]:
@@ -272,7 +265,8 @@ class Normaliser(Protocol):
     """Normalises batches using running statistics (moments) of the samples.
 
     Moments are measured in transform actors and merged in a fixed order. They are named arrays, so
-    they can be transferred and checkpointed like any other state.
+    they can be transferred and checkpointed like any other state. Optional members are in
+    `workflow.transform_abilities`.
     """
 
     def measure(self, sample: Sample) -> Mapping[str, Array]:
@@ -288,13 +282,13 @@ class Normaliser(Protocol):
 
         Args:
             name: The array's name in the sample.
-            stacked: Raw values of shape (rows, ...).
+            stacked: Raw values of shape (samples, ...).
             moments: Statistics returned by `merge`.
         """
         ...
 
     def denormalise(self, name: str, stacked: Array, moments: Mapping[str, Array]) -> Array:
-        """Invert `normalise` for an array of shape (rows, ...)."""
+        """Invert `normalise` for an array of shape (samples, ...)."""
         ...
 
 

@@ -15,6 +15,7 @@ import numpy as np
 from workflow import ragged, stored
 from workflow.garbage import collection_paused
 from workflow.protocols import Normaliser
+from workflow.transform_abilities import NormalisesByChannel, supports
 from workflow.types import Array, Batch
 
 
@@ -37,8 +38,9 @@ def invoke(method: Callable[..., Any], arguments: Sequence[Any]) -> Any:
 
 def by_channel(normaliser: Normaliser | None, name: str, ndim: int) -> bool:
     """Return whether each piece of a sample's array can be measured and normalised on its own."""
-    asked = getattr(normaliser, "by_channel", None)
-    return ndim > 1 and asked is not None and bool(asked(name))
+    if ndim <= 1 or not supports(normaliser, NormalisesByChannel):
+        return False
+    return bool(normaliser.by_channel(name))
 
 
 @dataclass(frozen=True)

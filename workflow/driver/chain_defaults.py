@@ -11,6 +11,8 @@ from workflow.config.loader import Config
 from workflow.errors import ConfigError
 from workflow.ingest import chain as chains
 from workflow.protocols import Normaliser, Transform
+from workflow.transform_abilities import HasDefaults, SharesScale, TakesOwnOutput, supports
+from workflow.windows import TimeWindows
 
 
 def with_chain_defaults(config: Config, chain: Sequence[Transform]) -> Config:
@@ -19,28 +21,39 @@ def with_chain_defaults(config: Config, chain: Sequence[Transform]) -> Config:
     Raises:
         ConfigError: Every time window would contain a validation frame.
     """
-    by_member = getattr(config.source, "ensemble", None) is not None  # no frames are held out
+    by_member = config.source.ensemble is not None  # then no frames are held out
     for stage in chain:
-        for key, value in stage.defaults(chain).items() if hasattr(stage, "defaults") else ():
-            name, field = key.split(".")
-            if name == "held_out" and by_member:
-                continue
-            section = getattr(config, name)
-            if field not in section.model_fields_set or getattr(section, field) == {}:
-                section = section.model_copy(update={field: value})
-                config = config.model_copy(update={name: section})
-    windows, every = None if by_member else chains.time_windows(chain), config.held_out.every
-    if windows and len({i * windows.stride % every for i in range(windows.length)}) == every:
+        if not supports(stage, HasDefaults):
+            continue
+        for key, value in stage.defaults(chain).items():
+            section, field = key.split(".")
+            if not (section == "held_out" and by_member):
+                config = _with_default(config, section, field, value)
+    windows = chains.time_windows(chain)
+    if windows is not None and not by_member:
+        _check_validation_period(windows, config.held_out.every)
+    return config
+
+
+def _with_default(config: Config, section_name: str, field: str, value: Any) -> Config:
+    section = getattr(config, section_name)
+    if field in section.model_fields_set and getattr(section, field) != {}:
+        return config
+    return config.model_copy(update={section_name: section.model_copy(update={field: value})})
+
+
+def _check_validation_period(windows: TimeWindows, every: int) -> None:
+    phases = {i * windows.stride % every for i in range(windows.length)}  # of a window's frames
+    if len(phases) == every:
         raise ConfigError(
             f"validation.every is {every}, so each time window of {windows.length} frames would "
             f"contain a validation frame and none could be trained on. Set it above "
             f"{windows.length}, or remove it."
         )
-    return config
 
 
 def build_model(config: Config, chain: Sequence[Transform]) -> Any:
-    """Build the model, and tell it the number of input frames if it takes its own output.
+    """Build the model, and pass it the number of input frames if it takes its own output.
 
     Raises:
         ConfigError: Its options need another chain.
@@ -76,14 +89,16 @@ def check_rollouts(
     config: Config, model: Any, normaliser: Normaliser | None, chain: Sequence[Transform]
 ) -> None:
     """Raise ConfigError if a model that takes its own output cannot be trained with this config."""
-    if (windows := chains.time_windows(chain)) is None:
+    windows = chains.time_windows(chain)
+    if windows is None:
         return
     unrolls = max(windows.length, windows.validation_length) > windows.history + 1
-    frames: int = getattr(model, "input_frames", 0)
-    if not (unrolls or frames):
+    takes_own_output = supports(model, TakesOwnOutput) and model.input_frames
+    if not (unrolls or takes_own_output):
         return
     what = "unroll, noise and predict_change"
-    if normaliser is not None and getattr(normaliser, "history", 0) != windows.history:
+    history = normaliser.history if supports(normaliser, SharesScale) else 0
+    if normaliser is not None and history != windows.history:
         raise ConfigError(
             f"transforms.normaliser: {what} need one scale for input and target. Remove the key, "
             f"or use ChannelNormaliser with history: {windows.history}."

@@ -18,7 +18,7 @@ from workflow.driver.source_schema import secondary_engine
 from workflow.ensemble.multiplexer import Multiplexer
 from workflow.errors import ConfigError
 from workflow.ingest.cursor import MakeReader, open_stream
-from workflow.ingest.members import MemberStream
+from workflow.ingest.member_stream import MemberStream
 from workflow.protocols import Producer
 from workflow.runtime.supervise import ProducerProcess
 from workflow.state.journal import Journal, read_journal

@@ -77,8 +77,6 @@ class Multiplexer:
     """Merges the members' outputs, continuing from the journal in the run `folder`.
 
     Attributes:
-        open_feed: Decides where a member's outputs are read; by default in this process.
-        on_repeated: Receives the member, the position and the output that a new attempt repeats.
         in_feeds: Whether the feeds compute the members, which then have no process of their own.
     """
 
@@ -91,8 +89,8 @@ class Multiplexer:
             and not self._ensemble.launcher
             and (inline or (is_generator(template) and not config.source.record))
         )
-        self.open_feed: OpenFeed = lambda index, make: make()
-        self.on_repeated: Callable[[int, int, Output], None] = lambda *_: None
+        self._open_feed: OpenFeed = lambda index, make: make()
+        self._on_repeated: Callable[[int, int, Output], None] = lambda *_: None
         self._history, design = read_history(folder), Design(config)
         self._size = design.size
         self._design: Design | AdaptiveDesign = design
@@ -101,6 +99,19 @@ class Multiplexer:
         self._journal = Journal(journal_path(folder), source="ensemble")
         self._running: dict[int, _Running] = {}
         self._queued_s = math.inf  # the time after which an unstarted member gives up its turns
+
+    def delegate_feeds(
+        self, open_feed: OpenFeed, on_repeated: Callable[[int, int, Output], None]
+    ) -> None:
+        """Have the members' outputs read elsewhere than in this process. Call this before `poll`.
+
+        Args:
+            open_feed: Opens the feed of each attempt.
+            on_repeated: Receives the member, the position and the output whenever a new attempt
+                repeats an output that was already published.
+        """
+        self._open_feed = open_feed
+        self._on_repeated = on_repeated
 
     @property
     def done(self) -> bool:
@@ -183,9 +194,11 @@ class Multiplexer:
         template = self._source.producer
         attempt: Attempt
         if template is not None and self.in_feeds:
-            attempt = FeedAttempt(self.open_feed(spec.index, partial(ProducerFeed, template, spec)))
+            attempt = FeedAttempt(
+                self._open_feed(spec.index, partial(ProducerFeed, template, spec))
+            )
         else:
-            attempt = ProcessAttempt(self._source, spec, number, self._folder, self.open_feed)
+            attempt = ProcessAttempt(self._source, spec, number, self._folder, self._open_feed)
         self._running[spec.index] = _Running(attempt, skip)
         self._report(spec, "running", number, process=attempt.pid)
 
@@ -193,7 +206,7 @@ class Multiplexer:
         """Skip the outputs that are already published and, if asked, return a new one."""
         running = self._running[member.spec.index]
         while running.skip and (repeated := running.attempt.poll()) is not None:
-            self.on_repeated(member.spec.index, member.outputs - running.skip, repeated)
+            self._on_repeated(member.spec.index, member.outputs - running.skip, repeated)
             running.skip -= 1
             running.diverged = not running.skip and repeated.digest != member.digest
         output = running.attempt.poll() if new and not running.skip else None

@@ -18,7 +18,7 @@ from typing import Literal
 from workflow.errors import ConfigError, DataError
 from workflow.types import Box
 
-Deal = dict[str, list[Box]]  # reader -> boxes, in order of their index
+BoxesByReader = dict[str, list[Box]]  # reader -> boxes, in order of their index
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -31,27 +31,27 @@ class SameHostFirst:
 
     def deal(
         self, boxes: Sequence[Box], readers: Mapping[str, str | None], *, iteration: int
-    ) -> Deal:
-        dealt = _empty_assignment(readers)
-        at_home: dict[str, list[str]] = {}
-        for name in dealt:
+    ) -> BoxesByReader:
+        assigned = _empty_assignment(readers)
+        by_host: dict[str, list[str]] = {}
+        for name in assigned:
             host = readers[name]
             if host is not None:
-                at_home.setdefault(host, []).append(name)
+                by_host.setdefault(host, []).append(name)
 
         def fewest(names: Sequence[str]) -> list[Box]:
-            return dealt[min(names, key=lambda name: (len(dealt[name]), name))]
+            return assigned[min(names, key=lambda name: (len(assigned[name]), name))]
 
-        abroad = []
+        remote = []
         for box in _by_index(boxes):
-            local = at_home.get(box.host, []) if box.host is not None else []
+            local = by_host.get(box.host, []) if box.host is not None else []
             if local:
                 fewest(local).append(box)
             else:
-                abroad.append(box)
-        for box in abroad:
-            fewest(list(dealt)).append(box)
-        return _in_order(dealt)
+                remote.append(box)
+        for box in remote:
+            fewest(list(assigned)).append(box)
+        return _in_order(assigned)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -63,13 +63,13 @@ class RoundRobin:
 
     def deal(
         self, boxes: Sequence[Box], readers: Mapping[str, str | None], *, iteration: int
-    ) -> Deal:
-        dealt = _empty_assignment(readers)
-        names = list(dealt)
-        turn = zlib.crc32(str(iteration).encode())
+    ) -> BoxesByReader:
+        assigned = _empty_assignment(readers)
+        names = list(assigned)
+        first = zlib.crc32(str(iteration).encode())
         for place, box in enumerate(_by_index(boxes)):
-            dealt[names[(turn + place) % len(names)]].append(box)
-        return dealt
+            assigned[names[(first + place) % len(names)]].append(box)
+        return assigned
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -82,15 +82,15 @@ class Balanced:
 
     def deal(
         self, boxes: Sequence[Box], readers: Mapping[str, str | None], *, iteration: int
-    ) -> Deal:
-        dealt = _empty_assignment(readers)
-        loads = dict.fromkeys(dealt, 0)
+    ) -> BoxesByReader:
+        assigned = _empty_assignment(readers)
+        loads = dict.fromkeys(assigned, 0)
         weights = _weights(boxes)
         for box in sorted(boxes, key=lambda b: (-weights[b.index], b.index)):
-            least = min(dealt, key=lambda name: (loads[name], len(dealt[name]), name))
-            dealt[least].append(box)
+            least = min(assigned, key=lambda name: (loads[name], len(assigned[name]), name))
+            assigned[least].append(box)
             loads[least] += weights[box.index]
-        return _in_order(dealt)
+        return _in_order(assigned)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -107,16 +107,17 @@ class Slabs:
 
     def deal(
         self, boxes: Sequence[Box], readers: Mapping[str, str | None], *, iteration: int
-    ) -> Deal:
-        dealt = _empty_assignment(readers)
-        names = list(dealt)
+    ) -> BoxesByReader:
+        assigned = _empty_assignment(readers)
+        names = list(assigned)
         cells = {box.index: _cells(box) for box in boxes}
-        total, before = sum(cells.values()), 0
+        total = sum(cells.values())
+        before = 0
         for box in sorted(boxes, key=lambda b: (self._place(b), b.offset, b.index)):
             middle = before + cells[box.index] / 2
-            dealt[names[min(int(middle * len(names) / total), len(names) - 1)]].append(box)
+            assigned[names[min(int(middle * len(names) / total), len(names) - 1)]].append(box)
             before += cells[box.index]
-        return _in_order(dealt)
+        return _in_order(assigned)
 
     def _place(self, box: Box) -> int:
         if self.axis not in box.axes:
@@ -138,25 +139,27 @@ class Broadcast:
 
     def deal(
         self, boxes: Sequence[Box], readers: Mapping[str, str | None], *, iteration: int
-    ) -> Deal:
+    ) -> BoxesByReader:
         return {name: _by_index(boxes) for name in _empty_assignment(readers)}
 
 
-def check_assignment(dealt: Mapping[str, Sequence[Box]], boxes: Sequence[Box], by: object) -> None:
+def check_assignment(
+    assigned: Mapping[str, Sequence[Box]], boxes: Sequence[Box], by: object
+) -> None:
     """Raise ConfigError unless each box is assigned exactly once, or all are broadcast."""
-    offered = sorted(box.index for box in boxes)
-    hands = [[box.index for box in mine] for mine in dealt.values()]
-    if hands and all(sorted(hand) == offered for hand in hands):
+    expected = sorted(box.index for box in boxes)
+    shares = [[box.index for box in own] for own in assigned.values()]
+    if shares and all(sorted(share) == expected for share in shares):
         return  # broadcast
-    given = sorted(index for hand in hands for index in hand)
-    if given != offered:
+    given = sorted(index for share in shares for index in share)
+    if given != expected:
         raise ConfigError(
-            f"transforms.assignment: {type(by).__name__} must assign each of the boxes {offered} "
+            f"transforms.assignment: {type(by).__name__} must assign each of the boxes {expected} "
             f"once, or all of them to every reader, but it assigned {given}."
         )
 
 
-def _empty_assignment(readers: Mapping[str, str | None]) -> Deal:
+def _empty_assignment(readers: Mapping[str, str | None]) -> BoxesByReader:
     if not readers:
         raise DataError(
             "transforms.assignment: there are no readers to assign boxes to. Start a transform "
@@ -169,8 +172,8 @@ def _by_index(boxes: Sequence[Box]) -> list[Box]:
     return sorted(boxes, key=lambda box: box.index)
 
 
-def _in_order(dealt: Deal) -> Deal:
-    return {name: _by_index(mine) for name, mine in dealt.items()}
+def _in_order(assigned: BoxesByReader) -> BoxesByReader:
+    return {name: _by_index(own) for name, own in assigned.items()}
 
 
 def _weights(boxes: Sequence[Box]) -> dict[int, int]:

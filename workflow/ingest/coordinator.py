@@ -1,7 +1,7 @@
 """Schedule and supervise the transform actors of a run.
 
 Every actor reads the metadata of the whole stream. The boxes of an iteration are assigned to the
-current members when the first actor reports it (see `in_flight`), so actors never need to
+current readers when the first actor reports it (see `in_flight`), so actors never need to
 communicate. They may join, leave or fail while the stream runs:
 
 - The engine admits a new reader at a later step than the others have reached. It holds that
@@ -34,13 +34,16 @@ from workflow.errors import (
     StreamTimeout,
 )
 from workflow.ingest import packing, readers
-from workflow.ingest.in_flight import InFlight, InFlightIteration
+from workflow.ingest.in_flight import InFlight
+from workflow.ingest.iteration import InFlightIteration
+from workflow.ingest.messages import IterationInfo, PollResult, ReadResult, TransformResult
 from workflow.ingest.mover import FrameMover
-from workflow.ingest.readers import LOOK_S, STUCK_S, ReaderState
+from workflow.ingest.ordered import OrderedStages
+from workflow.ingest.readers import POLL_WAIT_S, STUCK_S, ReaderState
 from workflow.ingest.stream_join import SecondaryStream, StreamJoin
 from workflow.protocols import Assignment
 from workflow.runtime.dispatcher import DriverContext
-from workflow.runtime.executor import ActorFuture, ActorHandle
+from workflow.runtime.executor import ActorFuture, ActorHandle, ConcatRefs
 from workflow.streams.contact import Contact, explain_hang
 from workflow.streams.presence import adios_version
 from workflow.streams.status import OVER, StreamStatus
@@ -48,9 +51,35 @@ from workflow.types import StreamState
 
 log = logging.getLogger(__name__)
 
+Handler = Callable[[ReaderState, Any], None]  # receives the first result of a reader's call
+
 
 class IngestCoordinator:
-    """Drives the transform actors and appends finished iterations to `ready`, in order."""
+    """Drives the transform actors and appends finished iterations to `ready`, in order.
+
+    Args:
+        driver: The run's shared services.
+        start: Starts the transform actor of this name.
+        transforms: The number of actors, their timeout and the prefetch limit.
+        assignment: Assigns the boxes of an iteration to the actors.
+        live: Whether unread data disappears with the producer, as it does over SST.
+        silence_s: Time without progress after which the stream counts as stalled.
+        shards: Number of replay shards.
+        held_out_every: One in this many iterations is used for validation.
+        open_deadline_s: Timeout for opening the stream.
+        describe_producer: Returns the producer's status, for error messages.
+        secondary_streams: The streams to join with the main stream.
+        foreign: Whether the writer was started outside this run.
+        ordered: The stages from the time window on, if the chain has one.
+        stores_frames: Whether large arrays go to the object store; see `packing`.
+        sample_bytes: The size of a sample, if the chain determines it.
+
+    Attributes:
+        readers: The state of each transform actor, by name.
+        contact: The connection details of the stream, once they are known.
+        refusal: Why the last attempt to open the stream failed, or "".
+        handshake_failure: Why the writer may have hung or died before its first iteration, or "".
+    """
 
     def __init__(
         self,
@@ -64,20 +93,27 @@ class IngestCoordinator:
         shards: int,
         held_out_every: int,
         open_deadline_s: float,
-        sign_of_life: Callable[[], str],
-        partners: Sequence[SecondaryStream] = (),
+        describe_producer: Callable[[], str],
+        secondary_streams: Sequence[SecondaryStream] = (),
         foreign: bool = False,
+        ordered: OrderedStages | None = None,
+        stores_frames: bool = False,
+        sample_bytes: int | None = None,
     ) -> None:
-        self._host, self._inbox = driver.host, driver.inbox
+        self._executor = driver.host
+        self._dispatcher = driver.inbox
         self._ledger = driver.ledger
-        self._journal, self._restarts = driver.journal, driver.restarts
-        self._start, self._open_deadline_s = start, open_deadline_s
-        self._sign_of_life = sign_of_life  # describes the producer's status
-        self._live = live  # unread data disappears with the producer
+        self._journal = driver.journal
+        self._restarts = driver.restarts
+        self._start = start
         self._names = [f"transform-{i}" for i in range(transforms.count)]
-        self._silent_s = transforms.silent_s
+        self._live = live
+        self._timeout_s = transforms.silent_s
+        self._open_deadline_s = open_deadline_s
+        self._describe_producer = describe_producer
+        self._packs = shards + 1  # lists of samples in a result
         self.readers: dict[str, ReaderState] = {}
-        self.under_way = InFlight(
+        self.in_flight = InFlight(
             driver.ledger,
             driver.journal,
             assignment=assignment,
@@ -85,103 +121,350 @@ class IngestCoordinator:
             shards=shards,
             held_out_every=held_out_every,
             foreign=foreign,
+            joins_streams=bool(secondary_streams),
+            ordered=ordered,
+            mover=FrameMover(driver) if stores_frames else None,
+            sample_bytes=sample_bytes,
         )
-        self.under_way.mover = FrameMover(driver, self.under_way.hand_on)
-        deadlines = {"silent_s": transforms.silent_s, "open_deadline_s": open_deadline_s}
-        self.matching = StreamJoin(driver, self.under_way, partners, **deadlines)
-        self.standing = StreamStatus(driver.journal, silence_s=silence_s)
-        self.contact: Contact | None = None  # connection details, once known
-        self.refused = ""  # why the last attempt to open the stream failed
-        self.hurt = ""  # why the writer may have hung or died before its first iteration
-        self._packs = shards + 1  # lists of samples in a result
-        self._away = False
+        self.stream_join = StreamJoin(
+            driver,
+            self.in_flight,
+            secondary_streams,
+            timeout_s=transforms.silent_s,
+            open_deadline_s=open_deadline_s,
+        )
+        self.status = StreamStatus(driver.journal, silence_s=silence_s)
+        self.contact: Contact | None = None
+        self.refusal = ""
+        self.handshake_failure = ""
+        self._producer_absent = False
         self._warned: set[str] = set()
 
     @property
     def ready(self) -> deque[InFlightIteration]:
-        return self.under_way.ready
+        """The iterations whose samples can enter replay, oldest first."""
+        return self.in_flight.ready
 
     @property
     def iterations(self) -> int:
-        return self.under_way.iterations
+        """The number of iterations that were assigned since the run started or resumed."""
+        return self.in_flight.iterations
 
     @property
     def stream(self) -> str:
-        return self.under_way.stream
+        """The name of the current stream."""
+        return self.in_flight.stream
 
     # ------------------------------------------------------------ the stream
 
-    def join(self, stream: str) -> None:
+    def begin_stream(self, stream: str) -> None:
         """Switch to a new stream, and start any missing actors.
 
-        They open it once `reach` supplies the contact. Pending results from the old stream are
-        discarded, so that a late end-of-stream cannot end the new one.
+        They open it after `set_contact`. Pending results from the old stream are discarded, so that
+        a late end-of-stream cannot end the new one.
         """
-        self.contact, self.refused = None, ""
-        self.standing.begin(stream)
-        self._away = self.iterations > 0
-        self.under_way.begin(stream)
-        self.matching.begin()
+        self.contact = None
+        self.refusal = ""
+        self.status.begin(stream)
+        self._producer_absent = self.iterations > 0
+        self.in_flight.begin(stream)
+        self.stream_join.begin()
         for reader in self.readers.values():
             reader.reset()  # all first, or `lose` would apply old states to the new stream
         for reader in list(self.readers.values()):
             if reader.call is None or reader.node.pid is None:  # idle, or being started
                 continue
-            if self._inbox.silent_s(reader.call) > STUCK_S:
+            if self._dispatcher.silent_s(reader.call) > STUCK_S:
                 why = f"it hung in '{reader.call.method}' when its stream was lost"
                 self.lose(reader, NodeLost(why))
                 continue
-            self._inbox.forget(reader.call)
+            self._dispatcher.forget(reader.call)
             reader.call = None
-        for name in [name for name in self._names if name not in self.readers]:
-            self._spawn(name)
-        self.hurt = ""
+        for name in self._names:
+            if name not in self.readers:
+                self._spawn(name)
+        self.handshake_failure = ""
 
-    def reach(self, contact: Contact) -> None:
+    def set_contact(self, contact: Contact) -> None:
         """Set the connection details of the stream."""
-        self.contact, self.refused = contact, ""
+        self.contact = contact
+        self.refusal = ""
         for reader in self.readers.values():
-            reader.try_at = 0.0
+            reader.retry_at = 0.0
 
     def opened(self) -> bool:
         """Return whether any actor has opened the current stream."""
         return any(reader.opened for reader in self.readers.values())
 
     def opening(self) -> bool:
-        """Return whether actors are starting or opening the stream."""
-        methods = [r.call.method for r in self.readers.values() if r.call is not None]
-        return "open" in methods or (self.contact is not None and "start" in methods)
+        """Return whether actors are opening the stream, or starting although it can be reached."""
+        methods = ("open",) if self.contact is None else ("open", "start")
+        return any(reader.is_calling(*methods) for reader in self.readers.values())
 
     def waiting_for(self) -> str:
         """Describe what a stalled stream waits for, or return ""."""
-        why = self.matching.missing() or "the simulation's next iteration has not arrived"
-        return f"the stream is stalled: {why}" if self.standing.stalled_s() else ""
+        if not self.status.stalled_s():
+            return ""
+        why = self.stream_join.missing() or "the simulation's next iteration has not arrived"
+        return f"the stream is stalled: {why}"
 
-    def away(self) -> bool:
+    def producer_absent(self) -> bool:
         """Return whether the producer was lost and has sent nothing since."""
-        return self._away
+        return self._producer_absent
 
     def give_up(self, state: StreamState = StreamState.PRODUCER_LOST) -> None:
         """Declare the stream over although its readers have not reported that."""
         for reader in self.readers.values():
-            self.under_way.passed(reader.name, None)
-            reader.state, reader.held = state, None
-        self.standing.say(state, self._last())
+            self.in_flight.lose_skipped(reader.name, None)
+            reader.state = state
+            reader.held = None
+        self.status.say(state, self._newest_seen())
 
     def leave(self) -> dict[str, ActorFuture]:
-        """Disconnect every actor from the stream, discarding pending results."""
-        calls = readers.disconnect_all(self.readers.values(), self._host, self._inbox)
-        return calls | self.matching.leave()
+        """Disconnect every actor, discarding pending results. Return the close calls by name."""
+        calls = readers.disconnect_all(self.readers.values(), self._executor, self._dispatcher)
+        return calls | self.stream_join.leave()
 
     def over(self) -> bool:
         """Return whether the stream has ended or broken and no iteration is in flight."""
-        return self.standing.over() and not len(self.under_way)
+        return self.status.over() and not len(self.in_flight)
+
+    def _nothing_left(self) -> bool:
+        """Return whether the producer has exited and its unread data is gone with it."""
+        return self._live and self.status.producer_state in OVER
+
+    def _update_status(self) -> None:
+        """End the stream if all connected readers have seen it end."""
+        states = {reader.state for reader in self.readers.values() if reader.opened}
+        if not self.readers and self._nothing_left():
+            states = {self.status.producer_state}  # no reader was left to observe it
+        self.status.judge(states, self._newest_seen())
+
+    def _newest_seen(self) -> int:
+        """Return the number of the newest iteration that any reader has seen, or -1."""
+        seen = [(reader.position, reader.last_iteration) for reader in self.readers.values()]
+        return max(seen)[1] if seen else -1
+
+    # ------------------------------------------------------------ giving work to the actors
+
+    def turn(self) -> None:
+        """Give work to idle actors, as far as the prefetch limit allows."""
+        for reader in self.readers.values():
+            if self.contact is not None and reader.may_open():
+                self._open(reader, self.contact)
+        awaiting = readers.awaiting_readers(self.readers.values(), live=self._live)
+        empty = readers.all_idle(self.readers.values(), live=self._live)
+        self.stream_join.turn(empty=empty, over=self.status.over())
+        if awaiting and not self.in_flight.begun and not self.refusal:
+            return  # assign the first iteration only when all readers have connected
+        self._dispatch_reads()
+        for reader in list(self.readers.values()):
+            if reader.opened and reader.call is None and reader.held is None:
+                self._give_work(reader)
+
+    def _open(self, reader: ReaderState, contact: Contact) -> None:
+        late = self._live and self.in_flight.begun
+        reader.handshaking = self._live and not late
+        self._call(reader, self._on_opened, "open", self.stream, replace(contact, late=late))
+
+    def _give_work(self, reader: ReaderState) -> None:
+        """Make the next call to a connected reader that is idle and holds no iteration."""
+        joined = self.stream_join.oldest_joined(reader.name)
+        if joined is not None:
+            self._transform_copied(reader, joined)
+            return
+        if reader.leaving and not self.in_flight.waits_for(reader.name):
+            self._retire(reader)
+            return
+        if reader.is_sole_reader(self.readers):
+            limit = self.in_flight.sole_reader_limit()
+            if limit:
+                self._poll_and_transform(reader, limit)
+                return
+        if reader.state is None and self.stream_join.may_poll(reader):
+            self._call(reader, self._on_polled, "poll", wait_s=self.stream_join.poll_wait_s())
+
+    def _dispatch_reads(self) -> None:
+        """Send the actors that hold an iteration their boxes, assigning it first if it is new."""
+        holding = [reader for reader in self.readers.values() if reader.held is not None]
+        for reader in sorted(holding, key=lambda reader: reader.position):
+            info = reader.held
+            assert info is not None
+            repeated = self.in_flight.order.is_repeat(reader.position)
+            if not repeated and self.in_flight.is_new(info.number):
+                if not readers.can_assign(reader, self.readers.values()):
+                    continue
+                eligible = readers.eligible_readers(reader.position, self.readers.values())
+                self.in_flight.assign(info, eligible)
+                self.stream_join.drop_unmatched()  # before their boxes are read
+                self._producer_absent = False
+            self._read(reader, info, repeated=repeated)
+
+    def _read(self, reader: ReaderState, info: IterationInfo, *, repeated: bool) -> None:
+        """Have a reader read its boxes of the iteration that it holds, and release it."""
+        hosts = {name: other.host for name, other in self.readers.items()}
+        request = self.in_flight.request_for(info, reader.name, hosts)
+        if repeated:
+            request.boxes = []
+        reader.held = None
+        reader.in_sync = True
+        if self.stream_join.streams:
+            pending = [iteration.number for iteration in self.in_flight.pending()]
+            self._call(reader, self._on_copied, "copy_boxes", info.number, request.boxes, pending)
+            return
+        may_poll = self.stream_join.may_poll(reader)
+        request.poll_next = may_poll and not reader.is_sole_reader(self.readers)
+        payloads = self._packs + request.slots
+        self._call(reader, self._on_transformed, "transform", request, payloads=payloads)
+
+    def _transform_copied(self, reader: ReaderState, iteration: InFlightIteration) -> None:
+        request = replace(iteration.request_for(reader.name), boxes=())  # the reader has them
+        self._call(
+            reader,
+            self._on_transformed,
+            "transform_copied",
+            request,
+            ConcatRefs(iteration.secondary_frames_for(reader.name)),
+            payloads=self._packs + request.slots,
+        )
+
+    def _poll_and_transform(self, reader: ReaderState, limit: int) -> None:
+        """Let the sole reader process up to `limit` iterations that are as large as the last."""
+        slots = self.in_flight.usual_slots or 0
+        options: dict[str, Any] = {"arguments": (slots,)} if slots else {}
+        call = self._executor.gather(
+            reader.node,
+            "poll_and_transform",
+            most=limit,
+            payloads=self._packs + slots,
+            wait_s=POLL_WAIT_S,
+            **options,
+        )
+        self._expect(reader, self._on_gathered, call)
+
+    def _call(
+        self,
+        reader: ReaderState,
+        handler: Handler,
+        method: str,
+        *arguments: Any,
+        payloads: int = 0,
+        wait_s: float = 0.0,
+    ) -> None:
+        if method != "poll":
+            reader.empty = False
+        call = self._executor.call(
+            reader.node, method, *arguments, payloads=payloads, wait_s=wait_s
+        )
+        self._expect(reader, handler, call)
+
+    def _expect(self, reader: ReaderState, handler: Handler, call: ActorFuture) -> None:
+        reader.call = self._dispatcher.expect(
+            call, partial(handler, reader), partial(self._on_failed, reader, call)
+        )
+
+    # ------------------------------------------------------------ results
+
+    def _on_started(self, reader: ReaderState, process: Mapping[str, Any]) -> None:
+        reader.node.pid = process["pid"]
+        reader.node.host = reader.host = process["host"]
+        self._journal.write(
+            "transform/join", node=reader.name, pid=reader.node.pid, host=reader.host
+        )
+        reader.call = None
+
+    def _on_opened(self, reader: ReaderState, _: object) -> None:
+        reader.call = None
+        reader.opened = True
+        reader.refused_at = None
+        reader.handshaking = False
+
+    def _on_polled(
+        self, reader: ReaderState, polled: PollResult | None, payloads: tuple[Any, ...] = ()
+    ) -> None:
+        reader.call = None
+        reader.empty = polled is None or polled.iteration is None
+        if polled is None:
+            return
+        self._log_warnings(reader, polled.warnings)
+        self._ledger.reader_counted(self.stream, polled.boxes_seen)
+        info = polled.iteration
+        if info is None:
+            self._on_state_change(reader, polled.state)
+            return
+        self.in_flight.idle_s += polled.idle_s
+        self._advance(reader, info)
+        if polled.transformed is None:
+            reader.held = info
+            reader.held_at = time.monotonic()
+            self._dispatch_reads()
+            return
+        # The sole reader has not waited for an assignment, so that is recorded afterwards.
+        packs = self._unpack(polled.transformed, payloads)
+        if self.in_flight.is_new(info.number):
+            self.in_flight.assign(info, {reader.name: reader.host})
+            self.in_flight.record_transformed(reader.name, polled.transformed, packs)
+
+    def _advance(self, reader: ReaderState, info: IterationInfo) -> None:
+        """Record that a reader has reached an iteration."""
+        self.status.news()
+        self.status.say(StreamState.RUNNING, self._newest_seen())
+        reader.position = self.in_flight.arrived(info)
+        self.in_flight.lose_skipped(reader.name, reader.position)
+        reader.last_iteration = info.number
+        reader.unreadable = 0
+
+    def _on_state_change(self, reader: ReaderState, state: StreamState) -> None:
+        if state is StreamState.STALLED:
+            self.status.say(state, self._newest_seen())
+        elif state is not StreamState.RUNNING:
+            reader.state = state
+            self.in_flight.lose_skipped(reader.name, None)
+            self._dispatch_reads()
+            self._update_status()
+
+    def _on_gathered(self, reader: ReaderState, results: Sequence[PollResult] | None) -> None:
+        """Handle, in order, the iterations that the sole reader processed in one call."""
+        assert reader.call is not None
+        if not results:
+            self._on_polled(reader, None)
+            return
+        for polled, payloads in zip(results, reader.call.payloads, strict=False):
+            self._on_polled(reader, polled, payloads)
+
+    def _on_copied(self, reader: ReaderState, result: ReadResult) -> None:
+        reader.call = None
+        self.status.news()
+        readers.log_survey(self._journal, result)
+        self.in_flight.record_copied(reader.name, result)
+
+    def _on_transformed(self, reader: ReaderState, result: TransformResult) -> None:
+        assert reader.call is not None
+        payloads = reader.call.payloads
+        reader.call = None
+        self.status.news()
+        self.in_flight.record_transformed(reader.name, result, self._unpack(result, payloads))
+        if result.polled:
+            self._on_polled(reader, result.next_poll)
+
+    def _unpack(self, result: TransformResult, payloads: Sequence[Any]) -> tuple[Any, ...]:
+        """Journal the events of a result, and return its packs of samples."""
+        readers.log_survey(self._journal, result)
+        return packing.unpack(self._executor, result, payloads, self._packs)
+
+    def _log_warnings(self, reader: ReaderState, warnings: Sequence[str]) -> None:
+        """Repeat each warning of an actor once, because its own log does not reach the screen."""
+        for warning in warnings:
+            if warning not in self._warned and reader.node.pid != os.getpid():
+                self._warned.add(warning)
+                log.warning("%s", warning)
 
     # ------------------------------------------------------------ membership
 
     def admit(self, name: str) -> None:
         """Add an actor. On a running stream it receives boxes once it is in sync."""
-        self._spawn(name).newcomer = self.under_way.begun
+        reader = self._spawn(name)
+        reader.joined_late = self.in_flight.begun
 
     def dismiss(self, name: str) -> None:
         """Remove an actor after it has processed its assigned boxes, so that no data is lost.
@@ -190,272 +473,113 @@ class IngestCoordinator:
         """
         self.readers[name].leaving = True
 
-    def turn(self) -> None:
-        """Give work to idle actors, as far as the prefetch limit allows."""
-        for reader in self.readers.values():
-            if self.contact is not None and reader.may_open():
-                late = self._live and self.under_way.begun
-                reader.at_door = self._live and not late
-                contact = replace(self.contact, late=late)
-                self._ask(reader, self._opened, "open", self.stream, contact)
-        missing = readers.awaiting_readers(self.readers.values(), live=self._live)
-        empty = readers.all_idle(self.readers.values(), live=self._live)
-        self.matching.turn(empty=empty, over=self.standing.over())
-        if missing and not self.under_way.begun and not self.refused:
-            return  # assign the first iteration only when all readers have connected
-        self._dispatch_reads()
-        for reader in list(self.readers.values()):
-            if not reader.opened or reader.call is not None or reader.held is not None:
-                continue
-            if (due := self.matching.due(reader.name)) is not None:
-                slots = self.under_way.slots(reader.name, due[0])
-                self._ask(reader, self._took, "make", *due, slots, payloads=self._packs + slots)
-            elif reader.leaving and not self.under_way.waits_for(reader.name):
-                self._depart(reader)
-            elif reader.runs_on(self.readers) and (most := self.under_way.run_on()):
-                self._run_on(reader, most)
-            elif reader.state is None and self.matching.may_look(reader):
-                self._ask(reader, self._looked, "look", wait_s=self.matching.patience_s())
+    def _spawn(self, name: str) -> ReaderState:
+        node, call = self._start(name)
+        reader = ReaderState(name=name, node=node)
+        self.readers[name] = reader
+        self._expect(reader, self._on_started, call)
+        return reader
+
+    def _retire(self, reader: ReaderState) -> None:
+        """Disconnect and stop a dismissed actor that has finished its boxes."""
+        del self.readers[reader.name]
+        self._journal.write("transform/leave", node=reader.name)
+        readers.retire_reader(reader, self._executor, self._dispatcher, within_s=self._timeout_s)
+
+    def _kill(self, reader: ReaderState) -> None:
+        del self.readers[reader.name]
+        self._dispatcher.forget(reader.call)
+        self._executor.kill(reader.node)
+
+    # ------------------------------------------------------------ faults
 
     def watch(self) -> None:
-        """Kill unresponsive actors, which would otherwise stall the simulation."""
-        self.matching.watch()
-        asked = readers.any_requesting(self.readers.values(), begun=self.under_way.begun)
-        self.standing.listen(asked=asked, last_iteration=self._last())
+        """Notice a stall, and kill unresponsive actors, which would stall the simulation."""
+        self.stream_join.watch()
+        requesting = readers.any_requesting(self.readers.values(), begun=self.in_flight.begun)
+        self.status.listen(asked=requesting, last_iteration=self._newest_seen())
         for reader in list(self.readers.values()):
             if reader.call is None:
                 continue
             if self._nothing_left() and not reader.opened:
-                self._drop(reader)  # it started after the stream was gone
-                self._stream_state()
+                self._kill(reader)  # it started after the stream was gone
+                self._update_status()
                 continue
-            if reader.call.method == "open" and self.under_way.begun:
+            if reader.call.method == "open" and self.in_flight.begun:
                 continue  # the writer admits it at its next step, which may take any time
-            limit_s = self._silent_s + readers.extra_time_s(reader.call, self._open_deadline_s)
-            if self._inbox.silent_s(reader.call) > limit_s:
+            limit_s = self._timeout_s + readers.extra_time_s(reader.call, self._open_deadline_s)
+            if self._dispatcher.silent_s(reader.call) > limit_s:
                 self.lose(reader, NodeLost(f"unresponsive for more than {limit_s:g} s"))
 
     def lose(self, reader: ReaderState, error: BillowError) -> None:
         """Replace a failed actor, and reassign the boxes that other readers can still reach."""
         if self.readers.get(reader.name) is not reader:
             return  # already replaced
-        self._drop(reader)
+        self._kill(reader)
         self._journal.write("transform/lost", node=reader.name, why=str(error))
-        if reader.at_door and not self.under_way.begun:
-            self.hurt = f"{reader.name} died while connecting, which can crash the writer"
-        heirs = readers.takeover_candidates(self.readers.values())
-        self.under_way.hand_over(
+        if reader.handshaking and not self.in_flight.begun:
+            self.handshake_failure = (
+                f"{reader.name} died while connecting, which can crash the writer"
+            )
+        candidates = readers.takeover_candidates(self.readers.values())
+        self.in_flight.reassign(
             reader.name,
             str(error),
-            seen={name: heir.position for name, heir in heirs.items()},
-            hosts={name: heir.host for name, heir in heirs.items()},
+            positions={name: other.position for name, other in candidates.items()},
+            hosts={name: other.host for name, other in candidates.items()},
         )
         self._restarts.note(reader.name, str(error))
-        if not (self.standing.over() or self._nothing_left()) and not reader.leaving:
+        stream_is_over = self.status.over() or self._nothing_left()
+        if not stream_is_over and not reader.leaving:
             self.admit(reader.name)
         self._dispatch_reads()  # iterations that others hold may have been waiting for it
-        self._stream_state()
+        self._update_status()
 
-    # ------------------------------------------------------------ internals
-
-    def _nothing_left(self) -> bool:
-        """Return whether the producer has exited and its unread data is gone with it."""
-        return self._live and self.standing.producer_state in OVER
-
-    def _drop(self, reader: ReaderState) -> None:
-        del self.readers[reader.name]
-        self._inbox.forget(reader.call)
-        self._host.kill(reader.node)
-
-    def _depart(self, reader: ReaderState) -> None:
-        """Disconnect and stop a dismissed actor that has finished its boxes."""
-        del self.readers[reader.name]
-        self._journal.write("transform/leave", node=reader.name)
-        readers.retire_reader(reader, self._host, self._inbox, within_s=self._silent_s)
-
-    def _ask(
-        self,
-        reader: ReaderState,
-        take: Callable[[ReaderState, Any], None],
-        method: str,
-        *arguments: Any,
-        payloads: int = 0,
-        wait_s: float = 0.0,
-    ) -> None:
-        reader.empty = reader.empty and method == "look"
-        call = self._host.call(reader.node, method, *arguments, payloads=payloads, wait_s=wait_s)
-        self._expect(reader, take, call)
-
-    def _expect(
-        self, reader: ReaderState, take: Callable[[ReaderState, Any], None], call: ActorFuture
-    ) -> None:
-        reader.call = self._inbox.expect(
-            call, partial(take, reader), partial(self._failed, reader, call)
-        )
-
-    def _spawn(self, name: str) -> ReaderState:
-        node, call = self._start(name)
-        reader = self.readers[name] = ReaderState(name=name, node=node)
-        self._expect(reader, self._started, call)
-        return reader
-
-    def _started(self, reader: ReaderState, about: Mapping[str, Any]) -> None:
-        reader.node.pid, reader.node.host = about["pid"], about["host"]
-        reader.host = about["host"]
-        self._journal.write(
-            "transform/join", node=reader.name, pid=about["pid"], host=about["host"]
-        )
-        reader.call = None
-
-    def _opened(self, reader: ReaderState, answer: Mapping[str, Any]) -> None:
-        reader.call, reader.opened, reader.refused_at, reader.at_door = None, True, None, False
-
-    def _failed(self, reader: ReaderState, call: ActorFuture, error: BillowError) -> None:
+    def _on_failed(self, reader: ReaderState, call: ActorFuture, error: BillowError) -> None:
         """Handle a failed call: either the actor died or it could not read the stream."""
         reader.call = None
-        over = self.standing.producer_state or self.standing.state
-        if call.method == "open" and over in OVER and self.opened():
-            reader.state, reader.opened = over, True  # it reconnected after the stream was over
-            self._stream_state()
+        if call.method == "open":
+            self._on_open_failed(reader, call, error)
+        elif call.method in ("poll", "poll_and_transform") and isinstance(error, DataError):
+            self._skip_unreadable(reader, error)
+        else:
+            self._replace_or_raise(reader, error)
+
+    def _on_open_failed(self, reader: ReaderState, call: ActorFuture, error: BillowError) -> None:
+        final_state = self.status.producer_state or self.status.state
+        if final_state in OVER and self.opened():  # it reconnected after the stream was over
+            reader.state = final_state
+            reader.opened = True
+            self._update_status()
             return
-        if call.method == "open" and isinstance(error, StreamBroken):
-            self._refuse(reader, error)
+        if isinstance(error, StreamBroken):  # the contact is stale, or the writer was just lost
+            self.refusal = str(error)
+            refused_s = reader.note_refusal()
+            if self.opened() and refused_s > self._open_deadline_s:
+                self._replace_or_raise(reader, error)
             return
         overdue = time.monotonic() - call.made_at > self._open_deadline_s
         hung = isinstance(error, StreamTimeout) or (overdue and isinstance(error, NodeLost))
-        if self._live and not self.iterations and call.method == "open" and hung:
-            raise StreamTimeout(  # it would hang again
+        if hung and self._live and not self.iterations:
+            raise StreamTimeout(  # a replacement would hang too
                 f"Stream '{self.stream}': {reader.name} tried to connect, but "
                 f"{explain_hang(self._open_deadline_s, adios_version())} Producer status: "
-                f"{self._sign_of_life()}."
+                f"{self._describe_producer()}."
             )
-        if call.method in ("look", "look_and_take") and isinstance(error, DataError):
-            reader.unreadable += not isinstance(error, IterationSkipped)
-            reader.unreadable_total += 1
-            if reader.unreadable_total > self.under_way.order.unreadable_count:
-                log.warning("Skipping an iteration: %s", error)
-            self.under_way.order.unreadable(reader.unreadable_total)
-            readers.skip_bad_step(reader.name, reader.unreadable, error, self._journal)
-            return
+        self._replace_or_raise(reader, error)
+
+    def _skip_unreadable(self, reader: ReaderState, error: DataError) -> None:
+        if not isinstance(error, IterationSkipped):
+            reader.unreadable += 1
+        reader.unreadable_total += 1
+        order = self.in_flight.order
+        if reader.unreadable_total > order.unreadable_count:  # no other reader has reported it
+            log.warning("Skipping an iteration: %s", error)
+        order.unreadable(reader.unreadable_total)
+        readers.skip_bad_step(reader.name, reader.unreadable, error, self._journal)
+
+    def _replace_or_raise(self, reader: ReaderState, error: BillowError) -> None:
+        """Replace an actor, unless it raised before the first iteration, as any other one would."""
         if not self.iterations and not isinstance(error, NodeLost):
             raise error
         self.lose(reader, error)
-
-    def _refuse(self, reader: ReaderState, error: StreamBroken) -> None:
-        """Retry a refused connection: the contact is stale, or the writer was just lost."""
-        self.refused, refused_s = str(error), reader.turned_away()
-        if self.opened() and refused_s > self._open_deadline_s:
-            if not self.iterations:
-                raise error
-            self.lose(reader, error)
-
-    # ------------------------------------------------------------ iterations
-
-    def _looked(
-        self, reader: ReaderState, answer: Mapping[str, Any] | None, packs: tuple[Any, ...] = ()
-    ) -> None:
-        reader.call, reader.empty = None, answer is None or "iteration" not in answer
-        if answer is None:
-            return
-        self._warn(reader, answer.get("warnings", ()))
-        self._ledger.reader_counted(self.stream, answer["boxes_seen"])
-        if "iteration" in answer:
-            self.under_way.idle_s += answer.get("idle_s", 0.0)
-            self.standing.news()
-            self.standing.say(StreamState.RUNNING, self._last())
-            reader.position = self.under_way.arrived(answer)
-            self.under_way.passed(reader.name, reader.position)
-            reader.seen, reader.unreadable = answer["iteration"], 0
-            if "receipt" in answer:
-                readers.log_survey(self._journal, answer["receipt"])
-                packs = packing.unpack(self._host, answer["receipt"], packs, self._packs)
-                self.under_way.took_all(reader.name, reader.host, answer, packs)
-                return
-            reader.held, reader.held_at = answer, time.monotonic()
-            self._dispatch_reads()
-            return
-        state = StreamState(answer["state"])
-        if state is StreamState.STALLED:
-            self.standing.say(state, self._last())
-        elif state is not StreamState.RUNNING:
-            reader.state = state
-            self.under_way.passed(reader.name, None)
-            self._dispatch_reads()
-            self._stream_state()
-
-    def _warn(self, reader: ReaderState, warnings: Sequence[str]) -> None:
-        for words in warnings:
-            if words not in self._warned and reader.node.pid != os.getpid():
-                self._warned.add(words)
-                log.warning("%s", words)  # an actor's own log does not reach the screen
-
-    def _run_on(self, reader: ReaderState, most: int) -> None:
-        """Let the sole reader take up to `most` iterations that are as large as the last."""
-        slots = self.under_way.usual_slots or 0
-        more: dict[str, Any] = {"arguments": (slots,)} if slots else {}
-        call = self._host.gather(
-            reader.node,
-            "look_and_take",
-            most=most,
-            payloads=self._packs + slots,
-            wait_s=LOOK_S,
-            **more,
-        )
-        self._expect(reader, self._ran_on, call)
-
-    def _ran_on(self, reader: ReaderState, answers: Sequence[Mapping[str, Any]] | None) -> None:
-        """Handle, in order, the iterations that the sole reader processed in one call."""
-        assert reader.call is not None
-        for answer, packs in zip(answers or (None,), reader.call.payloads, strict=False):
-            self._looked(reader, answer, packs)
-
-    def _dispatch_reads(self) -> None:
-        """Tell the actors that hold an iteration to read their assigned boxes."""
-        holding = [r for r in self.readers.values() if r.held is not None]
-        for reader in sorted(holding, key=lambda r: r.position):
-            assert reader.held is not None
-            repeat = self.under_way.order.is_repeat(reader.position)
-            if not repeat and self.under_way.is_new(reader.seen):
-                if not readers.can_assign(reader, self.readers.values()):
-                    continue
-                members = readers.members(reader.position, self.readers.values())
-                self.under_way.deal(reader.held, members)
-                self.matching.settle()  # drop unmatched iterations before reading them
-                self._away = False
-            hosts = {r.name: r.host for r in self.readers.values()}
-            boxes, shards, held_out = self.under_way.share(reader.held, reader.name, hosts)
-            boxes = [] if repeat else boxes
-            reader.held, reader.level = None, True
-            if self.matching.partners:
-                waiting = [it.number for it in self.under_way.pending()]
-                self._ask(reader, self._took, "copy", reader.seen, boxes, waiting)
-                continue
-            on = self.matching.may_look(reader) and not reader.runs_on(self.readers)
-            slots = self.under_way.slots(reader.name, reader.seen)
-            order = reader.seen, boxes, shards, held_out, on, slots
-            self._ask(reader, self._took, "take", *order, payloads=self._packs + slots)
-
-    def _took(self, reader: ReaderState, receipt: Mapping[str, Any]) -> None:
-        call, reader.call = reader.call, None
-        assert call is not None
-        self.standing.news()
-        readers.log_survey(self._journal, receipt)
-        if call.method == "copy":
-            self.under_way.has_copied(reader.name, receipt)
-        else:
-            packs = packing.unpack(self._host, receipt, call.payloads, self._packs)
-            self.under_way.took(reader.name, receipt, packs)
-        if "next" in receipt:
-            self._looked(reader, receipt["next"])
-
-    # ------------------------------------------------------------ the stream's state
-
-    def _stream_state(self) -> None:
-        states = {r.state for r in self.readers.values() if r.opened}
-        if not self.readers and self._nothing_left():
-            states = {self.standing.producer_state}  # no reader was left to observe it
-        self.standing.judge(states, self._last())
-
-    def _last(self) -> int:
-        """Return the newest iteration that any reader has seen, or -1."""
-        return max(((r.position, r.seen) for r in self.readers.values()), default=(-1, -1))[1]

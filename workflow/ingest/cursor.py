@@ -7,15 +7,17 @@ import time
 from collections import Counter
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from workflow import streams
 from workflow.errors import DataError, StreamError
+from workflow.ingest.messages import IterationInfo, PollResult
 from workflow.ingest.tiles import Tiles, tiled
 from workflow.protocols import Arrival, StreamReader
 from workflow.ranges import Draw
 from workflow.streams.contact import Contact
 from workflow.streams.openpmd.step import StreamWarnings, take_warnings
+from workflow.transform_abilities import member_of
 from workflow.types import Box, Dropped, Frame, StreamState
 from workflow.utils.progressions import Progressions
 
@@ -64,84 +66,101 @@ def open_stream(
 
 
 class StreamCursor:
-    """Opens a stream with `make_reader`, and holds each iteration from `look` until `read`."""
+    """Opens a stream, and holds each iteration open from `poll` until `read`.
+
+    Args:
+        name: Name of the actor, for log messages.
+        make_reader: Opens the stream, given its name and its contact.
+        tiles: Number of tiles per axis, to use instead of the writer's boxes.
+
+    Attributes:
+        arrival: The iteration that is held open, if any.
+    """
 
     def __init__(self, name: str, make_reader: MakeReader, tiles: Tiles | None = None) -> None:
+        self._name = name
+        self._make_reader = make_reader
         self._tiles = tiles
-        self._name, self._make_reader = name, make_reader
         self._reader: StreamReader | None = None
-        self.arrival: Arrival | None = None  # the iteration that is held open
-        self._said: StreamState | None = None
+        self.arrival: Arrival | None = None
+        self._reported_state: StreamState | None = None
         self._numbers = Progressions()  # of the iterations seen
         self._repeats: Counter[int] = Counter()  # by iteration number
-        self._boxes = 0  # seen since the stream was opened: the ledger is reconciled with it
+        self._boxes_seen = 0
         self._has_grid: set[bool] = set()  # over the tiled iterations so far
         self._warnings = StreamWarnings("source.tiles")
-        self._empty_at: float | None = None  # since when the stream has had no iteration
+        self._empty_since: float | None = None  # time.monotonic() of the first fruitless poll
 
     @property
     def reader(self) -> StreamReader:
         assert self._reader is not None, "the stream is not open"
         return self._reader
 
-    def open(self, stream: str, contact: Contact) -> dict[str, Any]:
-        """Connect to a stream.
+    def open(self, stream: str, contact: Contact) -> None:
+        """Connect to a stream, after closing the previous one.
 
         Raises:
             StreamBroken: The writer is gone.
             StreamTimeout: The writer did not respond in time.
         """
         self.close()
-        began = time.monotonic()
         self._reader = self._make_reader(stream, contact)
-        self._said, self._numbers, self._repeats, self._boxes = None, Progressions(), Counter(), 0
-        return {"name": self._name, "opened_s": time.monotonic() - began}
+        self._reported_state = None
+        self._numbers = Progressions()
+        self._repeats = Counter()
+        self._boxes_seen = 0
 
-    def look(self) -> dict[str, Any] | None:
-        """Return the next iteration's metadata, a stream state change, or None if neither."""
-        idle_s = 0.0
-        if self.arrival is None:
-            began = time.monotonic()
-            self.arrival = self.reader.poll()
-            if self.arrival is None:
-                self._empty_at = self._empty_at or began
-            else:
-                idle_s, self._empty_at = began - (self._empty_at or began), None
-                self.arrival = tiled(self.arrival, self._tiles)
-                self._check_tiles(self.arrival)
-                if self.arrival.iteration in self._numbers:
-                    self._repeats[self.arrival.iteration] += 1
-                self._numbers.add(self.arrival.iteration)
-                self._boxes += len(self.arrival.boxes)
+    def poll(self) -> PollResult | None:
+        """Return the held or next iteration's metadata, a change of state, or None if neither."""
+        idle_s = self._advance() if self.arrival is None else 0.0
         state = self.reader.state()
-        arrival = self.arrival
-        if arrival is None and state is self._said:
+        if self.arrival is None and state is self._reported_state:
             return None
-        self._said = state
+        self._reported_state = state
+        if self.arrival is None:
+            return PollResult(state=state, boxes_seen=self._boxes_seen, warnings=take_warnings())
+        return PollResult(
+            state=StreamState.RUNNING,
+            iteration=self._describe(self.arrival),
+            idle_s=idle_s,
+            boxes_seen=self._boxes_seen,
+            warnings=take_warnings(),
+        )
+
+    def _advance(self) -> float:
+        """Hold the next iteration if there is one. Return the seconds for which there was none."""
+        now = time.monotonic()
+        written = self.reader.poll()
+        empty_since = self._empty_since or now
+        if written is None:
+            self._empty_since = empty_since
+            return 0.0
+        self._empty_since = None
+        self.arrival = written  # so that it stays held if it cannot be tiled
+        arrival = self.arrival = tiled(written, self._tiles)
+        self._check_tiles(arrival)
+        if arrival.iteration in self._numbers:
+            self._repeats[arrival.iteration] += 1
+        self._numbers.add(arrival.iteration)
+        self._boxes_seen += len(arrival.boxes)
+        return now - empty_since
+
+    def _describe(self, arrival: Arrival) -> IterationInfo:
         stats = self.reader.stats()
-        if arrival is None:
-            return {
-                "state": state.value,
-                "stats": dict(stats),
-                "boxes_seen": self._boxes,
-                "warnings": take_warnings(),
-            }
-        step = int(stats.get("step", -1))
-        return {
-            "state": StreamState.RUNNING.value,
-            "boxes_seen": self._boxes,
-            "idle_s": idle_s,
-            "occurrence": 1 + self._repeats[arrival.iteration],
-            "position": int(stats["position"]) if "position" in stats else None,
-            "steps": range(max(0, step - int(stats.get("empty_steps", 0))), step + 1),
-            "iteration": arrival.iteration,
-            "time_s": arrival.time_s,
-            "member": getattr(arrival, "member", None),
-            "boxes": arrival.boxes,
-            "offers": arrival.offers(),
-            "bytes": arrival.size(),
-            "warnings": take_warnings(),
-        }
+        position = stats.get("position")
+        last_step = int(stats.get("step", -1))
+        first_step = max(0, last_step - int(stats.get("empty_steps", 0)))
+        return IterationInfo(
+            number=arrival.iteration,
+            time_s=arrival.time_s,
+            boxes=arrival.boxes,
+            records=arrival.offers(),
+            size_bytes=arrival.size(),
+            member=member_of(arrival),
+            position=None if position is None else int(position),
+            occurrence=1 + self._repeats[arrival.iteration],
+            steps=range(first_step, last_step + 1),
+        )
 
     def _check_tiles(self, arrival: Arrival) -> None:
         self._has_grid.update(box.domain is not None for box in arrival.boxes[:1] if box.tile)
@@ -157,28 +176,41 @@ class StreamCursor:
     ) -> tuple[list[Frame | Dropped], str]:
         """Read boxes of the held iteration, then release it even if reading failed.
 
+        Args:
+            boxes: The boxes to read. If there are none, no data is transferred.
+            records: Record names, such as "e/momentum".
+            draw: Selects the particles to read; None reads all.
+
         Returns:
-            (frames, ""), or ([], reason) on failure. No data is transferred if `boxes` is empty.
+            (frames, "") with one frame per box, or ([], reason) if reading failed.
         """
-        arrival, self.arrival = self.arrival, None
-        assert arrival is not None, "read before look"
+        arrival = self.arrival
+        assert arrival is not None, "read before poll"
+        self.arrival = None
         try:
             try:
-                return arrival.read(boxes, records, draw) if boxes else [], ""
+                frames = arrival.read(boxes, records, draw) if boxes else []
             finally:
                 arrival.release()
         except (StreamError, DataError) as e:
             log.warning("%s: iteration %d: %s", self._name, arrival.iteration, e)
             return [], str(e)
+        return frames, ""
 
     def close(self) -> None:
         """Disconnect from the stream."""
         if self._reader is not None:
             self._reader.close()
-        self._reader = self.arrival = None
+        self._reader = None
+        self.arrival = None
 
 
 def transferred_bytes(frames: Sequence[Frame | Dropped]) -> int:
     """Return the bytes transferred. Constant components (zero strides) are only attributes."""
-    arrays = [a for f in frames if isinstance(f, Frame) for a in f.arrays.values()]
-    return sum(a.nbytes for a in arrays if any(a.strides))
+    return sum(
+        array.nbytes
+        for frame in frames
+        if isinstance(frame, Frame)
+        for array in frame.arrays.values()
+        if any(array.strides)
+    )

@@ -1,5 +1,7 @@
 """Track iterations from their assignment to readers until their samples are ready.
 
+    assign ─▶ record_transformed ─▶ time window ─▶ move stored frames ─▶ ready
+
 A box is pending until one of its readers returns a result. If no such reader is left, it is counted
 as lost, with the reason. Iterations without pending boxes are released oldest first, so the order
 of samples does not depend on the speed of the readers.
@@ -10,99 +12,62 @@ streams are available. See `stream_join`.
 
 from __future__ import annotations
 
-import logging
-import math
 import time
-from bisect import bisect
 from collections import deque
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
 from itertools import pairwise, takewhile
+from operator import attrgetter
 from typing import Any
 
 from workflow.config.schema import TransformsConfig
 from workflow.ingest import assignments, packing, partition
+from workflow.ingest.iteration import InFlightIteration
+from workflow.ingest.messages import IterationInfo, ReadResult, TransformRequest, TransformResult
 from workflow.ingest.mover import FrameMover, Moves
 from workflow.ingest.ordered import OrderedResult, OrderedStages
+from workflow.ingest.outcomes import BY_STREAM_JOIN, OutcomeLog
 from workflow.ingest.reconcile import ArrivalOrder
 from workflow.ingest.transform_actor import BY_CHOICE
 from workflow.protocols import Assignment
 from workflow.state.journal import Journal
-from workflow.state.ledger import BoxOutcome, ByteCounts, Ledger
-from workflow.types import EMPTY_SPECIES, Array, Box, Dropped, Key, Member
+from workflow.state.ledger import ByteCounts, Ledger
+from workflow.types import Array, Box, Dropped, Key
 from workflow.utils.progressions import Progressions
-from workflow.windows import NO_WINDOW, TimeWindows
 
-log = logging.getLogger(__name__)
+OVER_LIMIT = "beyond transforms.boxes_per_actor"
+DUPLICATED = "discarded with a result that duplicated another reader's boxes"
 
-MAX_WARNINGS = 5  # distinct drop reasons that are logged; the summary has all of them
-BEYOND = "beyond transforms.boxes_per_actor"
-NO_PARTNER = "partner"  # `Dropped.by` for boxes that a secondary stream lacks
-TWICE = "discarded with a result that duplicated another reader's boxes"
-
-Hosts = Mapping[str, str | None]  # reader -> host
-Rows = tuple[frozenset[int], Any]  # box indices, reference to their secondary stream records
-
-
-@dataclass
-class InFlightIteration:
-    """An iteration that the transform actors are processing."""
-
-    stream: str
-    number: int
-    time_s: float
-    offers: tuple[str, ...]  # records available in the main stream
-    shards: dict[int, int]  # box index -> shard
-    bytes: ByteCounts  # running totals
-    held_out: bool | None = None  # None until the secondary streams are matched
-    waiting: dict[str, list[Box]] = field(default_factory=dict)  # reader -> its pending boxes
-    ended: set[int] = field(default_factory=set)  # boxes transformed, dropped or lost
-    packs: list[tuple[Any, ...]] = field(default_factory=list)  # per shard, then validation
-    firsts: list[Key] = field(default_factory=list)  # the first box of each pack, ascending
-    made: list[Key] = field(default_factory=list)
-    moments: dict[Key, Mapping[str, Array]] = field(default_factory=dict)
-    copied: set[str] = field(default_factory=set)  # readers waiting for secondary streams
-    rows: dict[str, dict[str, Rows]] = field(default_factory=dict)  # by secondary stream, reader
-    dealt_at: float = field(default_factory=lambda: time.monotonic())
-    alone: bool = False  # missing from a secondary stream, so it yields no samples
-    position: int = 0  # in the stream
-    highest_before: int = -1  # highest iteration number that preceded it
-    member: Member | None = None
-    windows_before: TimeWindows | None = None  # what a run that rereads it must start from
-    windowed: OrderedResult | None = None  # once its frames have entered the time windows
-    moves: Moves | None = None  # of its stored frames, once its samples are complete
-    slots_per_box: float = 0.0  # see `packing`
-
-    def to_come(self) -> bool:
-        """Return whether a reader has yet to read or copy its boxes."""
-        return not self.waiting.keys() <= self.copied
-
-    def in_progress(self) -> bool:
-        """Return whether it is being read, or has been read and is not waiting for a stream."""
-        return self.to_come() or self.windowed is not None or self.moves is not None
-
-    def rows_for(self, reader: str) -> list[Any]:
-        """Return references to the secondary records of a reader's boxes, even reassigned ones."""
-        found = []
-        for packs in self.rows.values():
-            left = {box.index for box in self.waiting[reader]}
-            for name in sorted(packs, key=lambda name: name != reader):  # its own first
-                indices, payload = packs[name]
-                if left & indices:
-                    found.append(payload)
-                    left -= indices
-        return found
-
-    def left_by(self, reader: str) -> list[Box]:
-        """Remove a reader, and return its pending boxes that no other reader can deliver."""
-        mine = self.waiting.pop(reader, [])
-        self.copied.discard(reader)
-        others = {box.index for boxes in self.waiting.values() for box in boxes}
-        return [box for box in mine if box.index not in self.ended and box.index not in others]
+Hosts = Mapping[str, str | None]  # reader -> its machine
 
 
 class InFlight:
-    """Assigns boxes, records their results in the ledger, and queues iterations in `ready`."""
+    """Assigns boxes, records their results, and queues finished iterations in `ready`.
+
+    Args:
+        ledger: Receives the outcome of each box.
+        journal: The run's journal.
+        assignment: Assigns the boxes of an iteration to the readers.
+        transforms: The prefetch limit, and the limit of boxes per actor.
+        shards: Number of replay shards.
+        held_out_every: One in this many iterations is used for validation.
+        foreign: Whether the writer was started outside this run; see `ArrivalOrder`.
+        joins_streams: Whether boxes need records from secondary streams.
+        ordered: The stages from the time window on, if the chain has one.
+        mover: Takes large arrays to their replay shards' nodes. Without it, none are stored.
+        sample_bytes: The size of a sample, if the chain determines it.
+
+    Attributes:
+        ready: The finished iterations, oldest first, until replay takes them.
+        begun: Whether any iteration of the current stream was assigned.
+        newest: The number of the last one that was, or -1.
+        records: The records of that iteration.
+        iterations: How many were assigned since the run started or resumed.
+        earlier: How many were before it resumed.
+        usual_slots: The slots for the latest iteration that had usable records; see `packing`.
+        read_s: Time that the actors spent reading, summed over them.
+        compute_s: Time spent in transforms.
+        idle_s: Time for which the actors found no iteration.
+    """
 
     def __init__(
         self,
@@ -114,109 +79,65 @@ class InFlight:
         shards: int,
         held_out_every: int,
         foreign: bool = False,
+        joins_streams: bool = False,
+        ordered: OrderedStages | None = None,
+        mover: FrameMover | None = None,
+        sample_bytes: int | None = None,
     ) -> None:
-        self._ledger, self._journal = ledger, journal
-        self._assignment, self._per_actor = assignment, transforms.boxes_per_actor
-        self._ahead = transforms.ahead
-        self.shards, self._held_out = shards, partition.HeldOutSelector(held_out_every)
-        self.ordered: OrderedStages | None = None  # set if the chain has a time window
-        self.stores = False  # whether large arrays go to the object store; see `packing`
-        self.mover: FrameMover | None = None  # takes them to their replay shards' nodes
-        self.sample_bytes: int | None = None  # if the chain determines it
-        self.usual_slots: int | None = None  # of the latest iteration that had usable records
-        self.partnered = False  # whether boxes need records from secondary streams
-        self.stream = ""
-        self.begun = False  # whether any iteration of the stream was assigned
-        self.offers: tuple[str, ...] = ()  # records of the latest iteration
-        self.ready: deque[InFlightIteration] = deque()
-        self.iterations = self.received = self.spoilt = 0  # spoilt: boxes dropped as unusable
-        self.read_s = self.compute_s = 0.0
-        self.idle_s = 0.0  # for which the readers found no output, summed over them
-        self._pending: dict[int, InFlightIteration] = {}
+        self._ledger = ledger
+        self._journal = journal
+        self._assignment = assignment
+        self._boxes_per_actor = transforms.boxes_per_actor
+        self._prefetch = transforms.ahead
+        self.shards = shards
+        self._held_out = partition.HeldOutSelector(held_out_every)
         self._foreign = foreign
-        self.order = ArrivalOrder("", ledger, foreign=foreign)
-        self._taken = Progressions()  # iteration numbers that were assigned, also before a resume
-        self.newest = self._highest = -1  # of these: the last, and the highest
-        self._skip_until = -1  # a resumed run skips everything up to this iteration
-        self._warned: set[tuple[str, str]] = set()
-        self.earlier = 0  # iterations before the run was resumed
-        self._recent: deque[int] = deque(maxlen=1000)  # finished iterations
-        self._recalled: frozenset[int] = frozenset()  # replayed on resume for stateful transforms
+        self.joins_streams = joins_streams
+        self.ordered = ordered
+        self._mover = mover
+        self._sample_bytes = sample_bytes
 
-    # ------------------------------------------------------------ state
+        self.outcomes = OutcomeLog(ledger, journal)
+        self._pending: dict[int, InFlightIteration] = {}
+        self.ready: deque[InFlightIteration] = deque()
+        self.records: tuple[str, ...] = ()
+        self.iterations = 0
+        self.earlier = 0
+        self.usual_slots: int | None = None
+        self.read_s = 0.0
+        self.compute_s = 0.0
+        self.idle_s = 0.0
+        self._replayed: frozenset[int] = frozenset()  # shown to stateful stages after a resume
+        self._reset("")
+
+    # ------------------------------------------------------------ the stream
 
     def begin(self, stream: str) -> None:
-        """Reset the per-stream state for a new stream."""
+        """Switch to a new stream."""
         for key in self.order.unassigned():
             self._ledger.produced(key)
-        self.order = ArrivalOrder(stream, self._ledger, foreign=self._foreign)
-        self.stream, self.begun = stream, False
-        self.newest = self._highest = self._skip_until = -1
-        self._recent.clear()
-        self._taken = Progressions()
+        self._reset(stream)
 
-    def arrived(self, answer: Mapping[str, Any]) -> int:
+    def _reset(self, stream: str) -> None:
+        self.stream = stream
+        self.order = ArrivalOrder(stream, self._ledger, foreign=self._foreign)
+        self.begun = False
+        self.newest = -1
+        self._assigned = Progressions()  # iteration numbers, including those before a resume
+        self._highest = -1  # of those
+        self._skip_until = -1  # a resumed run skips everything up to this iteration
+        self._recent: deque[int] = deque(maxlen=1000)  # finished iterations
+
+    def arrived(self, info: IterationInfo) -> int:
         """Record an iteration that a reader found, and return its position in the stream."""
-        position, number = self.order.report(answer), answer["iteration"]
-        if number <= self._skip_until:
-            self._taken.add(number)
-        if number >= self._skip_until:
-            self._skip_until = -1
+        position = self.order.report(info)
+        if info.number <= self._skip_until:
+            self._assigned.add(info.number)
+        if info.number >= self._skip_until:
+            self._skip_until = -1  # lower numbers from now on are new iterations
         return position
 
-    def unread(self) -> list[Key]:
-        """Return the boxes that readers have seen and not yet read."""
-        waiting = (
-            self._key(it, box)
-            for it in self.pending()
-            for own in it.waiting.values()
-            for box in own
-        )
-        unassigned = (key for key in self.order.unassigned() if self.is_new(key.iteration))
-        prepared = (key for it in self.pending() if self.ordered for key in it.made)
-        return [*waiting, *unassigned, *prepared]
-
-    def windows_state(self) -> dict[str, Array]:
-        """Return the state of the time windows at `position`."""
-        if self.ordered is None:
-            return {}
-        before = next((it.windows_before for it in (*self.ready, *self.pending())), None)
-        return (before or self.ordered.windows).state()
-
-    def position(self) -> dict[str, Any]:
-        """Return the stream position that replay has reached. A resume rereads what follows."""
-        ahead = [*self.ready, *self.pending()]
-        stream = ahead[0].stream if ahead else self.stream
-        again = [it.number for it in ahead if it.stream == stream]
-        return {
-            "stream": stream,
-            "after": ahead[0].highest_before if ahead else self._highest,
-            "ahead": again,
-            "recent": [number for number in self._recent if number not in again],
-            "iterations": self.earlier + self.iterations - len(ahead),
-            "held_out": self._held_out.state(
-                ahead=sum(it.held_out is not None and not it.member for it in ahead)
-            ),
-            "bytes_ahead": vars(sum((it.bytes for it in self.ready), ByteCounts())),
-            "read_s": self.read_s,
-            "compute_s": self.compute_s,
-        }
-
-    def go_on(self, position: Mapping[str, Any], *, remembers: int) -> None:
-        """Resume after a saved position, replaying `remembers` iterations for stateful stages."""
-        keys = self._ledger.entries
-        self._held_out.known = Progressions({key.iteration for key in keys})
-        self.order.counts_before_join = not keys
-        if position["stream"] == self.stream:
-            self._highest = self._skip_until = position["after"]
-            taken = {key.iteration for key in keys if key.stream == self.stream}
-            self._taken = Progressions(taken.union(position["recent"]))
-            self._recent.extend(position["recent"])
-            self._recalled = frozenset([*self._recent][-remembers:] if remembers else ())
-        self.earlier = position["iterations"]
-        if "held_out" in position:  # absent from older checkpoints
-            self._held_out.load_state(position["held_out"])
-        self.read_s, self.compute_s = position["read_s"], position["compute_s"]
+    # ------------------------------------------------------------ queries
 
     def __len__(self) -> int:
         return len(self._pending)
@@ -227,329 +148,372 @@ class InFlight:
 
     def is_new(self, number: int) -> bool:
         """Return whether an iteration has not been assigned yet."""
-        return number not in self._taken
+        return number not in self._assigned
 
     def pending(self) -> list[InFlightIteration]:
         """Return the assigned but unfinished iterations, oldest first."""
-        return sorted(self._pending.values(), key=lambda it: it.position)
+        return sorted(self._pending.values(), key=attrgetter("position"))
 
     def waits_for(self, reader: str) -> bool:
         """Return whether a reader has pending boxes."""
-        return any(reader in it.waiting for it in self._pending.values())
+        return any(reader in iteration.waiting for iteration in self._pending.values())
 
-    def needs(self, reader: str, seen: int) -> bool:
-        """Return whether a reader at position `seen` must advance to reach its assigned boxes."""
-        later = [it for it in self._pending.values() if it.position > seen]
-        return any(reader in it.waiting and reader not in it.copied for it in later)
+    def has_boxes_after(self, reader: str, position: int) -> bool:
+        """Return whether a reader at this position must advance to reach its assigned boxes."""
+        return any(
+            reader in iteration.waiting and reader not in iteration.copied
+            for iteration in self._pending.values()
+            if iteration.position > position
+        )
 
-    def room(self) -> bool:
+    def has_room(self) -> bool:
         """Return whether the prefetch limit allows reading another iteration."""
-        under_way = sum(it.in_progress() for it in self._pending.values())
-        return len(self.ready) + under_way < self._ahead
+        in_progress = sum(iteration.in_progress() for iteration in self._pending.values())
+        return len(self.ready) + in_progress < self._prefetch
 
-    def slots(self, reader: str, number: int) -> int:
-        """Return the number of objects for the large arrays of a reader's boxes."""
-        if (iteration := self._pending.get(number)) is None:
-            return 0
-        return math.ceil(len(iteration.waiting.get(reader, ())) * iteration.slots_per_box)
-
-    def run_on(self) -> int:
+    def sole_reader_limit(self) -> int:
         """Return how many iterations a sole reader may process without an assignment."""
-        room = self._ahead - len(self.ready) - len(self._pending)
-        alone = self._per_actor is None and not self.partnered
-        sized = not self.stores or self.usual_slots is not None
-        return room if alone and sized and self.begun else 0
+        takes_all_boxes = self._boxes_per_actor is None and not self.joins_streams
+        slots_are_known = self._mover is None or self.usual_slots is not None
+        if not (self.begun and takes_all_boxes and slots_are_known):
+            return 0
+        return self._prefetch - len(self.ready) - len(self._pending)
+
+    def unread(self) -> list[Key]:
+        """Return the boxes that readers have seen and that have no outcome yet."""
+        keys = []
+        for iteration in self.pending():
+            for boxes in iteration.waiting.values():
+                keys += [iteration.key(box) for box in boxes]
+        keys += [key for key in self.order.unassigned() if self.is_new(key.iteration)]
+        if self.ordered is not None:  # these frames have not left the time window
+            keys += [key for iteration in self.pending() for key in iteration.made]
+        return keys
 
     # ------------------------------------------------------------ assignment
 
-    def deal(self, answer: Mapping[str, Any], readers: Hosts) -> InFlightIteration:
-        """Assign the boxes of an iteration, given the metadata that one reader reported."""
-        boxes = sorted(answer["boxes"], key=lambda b: b.index)
-        number = answer["iteration"]
-        iteration = self._pending[number] = InFlightIteration(
+    def assign(self, info: IterationInfo, readers: Hosts) -> InFlightIteration:
+        """Assign the boxes of a new iteration to readers, and return its record."""
+        boxes = sorted(info.boxes, key=attrgetter("index"))
+        iteration = InFlightIteration(
             stream=self.stream,
-            number=number,
-            time_s=answer["time_s"],
-            offers=answer["offers"],
-            shards=partition.shards_of(self.stream, number, boxes, self.shards),
-            bytes=ByteCounts(offered=answer["bytes"]),
-            position=self.order.report(answer),
+            number=info.number,
+            time_s=info.time_s,
+            records=info.records,
+            shards=partition.shards_of(self.stream, info.number, boxes, self.shards),
+            bytes=ByteCounts(offered=info.size_bytes),
+            position=self.order.report(info),
             highest_before=self._highest,
-            member=answer.get("member"),
+            member=info.member,
         )
-        if self.stores and boxes and (self.partnered or answer.get("usable", True)):
-            size = len(boxes) * self.sample_bytes if self.sample_bytes else answer["bytes"]
-            self.usual_slots = len(boxes) if self.partnered else packing.slots_for(len(boxes), size)
+        self._pending[info.number] = iteration
+        if self._mover is not None and boxes and (self.joins_streams or info.usable):
+            self.usual_slots = self._slots_for(info)
             iteration.slots_per_box = self.usual_slots / len(boxes)
-        self.order.assigned(number)
-        self._taken.add(number)
+        self.order.assigned(info.number)
+        self._assigned.add(info.number)
         self.iterations += 1
-        self.begun, self.offers = True, answer["offers"]
-        self.newest, self._highest = number, max(self._highest, number)
-        if not self.partnered and answer.get("usable", True):
-            self.count(iteration)
+        self.begun = True
+        self.records = info.records
+        self.newest = info.number
+        self._highest = max(self._highest, info.number)
+        if info.usable and not self.joins_streams:
+            self.choose_held_out(iteration)
         self._assign_boxes(iteration, boxes, readers)
         self._journal.write(
             "stream/iteration",
-            step=number,
+            step=info.number,
             value=len(boxes),
             stream=self.stream,
             time_s=iteration.time_s,
             held_out=iteration.held_out,
-            deal={name: [b.index for b in mine] for name, mine in iteration.waiting.items()},
+            deal={name: [box.index for box in own] for name, own in iteration.waiting.items()},
         )
-        self.hand_on()  # an iteration without boxes has nothing to wait for
+        self.release_finished()  # an iteration without boxes has nothing to wait for
         return iteration
 
-    def count(self, iteration: InFlightIteration) -> None:
-        """Count an iteration that will yield samples, and decide if it is for validation."""
-        member = iteration.member
-        iteration.held_out = member.held_out if member else self._held_out.choose(iteration.number)
+    def _slots_for(self, info: IterationInfo) -> int:
+        """Return the number of objects for the large arrays of a whole iteration."""
+        boxes = len(info.boxes)
+        if self.joins_streams:  # the size of the secondary records is not known yet
+            return boxes
+        size = boxes * self._sample_bytes if self._sample_bytes else info.size_bytes
+        return packing.slots_for(boxes, size)
 
-    def set_aside(self, iteration: InFlightIteration, why: str) -> None:
-        """Drop the remaining boxes of an iteration that a secondary stream lacks."""
-        dealt = {box.index for boxes in iteration.waiting.values() for box in boxes}
-        keys = [Key(self.stream, iteration.number, i) for i in sorted(dealt - iteration.ended)]
-        for key in keys:
-            self._ledger.received(key)
-        iteration.waiting.clear()
-        iteration.alone = True
-        self._dropped([Dropped(key=key, by=NO_PARTNER, reason=why) for key in keys])
-        self.hand_on()
-
-    def hand_over(self, reader: str, why: str, seen: Mapping[str, int], hosts: Hosts) -> None:
-        """Reassign a failed reader's boxes to readers that have not reached their iteration.
-
-        `seen` maps each remaining reader to its position. Boxes that none can reach are lost.
-        """
-        for iteration in self._pending.values():
-            boxes = iteration.left_by(reader)
-            heirs = {name: hosts[name] for name, at in seen.items() if at < iteration.position}
-            if boxes and heirs:
-                self._assign_boxes(iteration, boxes, heirs)
-                self._journal.write(
-                    "stream/redeal",
-                    step=iteration.number,
-                    value=len(boxes),
-                    boxes=[box.index for box in boxes],
-                    stream=self.stream,
-                    node=reader,
-                    to=sorted(heirs),
-                )
-            else:
-                self._lose(iteration, boxes, reader, why)
-        self.hand_on()
+    def choose_held_out(self, iteration: InFlightIteration) -> None:
+        """Decide if an iteration is for validation. Call this once, if it will yield samples."""
+        if iteration.member:
+            iteration.held_out = iteration.member.held_out
+        else:
+            iteration.held_out = self._held_out.choose(iteration.number)
 
     def _assign_boxes(
         self, iteration: InFlightIteration, boxes: Sequence[Box], readers: Hosts
     ) -> None:
         """Add boxes to the readers' assignments; drop those over transforms.boxes_per_actor."""
-        dealt = self._assignment.deal(boxes, readers, iteration=iteration.number)
-        assignments.check_assignment(dealt, boxes, self._assignment)
+        by_reader = self._assignment.deal(boxes, readers, iteration=iteration.number)
+        assignments.check_assignment(by_reader, boxes, self._assignment)
         kept: set[int] = set()
-        for name, mine in dealt.items():
-            has = iteration.waiting.get(name, [])
-            room = len(mine) if self._per_actor is None else self._per_actor - len(has)
-            if taken := list(mine[: max(room, 0)]):
-                iteration.waiting[name] = sorted(has + taken, key=lambda b: b.index)
-                kept.update(box.index for box in taken)
-        beyond = [box for box in boxes if box.index not in kept]
-        keys = [self._key(iteration, box) for box in beyond]
-        for key in keys:
-            self._ledger.received(key)
-        iteration.ended.update(box.index for box in beyond)
-        self._dropped([Dropped(key=key, by=BY_CHOICE, reason=BEYOND) for key in keys])
+        for reader, assigned in by_reader.items():
+            earlier = iteration.waiting.get(reader, [])
+            added = list(assigned)
+            if self._boxes_per_actor is not None:
+                added = added[: max(0, self._boxes_per_actor - len(earlier))]
+            if added:
+                iteration.waiting[reader] = sorted(earlier + added, key=attrgetter("index"))
+                kept.update(box.index for box in added)
+        excess = [box for box in boxes if box.index not in kept]
+        iteration.ended.update(box.index for box in excess)
+        self.outcomes.discarded(
+            [Dropped(key=iteration.key(box), by=BY_CHOICE, reason=OVER_LIMIT) for box in excess]
+        )
 
-    def share(
-        self, answer: Mapping[str, Any], reader: str, readers: Hosts
-    ) -> tuple[Sequence[Box], Mapping[int, int], bool | None]:
-        """Return a reader's boxes of its held iteration, their shards and the validation flag."""
-        number = answer["iteration"]
-        if iteration := self._pending.get(number):
-            return iteration.waiting.get(reader, []), iteration.shards, iteration.held_out
-        recalled = number in self._recalled
-        if not recalled or self.partnered:  # else replay it for stateful stages
-            return [], {}, False
-        dealt = self._assignment.deal(answer["boxes"], readers, iteration=number)
-        return dealt.get(reader, ())[: self._per_actor], {}, True
+    def request_for(self, info: IterationInfo, reader: str, readers: Hosts) -> TransformRequest:
+        """Return what a reader is to do with the iteration that it holds."""
+        iteration = self._pending.get(info.number)
+        if iteration is not None:
+            return iteration.request_for(reader)
+        if info.number not in self._replayed or self.joins_streams:
+            return TransformRequest(iteration=info.number, boxes=[], shards={})
+        # Stateful stages see it again. Its samples are discarded, so they need no shard or moments.
+        by_reader = self._assignment.deal(info.boxes, readers, iteration=info.number)
+        boxes = by_reader.get(reader, ())[: self._boxes_per_actor]
+        return TransformRequest(iteration=info.number, boxes=boxes, shards={}, held_out=True)
 
     # ------------------------------------------------------------ results
 
-    def has_copied(self, reader: str, receipt: Mapping[str, Any]) -> None:
+    def record_copied(self, reader: str, result: ReadResult) -> None:
         """Record that a reader has copied its boxes of an iteration from the stream."""
-        self.read_s += receipt["read_s"]
-        moved = ByteCounts(read=receipt["bytes"])
-        iteration = self._pending.get(receipt["iteration"])
+        self.read_s += result.read_s
+        moved = ByteCounts(read=result.read_bytes)
+        iteration = self._pending.get(result.iteration)
         if iteration is not None and reader in iteration.waiting:
             iteration.copied.add(reader)
             iteration.bytes += moved
         elif moved.read:
-            self.count_bytes(moved, receipt["iteration"], self.stream)
+            self.outcomes.count_bytes(moved, result.iteration, self.stream)
 
-    def took(self, reader: str, receipt: Mapping[str, Any], payloads: tuple[Any, ...]) -> None:
-        """Record a reader's results. For a box with several readers, the first result is used."""
-        self.read_s += receipt["read_s"]
-        self.compute_s += receipt["compute_s"]
-        iteration = self._pending.get(receipt["iteration"])
+    def record_transformed(
+        self, reader: str, result: TransformResult, pack: tuple[Any, ...]
+    ) -> None:
+        """Record a reader's results. For a box with several readers, the first result is used.
+
+        Args:
+            reader: The reader that the boxes were assigned to.
+            result: What became of them.
+            pack: Their samples, as returned by `packing.unpack`.
+        """
+        self.read_s += result.read_s
+        self.compute_s += result.compute_s
+        iteration = self._pending.get(result.iteration)
         if iteration is None or reader not in iteration.waiting:
             return
-        iteration.bytes += ByteCounts(read=receipt["bytes"])
-        mine = {box.index: box for box in iteration.waiting[reader]}
-        lost = {key.box: why for key, why in receipt["lost"]}
-        made = [key for key in receipt["made"] if key.box not in iteration.ended]
-        whole = len(made) == len(receipt["made"])  # else a sample would be in replay twice
-        for key in made if whole else ():
-            iteration.ended.add(key.box)
-            if self.ordered is None:
-                self._mark_received(iteration, key)
-                self._ledger.transformed(key)
-        if made and whole:
-            iteration.made += made
-            iteration.moments |= receipt["moments"]
-            place = bisect(iteration.firsts, made[0])  # independent of which reader finishes first
-            iteration.firsts.insert(place, made[0])
-            iteration.packs.insert(place, payloads)
-            iteration.bytes += ByteCounts(kept=receipt["kept"])
-        dropped = [item for item in receipt["dropped"] if item.key.box not in iteration.ended]
-        for item in dropped:
-            self._mark_received(iteration, item.key)
-        self._dropped(dropped)
-        for box in iteration.left_by(reader):
-            self._lose(iteration, [mine[box.index]], reader, lost.get(box.index, TWICE))
-        self.hand_on()
+        iteration.bytes += ByteCounts(read=result.read_bytes)
 
-    def took_all(
-        self, reader: str, host: str | None, answer: Mapping[str, Any], payloads: tuple[Any, ...]
-    ) -> None:
-        """Record an iteration that the sole reader processed without a prior assignment."""
-        if self.is_new(answer["iteration"]):
-            self.deal(answer, {reader: host})
-            self.took(reader, answer["receipt"], payloads)
+        # A pack cannot be split, so one sample that another reader delivered rules out all of it.
+        made = [key.box for key in result.made]
+        if made and iteration.ended.isdisjoint(made):
+            iteration.ended.update(made)
+            iteration.add_samples(result, pack)
+            if self.ordered is None:  # otherwise they are frames, which the window may still drop
+                for key in result.made:
+                    self.outcomes.transformed(key)
 
-    def _mark_received(self, iteration: InFlightIteration, key: Key) -> None:
-        iteration.ended.add(key.box)
-        self._ledger.received(key)
-        self.received += 1
+        dropped = [item for item in result.dropped if item.key.box not in iteration.ended]
+        iteration.ended.update(item.key.box for item in dropped)
+        self.outcomes.dropped(dropped)
 
-    def passed(self, reader: str, number: int | None) -> None:
-        """Give up on a reader's pending boxes before position `number` (None: all of them)."""
+        reasons = {key.box: why for key, why in result.lost}
+        for box in iteration.remove_reader(reader):
+            self._lose(iteration, [box], reader, reasons.get(box.index, DUPLICATED))
+        self.release_finished()
+
+    # ------------------------------------------------------------ boxes without a result
+
+    def drop_unmatched(self, iteration: InFlightIteration, why: str) -> None:
+        """Drop the remaining boxes of an iteration that a secondary stream lacks."""
+        assigned = {box.index for boxes in iteration.waiting.values() for box in boxes}
+        remaining = sorted(assigned - iteration.ended)
+        keys = [Key(iteration.stream, iteration.number, index) for index in remaining]
+        iteration.waiting.clear()
+        iteration.unmatched = True
+        self.outcomes.discarded([Dropped(key=key, by=BY_STREAM_JOIN, reason=why) for key in keys])
+        self.release_finished()
+
+    def reassign(self, reader: str, why: str, positions: Mapping[str, int], hosts: Hosts) -> None:
+        """Give a failed reader's boxes to readers that have not reached their iteration.
+
+        Args:
+            reader: The failed reader.
+            why: The reason to record for boxes that no other reader can reach.
+            positions: The position of each reader that may take over.
+            hosts: Their machines.
+        """
+        for iteration in self._pending.values():
+            boxes = iteration.remove_reader(reader)
+            behind = {
+                name: hosts[name]
+                for name, position in positions.items()
+                if position < iteration.position
+            }
+            if not (boxes and behind):
+                self._lose(iteration, boxes, reader, why)
+                continue
+            self._assign_boxes(iteration, boxes, behind)
+            self._journal.write(
+                "stream/redeal",
+                step=iteration.number,
+                value=len(boxes),
+                boxes=[box.index for box in boxes],
+                stream=self.stream,
+                node=reader,
+                to=sorted(behind),
+            )
+        self.release_finished()
+
+    def lose_skipped(self, reader: str, position: int | None) -> None:
+        """Count a reader's unread boxes before a position as lost, or with None all of them."""
         for iteration in self._pending.values():
             if reader in iteration.copied:
                 continue  # it is waiting for secondary streams
-            if number is None or iteration.position < number:
-                boxes = iteration.left_by(reader)
+            if position is None or iteration.position < position:
+                boxes = iteration.remove_reader(reader)
                 self._lose(iteration, boxes, reader, "the stream skipped it")
-        self.hand_on()
+        self.release_finished()
 
     def give_up(self, reader: str, number: int, why: str) -> None:
         """Count a reader's pending boxes of one iteration as lost."""
-        if (iteration := self._pending.get(number)) is not None:
-            self._lose(iteration, iteration.left_by(reader), reader, why)
-            self.hand_on()
+        iteration = self._pending.get(number)
+        if iteration is not None:
+            self._lose(iteration, iteration.remove_reader(reader), reader, why)
+            self.release_finished()
 
-    def hand_on(self) -> None:
+    def _lose(self, iteration: InFlightIteration, boxes: Iterable[Box], by: str, why: str) -> None:
+        for box in boxes:
+            iteration.ended.add(box.index)
+            self.outcomes.lost(iteration.key(box), by, why)
+
+    # ------------------------------------------------------------ finishing iterations
+
+    def release_finished(self) -> None:
         """Move finished iterations to `ready`, oldest first."""
-        finished = list(takewhile(lambda it: not it.waiting, self.pending()))
-        for i, iteration in enumerate(finished):
-            self._advance(iteration, may_move=True)
+        read = list(takewhile(lambda iteration: not iteration.waiting, self.pending()))
+        for i, iteration in enumerate(read):
+            self._complete(iteration, may_move=True)
             if iteration.moves is None or iteration.moves.pending:
-                for before, later in pairwise(finished[i:]):  # their calls can run meanwhile
-                    self._advance(later, may_move=before.moves is not None)
+                # The later ones must wait for it, but their calls can run meanwhile.
+                for previous, later in pairwise(read[i:]):
+                    self._complete(later, may_move=previous.moves is not None)
                 return
             if iteration.windowed is not None:
-                self._take_samples(iteration, iteration.windowed)
+                self._record_windowed(iteration, iteration.windowed)
             del self._pending[iteration.number]
             self._recent.append(iteration.number)
-            self.count_bytes(iteration.bytes, iteration.number, self.stream)
-            if not iteration.alone:
+            self.outcomes.count_bytes(iteration.bytes, iteration.number, self.stream)
+            if not iteration.unmatched:
                 self.ready.append(iteration)
 
-    def _advance(self, iteration: InFlightIteration, *, may_move: bool) -> None:
+    def _complete(self, iteration: InFlightIteration, *, may_move: bool) -> None:
         """Complete the samples of an iteration that was read, and then move their frames.
 
         Moves start in stream order, so a shared frame has arrived when a later iteration is ready.
         """
         packs = iteration.packs
         if self.ordered is not None:
-            result = iteration.windowed or self._window(self.ordered, iteration)
-            if result.calls:
+            if iteration.windowed is None:
+                iteration.windowed = self._add_to_windows(self.ordered, iteration)
+            if iteration.windowed.pending_calls:
                 return
-            packs = result.packs
-        if may_move and iteration.moves is None:
-            mover = self.mover if self.stores else None
-            iteration.moves = mover.start(packs, iteration.shards) if mover else Moves()
+            packs = iteration.windowed.packs
+        if not may_move or iteration.moves is not None:
+            return
+        if self._mover is None:
+            iteration.moves = Moves(self.release_finished)
+        else:
+            iteration.moves = self._mover.start(packs, iteration.shards, self.release_finished)
 
-    def _window(self, stages: OrderedStages, iteration: InFlightIteration) -> OrderedResult:
-        """Add the frames of an iteration to the time windows."""
+    def _add_to_windows(self, stages: OrderedStages, iteration: InFlightIteration) -> OrderedResult:
         began = time.monotonic()
         iteration.windows_before = stages.windows.snapshot()
-        held_out = bool(iteration.held_out)
         try:
-            iteration.windowed = stages.apply(
-                iteration.packs, iteration.shards, held_out=held_out, done=self.hand_on
+            result = stages.apply(
+                iteration.packs,
+                iteration.shards,
+                held_out=bool(iteration.held_out),
+                done=self.release_finished,
             )
         except Exception:  # the run stops, and its checkpoint must not include this iteration
             stages.windows.load_state(iteration.windows_before.state())
             raise
         self.compute_s += time.monotonic() - began
-        return iteration.windowed
+        return result
 
-    def _take_samples(self, iteration: InFlightIteration, result: OrderedResult) -> None:
-        """Replace the prepared frames of an iteration with samples."""
-        arrived = [*result.made, *(item.key for item in result.dropped)]
-        for key in arrived:
-            self._mark_received(iteration, key)
+    def _record_windowed(self, iteration: InFlightIteration, result: OrderedResult) -> None:
+        """Replace the prepared frames of an iteration with samples, and record their outcomes."""
         for key in result.made:
-            self._ledger.transformed(key)
-        self._dropped(result.dropped)
-        for key in sorted(set(iteration.made).difference(arrived)):
-            self._lose_key(key, "run", "its frame was lost with the host that read it")
-        iteration.made, iteration.moments = result.made, result.moments
+            self.outcomes.transformed(key)
+        self.outcomes.dropped(result.dropped)
+        arrived = {*result.made, *(item.key for item in result.dropped)}
+        for key in sorted(set(iteration.made) - arrived):
+            self.outcomes.lost(key, "run", "its frame was lost with the host that read it")
+        iteration.made = result.made
+        iteration.moments = result.moments
         iteration.packs = result.packs
         iteration.bytes += ByteCounts(kept=result.kept_bytes)
         self.compute_s += result.compute_s
 
-    # ------------------------------------------------------------ ledger and journal
+    # ------------------------------------------------------------ checkpoints
 
-    def _key(self, iteration: InFlightIteration, box: Box) -> Key:
-        return Key(self.stream, iteration.number, box.index)
+    def position(self) -> dict[str, Any]:
+        """Return the stream position that replay has reached. A resume rereads what follows."""
+        ahead = [*self.ready, *self.pending()]  # of replay
+        stream = self.stream
+        after = self._highest
+        if ahead:
+            stream = ahead[0].stream
+            after = ahead[0].highest_before
+        to_reread = [iteration.number for iteration in ahead if iteration.stream == stream]
+        chosen = sum(iteration.held_out is not None and not iteration.member for iteration in ahead)
+        return {
+            "stream": stream,
+            "after": after,
+            "ahead": to_reread,
+            "recent": [number for number in self._recent if number not in to_reread],
+            "iterations": self.earlier + self.iterations - len(ahead),
+            "held_out": self._held_out.state(ahead=chosen),
+            "bytes_ahead": vars(sum((iteration.bytes for iteration in self.ready), ByteCounts())),
+            "read_s": self.read_s,
+            "compute_s": self.compute_s,
+        }
 
-    def count_bytes(self, moved: ByteCounts, number: int, stream: str) -> None:
-        """Add byte counts to the ledger and the journal, so that their totals agree."""
-        self._ledger.bytes += moved
-        self._journal.write("stream/bytes", step=number, stream=stream, terms=vars(moved))
+    def windows_state(self) -> dict[str, Array]:
+        """Return the state of the time windows at `position`."""
+        if self.ordered is None:
+            return {}
+        ahead = [*self.ready, *self.pending()]
+        if ahead and ahead[0].windows_before is not None:
+            return ahead[0].windows_before.state()
+        return self.ordered.windows.state()
 
-    def _lose(self, iteration: InFlightIteration, boxes: Iterable[Box], by: str, why: str) -> None:
-        for box in boxes:
-            iteration.ended.add(box.index)
-            self._lose_key(self._key(iteration, box), by, why)
+    def resume(self, position: Mapping[str, Any], *, history: int) -> None:
+        """Continue after a saved position, once the ledger is restored.
 
-    def _lose_key(self, key: Key, by: str, why: str) -> None:
-        self._ledger.produced(key)  # its iteration was seen, so the box existed
-        self._ledger.end(key, BoxOutcome.LOST, by=by, why=why)
-        self._journal.write(
-            "frame/lost", step=key.iteration, box=key.box, stream=key.stream, by=by, why=why
-        )
-
-    def _dropped(self, dropped: Sequence[Dropped]) -> None:
-        """Enter dropped boxes into the ledger; the journal gets one line per reason."""
-        by_reason: dict[tuple[str, str], list[Dropped]] = {}
-        for item in dropped:
-            self._ledger.end(item.key, BoxOutcome.DROPPED, by=item.by, why=item.reason)
-            expected = item.reason.startswith((EMPTY_SPECIES, NO_WINDOW))
-            self.spoilt += not expected and item.by not in (BY_CHOICE, NO_PARTNER)
-            by_reason.setdefault((item.by, item.reason), []).append(item)
-        for (by, why), items in by_reason.items():
-            news = (by, why) not in self._warned and len(self._warned) < MAX_WARNINGS
-            if news and by not in (BY_CHOICE, NO_PARTNER) and not why.startswith(NO_WINDOW):
-                self._warned.add((by, why))
-                log.warning("%s dropped boxes of iteration %d: %s", by, items[0].key.iteration, why)
-            self._journal.write(
-                "frame/dropped",
-                value=len(items),
-                step=items[0].key.iteration,
-                boxes=[item.key.box for item in items],
-                stream=items[0].key.stream,
-                by=by,
-                why=why,
-            )
+        Args:
+            position: A result of `position`.
+            history: Number of earlier iterations that stateful stages must see again.
+        """
+        keys = self._ledger.entries
+        self._held_out.known = Progressions({key.iteration for key in keys})
+        self.order.counts_before_join = not keys
+        if position["stream"] == self.stream:
+            self._highest = position["after"]
+            self._skip_until = position["after"]
+            in_ledger = {key.iteration for key in keys if key.stream == self.stream}
+            self._assigned = Progressions(in_ledger.union(position["recent"]))
+            self._recent.extend(position["recent"])
+            self._replayed = frozenset(list(self._recent)[-history:] if history else ())
+        self.earlier = position["iterations"]
+        if "held_out" in position:  # absent from older checkpoints
+            self._held_out.load_state(position["held_out"])
+        self.read_s = position["read_s"]
+        self.compute_s = position["compute_s"]

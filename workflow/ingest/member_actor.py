@@ -8,12 +8,21 @@ from __future__ import annotations
 
 import time
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field, replace
-from typing import Any, NamedTuple
+from dataclasses import dataclass, replace
+from typing import Any
 
-from workflow.ensemble.feeds import Feed, MakeFeed, Output, open_layout
+from workflow.ensemble.feeds import Feed, Output, open_layout
 from workflow.errors import BillowError
 from workflow.ingest import chain as chains
+from workflow.ingest.messages import (
+    FeedUpdate,
+    HeldOutput,
+    IterationInfo,
+    MemberRequest,
+    MemberResult,
+    OutputId,
+    OutputRequest,
+)
 from workflow.ingest.tiles import Tiles, tiled
 from workflow.ingest.transform_actor import TransformActor
 from workflow.protocols import Transform
@@ -21,68 +30,10 @@ from workflow.streams.contact import Contact
 from workflow.streams.openpmd.iteration import Iteration
 from workflow.streams.openpmd.step import StreamWarnings, take_warnings
 from workflow.streams.status import OVER
-from workflow.types import Box, Member, StreamState
+from workflow.types import StreamState
 
-POLL_S = 0.002
+POLL_S = 0.002  # between polls of feeds that have no output
 QUICK_S = 0.05  # samples wait for further outputs only as long as those take less than this
-
-
-class Ticket(NamedTuple):
-    """Names an output in an actor."""
-
-    feed: int
-    position: int
-
-
-@dataclass(frozen=True, kw_only=True)
-class Held:
-    """The `Output.content` of an output in an actor. `facts` are as in `StreamCursor.look`."""
-
-    ticket: Ticket
-    written_boxes: int
-    facts: Mapping[str, Any]
-
-
-class Take(NamedTuple):
-    """An output's place in the merged stream, and the arguments of `TransformActor.take`."""
-
-    ticket: Ticket
-    number: int
-    member: Member
-    parameters: dict[str, float]
-    boxes: Sequence[Box]
-    shards: Mapping[int, int]
-    slots: int
-
-
-@dataclass
-class Orders:
-    """The work of one call. Feeds are numbered by the driver."""
-
-    takes: list[Take] = field(default_factory=list)
-    discards: list[Ticket] = field(default_factory=list)
-    closes: list[int] = field(default_factory=list)
-    opens: dict[int, MakeFeed] = field(default_factory=dict)
-
-    def __bool__(self) -> bool:
-        return bool(self.takes or self.discards or self.closes or self.opens)
-
-
-@dataclass
-class FeedNews:
-    """What a call found in one feed. `state` and `failure` apply after the outputs."""
-
-    outputs: list[Output] = field(default_factory=list)
-    state: StreamState = StreamState.RUNNING
-    failure: str = ""
-
-
-@dataclass(frozen=True)
-class Reply:
-    receipts: list[Mapping[str, Any]]  # one per take
-    news: dict[int, FeedNews]  # by feed; only of those that were polled
-    warnings: list[str]
-    polled_s: float
 
 
 @dataclass
@@ -92,7 +43,7 @@ class _OpenFeed:
     count: int = 0  # outputs so far
 
 
-class _Handover:
+class _HeldOutputReader:
     """The `StreamReader` through which a `TransformActor` receives a held output."""
 
     def __init__(self) -> None:
@@ -100,7 +51,8 @@ class _Handover:
         self.next: Iteration | None = None
 
     def poll(self) -> Iteration | None:
-        arrival, self.next = self.next, None
+        arrival = self.next
+        self.next = None
         return arrival
 
     def state(self) -> StreamState:
@@ -114,53 +66,76 @@ class _Handover:
 
 
 class MemberActor:
-    """Holds up to `queue` outputs of each feed. See `TransformActor` for the other arguments."""
+    """Reads the feeds that the driver opens in it, and transforms their outputs on request.
+
+    Args:
+        queue: Largest number of outputs to hold of each feed.
+        chain: The transforms, in order.
+        tiles: Number of tiles per axis, to use instead of the members' boxes.
+        **arguments: See `TransformActor`.
+    """
 
     def __init__(
         self, *, queue: int, chain: Sequence[Transform], tiles: Tiles | None, **arguments: Any
     ) -> None:
-        self._queue, self._chain, self._tiles, self._reader = queue, chain, tiles, _Handover()
-        self._transforms = TransformActor(
+        self._queue = queue
+        self._chain = chain
+        self._tiles = tiles
+        self._reader = _HeldOutputReader()
+        self._transform_actor = TransformActor(
             make_reader=lambda name, contact: self._reader, chain=chain, tiles=tiles, **arguments
         )
         self._feeds: dict[int, _OpenFeed] = {}
-        self._held: dict[Ticket, Iteration] = {}
-        self._slow = False
+        self._held: dict[OutputId, Iteration] = {}
+        self._slow = False  # whether the last output took longer than QUICK_S
 
-    def open(self, stream: str, contact: Contact) -> dict[str, Any]:
+    def open(self, stream: str, contact: Contact) -> None:
         """Set the name of the merged stream."""
         self._reader.name = stream
-        return self._transforms.open(stream, contact)
+        self._transform_actor.open(stream, contact)
 
-    def exchange(self, orders: Orders, wait_s: float) -> Any:
-        """Carry out the orders, and poll the feeds. Without orders, wait for news up to `wait_s`.
+    def exchange(self, request: MemberRequest, wait_s: float) -> MemberResult | tuple[Any, ...]:
+        """Carry out a request, and poll the feeds.
+
+        Args:
+            request: The outputs to transform or discard, and the feeds to close or open.
+            wait_s: How long to wait for an output if the request is empty.
 
         Returns:
-            A `Reply`, followed by the other results of `TransformActor.take` for each take.
+            A `MemberResult`. If outputs were transformed, it is followed by the payloads of
+            `TransformActor.transform` for each.
         """
-        results = [self._take(take) for take in orders.takes]
-        for ticket in orders.discards:
-            self._held.pop(ticket, None)
-        for number in orders.closes:
+        transformed = []
+        payloads = []
+        for output in request.transforms:
+            first, *rest = self._transform(output)
+            transformed.append(first)
+            payloads += rest
+        for output_id in request.discards:
+            self._held.pop(output_id, None)
+        for number in request.closes:
             self._close(number)
-            self._held = {t: held for t, held in self._held.items() if t.feed != number}
-        news: dict[int, FeedNews] = {}
-        for number, make in orders.opens.items():
+            self._held = {key: held for key, held in self._held.items() if key.feed != number}
+        updates: dict[int, FeedUpdate] = {}
+        for number, make in request.opens.items():
             try:
                 self._feeds[number] = _OpenFeed(make(), StreamWarnings(self._reader.name))
             except BillowError as e:
-                news[number] = FeedNews(failure=str(e))
+                updates[number] = FeedUpdate(failure=str(e))
         began = time.monotonic()
-        if not (results and self._slow):
-            news |= self._poll(0.0 if orders else wait_s)
-        reply = Reply(
-            [result[0] for result in results], news, take_warnings(), time.monotonic() - began
+        if not (transformed and self._slow):
+            updates |= self._poll(0.0 if request else wait_s)
+        result = MemberResult(
+            transformed=transformed,
+            feeds=updates,
+            warnings=take_warnings(),
+            polled_s=time.monotonic() - began,
         )
-        return (reply, *(pack for result in results for pack in result[1:])) if results else reply
+        return (result, *payloads) if transformed else result
 
     def close(self) -> None:
         """Close all feeds."""
-        for number in [*self._feeds]:
+        for number in list(self._feeds):
             self._close(number)
         self._held.clear()
 
@@ -168,60 +143,70 @@ class MemberActor:
         if number in self._feeds:
             self._feeds.pop(number).feed.close()
 
-    def _take(self, take: Take) -> tuple[Any, ...]:
-        arrival = self._reader.next = self._held.pop(take.ticket)
-        arrival.iteration, arrival.member = take.number, take.member
-        arrival.parameters = take.parameters
-        self._transforms.look()
-        return self._transforms.take(
-            take.number, take.boxes, take.shards, take.member.held_out, slots=take.slots
-        )
+    def _transform(self, output: OutputRequest) -> tuple[Any, ...]:
+        """Label a held output as an iteration of the merged stream, and transform it."""
+        arrival = self._held.pop(output.id)
+        arrival.iteration = output.transform.iteration
+        arrival.member = output.member
+        arrival.parameters = output.parameters
+        self._reader.next = arrival
+        self._transform_actor.poll()
+        return self._transform_actor.transform(output.transform)
 
-    def _poll(self, wait_s: float) -> dict[int, FeedNews]:
-        news, until = dict[int, FeedNews](), time.monotonic() + wait_s
+    def _poll(self, wait_s: float) -> dict[int, FeedUpdate]:
+        """Poll the feeds that have room, until one has an output or ends, or for `wait_s`."""
+        updates: dict[int, FeedUpdate] = {}
+        until = time.monotonic() + wait_s
         while True:
-            for number in [*self._feeds]:
+            for number in list(self._feeds):
                 if self._has_room(number):
-                    news[number] = self._fill(number)
-            found = any(one.outputs or n not in self._feeds for n, one in news.items())
-            if found or not news or time.monotonic() >= until:
-                return news
+                    updates[number] = self._fill(number)
+            found = any(update.outputs for update in updates.values())
+            ended = not updates.keys() <= self._feeds.keys()
+            if found or ended or not updates or time.monotonic() >= until:
+                return updates
             time.sleep(POLL_S)
 
     def _has_room(self, number: int) -> bool:
-        return sum(ticket.feed == number for ticket in self._held) < self._queue
+        return sum(output.feed == number for output in self._held) < self._queue
 
-    def _fill(self, number: int) -> FeedNews:
+    def _fill(self, number: int) -> FeedUpdate:
         """Read a feed's outputs while they come quickly, and close it after the last."""
-        news, feed = FeedNews(), self._feeds[number].feed
+        update = FeedUpdate()
+        feed = self._feeds[number].feed
         try:
             while self._has_room(number):
                 began = time.monotonic()
-                if (output := feed.poll()) is None:
-                    news.state = feed.state()
+                output = feed.poll()
+                if output is None:
+                    update.state = feed.state()
                     break
-                news.outputs.append(self._hold(number, output))
+                update.outputs.append(self._hold(number, output))
                 self._slow = time.monotonic() - began > QUICK_S
                 if self._slow:
                     break
         except BillowError as e:
-            news.failure = str(e)
-        if news.failure or news.state in OVER:
+            update.failure = str(e)
+        if update.failure or update.state in OVER:
             self._close(number)
-        return news
+        return update
 
     def _hold(self, number: int, output: Output) -> Output:
         """Keep an output's values, and return its description."""
         feed = self._feeds[number]
-        ticket, feed.count = Ticket(number, feed.count), feed.count + 1
-        written = self._held[ticket] = open_layout(output.content, self._reader.name, feed.warnings)
+        output_id = OutputId(number, feed.count)
+        feed.count += 1
+        written = open_layout(output.content, self._reader.name, feed.warnings)
+        self._held[output_id] = written
         arrival = tiled(written, self._tiles)
-        facts = {
-            "time_s": arrival.time_s,
-            "boxes": arrival.boxes,
-            "offers": arrival.offers(),
-            "bytes": arrival.size(),
-            "usable": not chains.missing_records(self._chain, arrival.offers()),
-        }
-        held = Held(ticket=ticket, written_boxes=len(written.boxes), facts=facts)
+        records = arrival.offers()
+        info = IterationInfo(
+            number=output.iteration,
+            time_s=arrival.time_s,
+            boxes=arrival.boxes,
+            records=records,
+            size_bytes=arrival.size(),
+            usable=not chains.missing_records(self._chain, records),
+        )
+        held = HeldOutput(id=output_id, written_boxes=len(written.boxes), info=info)
         return replace(output, content=held)

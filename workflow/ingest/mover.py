@@ -8,6 +8,7 @@ holds. If a move fails twice, its frames stay where they are.
 
 from __future__ import annotations
 
+import itertools
 import logging
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
@@ -28,33 +29,37 @@ ATTEMPTS = 2
 class Moves:
     """The moves of one iteration."""
 
+    done: Callable[[], None]
     pending: int = 0
 
 
 class FrameMover:
-    """Starts and tracks moves. `done` is called when the last one of an iteration has ended."""
+    """Starts and tracks the moves of stored frames."""
 
-    def __init__(self, driver: DriverContext, done: Callable[[], None]) -> None:
-        self._driver, self._done = driver, done
+    def __init__(self, driver: DriverContext) -> None:
+        self._driver = driver
         self._warned = False
 
-    def start(self, packs: Sequence[tuple[Any, ...]], shards: Mapping[int, int]) -> Moves:
+    def start(
+        self, packs: Sequence[tuple[Any, ...]], shards: Mapping[int, int], done: Callable[[], None]
+    ) -> Moves:
         """Move the frames of an iteration that no earlier one has claimed.
 
         Args:
             packs: Its lists of samples, or references to lists without stored frames.
             shards: The replay shard of each box, by index.
+            done: Called when the last move has ended, unless there was none.
         """
-        lists = (some for pack in packs for some in pack if isinstance(some, list))
+        lists = [samples for pack in packs for samples in pack if isinstance(samples, list)]
         targets: dict[Source, int] = {}
-        for sample in (sample for some in lists for sample in some):
+        for sample in itertools.chain.from_iterable(lists):
             for piece in stored.pieces_in(sample.arrays.values()):
                 if piece.source.shard is None:
                     targets.setdefault(piece.source, shards[sample.box.index])
         by_shard: dict[int, list[Source]] = defaultdict(list)
         for source, shard in targets.items():
             by_shard[shard].append(source)
-        moves = Moves()
+        moves = Moves(done)
         for shard, sources in by_shard.items():
             self._move(moves, sources, shard, ATTEMPTS)
         return moves
@@ -63,7 +68,7 @@ class FrameMover:
         def ended(_: object) -> None:
             moves.pending -= 1
             if not moves.pending:
-                self._done()
+                moves.done()
 
         def failed(error: BillowError) -> None:
             if attempts > 1:
@@ -73,6 +78,7 @@ class FrameMover:
                 log.warning("Frames could not be moved to the node of shard-%d: %s", shard, error)
             ended(None)
 
-        if (call := self._driver.host.move(sources, shard)) is not None:
+        call = self._driver.host.move(sources, shard)
+        if call is not None:
             moves.pending += 1
             self._driver.inbox.expect(call, ended, failed, within_s=self._driver.patience_s)

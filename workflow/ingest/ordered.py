@@ -17,33 +17,31 @@ from workflow import stored
 from workflow.errors import BillowError, NodeLost, PayloadLost
 from workflow.ingest import chain as chains
 from workflow.ingest import packing
+from workflow.ingest.messages import SampleResult
 from workflow.ingest.window_actor import WindowActor
 from workflow.protocols import Normaliser, Transform
 from workflow.runtime.dispatcher import DriverContext
 from workflow.runtime.executor import ActorFuture, ActorHandle
-from workflow.types import Array, Dropped, Frame, Key, Sample
+from workflow.types import Dropped, Frame, Sample
 
 
-@dataclass
-class OrderedResult:
-    """The samples of one iteration. Each of `packs` has one list per shard, and an empty one."""
+@dataclass(kw_only=True)
+class OrderedResult(SampleResult):
+    """The samples of one iteration. Its `compute_s` counts only the time in window actors."""
 
-    packs: list[tuple[Any, ...]] = field(default_factory=list)
-    made: list[Key] = field(default_factory=list)
-    dropped: list[Dropped] = field(default_factory=list)
-    moments: dict[Key, Mapping[str, Array]] = field(default_factory=dict)
-    kept_bytes: int = 0
-    compute_s: float = 0.0  # in window actors
-    calls: int = 0  # to window actors, whose results are still missing
+    packs: list[tuple[Any, ...]] = field(default_factory=list)  # a list per shard, and an empty one
+    pending_calls: int = 0  # to window actors
 
 
-@dataclass(frozen=True, eq=False)
+@dataclass(frozen=True, eq=False, kw_only=True)
 class _Job:
     """The frames of an iteration that one window actor completes."""
 
     actor: int
-    arguments: tuple[list[Frame], Mapping[int, int], bool]
-    result: OrderedResult
+    frames: list[Frame]
+    shards: Mapping[int, int]
+    held_out: bool
+    result: OrderedResult  # of the whole iteration
     done: Callable[[], None]
 
 
@@ -52,12 +50,17 @@ class OrderedStages:
 
     Args:
         driver: The run's shared services.
-        chain: The transforms, in order.
+        chain: The transforms, in order. One of them must have time windows.
         normaliser: Measures the training samples, if given.
         seed: The seed of the run.
         shards: Number of replay shards.
         actors: Largest number of window actors. They start when they are first needed.
-        silent_s: Timeout for each of their calls.
+        timeout_s: Timeout for each of their calls.
+        no_masks: Why frames with invalid cells must be dropped, or "" if they can be masked.
+
+    Attributes:
+        windows: The time windows of the run.
+        actors: The window actors that have started, by index.
     """
 
     def __init__(
@@ -69,16 +72,25 @@ class OrderedStages:
         seed: int,
         shards: int,
         actors: int,
-        silent_s: float,
+        timeout_s: float,
+        no_masks: str = "",
     ) -> None:
-        self._driver, self._host, self._normaliser = driver, driver.host, normaliser
-        self._seed, self._shards, self._count, self._silent_s = seed, shards, actors, silent_s
-        self._plain_chain, self._chain = chain, copy.deepcopy(tuple(chain))
+        self._driver = driver
+        self._executor = driver.host
+        self._normaliser = normaliser
+        self._seed = seed
+        self._shards = shards
+        self._max_actors = actors
+        self._timeout_s = timeout_s
+        self._initial_chain = chain  # for the actors; the copy below accumulates state
+        self._chain = copy.deepcopy(tuple(chain))
+        self._stacks_first = chains.stacks_first(self._chain)
         windows = chains.time_windows(self._chain)
         assert windows is not None
+        windows.no_masks = no_masks
         self.windows = windows
         self.actors: dict[int, ActorHandle] = {}
-        self._jobs = 0  # pending
+        self._pending_jobs = 0
 
     def apply(
         self,
@@ -88,19 +100,27 @@ class OrderedStages:
         held_out: bool,
         done: Callable[[], None],
     ) -> OrderedResult:
-        """Process one iteration. Frames that were lost with their host are not in the result.
+        """Process the next iteration of the stream.
 
-        If the result still has `calls`, `done` is called after each of them.
+        Args:
+            packs: The results of the transform actors. The last list of each holds the frames.
+            shards: The replay shard of each box, by index.
+            held_out: Whether the iteration is for validation.
+            done: Called after each of the result's `pending_calls`.
+
+        Returns:
+            The result, which is complete once it has no `pending_calls`. A frame that was lost with
+            its machine is neither made nor dropped.
         """
         frames = [frame for pack in packs for frame in self._fetch(pack[-1])]
-        samples: list[list[Sample]] = [[] for _ in range(self._shards + 1)]
+        by_shard: list[list[Sample]] = [[] for _ in range(self._shards + 1)]
+        by_actor: dict[int, list[Frame]] = {}
         result = OrderedResult()
-        remote: dict[int, list[Frame]] = {}
         self.windows.held_out = held_out
         for frame in sorted(frames, key=lambda frame: frame.key):
             made = self._finish(frame)
             if isinstance(made, Frame):
-                remote.setdefault(made.box.index % self._count, []).append(made)
+                by_actor.setdefault(made.box.index % self._max_actors, []).append(made)
             elif isinstance(made, Dropped):
                 result.dropped.append(made)
             else:
@@ -108,86 +128,104 @@ class OrderedStages:
                 result.kept_bytes += sum(array.nbytes for array in made.arrays.values())
                 if self._normaliser is not None and not held_out:
                     result.moments[made.key] = chains.measure(self._chain, self._normaliser, made)
-                samples[shards[made.box.index]].append(made)
-        if any(stored.any_stored(sample.arrays) for some in samples for sample in some):
-            result.packs.append(tuple(samples))
-        elif result.made:
-            result.packs.append(tuple(self._host.keep(some) for some in samples))
-        result.calls = len(remote)
-        for actor, some in remote.items():
-            self._send(_Job(actor, (some, shards, held_out), result, done))
+                by_shard[shards[made.box.index]].append(made)
+        if result.made:
+            result.packs.append(self._pack(by_shard))
+        result.pending_calls = len(by_actor)
+        for actor, own in by_actor.items():
+            job = _Job(
+                actor=actor, frames=own, shards=shards, held_out=held_out, result=result, done=done
+            )
+            self._send(job)
         return result
 
     def _fetch(self, payload: Any) -> list[Frame]:
         try:
-            return list(self._host.fetch(payload))
+            return list(self._executor.fetch(payload))
         except PayloadLost:
             return []
 
     def _finish(self, frame: Frame) -> Sample | Frame | Dropped:
         """Add a frame to its window. Return the sample, or a frame for a window actor."""
-        if not chains.stacks_first(self._chain):
+        if not self._stacks_first:
             return chains.finish(self._chain, frame, seed=self._seed)
-        made = chains.add_to_window(self._chain, frame, seed=self._seed)
-        if isinstance(made, Dropped) or self.actors or self._needs_values(made):
-            return made  # once there are actors, they hold the state of later stages
-        return chains.complete(self._chain, made, seed=self._seed)
+        windowed = chains.add_to_window(self._chain, frame, seed=self._seed)
+        if isinstance(windowed, Dropped):
+            return windowed
+        # Once there are actors, they hold the state of the later stages.
+        if self.actors or self._needs_values(windowed):
+            return windowed
+        return chains.complete(self._chain, windowed, seed=self._seed)
 
     def _needs_values(self, frame: Frame) -> bool:
         if chains.after_window(self._chain) and stored.any_stored(frame.arrays):
             return True  # even a stage that keeps references may add large arrays
         return chains.needs_values(self._chain, self._normaliser, frame)
 
+    def _pack(self, by_shard: Sequence[list[Sample]]) -> tuple[Any, ...]:
+        """Return the lists themselves if they refer to stored frames, or else references."""
+        if any(stored.any_stored(sample.arrays) for samples in by_shard for sample in samples):
+            return tuple(by_shard)
+        return tuple(self._executor.keep(samples) for samples in by_shard)
+
     # ------------------------------------------------------------ window actors
 
     def _send(self, job: _Job) -> None:
         if job.actor not in self.actors:
             self._start(job.actor)
-        payloads = self._shards + 1 + len(job.arguments[0])
-        call = self._host.call(
-            self.actors[job.actor], "complete", *job.arguments, payloads=payloads
+        call = self._executor.call(
+            self.actors[job.actor],
+            "complete",
+            job.frames,
+            job.shards,
+            job.held_out,
+            payloads=self._shards + 1 + len(job.frames),
         )
-        self._jobs += 1  # it may have to wait for the others
+        self._pending_jobs += 1
         self._driver.inbox.expect(
             call,
-            partial(self._completed, job, call),
-            partial(self._failed, job, call.node),
-            within_s=self._silent_s * self._jobs,
+            partial(self._on_completed, job, call),
+            partial(self._on_failed, job, call.node),
+            within_s=self._timeout_s * self._pending_jobs,  # it may have to wait for the others
         )
 
     def _start(self, index: int) -> None:
-        arguments = {"chain": self._plain_chain, "normaliser": self._normaliser}
-        sizes = {"seed": self._seed, "shards": self._shards}
-        node, call = self._host.start(f"window-{index}", "window", WindowActor, arguments | sizes)
+        arguments = {
+            "chain": self._initial_chain,
+            "normaliser": self._normaliser,
+            "seed": self._seed,
+            "shards": self._shards,
+        }
+        node, call = self._executor.start(f"window-{index}", "window", WindowActor, arguments)
         self.actors[index] = node
 
-        def started(about: Mapping[str, Any]) -> None:
-            node.pid, node.host = about["pid"], about["host"]
+        def started(process: Mapping[str, Any]) -> None:
+            node.pid = process["pid"]
+            node.host = process["host"]
 
         self._driver.inbox.expect(call, started, lambda error: None)  # its first job fails too
 
-    def _completed(self, job: _Job, call: ActorFuture, receipt: Mapping[str, Any]) -> None:
+    def _on_completed(self, job: _Job, call: ActorFuture, part: SampleResult) -> None:
         result = job.result
-        if receipt["made"]:
-            frames = job.arguments[0]
-            packs = packing.unpack(self._host, receipt, call.payloads, self._shards + 1, frames)
-            result.packs.append(packs)
-        result.made = sorted([*result.made, *receipt["made"]])
-        result.dropped += receipt["dropped"]
-        result.moments |= receipt["moments"]
-        result.kept_bytes += receipt["kept"]
-        result.compute_s += receipt["compute_s"]
-        result.calls -= 1
-        self._jobs -= 1
+        if part.made:
+            pack = packing.unpack(self._executor, part, call.payloads, self._shards + 1, job.frames)
+            result.packs.append(pack)
+        result.made = sorted([*result.made, *part.made])
+        result.dropped += part.dropped
+        result.moments |= part.moments
+        result.kept_bytes += part.kept_bytes
+        result.compute_s += part.compute_s
+        result.pending_calls -= 1
+        self._pending_jobs -= 1
         job.done()
 
-    def _failed(self, job: _Job, node: ActorHandle, error: BillowError) -> None:
+    def _on_failed(self, job: _Job, node: ActorHandle, error: BillowError) -> None:
         """Repeat a job on a replacement of its actor. The frames are still in the store."""
-        self._jobs -= 1
+        self._pending_jobs -= 1
         if not isinstance(error, NodeLost):
             raise error
-        if self.actors[job.actor] is node:
-            self._host.kill(node)
+        if self.actors[job.actor] is node:  # no other job has replaced it yet
+            self._executor.kill(node)
             self._driver.journal.write("transform/lost", node=node.name, why=str(error))
             self._driver.restarts.note(node.name, str(error))
             self._start(job.actor)

@@ -10,17 +10,16 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import replace
-from typing import Any, cast
+from dataclasses import dataclass, replace
+from typing import Any
 
 from workflow import stored
 from workflow.ingest import chain as chains
+from workflow.ingest.messages import Packs, SampleResult
 from workflow.protocols import Transform
 from workflow.runtime.executor import Executor
 from workflow.stored import StoredArray
 from workflow.types import Array, Frame, Sample
-
-Packs = list[list[Sample | Frame]]
 
 MIN_PIECE_BYTES = 2**10  # smaller arrays, such as parameters, stay with the description
 
@@ -37,7 +36,8 @@ def may_store(chain: Sequence[Transform]) -> bool:
     """Return whether a chain's frames or samples can be large enough to be stored."""
     if chains.time_windows(chain) is not None:
         return chains.stacks_first(chain)
-    return (sample_bytes(chain) or stored.LARGE_BYTES) >= stored.LARGE_BYTES
+    size = sample_bytes(chain)
+    return not size or size >= stored.LARGE_BYTES
 
 
 def slots_for(boxes: int, size: int) -> int:
@@ -45,97 +45,139 @@ def slots_for(boxes: int, size: int) -> int:
     return min(boxes, size // stored.LARGE_BYTES)
 
 
+@dataclass(frozen=True)
+class _InSlot:
+    """The source of a piece on its way to the driver, which replaces it with the slot's object."""
+
+    index: int
+    spills = False
+    shard = None
+
+    def exists(self) -> bool:
+        return True
+
+    @staticmethod
+    def fetch(sources: Sequence[_InSlot]) -> list[Mapping[str, Array]]:
+        raise AssertionError("the result of a call was not unpacked")
+
+
 def pack(
-    receipt: dict[str, Any],
+    result: SampleResult,
     packs: Packs,
     slots: int,
     measured: Callable[[str, Array], bool] = lambda name, array: False,
 ) -> tuple[Any, ...]:
-    """Return the result of a call: `receipt`, one value per pack and one per slot.
+    """Return the values of a call: `result`, one value per pack and one per slot.
 
     Args:
-        receipt: The call's metadata.
+        result: The call's metadata. If slots are used, the packs go into its `stored`.
         packs: Samples or frames, some of whose arrays may be stored already.
         slots: Number of objects that the driver expects.
         measured: Whether to attach channel moments to the array of this name.
     """
-    items = [item for some in packs for item in some]
-    size = sum(a.nbytes for item in items for a in item.arrays.values() if _is_new(a))
-    used = min(slots, slots_for(len(items), size))
-    if not used or (isinstance(items[0], Sample) and size < len(items) * stored.LARGE_BYTES):
-        if not any(stored.any_stored(item.arrays) for item in items):
-            return (receipt, *packs, *[None] * slots)
-        used = max(1, used)
+    items = [item for group in packs for item in group]
+    used = _slots_to_use(items, slots)
+    if not used:
+        return (result, *packs, *[None] * slots)
     objects: list[dict[str, Array]] = [{} for _ in range(slots)]
-    places = (i * used // len(items) for i in range(len(items)))
-    receipt["stored"] = [
-        [_describe(item, next(places), objects, measured) for item in some] for some in packs
+    sources = [_InSlot(index) for index in range(used)]
+    # Consecutive items share a slot, and the slots hold equally many.
+    places = (sources[i * used // len(items)] for i in range(len(items)))
+    result.stored = [
+        [_move_to_slot(item, next(places), objects, measured) for item in group] for group in packs
     ]
-    return (receipt, *[None] * len(packs), *(values or None for values in objects))
+    return (result, *[None] * len(packs), *(arrays or None for arrays in objects))
+
+
+def _slots_to_use(items: Sequence[Sample | Frame], slots: int) -> int:
+    """Return how many slots to fill, or 0 if the items travel with their values."""
+    size = sum(array.nbytes for item in items for array in item.arrays.values() if _is_new(array))
+    used = min(slots, slots_for(len(items), size))
+    if used and (isinstance(items[0], Frame) or size >= len(items) * stored.LARGE_BYTES):
+        return used
+    if any(stored.any_stored(item.arrays) for item in items):
+        return max(1, used)  # the driver must see all references
+    return 0
 
 
 def _is_new(array: Array | StoredArray) -> bool:
+    """Return whether an array has values in this process that belong into a slot."""
     if isinstance(array, StoredArray):
         return any(isinstance(piece.source, stored.LocalSource) for piece in array.pieces)
     return array.nbytes >= MIN_PIECE_BYTES
 
 
-def _describe(
+def _move_to_slot(
     item: Sample | Frame,
-    slot: int,
+    slot: _InSlot,
     objects: Sequence[dict[str, Array]],
     measured: Callable[[str, Array], bool],
 ) -> Sample | Frame:
-    """Move an item's local arrays into a slot, whose index takes the place of their source."""
+    """Move an item's local arrays into the object of a slot, and return its description."""
     arrays: dict[str, Any] = dict(item.arrays)
     for name, array in item.arrays.items():
         if not _is_new(array):
             continue
-        new = not stored.is_stored(array) and measured(name, array)
-        whole, pieces = stored.in_memory(array, measured=new), []
+        whole = stored.in_memory(
+            array, measured=not stored.is_stored(array) and measured(name, array)
+        )
+        pieces = []
         for piece in whole.pieces:
-            if isinstance(piece.source, stored.LocalSource):
-                values = objects[slot][piece.id] = piece.source.arrays[piece.id]
-                moments = piece.moments
-                if not moments and measured(name, values):
-                    moments = stored.channel_moments(values).tobytes()
-                pieces.append(piece._replace(source=cast(stored.Source, slot), moments=moments))
-            else:
+            if not isinstance(piece.source, stored.LocalSource):
                 pieces.append(piece)
+                continue
+            values = piece.source.arrays[piece.id]
+            objects[slot.index][piece.id] = values
+            moments = piece.moments
+            if not moments and measured(name, values):
+                moments = stored.channel_moments(values).tobytes()
+            pieces.append(piece._replace(source=slot, moments=moments))
         arrays[name] = replace(whole, pieces=tuple(pieces))
     return replace(item, arrays=arrays)
 
 
 def unpack(
-    host: Executor,
-    receipt: Mapping[str, Any],
+    executor: Executor,
+    result: SampleResult,
     payloads: Sequence[Any],
     packs: int,
     given: Sequence[Frame] = (),
 ) -> tuple[Any, ...]:
-    """Return the `packs` lists of a result of `pack`, or references to them.
+    """Invert `pack` in the driver.
 
-    Pieces of the frames that the actor was `given` get the driver's own sources back, so that all
-    samples follow when one of these is moved.
+    Args:
+        executor: Turns the slots into sources that any actor can read.
+        result: The first value of the call.
+        payloads: References to its other values.
+        packs: The number of packs.
+        given: The frames that the actor received. Their pieces get the driver's own sources back,
+            so that all samples follow when one of these is moved.
+
+    Returns:
+        For each pack, a list of items whose large arrays are stored, or a reference to a list.
     """
-    if "stored" not in receipt:
+    if result.stored is None:
         return tuple(payloads[:packs])
-    sources: dict[int, stored.Source] = {}
-    own = {p.id: p.source for frame in given for p in stored.pieces_in(frame.arrays.values())}
+    slot_sources: dict[int, stored.Source] = {}
+    given_sources = {
+        piece.id: piece.source
+        for frame in given
+        for piece in stored.pieces_in(frame.arrays.values())
+    }
 
-    def bound(piece: stored.Piece) -> stored.Piece:
-        if not isinstance(slot := cast(object, piece.source), int):
-            return piece._replace(source=own.get(piece.id, piece.source))
-        if slot not in sources:
-            sources[slot] = host.share(payloads[packs + slot])
-        return piece._replace(source=sources[slot])
+    def bind_piece(piece: stored.Piece) -> stored.Piece:
+        if not isinstance(piece.source, _InSlot):
+            return piece._replace(source=given_sources.get(piece.id, piece.source))
+        index = piece.source.index
+        if index not in slot_sources:
+            slot_sources[index] = executor.share(payloads[packs + index])
+        return piece._replace(source=slot_sources[index])
 
-    def arrays(item: Sample | Frame) -> dict[str, Any]:
-        return {
-            name: replace(a, pieces=tuple(map(bound, a.pieces)))
-            if isinstance(a, StoredArray)
-            else a
-            for name, a in cast(Mapping[str, Any], item.arrays).items()
-        }
+    def bind(item: Sample | Frame) -> Sample | Frame:
+        arrays: dict[str, Any] = dict(item.arrays)
+        for name, array in arrays.items():
+            if isinstance(array, StoredArray):
+                arrays[name] = replace(array, pieces=tuple(map(bind_piece, array.pieces)))
+        return replace(item, arrays=arrays)
 
-    return tuple([replace(one, arrays=arrays(one)) for one in some] for some in receipt["stored"])
+    return tuple([bind(item) for item in group] for group in result.stored)

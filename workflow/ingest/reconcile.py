@@ -9,9 +9,9 @@ position.
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterator, Mapping
-from typing import Any
+from collections.abc import Iterator
 
+from workflow.ingest.messages import IterationInfo
 from workflow.state.ledger import PASSED_OVER, BoxOutcome, Ledger
 from workflow.types import Key
 from workflow.utils.progressions import Progressions
@@ -31,7 +31,9 @@ class ArrivalOrder:
     """
 
     def __init__(self, stream: str, ledger: Ledger, *, foreign: bool) -> None:
-        self._stream, self._ledger, self._foreign = stream, ledger, foreign
+        self._stream = stream
+        self._ledger = ledger
+        self._foreign = foreign
         self.counts_before_join = True  # False if a resumed run has accounted for that time
         self.first = Progressions()  # iteration number -> position of its first occurrence
         self._in_file: dict[tuple[int, int], int] = {}  # (repeated number, occurrence) -> position
@@ -40,36 +42,38 @@ class ArrivalOrder:
         self._steps = Progressions()  # of a live stream, as its writer counts them
         self._first_step = self._last_step = 0
         self._leading = 0  # unreadable steps before the first readable one
-        self._boxes = self.unreadable_count = 0
+        self._boxes = 0  # of the largest iteration
+        self.unreadable_count = 0
 
-    def report(self, answer: Mapping[str, Any]) -> int:
+    def report(self, info: IterationInfo) -> int:
         """Record an iteration that a reader found, and return its position."""
-        number, boxes = answer["iteration"], answer["boxes"]
-        position: int | None = answer.get("position")
-        if position is None:
-            key = number, answer.get("occurrence", 1)
-            following = len(self.first) + len(self._in_file)
-            if key[1] == 1:
-                position = self.first.get(number, following)
-            else:
-                position = self._in_file.setdefault(key, following)
+        number = info.number
+        position = self._position_in_file(info) if info.position is None else info.position
         if number not in self.first:
             self.first.add(number, position)
-            self._unassigned[number] = [box.index for box in boxes]
+            self._unassigned[number] = [box.index for box in info.boxes]
         elif position != self.first[number] and position not in self._repeats:
             if not self._repeats:
                 log.warning("Stream '%s', iteration %d: %s.", self._stream, number, REPEATED)
             self._repeats.add(position)
-            self._ledger.unnumbered[self._stream, BoxOutcome.DROPPED, REPEATED] += len(boxes)
-        self._boxes = max(self._boxes, len(boxes))
+            self._ledger.unnumbered[self._stream, BoxOutcome.DROPPED, REPEATED] += len(info.boxes)
+        self._boxes = max(self._boxes, len(info.boxes))
         if not self._steps:
             self._leading = self.unreadable_count
-        for step in answer.get("steps", ()) if self._foreign else ():
-            self._first_step = min(self._first_step, step) if self._steps else step
-            self._last_step = max(self._last_step, step)
-            self._steps.add(step)
+        if self._foreign:
+            for step in info.steps:
+                self._first_step = min(self._first_step, step) if self._steps else step
+                self._last_step = max(self._last_step, step)
+                self._steps.add(step)
         self._count_missed()
         return position
+
+    def _position_in_file(self, info: IterationInfo) -> int:
+        """Return the position that an earlier report fixed, or else the next free one."""
+        next_free = len(self.first) + len(self._in_file)
+        if info.occurrence == 1:
+            return self.first.get(info.number, next_free)
+        return self._in_file.setdefault((info.number, info.occurrence), next_free)
 
     def is_repeat(self, position: int) -> bool:
         """Return whether an earlier iteration had the same number."""
@@ -99,5 +103,5 @@ class ArrivalOrder:
             (BoxOutcome.LOST, PASSED_OVER): max(0, gaps - (self.unreadable_count - self._leading)),
             (BoxOutcome.LOST, UNREADABLE): self.unreadable_count,
         }
-        for (fate, why), iterations in missed.items():
-            self._ledger.unnumbered[self._stream, fate, why] = iterations * self._boxes
+        for (outcome, why), iterations in missed.items():
+            self._ledger.unnumbered[self._stream, outcome, why] = iterations * self._boxes

@@ -14,6 +14,7 @@ from typing import Any
 
 from workflow.ingest import chain as chains
 from workflow.ingest.cursor import MakeReader, StreamCursor, transferred_bytes
+from workflow.ingest.messages import PollResult, ReadResult
 from workflow.ingest.tiles import Tiles
 from workflow.protocols import Transform
 from workflow.streams.contact import Contact
@@ -24,7 +25,7 @@ Frames = Sequence[Frame | Dropped]
 
 @dataclass(frozen=True)
 class BufferedIteration:
-    """A copy of a complete iteration, or the reason why copying failed."""
+    """A copy of an iteration with one frame per box, or the reason why copying failed."""
 
     boxes: tuple[Box, ...]
     frames: Frames
@@ -32,7 +33,15 @@ class BufferedIteration:
 
 
 class SecondaryStreamActor:
-    """Reads one secondary stream, which `make_reader` opens in the actor's process."""
+    """Reads one secondary stream.
+
+    Args:
+        name: Name of the actor.
+        make_reader: Opens the stream in the actor's process.
+        chain: The transforms, which determine the records and boxes to read.
+        window: Largest number of buffered iterations.
+        tiles: Number of tiles per axis, to use instead of the writer's boxes.
+    """
 
     def __init__(
         self,
@@ -44,59 +53,64 @@ class SecondaryStreamActor:
         tiles: Tiles | None = None,
     ) -> None:
         self._cursor = StreamCursor(name, make_reader, tiles)
-        self._chain, self._window = tuple(chain), window
-        self._copies: dict[int, BufferedIteration] = {}
+        self._chain = tuple(chain)
+        self._window = window
+        self._buffered: dict[int, BufferedIteration] = {}  # in order of arrival
 
-    def open(self, stream: str, contact: Contact) -> dict[str, Any]:
+    def open(self, stream: str, contact: Contact) -> None:
         """Clear the buffer and connect to a stream; see `StreamCursor.open`."""
-        self._copies.clear()
-        return self._cursor.open(stream, contact)
+        self._buffered.clear()
+        self._cursor.open(stream, contact)
 
-    def look(self, keep: bool) -> dict[str, Any] | None:
-        """Release the held iteration, buffering it if `keep`, and peek at the next one."""
-        if (held := self._cursor.arrival) is not None:
-            boxes = held.boxes if keep else ()
-            frames, why = self._cursor.read(boxes, self._wanted(held.offers(), offered=()))
+    def poll(self, keep: bool) -> PollResult | None:
+        """Release the held iteration, buffering it if `keep`, and poll for the next one."""
+        held = self._cursor.arrival
+        if held is not None:
+            records = self._records_to_read(held.offers(), main_records=())
+            frames, why = self._cursor.read(held.boxes if keep else (), records)
             if keep:
-                self._copies[held.iteration] = BufferedIteration(held.boxes, frames, why)
-            for old in list(self._copies)[: -self._window]:
-                del self._copies[old]
-        return self._cursor.look()
+                self._buffered[held.iteration] = BufferedIteration(held.boxes, frames, why)
+            for number in list(self._buffered)[: -self._window]:
+                del self._buffered[number]
+        return self._cursor.poll()
 
-    def hand_out(
-        self, iteration: int, offered: Sequence[str], boxes: int, dealt: Sequence[Sequence[Box]]
+    def read_boxes(
+        self,
+        iteration: int,
+        main_records: Sequence[str],
+        main_boxes: int,
+        assigned: Sequence[Sequence[Box]],
     ) -> tuple[Any, ...]:
         """Read the records that the main stream lacks, and discard earlier buffered iterations.
 
         Args:
-            iteration: A held or buffered iteration.
-            offered: Records available in the main stream.
-            boxes: Number of boxes in the main stream's iteration.
-            dealt: The boxes assigned to each reader. Only these are transferred.
+            iteration: Number of a held or buffered iteration.
+            main_records: Records available in the main stream.
+            main_boxes: Number of boxes in the main stream's iteration.
+            assigned: The boxes of each transform actor. Only these are transferred.
 
         Returns:
-            Result metadata, followed by one list of frames per reader.
+            A `ReadResult`, followed by one list of frames per transform actor.
         """
         began = time.monotonic()
-        wanted = [box for mine in dealt for box in mine if chains.selects_box(self._chain, box)]
-        held, size = self._cursor.arrival, 0
+        result = ReadResult(iteration=iteration)
+        wanted = [box for own in assigned for box in own if chains.selects_box(self._chain, box)]
+        held = self._cursor.arrival
         if held is not None and held.iteration == iteration:
-            theirs = match_boxes(wanted, held.boxes, boxes)
-            needed = {box.index: box for box in theirs.values()}
-            records = self._wanted(held.offers(), offered)
-            frames, why = self._cursor.read(list(needed.values()), records)
-            there, size = dict(zip(needed, frames, strict=not why)), transferred_bytes(frames)
+            matches = match_boxes(wanted, held.boxes, main_boxes)
+            needed = tuple({box.index: box for box in matches.values()}.values())
+            records = self._records_to_read(held.offers(), main_records)
+            copied = BufferedIteration(needed, *self._cursor.read(list(needed), records))
+            result.read_bytes = transferred_bytes(copied.frames)
         else:
-            whole = self._copies[iteration]
-            theirs, why = match_boxes(wanted, whole.boxes, boxes), whole.why
-            there = {b.index: f for b, f in zip(whole.boxes, whole.frames, strict=not why)}
-        self._copies = {n: self._copies[n] for n in following(list(self._copies), iteration)}
-        rows = {
-            box.index: self._row(box, iteration, theirs.get(box.index), there, why)
-            for box in wanted
-        }
-        packs = [[rows[box.index] for box in mine if box.index in rows] for mine in dealt]
-        return ({"bytes": size, "read_s": time.monotonic() - began}, *packs)
+            copied = self._buffered[iteration]
+            matches = match_boxes(wanted, copied.boxes, main_boxes)
+        later = following(list(self._buffered), iteration)
+        self._buffered = {number: self._buffered[number] for number in later}
+        frames = self._frames_for(wanted, matches, copied, iteration)
+        packs = [[frames[box.index] for box in own if box.index in frames] for own in assigned]
+        result.read_s = time.monotonic() - began
+        return (result, *packs)
 
     def close(self) -> None:
         """Disconnect from the stream."""
@@ -104,54 +118,74 @@ class SecondaryStreamActor:
 
     # ------------------------------------------------------------ internals
 
-    def _wanted(self, here: Sequence[str], offered: Sequence[str]) -> list[str]:
-        """Return the required records that are in this stream and not in `offered`."""
-        in_main = chains.offered_records(self._chain, offered)
-        return [r for r in chains.offered_records(self._chain, here) if r not in in_main]
+    def _records_to_read(self, records: Sequence[str], main_records: Sequence[str]) -> list[str]:
+        """Return those of this stream's records that the chain uses and the main stream lacks."""
+        in_main = chains.offered_records(self._chain, main_records)
+        used = chains.offered_records(self._chain, records)
+        return [record for record in used if record not in in_main]
 
-    def _row(
+    def _frames_for(
         self,
-        box: Box,
+        boxes: Sequence[Box],
+        matches: Mapping[int, Box],
+        copied: BufferedIteration,
         iteration: int,
-        theirs: Box | None,
-        there: Mapping[int, Frame | Dropped],
-        why: str,
-    ) -> Frame | Dropped:
-        """Return this stream's frame for a box of the main stream, or why there is none."""
+    ) -> dict[int, Frame | Dropped]:
+        """Return this stream's frame for each box of the main stream, or why there is none."""
         stream = self._cursor.reader.name
-        found = there.get(theirs.index) if theirs is not None else None
-        if isinstance(found, Frame):
-            return dataclasses.replace(found, box=box)
-        reason = found.reason if found is not None else why or "no matching box"
-        return Dropped(key=Key(stream, iteration, box.index), by=f"stream {stream}", reason=reason)
+        pairs = zip(copied.boxes, copied.frames, strict=not copied.why)
+        by_index = {box.index: frame for box, frame in pairs}
+        frames: dict[int, Frame | Dropped] = {}
+        for box in boxes:
+            match = matches.get(box.index)
+            found = None if match is None else by_index.get(match.index)
+            if isinstance(found, Frame):
+                frames[box.index] = dataclasses.replace(found, box=box)
+                continue
+            reason = copied.why or "no matching box"
+            if found is not None:
+                reason = found.reason
+            key = Key(stream, iteration, box.index)
+            frames[box.index] = Dropped(key=key, by=f"stream {stream}", reason=reason)
+        return frames
 
 
-def following(copies: list[int], iteration: int) -> list[int]:
-    """Return the copied iterations that arrived after one; none follow the one still held open."""
-    return copies[copies.index(iteration) + 1 :] if iteration in copies else []
+def following(buffered: list[int], iteration: int) -> list[int]:
+    """Return the buffered iterations that arrived after one; none follow the one held open."""
+    if iteration not in buffered:
+        return []
+    return buffered[buffered.index(iteration) + 1 :]
 
 
-def match_boxes(boxes: Sequence[Box], theirs: Sequence[Box], count: int) -> dict[int, Box]:
-    """Map indices of main stream boxes to secondary stream boxes, omitting unmatched ones.
+def match_boxes(boxes: Sequence[Box], secondary: Sequence[Box], count: int) -> dict[int, Box]:
+    """Find the box of a secondary stream that belongs to each box of the main stream.
 
     Boxes with an offset are matched by position. Others (PIConGPU's radiation has one row per rank)
-    are matched by index if both streams have `count` boxes. A single box without particles or
+    are matched by index if both streams have equally many. A single box without particles or
     position is a sum over ranks and matches every box.
+
+    Args:
+        boxes: Some boxes of the main stream.
+        secondary: All boxes of the secondary stream.
+        count: Number of all boxes of the main stream.
+
+    Returns:
+        The secondary box by index of the main box. Unmatched boxes are omitted.
     """
-    if theirs and theirs[0].tile:
-        # Tiles of different grids cover different regions.
-        pairs = [(b, theirs[b.index]) for b in boxes]
-        return {
-            b.index: t
-            for b, t in pairs
-            if not t.offset or (b.offset, b.extent) == (t.offset, t.extent)
-        }
-    places = {(b.offset, b.extent): b for b in theirs if b.offset}
-    if places:
-        found = {b.index: places.get((b.offset, b.extent)) for b in boxes}
+    if secondary and secondary[0].tile:
+        matches = {}
+        for box in boxes:
+            tile = secondary[box.index]
+            # Tiles of different grids cover different regions.
+            if not tile.offset or (box.offset, box.extent) == (tile.offset, tile.extent):
+                matches[box.index] = tile
+        return matches
+    by_region = {(box.offset, box.extent): box for box in secondary if box.offset}
+    if by_region:
+        found = {box.index: by_region.get((box.offset, box.extent)) for box in boxes}
         return {index: box for index, box in found.items() if box is not None}
-    if len(theirs) == count:
-        return {b.index: theirs[b.index] for b in boxes}
-    if len(theirs) == 1 and theirs[0].particles is None:
-        return {b.index: theirs[0] for b in boxes}
+    if len(secondary) == count:
+        return {box.index: secondary[box.index] for box in boxes}
+    if len(secondary) == 1 and secondary[0].particles is None:
+        return {box.index: secondary[0] for box in boxes}
     return {}

@@ -1,7 +1,7 @@
 """Join secondary streams with the main stream by iteration number.
 
     main stream   assign ─▶ copy and release ──────▶ transform ─▶ samples
-    radiation     peek ─▶ read the assigned boxes ───┘
+    radiation     poll ─▶ read the assigned boxes ───┘
 
 A simulation opens its streams one after another, waiting for a reader each time, and writes each
 iteration to them in turn. Opening blocks all threads, so every secondary stream has its own reader
@@ -18,16 +18,18 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any
 
 from workflow.errors import BillowError, DataError, IterationSkipped, NodeLost, StreamBroken
-from workflow.ingest.in_flight import InFlight, InFlightIteration
+from workflow.ingest.in_flight import InFlight
+from workflow.ingest.iteration import InFlightIteration, SecondaryFrames
+from workflow.ingest.messages import IterationInfo, PollResult, ReadResult
 from workflow.ingest.readers import (
-    AGAIN_S,
-    LOOK_S,
+    POLL_WAIT_S,
+    RETRY_S,
     STUCK_S,
     ReaderState,
     extra_time_s,
@@ -35,406 +37,478 @@ from workflow.ingest.readers import (
 )
 from workflow.ingest.secondary_actor import following
 from workflow.runtime.dispatcher import DriverContext
-from workflow.runtime.executor import ActorFuture, ActorHandle, ConcatRefs
+from workflow.runtime.executor import ActorFuture, ActorHandle
 from workflow.state.ledger import ByteCounts
 from workflow.streams.contact import Contact
 from workflow.streams.endpoint import StreamEndpoint
-from workflow.types import StreamState
+from workflow.types import Box, StreamState
 
 log = logging.getLogger(__name__)
 
-STRANGERS = 20  # warn after this many iterations without a single match
-GLANCE_S = 0.02  # how long to poll one stream while another is waiting
+WARN_UNMATCHED = 20  # warn after this many iterations without a single match
+SHORT_POLL_S = 0.02  # how long to poll one stream while another is waiting
 
 
 @dataclass(eq=False, kw_only=True)
 class SecondaryStream:
-    """The driver's view of a secondary stream and its reader."""
+    """The driver's view of a secondary stream and its reader. Times are from `time.monotonic`."""
 
     name: str
-    way: StreamEndpoint
-    window: int
-    start: Callable[[], tuple[ActorHandle, ActorFuture]]
+    endpoint: StreamEndpoint
+    window: int  # how many iterations either stream may be ahead of the other
+    start: Callable[[], tuple[ActorHandle, ActorFuture]]  # starts its reader
     node: ActorHandle | None = None
     call: ActorFuture | None = None  # the pending call
     opened: bool = False
-    why_not: str = ""  # why it could not be opened
-    try_at: float = 0.0  # time of the next connection attempt
-    at: int = -1  # newest iteration that it reported
+    open_failure: str = ""  # why it could not be opened
+    retry_at: float = 0.0  # time of the next connection attempt
+    newest: int = -1  # number of the last iteration that it reported
     highest: int = -1  # of the iteration numbers that it reported
-    held: bool = False  # its actor holds iteration `at` open
-    copies: list[int] = field(default_factory=list)  # iterations that its actor has buffered
-    vain_at: float = 0.0  # time.monotonic() of the last poll that found nothing
-    silent: bool = False  # idle for longer than source.stream.idle_timeout_s
+    held: bool = False  # its actor holds iteration `newest` open
+    buffered: list[int] = field(default_factory=list)  # iterations that its actor has copied
+    empty_poll_at: float = 0.0  # time of the last poll that found nothing
+    stalled: bool = False  # idle for longer than source.stream.idle_timeout_s
     state: StreamState | None = None  # ENDED or PRODUCER_LOST, once reported
-    told: bool = False  # a warning said that the main stream continues without it
+    warned: bool = False  # that the main stream continues without it
     unreadable: int = 0  # consecutive unreadable steps
-    left: bool = False  # disconnected at the end of the run
-    seen: int = 0  # iterations, in the whole run
+    disconnected: bool = False  # at the end of the run
+    iterations: int = 0  # in the whole run
     matched: int = 0  # iterations joined with the main stream
-    alone: int = 0  # iterations of the main stream that it lacks
+    lacking: int = 0  # iterations of the main stream that it does not have
 
     def has(self, number: int) -> bool:
         """Return whether the actor can supply the records of an iteration."""
-        return (self.held and self.at == number) or number in self.copies
+        return (self.held and self.newest == number) or number in self.buffered
 
     def absent(self) -> bool:
         """Return whether the stream is unopened and the main stream need not wait for it."""
-        return not self.opened and (self.way.live or bool(self.why_not))
+        return not self.opened and (self.endpoint.live or bool(self.open_failure))
 
     def reset(self) -> None:
         """Reset the state for a new stream."""
-        self.opened, self.why_not, self.try_at, self.state = False, "", 0.0, None
-        self.at, self.held, self.silent, self.told, self.unreadable = -1, False, False, False, 0
-        self.copies.clear()
+        self.opened = False
+        self.open_failure = ""
+        self.retry_at = 0.0
+        self.newest = -1
         self.highest = -1
+        self.held = False
+        self.buffered.clear()
+        self.stalled = False
+        self.state = None
+        self.warned = False
+        self.unreadable = 0
+
+
+Handler = Callable[[SecondaryStream, ActorFuture, Any], None]  # receives the call's first result
 
 
 class StreamJoin:
-    """Drives the secondary stream readers and tracks which iterations are fully matched."""
+    """Drives the secondary stream readers and tracks which iterations are fully matched.
+
+    Args:
+        driver: The run's shared services.
+        in_flight: The iterations of the main stream.
+        streams: The secondary streams. There may be none.
+        timeout_s: Timeout for each call to one of their readers.
+        open_deadline_s: Additional time for opening a stream.
+    """
 
     def __init__(
         self,
         driver: DriverContext,
-        under_way: InFlight,
-        partners: Sequence[SecondaryStream],
+        in_flight: InFlight,
+        streams: Sequence[SecondaryStream],
         *,
-        silent_s: float,
+        timeout_s: float,
         open_deadline_s: float,
     ) -> None:
-        self._host, self._inbox = driver.host, driver.inbox
-        self._journal, self._restarts = driver.journal, driver.restarts
-        self._under_way, self.partners = under_way, tuple(partners)
-        self._silent_s, self._open_deadline_s = silent_s, open_deadline_s
-        self._over = False  # the main stream is over
-        under_way.partnered = bool(partners)
+        self._executor = driver.host
+        self._dispatcher = driver.inbox
+        self._journal = driver.journal
+        self._restarts = driver.restarts
+        self._in_flight = in_flight
+        self.streams = tuple(streams)
+        self._timeout_s = timeout_s
+        self._open_deadline_s = open_deadline_s
+        self._main_is_over = False
 
     # ------------------------------------------------------------ for the main stream's readers
 
     def begin(self) -> None:
         """Open or reopen all secondary streams for a new restart generation."""
-        self._over = False
-        for partner in self.partners:
-            if partner.node is None:
-                self._spawn(partner)
+        self._main_is_over = False
+        for stream in self.streams:
+            if stream.node is None:
+                self._spawn(stream)
                 continue
-            partner.way.again()
-            partner.reset()
-            if partner.call is not None and partner.node.pid is not None:
-                if self._inbox.silent_s(partner.call) > STUCK_S:
-                    self._lose(partner, NodeLost(f"it hung in '{partner.call.method}'"))
-                else:
-                    self._inbox.forget(partner.call)
-                    partner.call = None
+            stream.endpoint.again()
+            stream.reset()
+            if stream.call is None or stream.node.pid is None:  # idle, or being started
+                continue
+            if self._dispatcher.silent_s(stream.call) > STUCK_S:
+                self._lose(stream, NodeLost(f"it hung in '{stream.call.method}'"))
+            else:
+                self._dispatcher.forget(stream.call)
+                stream.call = None
 
-    def may_look(self, reader: ReaderState) -> bool:
+    def may_poll(self, reader: ReaderState) -> bool:
         """Return whether a reader may advance: there is buffer space, or it has boxes ahead."""
-        partners_follow = all(len(self._waiting(p)) <= p.window for p in self.partners)
-        room = partners_follow and self._under_way.room()
-        reader.empty = reader.empty and room
-        return room or self._under_way.needs(reader.name, reader.position)
+        within_windows = all(len(self._awaited(stream)) <= stream.window for stream in self.streams)
+        if within_windows and self._in_flight.has_room():
+            return True
+        reader.empty = False  # iterations may arrive while it does not poll
+        return self._in_flight.has_boxes_after(reader.name, reader.position)
 
-    def patience_s(self) -> float:
+    def poll_wait_s(self) -> float:
         """Return the seconds to poll the main stream; fewer if a secondary stream is waiting."""
-        return GLANCE_S if any(p.held or p.copies for p in self.partners) else LOOK_S
+        if any(stream.held or stream.buffered for stream in self.streams):
+            return SHORT_POLL_S
+        return POLL_WAIT_S
 
-    def due(self, reader: str) -> tuple[Any, ...] | None:
-        """Return the `make` arguments for a reader's oldest fully matched iteration, or None."""
-        for it in self._under_way.pending() if self.partners else ():
-            if reader in it.copied and len(it.rows) == len(self.partners):
-                return it.number, it.shards, it.held_out, ConcatRefs(it.rows_for(reader))
+    def oldest_joined(self, reader: str) -> InFlightIteration | None:
+        """Return the oldest iteration that a reader has copied and all streams have supplied."""
+        if not self.streams:
+            return None
+        for iteration in self._in_flight.pending():
+            if reader in iteration.copied and len(iteration.secondary) == len(self.streams):
+                return iteration
         return None
 
-    # ------------------------------------------------------------ polling
+    # ------------------------------------------------------------ matching
 
-    def turn(self, *, empty: bool, over: bool) -> None:
-        """Give work to idle secondary readers. `empty` and `over` describe the main stream."""
-        self._over = over
-        self.settle()
-        for partner in self.partners:
-            if partner.call is None:
-                self._next(partner, empty)
+    def drop_unmatched(self) -> None:
+        """Drop the iterations that can no longer be matched."""
+        for stream in self.streams:
+            awaited = self._awaited(stream)
+            while awaited:
+                why = self._unmatched_reason(stream, awaited)
+                if not why:
+                    break
+                self._in_flight.drop_unmatched(awaited.pop(0), f"'{stream.name}' {why}")
+                stream.lacking += 1
+                self._warn_unmatched(stream, why)
 
-    def _waiting(self, partner: SecondaryStream) -> list[InFlightIteration]:
+    def _awaited(self, stream: SecondaryStream) -> list[InFlightIteration]:
         """Return the main stream's iterations that a secondary stream has not reached."""
         return [
-            it
-            for it in self._under_way.pending()
-            if it.waiting and partner.name not in it.rows and not partner.has(it.number)
+            iteration for iteration in self._unsupplied(stream) if not stream.has(iteration.number)
         ]
 
-    def settle(self) -> None:
-        """Drop the iterations that can no longer be matched."""
-        for partner in self.partners:
-            waiting = self._waiting(partner)
-            while waiting and (why := self._unmatched_reason(partner, waiting)):
-                self._under_way.set_aside(waiting.pop(0), f"'{partner.name}' {why}")
-                partner.alone += 1
-                self._warn(partner, why)
+    def _unsupplied(self, stream: SecondaryStream) -> list[InFlightIteration]:
+        """Return the iterations whose boxes still need a secondary stream, oldest first."""
+        return [
+            iteration
+            for iteration in self._in_flight.pending()
+            if iteration.waiting and stream.name not in iteration.secondary
+        ]
 
-    def _warn(self, partner: SecondaryStream, why: str) -> None:
+    def _unmatched_reason(
+        self, stream: SecondaryStream, awaited: Sequence[InFlightIteration]
+    ) -> str:
+        """Return why the oldest awaited iteration cannot be matched, or "" if it still can."""
+        if self._has_passed(stream, awaited[0]):
+            return "has no such iteration"
+        if stream.state is StreamState.ENDED:
+            return "has ended"
+        if stream.state is not None:
+            return "was lost"
+        if self._main_is_over and (stream.stalled or stream.absent()):
+            return "did not reach this iteration"
+        if len(awaited) > stream.window:
+            polled_in_vain = stream.empty_poll_at > awaited[1].assigned_at
+            if stream.absent() or polled_in_vain:
+                return f"lagged by more than its window of {stream.window} iterations"
+        return ""
+
+    def _has_passed(self, stream: SecondaryStream, iteration: InFlightIteration) -> bool:
+        """Compare by position if the main stream has the same iteration, or else by number."""
+        position = self._in_flight.order.first.get(stream.newest)
+        if position is None:
+            return stream.newest > iteration.number
+        return position > iteration.position
+
+    def _warn_unmatched(self, stream: SecondaryStream, why: str) -> None:
         """Warn once if a secondary stream ends early or never matches the main stream."""
-        if not partner.told and partner.state is not None:
-            partner.told = True
+        if not stream.warned and stream.state is not None:
+            stream.warned = True
             log.warning(
                 "Secondary stream '%s' %s after iteration %d. Later iterations of '%s' are "
                 "dropped.",
-                partner.name,
+                stream.name,
                 why,
-                partner.at,
-                self._under_way.stream,
+                stream.newest,
+                self._in_flight.stream,
             )
-        if partner.alone == STRANGERS and not partner.matched:
+        if stream.lacking == WARN_UNMATCHED and not stream.matched:
             log.warning(
                 "None of %d iterations of '%s' was found in secondary stream '%s' (newest: %d "
                 "and %d). Configure the simulation to write both at the same iterations.",
-                STRANGERS,
-                self._under_way.stream,
-                partner.name,
-                self._under_way.newest,
-                partner.at,
+                WARN_UNMATCHED,
+                self._in_flight.stream,
+                stream.name,
+                self._in_flight.newest,
+                stream.newest,
             )
 
-    def _unmatched_reason(
-        self, partner: SecondaryStream, waiting: Sequence[InFlightIteration]
-    ) -> str:
-        """Return why the oldest waiting iteration cannot be matched, or "" if it still can."""
-        position, oldest = self._under_way.order.first.get(partner.at), waiting[0]
-        if partner.at > oldest.number if position is None else position > oldest.position:
-            return "has no such iteration"
-        if partner.state is not None:
-            return "has ended" if partner.state is StreamState.ENDED else "was lost"
-        if self._over and (partner.silent or partner.absent()):
-            return "did not reach this iteration"
-        if len(waiting) > partner.window and (
-            partner.absent() or partner.vain_at > waiting[1].dealt_at
-        ):
-            return f"lagged by more than its window of {partner.window} iterations"
-        return ""
+    # ------------------------------------------------------------ giving work to the readers
 
-    def _next(self, partner: SecondaryStream, empty: bool) -> None:
-        """Issue the next call to an idle secondary reader."""
-        if not partner.opened:
-            self._seek(partner)
+    def turn(self, *, empty: bool, over: bool) -> None:
+        """Give work to idle secondary readers.
+
+        Args:
+            empty: Whether the main stream has no new iteration.
+            over: Whether the main stream has ended or broken.
+        """
+        self._main_is_over = over
+        self.drop_unmatched()
+        for stream in self.streams:
+            if stream.call is None:
+                self._give_work(stream, main_is_empty=empty)
+
+    def _give_work(self, stream: SecondaryStream, *, main_is_empty: bool) -> None:
+        if not stream.opened:
+            self._open(stream)
             return
-        for iteration in self._under_way.pending():
-            wanted = iteration.waiting and partner.name not in iteration.rows
-            if wanted and partner.has(iteration.number):
-                self._hand_out(partner, iteration)
+        for iteration in self._unsupplied(stream):
+            if stream.has(iteration.number):
+                self._read_boxes(stream, iteration)
                 return
-        if partner.state is not None or (self._over and not len(self._under_way)):
+        main_is_finished = self._main_is_over and not len(self._in_flight)
+        if stream.state is not None or main_is_finished:
             return
-        later = partner.at > self._under_way.newest
-        unordered = partner.at < partner.highest  # then numbers do not indicate positions
-        expected = (later or unordered) and self._under_way.is_new(partner.at)
-        ahead = partner.held and expected and not self._over
-        if ahead and not empty and not self._waiting(partner):
-            return  # the main stream may be about to reach it
-        if ahead:
-            partner.copies = [*partner.copies, partner.at][-partner.window :]
-        partner.held = False
-        wait_s = GLANCE_S if self._waiting(partner) else LOOK_S
-        self._ask(partner, self._looked, "look", ahead, wait_s=wait_s)
+        awaited = self._awaited(stream)
+        keep = self._holds_future_iteration(stream)
+        if keep:
+            if not main_is_empty and not awaited:
+                return  # the main stream may be about to reach it, which would save the copy
+            stream.buffered = [*stream.buffered, stream.newest][-stream.window :]
+        stream.held = False
+        wait_s = SHORT_POLL_S if awaited else POLL_WAIT_S
+        self._call(stream, self._on_polled, "poll", keep, wait_s=wait_s)
 
-    # ------------------------------------------------------------ calls and results
+    def _holds_future_iteration(self, stream: SecondaryStream) -> bool:
+        """Return whether the main stream may still reach the iteration that is held open."""
+        if not stream.held or self._main_is_over:
+            return False
+        later = stream.newest > self._in_flight.newest
+        unordered = stream.newest < stream.highest  # then numbers do not indicate positions
+        return (later or unordered) and self._in_flight.is_new(stream.newest)
 
-    def _ask(
+    def _open(self, stream: SecondaryStream) -> None:
+        """Open a secondary stream once it is reachable."""
+        if time.monotonic() < stream.retry_at or (self._main_is_over and stream.endpoint.live):
+            return
+        stream.retry_at = time.monotonic() + RETRY_S
+        contact, stream.open_failure = stream.endpoint.look()
+        if contact is not None:
+            late = stream.endpoint.live and self._in_flight.begun
+            self._call(stream, self._on_opened, "open", stream.name, replace(contact, late=late))
+
+    def _read_boxes(self, stream: SecondaryStream, iteration: InFlightIteration) -> None:
+        assigned = {reader: iteration.waiting[reader] for reader in sorted(iteration.waiting)}
+        self._call(
+            stream,
+            partial(self._on_read, iteration, assigned),
+            "read_boxes",
+            iteration.number,
+            iteration.records,
+            len(iteration.shards),
+            list(assigned.values()),
+            payloads=len(assigned),
+        )
+
+    def _spawn(self, stream: SecondaryStream) -> None:
+        stream.node, call = stream.start()
+        self._expect(stream, self._on_started, call)
+
+    def _call(
         self,
-        partner: SecondaryStream,
-        take: Callable[[SecondaryStream, ActorFuture, Any], None],
+        stream: SecondaryStream,
+        handler: Handler,
         method: str,
         *arguments: Any,
         payloads: int = 0,
         wait_s: float = 0.0,
     ) -> None:
-        assert partner.node is not None
-        call = self._host.call(partner.node, method, *arguments, payloads=payloads, wait_s=wait_s)
-        self._expect(partner, take, call)
+        assert stream.node is not None
+        call = self._executor.call(
+            stream.node, method, *arguments, payloads=payloads, wait_s=wait_s
+        )
+        self._expect(stream, handler, call)
 
-    def _expect(
-        self,
-        partner: SecondaryStream,
-        take: Callable[[SecondaryStream, ActorFuture, Any], None],
-        call: ActorFuture,
+    def _expect(self, stream: SecondaryStream, handler: Handler, call: ActorFuture) -> None:
+        def returned(result: Any) -> None:
+            stream.call = None
+            handler(stream, call, result)
+
+        failed = partial(self._on_failed, stream, call)
+        stream.call = self._dispatcher.expect(call, returned, failed)
+
+    # ------------------------------------------------------------ results
+
+    def _on_started(
+        self, stream: SecondaryStream, call: ActorFuture, process: Mapping[str, Any]
     ) -> None:
-        def answered(answer: Any) -> None:
-            partner.call = None
-            take(partner, call, answer)
+        node = call.node
+        node.pid = process["pid"]
+        node.host = process["host"]
+        self._journal.write("partner/join", node=node.name, pid=node.pid, host=node.host)
 
-        partner.call = self._inbox.expect(call, answered, partial(self._failed, partner, call))
+    def _on_opened(self, stream: SecondaryStream, call: ActorFuture, _: object) -> None:
+        stream.opened = True
+        stream.open_failure = ""
+        self._journal_state(stream, StreamState.RUNNING)
 
-    def _spawn(self, partner: SecondaryStream) -> None:
-        partner.node, call = partner.start()
-        self._expect(partner, self._started, call)
+    def _on_polled(
+        self, stream: SecondaryStream, call: ActorFuture, polled: PollResult | None
+    ) -> None:
+        if polled is None:
+            stream.empty_poll_at = call.made_at
+        elif polled.iteration is not None:
+            self._advance(stream, polled.iteration)
+        elif polled.state is not StreamState.RUNNING:
+            stream.empty_poll_at = call.made_at
+            stream.stalled = polled.state is StreamState.STALLED
+            stream.state = None if stream.stalled else polled.state
+            self._journal_state(stream, polled.state)
 
-    def _started(self, partner: SecondaryStream, call: ActorFuture, about: Any) -> None:
-        call.node.pid, call.node.host = about["pid"], about["host"]
+    def _advance(self, stream: SecondaryStream, info: IterationInfo) -> None:
+        """Record that a secondary reader holds a new iteration."""
+        stream.newest = info.number
+        stream.highest = max(stream.highest, info.number)
+        stream.held = True
+        stream.stalled = False
+        stream.unreadable = 0
+        stream.iterations += 1
+        offered = ByteCounts(offered=info.size_bytes)
+        self._in_flight.outcomes.count_bytes(offered, info.number, stream.name)
+        self._journal.write("partner/iteration", step=info.number, stream=stream.name)
+
+    def _journal_state(self, stream: SecondaryStream, state: StreamState) -> None:
         self._journal.write(
-            "partner/join", node=call.node.name, pid=about["pid"], host=about["host"]
+            "partner/state", value=state.value, stream=stream.name, last_iteration=stream.newest
         )
 
-    def _seek(self, partner: SecondaryStream) -> None:
-        """Open a secondary stream once it is reachable."""
-        if time.monotonic() < partner.try_at or (self._over and partner.way.live):
-            return
-        partner.try_at = time.monotonic() + AGAIN_S
-        found, partner.why_not = partner.way.look()
-        if found is not None:
-            late = partner.way.live and self._under_way.begun
-            self._ask(partner, self._opened, "open", partner.name, replace(found, late=late))
-
-    def _opened(self, partner: SecondaryStream, call: ActorFuture, answer: Any) -> None:
-        partner.opened, partner.why_not = True, ""
-        self._tell(partner, StreamState.RUNNING)
-
-    def _looked(self, partner: SecondaryStream, call: ActorFuture, answer: Any) -> None:
-        if answer is None:
-            partner.vain_at = call.made_at
-        elif "iteration" in answer:
-            partner.at, partner.held, partner.silent = answer["iteration"], True, False
-            partner.highest = max(partner.highest, partner.at)
-            offered = ByteCounts(offered=answer["bytes"])
-            self._under_way.count_bytes(offered, partner.at, partner.name)
-            partner.seen, partner.unreadable = partner.seen + 1, 0
-            self._journal.write("partner/iteration", step=partner.at, stream=partner.name)
-        elif (state := StreamState(answer["state"])) is not StreamState.RUNNING:
-            partner.vain_at, partner.silent = call.made_at, state is StreamState.STALLED
-            partner.state = None if partner.silent else state
-            self._tell(partner, state)
-
-    def _tell(self, partner: SecondaryStream, state: StreamState) -> None:
-        self._journal.write(
-            "partner/state", value=state.value, stream=partner.name, last_iteration=partner.at
-        )
-
-    def _hand_out(self, partner: SecondaryStream, iteration: InFlightIteration) -> None:
-        names = sorted(iteration.waiting)
-        dealt = [iteration.waiting[name] for name in names]
-        self._ask(
-            partner,
-            partial(self._handed_out, iteration, names, dealt),
-            "hand_out",
-            iteration.number,
-            iteration.offers,
-            len(iteration.shards),
-            dealt,
-            payloads=len(names),
-        )
-
-    def _handed_out(
+    def _on_read(
         self,
         iteration: InFlightIteration,
-        names: Sequence[str],
-        dealt: Sequence[Any],
-        partner: SecondaryStream,
+        assigned: Mapping[str, Sequence[Box]],
+        stream: SecondaryStream,
         call: ActorFuture,
-        receipt: Any,
+        result: ReadResult,
     ) -> None:
-        partner.held = partner.held and partner.at != iteration.number
-        partner.copies = following(partner.copies, iteration.number)
-        read = ByteCounts(read=receipt["bytes"])
-        self._under_way.count_bytes(read, iteration.number, partner.name)
-        self._under_way.read_s += receipt["read_s"]
+        if stream.newest == iteration.number:
+            stream.held = False
+        stream.buffered = following(stream.buffered, iteration.number)
+        read = ByteCounts(read=result.read_bytes)
+        self._in_flight.outcomes.count_bytes(read, iteration.number, stream.name)
+        self._in_flight.read_s += result.read_s
         if not iteration.waiting:
             return  # another secondary stream lacks it, or its readers died
-        partner.matched += 1
-        iteration.rows[partner.name] = {
-            name: (frozenset(box.index for box in boxes), payload)
-            for name, boxes, payload in zip(names, dealt, call.payloads, strict=True)
+        stream.matched += 1
+        iteration.secondary[stream.name] = {
+            reader: SecondaryFrames(frozenset(box.index for box in boxes), reference)
+            for (reader, boxes), reference in zip(assigned.items(), call.payloads, strict=True)
         }
-        if len(iteration.rows) == len(self.partners):
-            self._under_way.count(iteration)
+        if len(iteration.secondary) == len(self.streams):
+            self._in_flight.choose_held_out(iteration)
 
     # ------------------------------------------------------------ faults
 
-    def _failed(self, partner: SecondaryStream, call: ActorFuture, error: BillowError) -> None:
-        partner.call = None
+    def _on_failed(self, stream: SecondaryStream, call: ActorFuture, error: BillowError) -> None:
+        stream.call = None
         if call.method == "open" and isinstance(error, StreamBroken):
-            partner.why_not = str(error)
-        elif call.method == "look" and isinstance(error, DataError):
-            partner.unreadable += not isinstance(error, IterationSkipped)
-            skip_bad_step(call.node.name, partner.unreadable, error, self._journal)
+            stream.open_failure = str(error)
+        elif call.method == "poll" and isinstance(error, DataError):
+            if not isinstance(error, IterationSkipped):
+                stream.unreadable += 1
+            skip_bad_step(call.node.name, stream.unreadable, error, self._journal)
         elif isinstance(error, NodeLost):
-            self._lose(partner, error)
+            self._lose(stream, error)
         else:
             raise error
 
     def watch(self) -> None:
         """Kill unresponsive readers, which would otherwise stall the simulation."""
-        for partner in self.partners:
-            if partner.call is None:
+        for stream in self.streams:
+            if stream.call is None:
                 continue
-            if partner.call.method == "open" and self._under_way.begun:
+            if stream.call.method == "open" and self._in_flight.begun:
                 continue  # the writer admits it at its next step, which may take any time
-            limit_s = self._silent_s + extra_time_s(partner.call, self._open_deadline_s)
-            if self._inbox.silent_s(partner.call) > limit_s:
-                self._lose(partner, NodeLost(f"unresponsive for more than {limit_s:g} s"))
+            limit_s = self._timeout_s + extra_time_s(stream.call, self._open_deadline_s)
+            if self._dispatcher.silent_s(stream.call) > limit_s:
+                self._lose(stream, NodeLost(f"unresponsive for more than {limit_s:g} s"))
 
-    def _lose(self, partner: SecondaryStream, error: BillowError) -> None:
+    def _lose(self, stream: SecondaryStream, error: BillowError) -> None:
         """Replace a failed reader, and drop the iterations that depended on its buffer."""
-        assert partner.node is not None
-        self._inbox.forget(partner.call)
-        self._host.kill(partner.node)
-        self._journal.write("partner/lost", node=partner.node.name, why=str(error))
-        for iteration in self._under_way.pending():
-            if partner.name not in iteration.rows and partner.has(iteration.number):
-                self._under_way.set_aside(iteration, f"'{partner.name}': its reader died: {error}")
-        if partner.opened:
-            self._restarts.note(partner.node.name, str(error))
-        partner.opened, partner.held, partner.call = False, False, None
-        partner.copies.clear()
-        self._spawn(partner)
+        assert stream.node is not None
+        self._dispatcher.forget(stream.call)
+        self._executor.kill(stream.node)
+        self._journal.write("partner/lost", node=stream.node.name, why=str(error))
+        why = f"'{stream.name}': its reader died: {error}"
+        for iteration in self._in_flight.pending():
+            if stream.name not in iteration.secondary and stream.has(iteration.number):
+                self._in_flight.drop_unmatched(iteration, why)
+        if stream.opened:
+            self._restarts.note(stream.node.name, str(error))
+        stream.opened = False
+        stream.held = False
+        stream.call = None
+        stream.buffered.clear()
+        self._spawn(stream)
 
     # ------------------------------------------------------------ reporting
 
     def counts(self) -> dict[str, dict[str, Any]]:
         """Return the state and iteration counts of each secondary stream, for the summary."""
         return {
-            p.name: {
-                "state": None if p.state is None else p.state.value,
-                "iterations": p.seen,
-                "matched": p.matched,
-                "unmatched": p.seen - p.matched,
+            stream.name: {
+                "state": None if stream.state is None else stream.state.value,
+                "iterations": stream.iterations,
+                "matched": stream.matched,
+                "unmatched": stream.iterations - stream.matched,
             }
-            for p in self.partners
+            for stream in self.streams
         }
 
     def contacts(self) -> dict[str, Contact | None]:
         """Return the connection details of each secondary stream, or None where unknown."""
-        return {p.name: p.way.found for p in self.partners}
+        return {stream.name: stream.endpoint.found for stream in self.streams}
 
     def seen(self) -> dict[str, int | None]:
         """Return the newest iteration of each secondary stream, or None where it is over."""
-        return {p.name: p.at if p.state is None else None for p in self.partners}
+        return {
+            stream.name: stream.newest if stream.state is None else None for stream in self.streams
+        }
 
     def missing(self) -> str:
         """Describe the secondary streams that are not open yet, or return ""."""
         return "; ".join(
-            f"secondary stream '{p.name}' is not connected, and the producer may be waiting for "
-            f"its reader: {p.way.path}: {p.why_not or 'opening it hangs'}"
-            for p in self.partners
-            if not p.opened
+            f"secondary stream '{stream.name}' is not connected, and the producer may be waiting "
+            f"for its reader: {stream.endpoint.path}: {stream.open_failure or 'opening it hangs'}"
+            for stream in self.streams
+            if not stream.opened
         )
 
     def lost(self) -> str:
         """Describe the secondary streams whose writer was lost, or return ""."""
         return "; ".join(
-            f"secondary stream '{p.name}' was lost after iteration {p.at}"
-            for p in self.partners
-            if p.state is StreamState.PRODUCER_LOST
+            f"secondary stream '{stream.name}' was lost after iteration {stream.newest}"
+            for stream in self.streams
+            if stream.state is StreamState.PRODUCER_LOST
         )
 
     def leave(self) -> dict[str, ActorFuture]:
         """Disconnect all secondary readers, and return the close calls by actor name."""
         calls = {}
-        for partner in self.partners:
-            if partner.node is None or partner.left:
+        for stream in self.streams:
+            if stream.node is None or stream.disconnected:
                 continue
-            self._inbox.forget(partner.call)
-            if partner.opened:
-                calls[partner.node.name] = self._host.call(partner.node, "close")
-                partner.left = True
+            self._dispatcher.forget(stream.call)
+            if stream.opened:
+                calls[stream.node.name] = self._executor.call(stream.node, "close")
+                stream.disconnected = True
             else:
-                self._host.kill(partner.node)
-                partner.node = None
+                self._executor.kill(stream.node)
+                stream.node = None
         return calls

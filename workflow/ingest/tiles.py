@@ -11,6 +11,7 @@ from collections.abc import Mapping, Sequence
 
 from workflow.protocols import Arrival
 from workflow.ranges import Draw
+from workflow.transform_abilities import member_of
 from workflow.types import Box, Domain, Dropped, Frame
 
 Tiles = Mapping[str, int]  # position axis -> number of tiles
@@ -21,7 +22,8 @@ def make_tiles(domain: Domain | None, tiles: Tiles) -> tuple[Box, ...]:
     edges = {a: domain.edges(a, tiles.get(a, 1)) for a in domain.axes} if domain else {}
     boxes = []
     for index in range(math.prod(tiles.values())):
-        place, rest = dict.fromkeys(edges, 0), index
+        place = dict.fromkeys(edges, 0)
+        rest = index
         for axis in sorted(tiles):
             rest, place[axis] = divmod(rest, tiles[axis])
         boxes.append(
@@ -41,8 +43,10 @@ class TiledArrival:
 
     def __init__(self, source: Arrival, tiles: Tiles) -> None:
         self.source = source
-        self.iteration, self.time_s, self.dt_s = source.iteration, source.time_s, source.dt_s
-        self.member = getattr(source, "member", None)
+        self.iteration = source.iteration
+        self.time_s = source.time_s
+        self.dt_s = source.dt_s
+        self.member = member_of(source)
         self.boxes = make_tiles(source.boxes[0].domain, tiles)
 
     def offers(self) -> tuple[str, ...]:

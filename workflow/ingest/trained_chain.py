@@ -9,8 +9,11 @@ from typing import Any
 
 import numpy as np
 
+from workflow import transform_abilities as abilities
 from workflow.ingest import chain as chains
+from workflow.plugins import Call
 from workflow.protocols import Transform
+from workflow.transform_abilities import NamesParameters, Unrolls, WrapsFunction, supports
 from workflow.types import Dropped, Frame
 
 log = logging.getLogger(__name__)
@@ -27,41 +30,45 @@ def for_trained_model(
     """
     stages: list[Any] = []
     parameters = (facts.get("source") or {}).get("parameters")
+    has_fields = bool(chains.field_arrays(chain))
     for stage in chain:
-        augments = getattr(stage, "augments", None)
-        if hasattr(stage, "one_step"):
+        augments = abilities.augments(stage)
+        if supports(stage, Unrolls):
             stages.append(stage.one_step())
-        elif parameters and hasattr(stage, "with_names"):
+        elif parameters and supports(stage, NamesParameters):
             stages.append(stage.with_names(parameters))
-        elif augments is None and chains.field_arrays(chain) and _is_users(stage):
+        elif augments is None and has_fields and _is_custom(stage):
             stages.append(UnlessRandom(stage))
         elif not augments:
             stages.append(stage)
     adapted = chains.with_field_check(stages)
-    if windows := chains.time_windows(adapted):
+    windows = chains.time_windows(adapted)
+    if windows is not None:
         windows.expect(facts)
     return adapted
 
 
 def may_augment(chain: Sequence[Transform]) -> bool:
     """Return whether two samples of one place may be cut or changed differently."""
-    return any(_augments(stage) for stage in chains.after_window(chain))
+    return any(_may_augment(stage) for stage in chains.after_window(chain))
 
 
-def _augments(stage: Transform) -> bool:
-    declared = getattr(stage, "augments", None)
-    return _is_users(stage) if declared is None else bool(declared)
+def _may_augment(stage: Transform) -> bool:
+    declared = abilities.augments(stage)
+    return _is_custom(stage) if declared is None else declared
 
 
-def _is_users(stage: Transform) -> bool:
-    return not (getattr(stage, "has_fields", False) or chains.time_windows([stage]))
+def _is_custom(stage: Transform) -> bool:
+    """Return whether a stage of a field chain is the user's, so that its effect is unknown."""
+    return not abilities.has_fields(stage) and chains.time_windows([stage]) is None
 
 
 class UnlessRandom:
     """A stage whose result is discarded if it drew random numbers, unless it makes new arrays."""
 
     def __init__(self, stage: Transform) -> None:
-        self._stage, self._warned = stage, False
+        self._stage = stage
+        self._warned = False
 
     def __getattr__(self, name: str) -> Any:
         if name.startswith("_"):
@@ -69,23 +76,27 @@ class UnlessRandom:
         return getattr(self._stage, name)
 
     def apply(self, frame: Frame, rng: np.random.Generator) -> Frame | Dropped:
-        before, result = _states(rng), self._stage.apply(frame, rng)
-        if _states(rng) == before:
+        before = _generator_states(rng)
+        result = self._stage.apply(frame, rng)
+        if _generator_states(rng) == before:
             return result
-        needed = bool(self._stage.makes())
-        if not self._warned:
-            self._warned, function = True, getattr(self._stage, "function", None)
-            log.warning(
-                "The transform %s is random, %s",
-                function.use if function else type(self._stage).__name__,
-                "but the model needs its arrays, so results depend on its draws."
-                if needed
-                else "so it is left out. If the model needs it, set augments = False on it.",
-            )
-        return result if needed else frame
+        if self._stage.makes():
+            self._warn_once("but the model needs its arrays, so results depend on its draws.")
+            return result
+        self._warn_once("so it is left out. If the model needs it, set augments = False on it.")
+        return frame
+
+    def _warn_once(self, consequence: str) -> None:
+        if self._warned:
+            return
+        self._warned = True
+        name = type(self._stage).__name__
+        if supports(self._stage, WrapsFunction) and isinstance(self._stage.function, Call):
+            name = self._stage.function.use
+        log.warning("The transform %s is random, %s", name, consequence)
 
 
-def _states(rng: np.random.Generator) -> str:
+def _generator_states(rng: np.random.Generator) -> str:
     """Return the positions of a generator and of the global ones."""
     legacy: Any = np.random.get_state()
     return repr((rng.bit_generator.state, legacy[1][:2], legacy[2:], hash(random.getstate())))

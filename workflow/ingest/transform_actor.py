@@ -1,10 +1,10 @@
 """The actor that reads frames from the stream and transforms them into samples.
 
-`look` reports the boxes of the next iteration. `take` reads those assigned to this actor and
+`poll` reports the boxes of the next iteration. `transform` reads those assigned to this actor and
 releases the iteration before computing, so that it is not held open during the transforms.
 
-With secondary streams, `copy` reads and releases instead, and `make` computes once the other
-streams' records are available. See `stream_join`.
+With secondary streams, `copy_boxes` reads and releases instead, and `transform_copied` computes
+once the other streams' records are available. See `stream_join`.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from __future__ import annotations
 import copy
 import dataclasses
 import time
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -21,6 +21,13 @@ from workflow.errors import BillowError, DataError, StreamError
 from workflow.ingest import chain as chains
 from workflow.ingest import packing, partition
 from workflow.ingest.cursor import MakeReader, StreamCursor, transferred_bytes
+from workflow.ingest.messages import (
+    Packs,
+    PollResult,
+    ReadResult,
+    TransformRequest,
+    TransformResult,
+)
 from workflow.ingest.tiles import TiledArrival, Tiles
 from workflow.protocols import Arrival, Normaliser, Survey, Transform
 from workflow.ranges import Draw
@@ -51,7 +58,7 @@ class TransformActor:
         normaliser: Measures the normalisation statistics of training samples, if given.
         seed: The seed of the run.
         shards: Number of replay shards.
-        survey: Computes the plasma preview, if given.
+        survey: Computes the plasma preview, if given. It occasionally reads whole iterations.
         tiles: Number of tiles per axis, to use instead of the writer's boxes.
     """
 
@@ -70,166 +77,176 @@ class TransformActor:
         self.name = name
         self._cursor = StreamCursor(name, make_reader, tiles)
         self._chain = copy.deepcopy(tuple(chain))  # transforms may be stateful
-        parts = chains.partial_reads(self._chain)
-        self._weights = [f"{kind}/weighting" for kind, part in parts.items() if part.weighted]
-        self._draw = chains.draw_ranges(self._chain, seed=seed)
-        stacks = chains.stacks_first(self._chain)
-        self._prepare = partial(chains.stacked if stacks else chains.prepare, self._chain)
-        ends_with_window = stacks and not chains.after_window(self._chain)
-        self._windowed = set(chains.output_shapes(self._chain) if ends_with_window else ())
         self._normaliser = normaliser
         self._seed = seed
         self._shards = shards
-        self._survey = survey  # only one actor has it; occasionally reads whole iterations
+        self._survey = survey
+        self._draw = chains.draw_ranges(self._chain, seed=seed)
+        self._weight_records = [
+            f"{species}/weighting"
+            for species, sampling in chains.partial_reads(self._chain).items()
+            if sampling.weighted
+        ]
+        stacks = chains.stacks_first(self._chain)
+        self._apply_chain = partial(chains.stacked if stacks else chains.prepare, self._chain)
+        self._window_outputs: set[str] = set()  # if the time window is the last stage
+        if stacks and not chains.after_window(self._chain):
+            self._window_outputs = set(chains.output_shapes(self._chain))
         self._copies: dict[int, CopiedBoxes] = {}  # iterations waiting for secondary streams
-        self._late: BillowError | None = None  # deferred to the next `look`
+        self._deferred_error: BillowError | None = None  # for the next `poll`
 
-    def open(self, stream: str, contact: Contact) -> dict[str, Any]:
+    def open(self, stream: str, contact: Contact) -> None:
         """Clear the buffer and connect to a stream; see `StreamCursor.open`."""
         self._copies.clear()
-        self._late = None
-        return self._cursor.open(stream, contact)
+        self._deferred_error = None
+        self._cursor.open(stream, contact)
 
-    def look(self) -> dict[str, Any] | None:
-        """Return the next iteration's metadata, a stream state change, or None if neither."""
-        if self._late is not None:
-            late, self._late = self._late, None
-            raise late
-        answer = self._cursor.look()
-        if answer is not None and "offers" in answer:
-            answer["usable"] = not chains.missing_records(self._chain, answer["offers"])
-        return answer
+    def poll(self) -> PollResult | None:
+        """Return the next iteration's metadata, a change of state, or None if neither."""
+        error = self._deferred_error
+        if error is not None:
+            self._deferred_error = None
+            raise error
+        polled = self._cursor.poll()
+        if polled is not None and polled.iteration is not None:
+            missing = chains.missing_records(self._chain, polled.iteration.records)
+            polled.iteration.usable = not missing
+        return polled
 
-    def take(
-        self,
-        iteration: int,
-        boxes: Sequence[Box],
-        shards: Mapping[int, int],
-        held_out: bool,
-        on: bool = False,
-        slots: int = 0,
-    ) -> tuple[Any, ...]:
-        """Read and transform boxes of the iteration that `look` found.
-
-        Args:
-            iteration: Number of the held iteration.
-            boxes: The boxes assigned to this actor.
-            shards: Replay shard by box index.
-            held_out: Whether the samples are for validation.
-            on: Include the next `look` result under "next", which saves a call.
-            slots: Number of objects for large arrays; see `packing`.
+    def transform(self, request: TransformRequest) -> tuple[Any, ...]:
+        """Read and transform boxes of the iteration that `poll` found.
 
         Returns:
-            Result metadata, one list of samples per shard, the validation samples, and the slots.
-            The metadata lists the transformed, dropped and lost boxes, with reasons.
+            A `TransformResult`, one list of samples per replay shard, the validation samples, and
+            the slots. See `packing`.
         """
-        assert self._cursor.arrival is not None, "take before look"
-        offers = self._cursor.arrival.offers()
-        copied, told = self._copy(iteration, boxes, chains.records_to_read(self._chain, offers))
-        receipt, *packs = self._make(iteration, copied, shards, held_out, told, slots)
-        if on:
+        arrival = self._held(request.iteration)
+        result = TransformResult(iteration=request.iteration)
+        records = chains.records_to_read(self._chain, arrival.offers())
+        copied = self._read(arrival, request.boxes, records, result)
+        values = self._make_samples(copied, request, result)
+        if request.poll_next:
             try:
-                receipt["next"] = self.look()
+                result.next_poll = self.poll()
+                result.polled = True
             except BillowError as e:
-                self._late = e  # the samples are still valid
-        return (receipt, *packs)
+                self._deferred_error = e  # the samples are still valid
+        return values
 
-    def look_and_take(self, slots: int = 0) -> tuple[Any, ...] | None:
-        """Call `look`, then `take` all boxes. Used by a sole reader, which needs no assignment.
+    def poll_and_transform(self, slots: int = 0) -> tuple[Any, ...] | None:
+        """Poll, and transform all boxes. A sole reader does this, as it needs no assignment.
 
-        The result of `look` carries the metadata of `take` under "receipt". Samples are always
-        grouped by shard; the driver decides later whether they are for validation.
+        Samples are always grouped by shard; the driver decides later if they are for validation.
+
+        Returns:
+            None if `poll` does. Otherwise the values of `transform`, the first of which is wrapped
+            in the `PollResult`.
         """
-        answer = self.look()
-        if answer is None or "iteration" not in answer:
-            return (
-                None if answer is None else (answer, *([] for _ in range(self._shards + 1 + slots)))
-            )
-        number, boxes = answer["iteration"], answer["boxes"]
-        shards = partition.shards_of(self._cursor.reader.name, number, boxes, self._shards)
-        receipt, *packs = self.take(number, boxes, shards, False, slots=slots)
-        return ({**answer, "receipt": receipt}, *packs)
+        polled = self.poll()
+        if polled is None:
+            return None
+        info = polled.iteration
+        if info is None:
+            return (polled, *([] for _ in range(self._shards + 1 + slots)))
+        stream = self._cursor.reader.name
+        request = TransformRequest(
+            iteration=info.number,
+            boxes=info.boxes,
+            shards=partition.shards_of(stream, info.number, info.boxes, self._shards),
+            slots=slots,
+        )
+        polled.transformed, *payloads = self.transform(request)
+        return (polled, *payloads)
 
-    def copy(
-        self, iteration: int, boxes: Sequence[Box], waiting: Collection[int]
-    ) -> dict[str, Any]:
-        """Buffer boxes for the stream join, and discard buffered iterations not in `waiting`.
+    def copy_boxes(
+        self, iteration: int, boxes: Sequence[Box], pending: Collection[int]
+    ) -> ReadResult:
+        """Buffer boxes of the iteration that `poll` found, with those needed records that it has.
 
-        Only the required records that this iteration contains are read.
+        Args:
+            iteration: Its number.
+            boxes: The boxes assigned to this actor.
+            pending: The iterations that the driver still waits for. Others leave the buffer.
         """
-        arrival = self._cursor.arrival
-        assert arrival is not None, "copy before look"
-        self._copies = {n: copied for n, copied in self._copies.items() if n in waiting}
+        arrival = self._held(iteration)
+        self._copies = {n: copied for n, copied in self._copies.items() if n in pending}
+        result = ReadResult(iteration=iteration)
         records = chains.offered_records(self._chain, arrival.offers())
-        copied, told = self._copy(iteration, boxes, records)
+        copied = self._read(arrival, boxes, records, result)
         if boxes:
             self._copies[iteration] = copied
-        return told
+        return result
 
-    def make(
-        self,
-        iteration: int,
-        shards: Mapping[int, int],
-        held_out: bool,
-        partners: Sequence[Frame | Dropped],
-        slots: int = 0,
+    def transform_copied(
+        self, request: TransformRequest, secondary: Sequence[Frame | Dropped]
     ) -> tuple[Any, ...]:
-        """Join buffered boxes with their secondary records and transform them, as in `take`."""
-        copied = self._copies.pop(iteration)
-        frames = merge_iteration(copied.frames, partners)
-        told = {"iteration": iteration, "read_s": 0.0, "bytes": 0}
-        return self._make(
-            iteration, dataclasses.replace(copied, frames=frames), shards, held_out, told, slots
-        )
+        """Join all buffered boxes of an iteration with their secondary frames, and transform them.
+
+        Returns:
+            The same values as `transform`.
+        """
+        copied = self._copies.pop(request.iteration)
+        joined = dataclasses.replace(copied, frames=merge_iteration(copied.frames, secondary))
+        return self._make_samples(joined, request, TransformResult(iteration=request.iteration))
 
     def close(self) -> None:
         """Disconnect from the stream."""
         self._cursor.close()
 
-    # ------------------------------------------------------------ internals
+    # ------------------------------------------------------------ reading
 
-    def _copy(
-        self, iteration: int, boxes: Sequence[Box], records: Sequence[str]
-    ) -> tuple[CopiedBoxes, dict[str, Any]]:
-        """Copy the boxes that the chain selects, and release the iteration."""
-        arrival, stream = self._cursor.arrival, self._cursor.reader.name
-        assert arrival is not None, "take before look"
+    def _held(self, iteration: int) -> Arrival:
+        arrival = self._cursor.arrival
+        assert arrival is not None, "no iteration is held; poll first"
         assert arrival.iteration == iteration, (arrival.iteration, iteration)
+        return arrival
+
+    def _read(
+        self, arrival: Arrival, boxes: Sequence[Box], records: Sequence[str], result: ReadResult
+    ) -> CopiedBoxes:
+        """Copy the boxes that the chain selects, release the iteration, and fill in `result`."""
         began = time.monotonic()
-        before = self._cursor.reader.stats().get("bytes_read", 0)
-        wanted = [box for box in boxes if chains.selects_box(self._chain, box)]
-        selected = {box.index for box in wanted}
-        written = arrival.source if isinstance(arrival, TiledArrival) else arrival
-        looked_at = [] if self._survey is None else self._survey.look(written)
-        draw, weights = self._checked_draw(arrival, wanted)
-        unbounded = any(not box.axes or "r" in box.axes for box in wanted)
+        bytes_before = self._bytes_read()
+        stream = self._cursor.reader.name
+        selected = []
+        dropped = []
+        for box in boxes:
+            if chains.selects_box(self._chain, box):
+                selected.append(box)
+            else:
+                key = Key(stream, result.iteration, box.index)
+                dropped.append(Dropped(key=key, by=BY_CHOICE, reason="not selected"))
+
+        surveyed: Sequence[Frame] = ()
+        if self._survey is not None:
+            untiled = arrival.source if isinstance(arrival, TiledArrival) else arrival
+            surveyed = self._survey.look(untiled)
+        draw, weights = self._checked_draw(arrival, selected)
+        unbounded = any(not box.axes or "r" in box.axes for box in selected)
         if unbounded and any("/position" in record for record in records):
             draw = None  # such a box spans its particles, so all of them are needed
-        frames, why = self._cursor.read(wanted, records, draw)
-        copied = CopiedBoxes(
-            list(frames),
-            dropped=[
-                Dropped(key=Key(stream, iteration, box.index), by=BY_CHOICE, reason="not selected")
-                for box in boxes
-                if box.index not in selected
-            ],
-            lost=[(Key(stream, iteration, box.index), why) for box in wanted] if why else [],
-        )
+
+        frames, failure = self._cursor.read(selected, records, draw)
+        lost = []
+        if failure:
+            lost = [(Key(stream, result.iteration, box.index), failure) for box in selected]
+
         # The reader also counts the positions that it scanned to assign particles to boxes.
-        moved = int(self._cursor.reader.stats().get("bytes_read", 0) - before)
-        told: dict[str, Any] = {
-            "read_s": time.monotonic() - began,
-            "bytes": max(moved, transferred_bytes([*frames, *looked_at, *weights])),
-        }
+        counted = int(self._bytes_read() - bytes_before)
+        result.read_s = time.monotonic() - began
+        result.read_bytes = max(counted, transferred_bytes([*frames, *surveyed, *weights]))
         if self._survey is not None:
-            told["seen"] = self._survey.told()
-        return copied, {"iteration": iteration, **told}
+            result.events = self._survey.told()
+        return CopiedBoxes(list(frames), dropped, lost)
+
+    def _bytes_read(self) -> float:
+        return self._cursor.reader.stats().get("bytes_read", 0)
 
     def _checked_draw(
         self, arrival: Arrival, boxes: Sequence[Box]
     ) -> tuple[Draw | None, list[Frame | Dropped]]:
         """Return the ranges that are safe to use, and the weights that were read to decide."""
-        records = [record for record in self._weights if record in arrival.offers()]
+        records = [record for record in self._weight_records if record in arrival.offers()]
         if self._draw is None or not records or not boxes:
             return self._draw, []
         try:
@@ -238,75 +255,76 @@ class TransformActor:
             return None, []
         return chains.except_unequal(self._draw, weights), weights
 
-    def _make(
-        self,
-        iteration: int,
-        copied: CopiedBoxes,
-        shards: Mapping[int, int],
-        held_out: bool,
-        told: dict[str, Any],
-        slots: int,
+    # ------------------------------------------------------------ computing
+
+    def _make_samples(
+        self, copied: CopiedBoxes, request: TransformRequest, result: TransformResult
     ) -> tuple[Any, ...]:
-        """Apply the chain, and return the result metadata and the samples by shard."""
+        """Apply the chain, fill in `result`, and return the values of `transform`."""
         began = time.monotonic()
-        receipt = {
-            **told,
-            "made": [],
-            "dropped": [*copied.dropped],
-            "lost": copied.lost,
-            "moments": {},
-        }
-        packs: packing.Packs = [[] for _ in range(self._shards + 1)]
-        kept = 0
+        result.dropped += copied.dropped
+        result.lost = copied.lost
+        packs: Packs = [[] for _ in range(self._shards + 1)]
         copied.frames.reverse()
-        while copied.frames:  # a frame's memory is free for the result of the next one
-            frame = copied.frames.pop()
-            made = frame if isinstance(frame, Dropped) else self._prepare(frame, seed=self._seed)
-            if isinstance(made, Dropped):
-                receipt["dropped"].append(made)
+        while copied.frames:
+            frame = copied.frames.pop()  # frees its memory for the result of the next one
+            if isinstance(frame, Dropped):
+                result.dropped.append(frame)
                 continue
-            receipt["made"].append(made.key)
-            if isinstance(made, Frame):  # the driver completes it; see `ordered`
+            made = self._apply_chain(frame, seed=self._seed)
+            if isinstance(made, Dropped):
+                result.dropped.append(made)
+                continue
+            key = made.key
+            result.made.append(key)
+            if isinstance(made, Frame):  # the driver adds it to its time window; see `ordered`
                 packs[-1].append(made)
                 continue
-            kept += sum(a.nbytes for a in made.arrays.values())
-            if self._normaliser is not None and not held_out:
-                receipt["moments"][made.key] = chains.measure(self._chain, self._normaliser, made)
-            packs[self._shards if held_out else shards[made.box.index]].append(made)
-        result = packing.pack(receipt, packs, slots, self._measured_here)
-        receipt |= {"compute_s": time.monotonic() - began, "kept": kept}
-        receipt["stats"] = dict(self._cursor.reader.stats())
-        return result
+            result.kept_bytes += sum(array.nbytes for array in made.arrays.values())
+            if request.held_out:
+                packs[-1].append(made)
+                continue
+            if self._normaliser is not None:
+                result.moments[key] = chains.measure(self._chain, self._normaliser, made)
+            packs[request.shards[made.box.index]].append(made)
+        values = packing.pack(result, packs, request.slots, self._needs_moments)
+        result.compute_s = time.monotonic() - began
+        return values
 
-    def _measured_here(self, name: str, array: Array) -> bool:
+    def _needs_moments(self, name: str, array: Array) -> bool:
         """Return whether the driver needs an array's moments to measure its time windows."""
-        names = self._windowed if name.startswith(STACKED) else self._windowed & {name}
-        return any(by_channel(self._normaliser, one, array.ndim) for one in names)
+        outputs = self._window_outputs
+        if not name.startswith(STACKED):  # a stacked array can become part of any output
+            outputs = outputs & {name}
+        return any(by_channel(self._normaliser, output, array.ndim) for output in outputs)
 
 
 def merge_iteration(
-    frames: Sequence[Frame | Dropped], partners: Sequence[Frame | Dropped]
+    frames: Sequence[Frame | Dropped], secondary: Sequence[Frame | Dropped]
 ) -> list[Frame | Dropped]:
     """Apply `merge_frames` to all boxes of an iteration, in linear time."""
     by_box: dict[int, list[Frame | Dropped]] = {}
-    for partner in partners:
-        by_box.setdefault(partner.key.box, []).append(partner)
+    for other in secondary:
+        by_box.setdefault(other.key.box, []).append(other)
     return [merge_frames(frame, by_box.get(frame.key.box, ())) for frame in frames]
 
 
-def merge_frames(frame: Frame | Dropped, partners: Sequence[Frame | Dropped]) -> Frame | Dropped:
-    """Add the secondary streams' records to a frame. Its own records take precedence."""
+def merge_frames(frame: Frame | Dropped, secondary: Sequence[Frame | Dropped]) -> Frame | Dropped:
+    """Add the records of the secondary frames of the same box. The frame's own take precedence.
+
+    The result is `Dropped` if the frame or any of those secondary frames is.
+    """
     if isinstance(frame, Dropped):
         return frame
-    for partner in partners:
-        if isinstance(partner, Dropped):
-            if partner.key.box == frame.box.index:
-                return dataclasses.replace(partner, key=frame.key)
-        elif partner.box.index == frame.box.index:
-            frame = dataclasses.replace(
-                frame,
-                arrays={**partner.arrays, **frame.arrays},
-                units={**partner.units, **frame.units},
-                particles={**partner.particles, **frame.particles},
-            )
+    for other in secondary:
+        if other.key.box != frame.box.index:
+            continue
+        if isinstance(other, Dropped):
+            return dataclasses.replace(other, key=frame.key)
+        frame = dataclasses.replace(
+            frame,
+            arrays={**other.arrays, **frame.arrays},
+            units={**other.units, **frame.units},
+            particles={**other.particles, **frame.particles},
+        )
     return frame

@@ -14,64 +14,84 @@ from workflow import stored
 from workflow.errors import PayloadLost
 from workflow.ingest import chain as chains
 from workflow.ingest import packing
+from workflow.ingest.messages import Packs, SampleResult
 from workflow.protocols import Normaliser, Transform
 from workflow.types import Array, Dropped, Frame, Sample
 
 
 class WindowActor:
-    """Turns frames that hold a complete time window into samples."""
+    """Turns frames that hold a complete time window into samples.
+
+    Args:
+        chain: The transforms, in order.
+        normaliser: Measures the training samples, if given.
+        seed: The seed of the run.
+        shards: Number of replay shards.
+    """
 
     def __init__(
         self, *, chain: Sequence[Transform], normaliser: Normaliser | None, seed: int, shards: int
     ) -> None:
-        self._chain = copy.deepcopy(tuple(chain))
-        self._normaliser, self._seed, self._shards = normaliser, seed, shards
+        self._chain = copy.deepcopy(tuple(chain))  # transforms may be stateful
+        self._normaliser = normaliser
+        self._seed = seed
+        self._shards = shards
 
     def complete(
         self, frames: Sequence[Frame], shards: Mapping[int, int], held_out: bool
     ) -> tuple[Any, ...]:
-        """Return the result of `packing.pack`, with one slot per frame.
+        """Apply the stages after the time window.
 
-        Frames that were lost with their machine are in neither "made" nor "dropped".
+        Args:
+            frames: Results of `chain.add_to_window`.
+            shards: The replay shard of each box, by index.
+            held_out: Whether the samples are for validation, and therefore not measured.
+
+        Returns:
+            A `SampleResult`, then the payloads of `packing.pack` with one slot per frame. A frame
+            that was lost with its machine is neither made nor dropped.
         """
         began = time.monotonic()
-        receipt: dict[str, Any] = {"made": [], "dropped": [], "moments": {}, "kept": 0}
-        packs: packing.Packs = [[] for _ in range(self._shards + 1)]
+        result = SampleResult()
+        packs: Packs = [[] for _ in range(self._shards + 1)]
         for frame in frames:
             try:
-                given = frame
-                if chains.needs_values(self._chain, self._normaliser, frame):
-                    given = replace(frame, arrays=stored.fetched(frame.arrays))
-                made = chains.complete(self._chain, given, seed=self._seed)
+                fetched = self._with_needed_values(frame)
+                made = chains.complete(self._chain, fetched, seed=self._seed)
                 if isinstance(made, Sample) and self._normaliser is not None and not held_out:
-                    moments = chains.measure(self._chain, self._normaliser, made)
-                    receipt["moments"][made.key] = moments
+                    result.moments[made.key] = chains.measure(self._chain, self._normaliser, made)
             except PayloadLost:
                 continue
             if isinstance(made, Dropped):
-                receipt["dropped"].append(made)
+                result.dropped.append(made)
                 continue
-            receipt["made"].append(made.key)
-            receipt["kept"] += sum(array.nbytes for array in made.arrays.values())
-            shared = made if given is frame else _sharing(made, frame, given)
-            packs[shards[made.box.index]].append(shared)
-        receipt["compute_s"] = time.monotonic() - began
-        return packing.pack(receipt, packs, len(frames))
+            result.made.append(made.key)
+            result.kept_bytes += sum(array.nbytes for array in made.arrays.values())
+            if fetched is not frame:
+                made = _share_unchanged(made, frame, fetched)
+            packs[shards[made.box.index]].append(made)
+        result.compute_s = time.monotonic() - began
+        return packing.pack(result, packs, len(frames))
+
+    def _with_needed_values(self, frame: Frame) -> Frame:
+        if chains.needs_values(self._chain, self._normaliser, frame):
+            return replace(frame, arrays=stored.fetched(frame.arrays))
+        return frame
 
 
-def _sharing(sample: Sample, frame: Frame, values: Frame) -> Sample:
+def _share_unchanged(sample: Sample, frame: Frame, fetched: Frame) -> Sample:
     """Refer to a frame's stored arrays wherever the stages kept them or only appended channels."""
     arrays: dict[str, Array] = dict(sample.arrays)
     for name, new in sample.arrays.items():
         if not stored.is_stored(frame.arrays.get(name)):
             continue
-        old = values.arrays[name]
+        old = fetched.arrays[name]
         if new.ndim and new.dtype == old.dtype and _same_bits(new[: len(old)], old):
-            rest = [new[len(old) :].copy()] if len(new) > len(old) else []
-            arrays[name] = stored.concatenate([frame.arrays[name], *rest])
+            appended = [new[len(old) :].copy()] if len(new) > len(old) else []
+            arrays[name] = stored.concatenate([frame.arrays[name], *appended])
     return replace(sample, arrays=arrays)
 
 
-def _same_bits(one: Array, other: Array) -> bool:
-    bits = f"u{one.itemsize}"
-    return np.array_equal(one.view(bits), other.view(bits))
+def _same_bits(first: Array, second: Array) -> bool:
+    bits = f"u{first.itemsize}"
+    return np.array_equal(first.view(bits), second.view(bits))

@@ -54,7 +54,7 @@ def test_the_only_transform_may_die_long_after_the_stream_was_opened(run_light, 
         if advanced and not struck:  # one turn later, so the run has seen the new time
             (reader,) = run.intake.readers.values()
             struck.append(os.kill(reader.node.pid, signal.SIGKILL))
-        elif run.intake.under_way.begun and not advanced:
+        elif run.intake.in_flight.begun and not advanced:
             offset_s = run.config.source.stream.open_deadline_s + 1
             advanced.append(ShiftedClock(offset_s).install(monkeypatch, type(run.epochs)))
 

@@ -18,7 +18,7 @@ def test_an_actor_that_comes_gets_boxes_and_one_that_leaves_hands_its_own_over(r
             come.append(intake.iterations)
             intake.admit("transform-2")
         newcomer = intake.readers.get("transform-2")
-        if not gone and newcomer is not None and newcomer.level:
+        if not gone and newcomer is not None and newcomer.in_sync:
             gone.append(intake.iterations)
             intake.dismiss("transform-0")
         if newcomer is not None and newcomer.call is not None and newcomer.call.method == "start":

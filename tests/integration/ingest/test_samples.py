@@ -18,6 +18,7 @@ from workflow import streams
 from workflow.errors import DataError
 from workflow.evaluation.evaluate import read_frames
 from workflow.ingest import chain as chains
+from workflow.ingest.messages import TransformRequest
 from workflow.ingest.tiles import tiled
 from workflow.ingest.transform_actor import TransformActor
 from workflow.streams.memory import MemoryStream
@@ -92,8 +93,10 @@ def samples(path, chain, tiles=None, actors=1):
             tiles=tiles,
         )
         actor.open("s", None)
-        boxes = actor.look()["boxes"]
-        made += actor.take(0, boxes[i::actors], dict.fromkeys(range(len(boxes)), 0), False)[1]
+        boxes = actor.poll().iteration.boxes
+        shards = dict.fromkeys(range(len(boxes)), 0)
+        request = TransformRequest(iteration=0, boxes=boxes[i::actors], shards=shards)
+        made += actor.transform(request)[1]
         actor.close()
     return sorted(made, key=lambda sample: sample.key)
 

@@ -6,6 +6,7 @@ import pytest
 
 import billow
 from tests.support.foreign_series import config_for
+from workflow.ingest.messages import IterationInfo
 from workflow.ingest.reconcile import ArrivalOrder
 from workflow.state.ledger import Ledger
 
@@ -76,6 +77,15 @@ def test_missed_steps_of_a_live_stream_are_counted_once():
     order = ArrivalOrder("s", ledger, foreign=True)
     order.unreadable(1)  # step 2, the first after joining
     for step in (3, 4, 7):
-        order.report({"iteration": step, "boxes": [box], "position": step, "steps": [step]})
+        info = IterationInfo(
+            number=step,
+            time_s=0,
+            boxes=[box],
+            records=(),
+            size_bytes=0,
+            position=step,
+            steps=[step],
+        )
+        order.report(info)
     fates = ledger.balance().fates
     assert (fates["before_join"], fates["lost"]) == (2, 3)

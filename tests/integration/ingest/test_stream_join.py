@@ -85,22 +85,22 @@ class Rig:
             shards=config.parts,
             held_out_every=5,
             open_deadline_s=60,
-            sign_of_life=source.sign_of_life,
-            partners=nodes.partners(),
+            describe_producer=source.sign_of_life,
+            secondary_streams=nodes.partners(),
         )
         source.start()
-        intake.join(source.name)
+        intake.begin_stream(source.name)
         ends = time.monotonic() + stream_kit.PATIENCE_S * 2
         while not intake.over():
             assert time.monotonic() < ends, self.story()
             if intake.contact is None and (found := source.look()[0]) is not None:
-                intake.reach(found)
+                intake.set_contact(found)
             intake.turn()
             self.inbox.turn(0.05)
             intake.watch()
             on_turn(intake)
             self._take()
-        self.counts = intake.matching.counts()["radiation"]
+        self.counts = intake.stream_join.counts()["radiation"]
         for call in intake.leave().values():
             self.host.wait([call], 5)
         self.host.close()
@@ -182,7 +182,7 @@ def test_two_streams_opened_in_turn_are_matched_by_iteration(
     rig, balance = run(folder, *options.split(), "--particles", particles, "--radiation", radiation)
     has, lights = kit.numbers(particles), kit.numbers(radiation)
     assert_samples(rig, has & lights, wanted)
-    assert rig.intake.standing.state is StreamState.ENDED
+    assert rig.intake.status.state is StreamState.ENDED
     assert balance.fates["lost"] == 0
     assert balance.fates["dropped"] == 2 * len(has - lights)
     assert all("'radiation'" in reason for reason in balance.reasons if "dropped" in reason)
@@ -192,7 +192,7 @@ def test_two_streams_opened_in_turn_are_matched_by_iteration(
 @pytest.mark.slow
 def test_a_simulation_that_dies_is_lost_on_both_streams(tmp_path, wanted):
     rig, balance = run(tmp_path / "run", "--die", 32)
-    assert rig.intake.standing.state is StreamState.PRODUCER_LOST
+    assert rig.intake.status.state is StreamState.PRODUCER_LOST
     assert set(rig.samples) <= {(i, box) for i in range(2, 31, 2) for box in (0, 1)}
     assert len(rig.samples) >= 2 * 12  # the engine loses what it had not handed over yet
     assert balance.fates["lost"] + balance.fates["dropped"] <= 2 * 3
@@ -202,11 +202,11 @@ def test_a_simulation_that_dies_is_lost_on_both_streams(tmp_path, wanted):
 def test_a_stream_that_breaks_alone_is_told_and_the_other_goes_on(tmp_path, wanted):
     radiation = ["--streams", "radiation", "--die", 32]  # a process of its own, which dies
     rig, balance = run(tmp_path / "run", "--streams", "particles", beside=radiation)
-    assert rig.intake.standing.state is StreamState.ENDED
+    assert rig.intake.status.state is StreamState.ENDED
     assert rig.intake.iterations == 30
     assert len(rig.samples) + balance.fates["dropped"] == 60
     assert balance.fates["dropped"] >= 2 * 15
-    assert "secondary stream 'radiation' was lost after iteration" in rig.intake.matching.lost()
+    assert "secondary stream 'radiation' was lost after iteration" in rig.intake.stream_join.lost()
 
 
 @pytest.mark.slow
@@ -218,16 +218,16 @@ def test_a_partners_reader_that_is_gone_is_replaced_and_nothing_stands_still(
     struck = []
 
     def strike(intake):
-        (partner,) = intake.matching.partners
-        if partner.at >= 10 and not struck:
+        (partner,) = intake.stream_join.streams
+        if partner.newest >= 10 and not struck:
             struck.append(partner.node.pid)
             os.kill(partner.node.pid, number)
 
     rig, balance = run(tmp_path / "run", "--pace", 0.4, on_turn=strike, silent_s=3)
     assert struck
-    assert rig.intake.standing.state is StreamState.ENDED
+    assert rig.intake.status.state is StreamState.ENDED
     assert rig.intake.iterations == 30
     assert len(rig.samples) + balance.fates["dropped"] == 60
     assert rig.counts["matched"] > 5  # it matched again after the strike
-    assert rig.intake.matching.partners[0].at == 60
+    assert rig.intake.stream_join.streams[0].newest == 60
     assert_samples(rig, {i for i, _ in rig.samples}, wanted)

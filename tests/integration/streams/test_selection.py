@@ -14,6 +14,7 @@ from transforms.select import Boxes
 from transforms.subsample import Subsample
 from workflow import streams
 from workflow.errors import StreamBroken
+from workflow.ingest.messages import TransformRequest
 from workflow.ingest.transform_actor import TransformActor
 from workflow.streams.tuning import _sockets
 from workflow.types import StreamState
@@ -85,11 +86,11 @@ def test_an_actor_has_only_what_it_learns_from_sent(tmp_path, start, received):
     for dealt, read in ((4, PUBLISHED // 2 // 10), (0, 0)):
         before = received()
         writer.next()
-        seen = kit.wait_for(lambda: (s := node.look()) and "iteration" in s and s, "iteration")
-        receipt, samples, _ = node.take(
-            seen["iteration"], seen["boxes"][:dealt], dict.fromkeys(range(4), 0), False
-        )
-        assert (seen["bytes"], receipt["bytes"]) == (PUBLISHED, read)
+        info = kit.wait_for(lambda: (polled := node.poll()) and polled.iteration, "iteration")
+        shards = dict.fromkeys(range(4), 0)
+        request = TransformRequest(iteration=info.number, boxes=info.boxes[:dealt], shards=shards)
+        result, samples, _ = node.transform(request)
+        assert (info.size_bytes, result.read_bytes) == (PUBLISHED, read)
         assert read <= received() - before < read + METADATA
         assert [s.arrays["particles"].shape for s in samples] == [(2000, 3)] * (2 if dealt else 0)
     node.close()

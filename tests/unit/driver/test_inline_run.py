@@ -10,6 +10,7 @@ import pytest
 from producers.khi import KelvinHelmholtz
 from producers.settings import Start
 from workflow.errors import ConfigError
+from workflow.ingest.messages import IterationInfo
 from workflow.state.ledger import BoxOutcome
 from workflow.types import Box, Key
 
@@ -246,10 +247,12 @@ def test_boxes_that_were_dealt_when_the_run_was_stopped_are_counted_unread(run_s
     box, key = Box(index=0, offset=(0, 0), extent=(1, 1)), Key("khi", 10**6, 0)
 
     def deal(run):
-        under_way = run.intake.under_way
-        if run.training.steps == 2 and under_way.is_new(key.iteration):
-            seen = {"iteration": key.iteration, "boxes": [box], "time_s": 0, "bytes": 0}
-            under_way.deal({**seen, "offers": ()}, {"transform-0": None})
+        in_flight = run.intake.in_flight
+        if run.training.steps == 2 and in_flight.is_new(key.iteration):
+            info = IterationInfo(
+                number=key.iteration, time_s=0, boxes=[box], records=(), size_bytes=0
+            )
+            in_flight.assign(info, {"transform-0": None})
 
     stopped = run_small("limits.max_steps=2", inline=True, on_turn=deal)
     assert stopped.run.ledger.entries[key].fates[0][0] is BoxOutcome.UNREAD

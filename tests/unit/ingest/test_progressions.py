@@ -5,6 +5,7 @@ import pickle
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from workflow.ingest.messages import IterationInfo
 from workflow.ingest.reconcile import ArrivalOrder
 from workflow.state.ledger import Ledger
 from workflow.utils.progressions import Progressions
@@ -25,6 +26,7 @@ def test_it_equals_a_dict(steps):
 def test_the_order_of_a_regular_stream_takes_constant_space():
     order = ArrivalOrder("s", Ledger(), foreign=True)
     for i in range(2000):
-        assert order.report({"iteration": 10 * i, "boxes": [], "steps": [i]}) == i
+        info = IterationInfo(number=10 * i, time_s=0, boxes=[], records=(), size_bytes=0, steps=[i])
+        assert order.report(info) == i
         order.assigned(10 * i)
     assert len(pickle.dumps({**vars(order), "_ledger": None})) < 1000

@@ -1,4 +1,4 @@
-"""What a partner's reader hands out of an iteration that its stream lost in the middle."""
+"""What a secondary stream's reader supplies of an iteration that broke during its transfer."""
 
 from transforms.spectrum import LogSpectrum
 from workflow.errors import StreamBroken
@@ -45,8 +45,8 @@ def test_boxes_of_an_iteration_that_broke_while_it_was_copied_are_dropped_with_t
     chain = [LogSpectrum(frequencies=4)]
     node = SecondaryStreamActor(name="p", make_reader=lambda *_: Breaks(), chain=chain, window=2)
     node.open("radiation", Contact(path="memory"))
-    assert node.look(False)["iteration"] == 30
-    node.look(True)  # the main stream has yet to come to it: it is copied out
-    _, rows = node.hand_out(30, ("e/momentum",), len(BOXES), [BOXES])
-    assert [type(row) for row in rows] == [Dropped, Dropped]
-    assert all("producer died" in row.reason for row in rows)
+    assert node.poll(False).iteration.number == 30
+    node.poll(True)  # the main stream has not reached it, so it is buffered
+    _, frames = node.read_boxes(30, ("e/momentum",), len(BOXES), [BOXES])
+    assert [type(frame) for frame in frames] == [Dropped, Dropped]
+    assert all("producer died" in frame.reason for frame in frames)

@@ -1,0 +1,94 @@
+"""Assemble the part of a run that turns frames into samples."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+
+from workflow.driver.factory import ActorFactory, stores_frames
+from workflow.driver.plan import Plan
+from workflow.driver.sources import MemberSource, Source
+from workflow.ingest import chain as chains
+from workflow.ingest import packing
+from workflow.ingest.coordinator import IngestCoordinator
+from workflow.ingest.members import MemberIngest
+from workflow.ingest.ordered import OrderedStages
+from workflow.runtime.dispatcher import DriverContext
+from workflow.transform_abilities import NormalisesByChannel, supports
+
+
+def build_ingest(
+    driver: DriverContext, plan: Plan, source: Source, actors: ActorFactory, *, inline: bool
+) -> IngestCoordinator:
+    """Return the coordinator of the transform actors. They start with its `begin_stream`.
+
+    Args:
+        driver: The run's shared services.
+        plan: The run's config and plug-ins.
+        source: The origin of the stream. It must have been started.
+        actors: Starts the actors.
+        inline: Whether all actors run in the driver's thread.
+    """
+    config = plan.config
+    count = _count_actors(plan, source, inline=inline)
+    coordinator: Callable[..., IngestCoordinator]
+    if isinstance(source, MemberSource) and source.stream is not None:
+        coordinator = partial(
+            MemberIngest,
+            start=actors.member_transform,
+            merged=source.stream,
+            source=config.source,
+            inline=inline,
+        )
+    else:
+        coordinator = partial(IngestCoordinator, start=actors.transform)
+    return coordinator(
+        driver,
+        transforms=config.transforms.model_copy(update={"count": count}),
+        assignment=plan.assignment,
+        live=source.live,
+        silence_s=config.source.stream.silence_s,
+        shards=config.parts,
+        held_out_every=config.held_out.every,
+        open_deadline_s=config.source.stream.open_deadline_s,
+        describe_producer=source.sign_of_life,
+        secondary_streams=actors.partners(),
+        foreign=config.source.contact is not None,
+        ordered=_ordered_stages(driver, plan, actors=count),
+        stores_frames=stores_frames(plan),
+        sample_bytes=packing.sample_bytes(plan.chain),
+    )
+
+
+def _count_actors(plan: Plan, source: Source, *, inline: bool) -> int:
+    if isinstance(source, MemberSource) and source.stream is not None:
+        return 1 if inline else source.stream.actors(plan.config)
+    if inline and source.live and plan.producer is None:
+        return 1  # a writer admits a second reader at its next step, which waits for the first
+    return plan.config.transforms.count
+
+
+def _ordered_stages(driver: DriverContext, plan: Plan, *, actors: int) -> OrderedStages | None:
+    if chains.time_windows(plan.chain) is None:
+        return None
+    return OrderedStages(
+        driver,
+        plan.chain,
+        plan.normaliser,
+        seed=plan.config.seed,
+        shards=plan.config.parts,
+        actors=actors,
+        timeout_s=plan.config.transforms.silent_s,
+        no_masks=_why_no_masks(plan),
+    )
+
+
+def _why_no_masks(plan: Plan) -> str:
+    """Return why a run must drop the frames that have invalid cells, or ""."""
+    if plan.config.learners.stages is not None:
+        return "learners.stages cannot mask them"
+    if chains.is_ragged(plan.chain):
+        return "a model with 'collate' cannot mask them"
+    if plan.normaliser is not None and not supports(plan.normaliser, NormalisesByChannel):
+        return "only the default normaliser can mask them"
+    return ""

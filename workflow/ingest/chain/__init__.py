@@ -1,0 +1,77 @@
+"""Describe, validate and apply a chain of transforms.
+
+A chain is a sequence of `workflow.protocols.Transform` stages in config order. Their optional
+members are the protocols of `workflow.transform_abilities`.
+
+    description   the records that a chain reads, the arrays that it makes, and its time window
+    checks        errors in a chain, found before any frame is read
+    sampling      random generators, and the particles to read
+    apply         from a frame to a sample
+"""
+
+from workflow.ingest.chain.apply import (
+    add_to_window,
+    complete,
+    finish,
+    has_static,
+    measure,
+    needs_values,
+    prepare,
+    run,
+    stacked,
+)
+from workflow.ingest.chain.checks import check
+from workflow.ingest.chain.description import (
+    after_window,
+    field_arrays,
+    history_length,
+    is_ragged,
+    keeps_references,
+    missing_records,
+    offered_records,
+    output_shapes,
+    partial_reads,
+    records_to_read,
+    required_records,
+    selects_box,
+    shapes_match,
+    stacks_first,
+    time_windows,
+)
+from workflow.ingest.chain.field_check import FieldCheck, with_field_check
+from workflow.ingest.chain.sampling import draw_ranges, except_unequal, frame_rng
+from workflow.transform_abilities import Shape
+
+__all__ = [
+    "FieldCheck",
+    "Shape",
+    "add_to_window",
+    "after_window",
+    "check",
+    "complete",
+    "draw_ranges",
+    "except_unequal",
+    "field_arrays",
+    "finish",
+    "frame_rng",
+    "has_static",
+    "history_length",
+    "is_ragged",
+    "keeps_references",
+    "measure",
+    "missing_records",
+    "needs_values",
+    "offered_records",
+    "output_shapes",
+    "partial_reads",
+    "prepare",
+    "records_to_read",
+    "required_records",
+    "run",
+    "selects_box",
+    "shapes_match",
+    "stacked",
+    "stacks_first",
+    "time_windows",
+    "with_field_check",
+]

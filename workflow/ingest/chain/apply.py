@@ -1,0 +1,325 @@
+"""Apply a chain to a frame.
+
+`run` applies the whole chain. A training run splits it at the time window, which needs all frames
+in stream order (see `workflow.ingest.ordered`):
+
+    the chain has                  transform actor   driver          driver or window actor
+    no time window                 prepare
+    a window that `stacks_first`   stacked           add_to_window   complete
+    any other window               prepare           finish
+
+A bad frame must not end the run, so a ValueError (including DataError) or ArithmeticError in a
+stage drops the frame. ConfigError and all other exceptions propagate. NumPy's warnings are off,
+because non-finite outputs are detected and dropped.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import replace
+
+import numpy as np
+from numpy.typing import DTypeLike
+
+from workflow import ragged, stored
+from workflow import transform_abilities as abilities
+from workflow.errors import ConfigError
+from workflow.ingest.chain.description import (
+    after_window,
+    field_arrays,
+    is_available,
+    is_ragged,
+    keeps_references,
+    mandatory_records,
+    output_shapes,
+    shapes_match,
+    stage_name,
+    window_index,
+)
+from workflow.ingest.chain.field_check import FieldCheck
+from workflow.ingest.chain.sampling import frame_rng
+from workflow.protocols import Normaliser, Transform
+from workflow.recipes import by_channel
+from workflow.transform_abilities import (
+    InspectsFrames,
+    NormalisesByChannel,
+    ReadsOnlyNeeds,
+    StacksFrames,
+    supports,
+)
+from workflow.types import Array, Dropped, Frame, Sample
+from workflow.utils.tracebacks import describe_error
+from workflow.windows import STACKED
+from workflow.windows.steps import INPUT, TARGET
+
+log = logging.getLogger(__name__)
+
+MAX_REASON = 300  # characters of an error message that the ledger stores
+WINDOW_RNG = "time window"  # seeds the generator of the stages from the time window on
+
+
+def run(chain: Sequence[Transform], frame: Frame, *, seed: int) -> Sample | Dropped:
+    """Apply a chain to one frame. The result does not depend on which actor computes it.
+
+    Args:
+        chain: The transforms, in order.
+        frame: One box of one iteration.
+        seed: The seed of the run.
+
+    Returns:
+        A sample, or Dropped with the stage and the reason. Its arrays are float32, except for
+        float64 fields and the integers of a ragged chain.
+    """
+    prepared = prepare(chain, frame, seed=seed)
+    if isinstance(prepared, Frame):
+        return finish(chain, prepared, seed=seed)
+    return prepared
+
+
+@np.errstate(all="ignore")
+def prepare(chain: Sequence[Transform], frame: Frame, *, seed: int) -> Sample | Frame | Dropped:
+    """Apply the stages before a time window, and return a frame for `finish`.
+
+    A chain without a time window is applied in full and gives a sample.
+    """
+    index = window_index(chain)
+    fields = field_arrays(chain)
+    prepared = _apply_stages(chain[:index], frame, fields, seed)
+    if isinstance(prepared, Dropped):
+        return prepared
+    if index == len(chain):
+        return _to_sample(chain, frame, prepared, fields)
+    arrays = _copy_needed(chain, chain[index:], prepared)
+    return replace(prepared, arrays=arrays, member=frame.member)
+
+
+@np.errstate(all="ignore")
+def finish(chain: Sequence[Transform], frame: Frame, *, seed: int) -> Sample | Dropped:
+    """Apply the time window and the stages after it. Frames must come in stream order."""
+    return _apply_last(chain, chain[window_index(chain) :], frame, seed)
+
+
+@np.errstate(all="ignore")
+def stacked(chain: Sequence[Transform], frame: Frame, *, seed: int) -> Frame | Dropped:
+    """Like `prepare`, for a chain that `stacks_first`. The result is for `add_to_window`."""
+    index = window_index(chain)
+    window = chain[index]
+    fields = field_arrays(chain)
+    prepared = _apply_stages(chain[:index], frame, fields, seed)
+    if isinstance(prepared, Frame) and supports(window, InspectsFrames):
+        prepared = _guarded(window, prepared, window.inspect)
+    if isinstance(prepared, Dropped):
+        return prepared
+
+    if isinstance(window, FieldCheck):  # convert and check here: the driver may not see the values
+        sample = _to_sample(chain, frame, prepared, fields)
+        if isinstance(sample, Dropped):
+            return sample
+        return replace(prepared, arrays=sample.arrays, member=frame.member)
+
+    # The stacked records are passed on a second time if a later stage might use them undeclared.
+    later = chain[index + 1 :]
+    declared = all(supports(stage, ReadsOnlyNeeds) and stage.reads_only_needs for stage in later)
+    arrays = _copy_needed(chain, later if declared else chain[index:], prepared)
+
+    def stack(prepared: Frame) -> Frame:
+        assert supports(window, StacksFrames)
+        return replace(prepared, arrays={**arrays, **window.stack(prepared)}, member=frame.member)
+
+    return _guarded(window, prepared, stack)
+
+
+def add_to_window(chain: Sequence[Transform], frame: Frame, *, seed: int) -> Frame | Dropped:
+    """Apply only the time window to a `stacked` frame. Frames must come in stream order."""
+    window = chain[window_index(chain)]
+    return _apply_stages([window], frame, field_arrays(chain), seed, WINDOW_RNG)
+
+
+@np.errstate(all="ignore")
+def complete(chain: Sequence[Transform], frame: Frame, *, seed: int) -> Sample | Dropped:
+    """Apply the stages after the time window to the result of `add_to_window`."""
+    return _apply_last(chain, after_window(chain), frame, seed)
+
+
+def needs_values(chain: Sequence[Transform], normaliser: Normaliser | None, frame: Frame) -> bool:
+    """Return whether completing and measuring a frame takes the values of its stored arrays."""
+    arrays = {name: array for name, array in frame.arrays.items() if stored.is_stored(array)}
+    if not arrays:
+        return False
+    if not keeps_references(chain):
+        return True
+    for name, array in arrays.items():
+        is_exact_field = array.dtype == np.float64 and name in field_arrays(chain)
+        if array.dtype != np.float32 and not is_exact_field:
+            return True  # it must be converted
+        if normaliser is not None and not by_channel(normaliser, name, array.ndim):
+            return True  # the moments of its pieces do not suffice
+    return False
+
+
+def measure(
+    chain: Sequence[Transform], normaliser: Normaliser, sample: Sample
+) -> Mapping[str, Array]:
+    """Return the moments of one of a chain's samples.
+
+    Raises:
+        ConfigError: The sample has invalid cells, which the normaliser cannot skip.
+    """
+    if sample.masked and not supports(normaliser, NormalisesByChannel):
+        for name in (INPUT, TARGET):
+            if name in sample.arrays and stored.count_non_finite(sample.arrays[name]):
+                raise ConfigError(
+                    f"'{name}' has invalid cells, which {type(normaliser).__name__} cannot skip. "
+                    "Use the default normaliser, or fill them in a transform."
+                )
+    return normaliser.measure(ragged.measurable(sample) if is_ragged(chain) else sample)
+
+
+def has_static(stage: Transform, frame: Frame) -> bool:
+    """Return whether a frame has a record that the stage keeps for later outputs."""
+    return any(_has_record(frame, record) for record in abilities.static_records(stage))
+
+
+# ---------------------------------------------------------------- stages
+
+
+def _apply_last(
+    chain: Sequence[Transform], stages: Sequence[Transform], frame: Frame, seed: int
+) -> Sample | Dropped:
+    """Apply the last `stages` of a chain that has a time window, and make the sample."""
+    fields = field_arrays(chain)
+    result = _apply_stages(stages, frame, fields, seed, WINDOW_RNG)
+    if isinstance(result, Dropped):
+        return result
+    return _to_sample(chain, frame, result, fields)
+
+
+def _apply_stages(
+    stages: Sequence[Transform], frame: Frame, fields: Collection[str], seed: int, purpose: str = ""
+) -> Frame | Dropped:
+    """Apply consecutive stages, which share one generator, and check the outputs of each."""
+    if not stages:
+        return frame
+    rng = frame_rng(seed, frame.key, before=purpose)
+    for stage in stages:
+        result = _guarded(stage, frame, stage.apply, rng)
+        if isinstance(result, Dropped):
+            return result
+        defect = _output_defect(stage, result, fields)
+        if defect:
+            return Dropped(key=result.key, by=stage_name(stage), reason=defect)
+        frame = result
+    return frame
+
+
+def _guarded(
+    stage: Transform, frame: Frame, method: Callable[..., Frame | Dropped], *arguments: object
+) -> Frame | Dropped:
+    """Call a stage's method on a frame. Drop the frame if it lacks a record or causes an error."""
+    is_stacked = any(name.startswith(STACKED) for name in frame.arrays)  # and checked before that
+    if not is_stacked and not has_static(stage, frame):
+        for record in mandatory_records(stage):
+            if not _has_record(frame, record):
+                return Dropped(key=frame.key, by=stage_name(stage), reason=f"missing: {record}")
+    try:
+        return method(frame, *arguments)
+    except ConfigError:
+        raise
+    except (ValueError, ArithmeticError) as e:  # DataError is a ValueError
+        reason = f"{type(e).__name__}: {e}"[:MAX_REASON]
+        log.warning("%s: frame dropped by %s: %s", frame.key, stage_name(stage), describe_error(e))
+        return Dropped(key=frame.key, by=stage_name(stage), reason=reason)
+
+
+def _has_record(frame: Frame, record: str) -> bool:
+    return record in frame.arrays or any(path.startswith(record + "/") for path in frame.arrays)
+
+
+def _output_defect(stage: Transform, frame: Frame, fields: Collection[str]) -> str:
+    """Describe an output that is missing, of the wrong shape or non-finite, or return ""."""
+    for name, shape in stage.makes().items():
+        array = frame.arrays.get(name)
+        if array is None:
+            return f"did not produce '{name}'"
+        if not shapes_match(array.shape, shape):
+            return f"'{name}': expected shape {shape}, got {array.shape}"
+        if name in fields:
+            continue  # NaN marks their invalid cells
+        non_finite = stored.count_non_finite(array)
+        if non_finite:
+            return f"non-finite: {non_finite} of {array.size} values of '{name}'"
+    return ""
+
+
+def _copy_needed(
+    chain: Sequence[Transform], later: Sequence[Transform], frame: Frame
+) -> dict[str, Array]:
+    """Return copies of the arrays that the sample or the `later` stages need."""
+    needed = set(output_shapes(chain))
+    for stage in later:
+        needed.update(stage.needs(), abilities.optional_records(stage))
+    return {
+        path: np.array(array) for path, array in frame.arrays.items() if is_available(path, needed)
+    }
+
+
+# ---------------------------------------------------------------- samples
+
+
+def _to_sample(
+    chain: Sequence[Transform], original: Frame, result: Frame, fields: Collection[str]
+) -> Sample | Dropped:
+    """Copy the output arrays, so that a small sample does not keep a large frame alive.
+
+    Args:
+        chain: The transforms, in order.
+        original: The frame that the stages received. It gives the sample its key and its box.
+        result: The frame that the last stage returned.
+        fields: The names of the arrays that hold fields.
+    """
+    keeps_integers = is_ragged(chain)
+    masked = bool(result.summaries) and not keeps_integers
+    arrays: dict[str, Array] = {}
+    for name, shape in output_shapes(chain).items():
+        array = result.arrays[name]
+        if not stored.is_stored(array):
+            dtype = _sample_dtype(array, is_field=name in fields, keeps_integers=keeps_integers)
+            array = np.array(array, dtype=dtype)
+        arrays[name] = array
+        if not shapes_match(array.shape, shape):
+            reason = f"'{name}': expected shape {shape}, got {array.shape}"
+        elif not stored.count_non_finite(array):
+            continue
+        elif name not in fields:
+            reason = f"float32 overflow: '{name}'"  # it was finite before the conversion
+        elif masked and _has_valid_cells(array, len(original.box.extent)):
+            continue
+        else:
+            reason = f"non-finite: '{name}' is infinite, or has a channel without valid cells"
+        return Dropped(key=original.key, by="chain", reason=reason)
+    return Sample(
+        stream=original.stream,
+        iteration=original.iteration,
+        time_s=original.time_s,
+        box=original.box,
+        arrays=arrays,
+        member=original.member,
+        masked=masked,
+    )
+
+
+def _sample_dtype(array: Array, *, is_field: bool, keeps_integers: bool) -> DTypeLike:
+    if keeps_integers and array.dtype.kind in "biu":
+        return array.dtype.newbyteorder("=")
+    if is_field and array.dtype == np.float64:
+        return array.dtype
+    return np.float32
+
+
+def _has_valid_cells(array: Array, axes: int) -> bool:
+    """Return whether no value is infinite, and no channel all NaN. Stored ones were checked."""
+    if stored.is_stored(array):
+        return True
+    grid = tuple(range(max(1, array.ndim - axes), array.ndim))
+    return not (np.isinf(array).any() or np.isnan(array).all(axis=grid).any())

@@ -1,0 +1,109 @@
+"""The driver's record of one iteration, from its assignment until its samples enter replay."""
+
+from __future__ import annotations
+
+import math
+import time
+from bisect import bisect
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
+
+from workflow.ingest.messages import SampleResult, TransformRequest
+from workflow.ingest.mover import Moves
+from workflow.ingest.ordered import OrderedResult
+from workflow.state.ledger import ByteCounts
+from workflow.types import Array, Box, Key, Member
+from workflow.windows import TimeWindows
+
+
+class SecondaryFrames(NamedTuple):
+    """The frames that a secondary stream supplied for the boxes of one reader."""
+
+    boxes: frozenset[int]  # their indices
+    reference: Any  # to the list of frames
+
+
+@dataclass
+class InFlightIteration:
+    """An iteration that the transform actors are processing.
+
+    Replay receives its `packs`. Each comes from one call, and has a list of samples (or a reference
+    to it) per replay shard, then one of validation samples; see `packing`.
+    """
+
+    stream: str
+    number: int
+    time_s: float  # simulation time
+    records: tuple[str, ...]  # available in the main stream
+    shards: dict[int, int]  # box index -> replay shard
+    bytes: ByteCounts  # running totals
+    held_out: bool | None = None  # None until the secondary streams are matched
+    waiting: dict[str, list[Box]] = field(default_factory=dict)  # reader -> its pending boxes
+    ended: set[int] = field(default_factory=set)  # boxes transformed, dropped or lost
+    packs: list[tuple[Any, ...]] = field(default_factory=list)
+    first_keys: list[Key] = field(default_factory=list)  # the first box of each pack, ascending
+    made: list[Key] = field(default_factory=list)  # the boxes that gave a sample
+    moments: dict[Key, Mapping[str, Array]] = field(default_factory=dict)
+    copied: set[str] = field(default_factory=set)  # readers waiting for secondary streams
+    secondary: dict[str, dict[str, SecondaryFrames]] = field(default_factory=dict)  # stream, reader
+    assigned_at: float = field(default_factory=lambda: time.monotonic())
+    unmatched: bool = False  # missing from a secondary stream, so it yields no samples
+    position: int = 0  # in the stream
+    highest_before: int = -1  # highest iteration number that preceded it
+    member: Member | None = None
+    windows_before: TimeWindows | None = None  # what a run that rereads it must start from
+    windowed: OrderedResult | None = None  # once its frames have entered the time windows
+    moves: Moves | None = None  # of its stored frames, once its samples are complete
+    slots_per_box: float = 0.0  # see `packing`
+
+    def key(self, box: Box) -> Key:
+        """Return the ledger's key for one of its boxes."""
+        return Key(self.stream, self.number, box.index)
+
+    def has_unread_boxes(self) -> bool:
+        """Return whether a reader has yet to read or copy its boxes."""
+        return not self.waiting.keys() <= self.copied
+
+    def in_progress(self) -> bool:
+        """Return whether it is being read, or has been read and is not waiting for a stream."""
+        return self.has_unread_boxes() or self.windowed is not None or self.moves is not None
+
+    def request_for(self, reader: str) -> TransformRequest:
+        """Return the request for a reader's pending boxes, of which there may be none."""
+        boxes = self.waiting.get(reader, [])
+        return TransformRequest(
+            iteration=self.number,
+            boxes=boxes,
+            shards=self.shards,
+            held_out=bool(self.held_out),
+            slots=math.ceil(len(boxes) * self.slots_per_box),
+        )
+
+    def secondary_frames_for(self, reader: str) -> list[Any]:
+        """Return references to the secondary frames of a reader's boxes, even reassigned ones."""
+        references = []
+        for by_reader in self.secondary.values():
+            needed = {box.index for box in self.waiting[reader]}
+            for name in sorted(by_reader, key=lambda name: name != reader):  # its own first
+                boxes, reference = by_reader[name]
+                if needed & boxes:
+                    references.append(reference)
+                    needed -= boxes
+        return references
+
+    def add_samples(self, result: SampleResult, pack: tuple[Any, ...]) -> None:
+        """Add the samples of one call, in an order that does not depend on the readers' speed."""
+        self.made += result.made
+        self.moments |= result.moments
+        place = bisect(self.first_keys, result.made[0])
+        self.first_keys.insert(place, result.made[0])
+        self.packs.insert(place, pack)
+        self.bytes += ByteCounts(kept=result.kept_bytes)
+
+    def remove_reader(self, reader: str) -> list[Box]:
+        """Remove a reader, and return its pending boxes that no other reader can deliver."""
+        own = self.waiting.pop(reader, [])
+        self.copied.discard(reader)
+        others = {box.index for boxes in self.waiting.values() for box in boxes}
+        return [box for box in own if box.index not in self.ended and box.index not in others]

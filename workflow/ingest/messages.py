@@ -1,0 +1,162 @@
+"""What the driver exchanges with the actors that turn frames into samples.
+
+    call                                 request            first result
+    TransformActor.poll                                     PollResult
+    TransformActor.transform             TransformRequest   TransformResult
+    TransformActor.poll_and_transform                       PollResult, with `transformed`
+    TransformActor.copy_boxes            boxes              ReadResult
+    TransformActor.transform_copied      TransformRequest   TransformResult
+    SecondaryStreamActor.poll                               PollResult
+    SecondaryStreamActor.read_boxes      boxes              ReadResult
+    WindowActor.complete                 frames             SampleResult
+    MemberActor.exchange                 MemberRequest      MemberResult
+
+Samples and frames are further results of these calls, and bypass the driver; see `packing`. Most
+classes are neither frozen nor slotted, because either makes them slower to build and to pickle.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from workflow.types import Array, Box, Dropped, Frame, Key, Member, Sample, StreamState
+
+if TYPE_CHECKING:
+    from workflow.ensemble.feeds import MakeFeed, Output
+
+Packs = list[list[Sample | Frame]]  # one list per replay shard, and one more; see `packing`
+JournalEvent = tuple[str, Mapping[str, Any]]  # its name and its fields
+
+
+@dataclass(kw_only=True)
+class IterationInfo:
+    """The metadata of an iteration, which a reader knows before it transfers any data."""
+
+    number: int
+    time_s: float  # simulation time
+    boxes: Sequence[Box]
+    records: tuple[str, ...]
+    size_bytes: int
+    usable: bool = True  # whether it has all records that the chain requires
+    member: Member | None = None  # of an ensemble
+    position: int | None = None  # in the stream, if the engine counts its steps
+    occurrence: int = 1  # how often this reader has seen its number
+    steps: Sequence[int] = ()  # the writer's step, and the empty ones just before it
+
+
+@dataclass(kw_only=True)
+class PollResult:
+    """The next iteration of a stream or, if `iteration` is None, a change of its state."""
+
+    state: StreamState
+    boxes_seen: int  # by this reader since it opened the stream; the ledger must agree
+    warnings: Sequence[str]
+    iteration: IterationInfo | None = None
+    idle_s: float = 0.0  # for which the reader had found no iteration
+    transformed: TransformResult | None = None  # if the reader has already processed all boxes
+
+
+@dataclass(kw_only=True)
+class TransformRequest:
+    """The boxes of an iteration that one actor is to turn into samples."""
+
+    iteration: int
+    boxes: Sequence[Box]
+    shards: Mapping[int, int]  # box index -> replay shard
+    held_out: bool = False  # whether the samples are for validation
+    slots: int = 0  # number of objects for large arrays; see `packing`
+    poll_next: bool = False  # whether to poll afterwards, which saves a call
+
+
+@dataclass(kw_only=True)
+class ReadResult:
+    """What it took to copy boxes out of a stream."""
+
+    iteration: int
+    read_s: float = 0.0
+    read_bytes: int = 0
+    events: Sequence[JournalEvent] = ()  # of the plasma preview
+
+
+@dataclass(kw_only=True)
+class SampleResult:
+    """The outcome of applying the chain to some frames."""
+
+    made: list[Key] = field(default_factory=list)  # the boxes that gave a sample
+    dropped: list[Dropped] = field(default_factory=list)
+    moments: dict[Key, Mapping[str, Array]] = field(default_factory=dict)  # of training samples
+    kept_bytes: int = 0  # the size of the samples
+    compute_s: float = 0.0
+    stored: Packs | None = None  # the samples themselves, if their arrays are in slots
+
+
+@dataclass(kw_only=True)
+class TransformResult(ReadResult, SampleResult):
+    """The outcome of a `TransformRequest`. Each of its boxes is made, dropped or lost."""
+
+    lost: Sequence[tuple[Key, str]] = ()  # the boxes that could not be read, with the reason
+    polled: bool = False  # whether the actor polled the stream afterwards
+    next_poll: PollResult | None = None  # what it found
+
+
+# ---------------------------------------------------------------- ensembles
+
+
+class OutputId(NamedTuple):
+    """Identifies a member's output that an actor holds. The driver numbers the feeds."""
+
+    feed: int
+    position: int
+
+
+@dataclass(kw_only=True)
+class HeldOutput:
+    """The `Output.content` that the driver sees, while the values stay in the actor."""
+
+    id: OutputId
+    written_boxes: int  # before tiling
+    info: IterationInfo  # the driver replaces its number
+
+
+@dataclass(kw_only=True)
+class OutputRequest:
+    """The place of a held output in the merged stream, and the request to transform it."""
+
+    id: OutputId
+    member: Member
+    parameters: dict[str, float]
+    transform: TransformRequest
+
+
+@dataclass
+class MemberRequest:
+    """The work of one call to a member actor. It is false if there is none."""
+
+    transforms: list[OutputRequest] = field(default_factory=list)
+    discards: list[OutputId] = field(default_factory=list)
+    closes: list[int] = field(default_factory=list)  # feeds
+    opens: dict[int, MakeFeed] = field(default_factory=dict)  # by feed
+
+    def __bool__(self) -> bool:
+        return bool(self.transforms or self.discards or self.closes or self.opens)
+
+
+@dataclass
+class FeedUpdate:
+    """What a call found in one feed. `state` and `failure` apply after the outputs."""
+
+    outputs: list[Output] = field(default_factory=list)
+    state: StreamState = StreamState.RUNNING
+    failure: str = ""
+
+
+@dataclass(kw_only=True)
+class MemberResult:
+    """The outcome of a `MemberRequest`."""
+
+    transformed: list[TransformResult]  # one for each of its `transforms`
+    feeds: dict[int, FeedUpdate]  # only those that were polled or failed to open
+    warnings: Sequence[str]
+    polled_s: float
