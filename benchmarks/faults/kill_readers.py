@@ -53,7 +53,7 @@ class Blow:
     @classmethod
     def drawn(cls, rng: random.Random, how: str) -> Blow:
         count, number = HOW[how]
-        method = rng.choice(["open", "look", "take", "take"])
+        method = rng.choice(["open", "poll", "transform", "transform"])
         return cls(
             victims=rng.sample([f"transform-{i}" for i in range(READERS)], count),
             signal=number,
@@ -74,9 +74,9 @@ class Blow:
         reader = run.intake.readers.get(self.victims[0])
         if reader is None or reader.node.pid is None:
             return False
-        if reader.seen >= LAST - 3:  # the call may never be pending at the end of a turn
+        if reader.last_iteration >= LAST - 3:  # the call may never be pending at the end of a turn
             return True
-        if self.method != "open" and reader.seen < self.iteration:
+        if self.method != "open" and reader.last_iteration < self.iteration:
             return False
         return reader.call is not None and reader.call.method == self.method
 

@@ -30,7 +30,9 @@ def measure(folder: Path, name: str, *overrides: str) -> list[float]:
 
     def mark() -> None:
         if run.training.steps:
-            marks.append((run.intake.under_way.received, run.training.steps, time.process_time()))
+            marks.append(
+                (run.intake.in_flight.outcomes.received, run.training.steps, time.process_time())
+            )
 
     tiles = f"source.tiles={{y: {BOXES}}}"
     plan = load_plan(folder / "c.yaml", tiles, "learners.count=2", *overrides)

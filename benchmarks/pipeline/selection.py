@@ -29,7 +29,7 @@ def selection_s(count: int) -> float:
     actor.open("s", Contact(path="memory"))
     gc.collect()
     began = time.process_time()
-    actor.look_and_take()
+    actor.poll_and_transform()
     return time.process_time() - began
 
 

@@ -81,7 +81,7 @@ def _peak() -> int:
 
 def _drain(path: str) -> int:
     """Take every iteration of a stream; how many came."""
-    transit = TransformActor(
+    actor = TransformActor(
         name="receiver",
         chain=[Everything()],
         normaliser=None,
@@ -89,16 +89,19 @@ def _drain(path: str) -> int:
         shards=1,
         make_reader=lambda name, contact: streams.open_reader("sst", contact.path, name=name),
     )
-    transit.open("s", Contact(path=path))
-    count, state = 0, StreamState.RUNNING.value
-    while state not in (StreamState.ENDED.value, StreamState.PRODUCER_LOST.value):
-        taken = transit.look_and_take()
-        if taken is None:
+    actor.open("s", Contact(path=path))
+    count = 0
+    state = StreamState.RUNNING
+    while state not in (StreamState.ENDED, StreamState.PRODUCER_LOST):
+        values = actor.poll_and_transform()
+        if values is None:
             time.sleep(0.0005)
             continue
-        state = taken[0]["state"]
-        count += len(taken[0].get("receipt", {}).get("made", ()))
-    transit.close()
+        polled = values[0]
+        state = polled.state
+        if polled.transformed is not None:
+            count += len(polled.transformed.made)
+    actor.close()
     return count
 
 

@@ -60,15 +60,15 @@ class BottleneckMeter:
             self._sampled["polling"] += now - self._at
         self._at, self._states = now, states
         if self._steps is not None and self._steps != run.training.steps:
-            under_way = run.intake.under_way
+            in_flight = run.intake.in_flight
             self._last = {
                 **self._sampled,
                 "now": now,
                 "waited": run.training.waited_s,
                 **self._timed,
-                "transfer": under_way.read_s,
-                "transforms": under_way.compute_s,
-                "idle": under_way.idle_s,
+                "transfer": in_flight.read_s,
+                "transforms": in_flight.compute_s,
+                "idle": in_flight.idle_s,
             }
             self._first = self._first or self._last
         self._steps = run.training.steps
@@ -112,9 +112,9 @@ class BottleneckMeter:
 
     def _reader_state(self) -> str:
         intake = self._run.intake
-        if len(intake.under_way):
+        if len(intake.in_flight):
             return "busy"
-        return "open" if intake.under_way.room() and not intake.over() else "full"
+        return "open" if intake.in_flight.has_room() and not intake.over() else "full"
 
     def _causes(self, took: Mapping[str, float]) -> dict[str, float]:
         """Return weights by which the waiting time is divided."""

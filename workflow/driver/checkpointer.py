@@ -359,7 +359,7 @@ class Checkpointer(SnapshotWriter[RunSnapshot]):
 
 def _describe_windows(run: RunContext) -> dict[str, Any]:
     """Return what inference needs to know of the time windows; see `source_facts`."""
-    if (ordered := run.intake.under_way.ordered) is None:
+    if (ordered := run.intake.in_flight.ordered) is None:
         return {WINDOWS: {"period": None, "source": None}}
     windows = ordered.windows
     return {WINDOWS: {"period": windows.period, "source": vars(windows.description)}}

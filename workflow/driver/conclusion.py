@@ -164,8 +164,12 @@ class Conclusion:
         run = self._run
         return [
             *(member.node for member in run.team.able()),
-            *(reader.node for reader in run.intake.readers.values() if reader.left),
-            *(p.node for p in run.intake.matching.partners if p.node is not None and p.left),
+            *(reader.node for reader in run.intake.readers.values() if reader.disconnected),
+            *(
+                p.node
+                for p in run.intake.stream_join.streams
+                if p.node is not None and p.disconnected
+            ),
             *run.feed.shards,
             *run.training.reducers.nodes,
         ]

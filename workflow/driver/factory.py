@@ -82,7 +82,7 @@ class ActorFactory:
         """Describe the secondary streams. `StreamJoin` starts their readers."""
         found = []
         for name, wanted in self._config.source.partners.items():
-            way, make_reader = secondary_reader(self._config.source, name)
+            endpoint, make_reader = secondary_reader(self._config.source, name)
             node = f"partner-{name}"
             arguments = {
                 "name": node,
@@ -92,7 +92,9 @@ class ActorFactory:
                 "tiles": self._config.source.tiles,
             }
             start = partial(self._host.start, node, "partner", SecondaryStreamActor, arguments)
-            found.append(SecondaryStream(name=name, way=way, window=wanted.window, start=start))
+            found.append(
+                SecondaryStream(name=name, endpoint=endpoint, window=wanted.window, start=start)
+            )
         return found
 
     def shard(self, name: str) -> tuple[ActorHandle, ActorFuture]:

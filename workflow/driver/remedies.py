@@ -64,7 +64,7 @@ class Remedies:
             return
         for name in self._dismissed - run.intake.readers.keys():
             self._dismissed.remove(name)
-            if not run.intake.standing.over():
+            if not run.intake.status.over():
                 run.intake.admit(name)
         for actor, move in self._movable():
             # The quorum must hold, so a learner leaves only while all others are in sync.
@@ -82,7 +82,7 @@ class Remedies:
         reducers = run.training.reducers
         moves |= {node: partial(reducers.lose, node, why) for node in reducers.nodes}
         readers = [reader for reader in run.intake.readers.values() if not reader.leaving]
-        if any(reader.level and reader.node.host not in avoided for reader in readers):
+        if any(reader.in_sync and reader.node.host not in avoided for reader in readers):
             moves |= {reader.node: partial(self._dismiss, reader.name) for reader in readers}
         for actor, move in moves.items():
             if actor.host in avoided and self._executor.can_move(actor):

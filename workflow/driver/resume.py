@@ -383,7 +383,7 @@ def restore(run: RunContext, saved: LoadedCheckpoint) -> None:
     else:
         if is_external_live_stream(run.plan):
             drop_unfinished_boxes(run, saved)
-        run.intake.under_way.go_on(saved.rest.plain["position"], remembers=0)
+        run.intake.in_flight.resume(saved.rest.plain["position"], history=0)
     if saved.complete:
         run.training.reducers.load_state(partial(arrays_with_prefix, saved))
     elif is_external_live_stream(run.plan):
@@ -415,8 +415,8 @@ def restore_data(run: DataContext, saved: LoadedCheckpoint) -> None:
         [arrays_with_prefix(saved, f"replay/{i}") for i in range(run.config.parts)],
     )
     run.training.load_state(plain["training"])
-    run.intake.under_way.go_on(position, remembers=chains.history_length(run.plan.chain))
-    if (ordered := run.intake.under_way.ordered) is not None:
+    run.intake.in_flight.resume(position, history=chains.history_length(run.plan.chain))
+    if (ordered := run.intake.in_flight.ordered) is not None:
         ordered.windows.load_state(arrays_with_prefix(saved, "windows"))
     run.began -= plain["wall_s"]
     run.meter.earlier = plain.get("stage_s", {})  # not in older checkpoints
@@ -497,12 +497,12 @@ def count_gap(run: DataContext) -> None:
     """
     if not is_external_live_stream(run.plan):
         return
-    under_way = run.intake.under_way
+    in_flight = run.intake.in_flight
     entries = run.ledger.entries
-    earlier = {stream for stream, _, _ in entries.counted()} - {under_way.stream}
-    dealt = {it.number for it in (*under_way.ready, *under_way.pending())}
+    earlier = {stream for stream, _, _ in entries.counted()} - {in_flight.stream}
+    dealt = {it.number for it in (*in_flight.ready, *in_flight.pending())}
     # Include iterations that were already dropped.
-    first = min(dealt.union(entries.iterations(under_way.stream).tolist()))
+    first = min(dealt.union(entries.iterations(in_flight.stream).tolist()))
     numbers = sorted({n for stream in earlier for n in entries.iterations(stream)[-5:].tolist()})
     if len(numbers) < 2:
         return

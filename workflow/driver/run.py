@@ -26,6 +26,7 @@ from workflow.driver.checkpointer import Checkpointer
 from workflow.driver.conclusion import Conclusion
 from workflow.driver.divergence import find_divergence
 from workflow.driver.factory import ActorFactory, stores_frames
+from workflow.driver.ingest import build_ingest
 from workflow.driver.plan import Plan
 from workflow.driver.scaling import Scaler
 from workflow.driver.snapshot import LOADS_STATE, SnapshotWriter
@@ -35,10 +36,6 @@ from workflow.driver.training import build_trainer
 from workflow.errors import BillowError, CheckpointError, ConfigError, DataError
 from workflow.garbage import collection_paused
 from workflow.ingest import chain as chains
-from workflow.ingest import packing
-from workflow.ingest.coordinator import IngestCoordinator
-from workflow.ingest.members import MemberIngest
-from workflow.ingest.ordered import OrderedStages
 from workflow.monitor.memory import MemorySampler
 from workflow.runtime.dispatcher import Dispatcher, DriverContext, RestartBudget
 from workflow.runtime.executor import (
@@ -295,51 +292,9 @@ class BaseRun(ABC):
         """Set `training`."""
 
     def _build_ingest(self, driver: DriverContext, nodes: ActorFactory) -> None:
-        config, plan = self.config, self.plan
-        transforms = config.transforms
-        if self.inline and self.source.live and self.plan.producer is None:
-            # A writer admits a second reader at its next step, which waits for the first reader.
-            transforms = transforms.model_copy(update={"count": 1})
-        make: Callable[..., IngestCoordinator] = partial(IngestCoordinator, start=nodes.transform)
-        if isinstance(self.source, sources.MemberSource) and (merged := self.source.stream):
-            count = 1 if self.inline else merged.actors(config)
-            transforms = transforms.model_copy(update={"count": count})
-            make = partial(
-                MemberIngest,
-                start=nodes.member_transform,
-                merged=merged,
-                source=config.source,
-                inline=self.inline,
-            )
-        self.intake = make(
-            driver,
-            transforms=transforms,
-            assignment=plan.assignment,
-            live=self.source.live,
-            silence_s=config.source.stream.silence_s,
-            shards=config.parts,
-            held_out_every=config.held_out.every,
-            open_deadline_s=config.source.stream.open_deadline_s,
-            sign_of_life=self.source.sign_of_life,
-            partners=nodes.partners(),
-            foreign=config.source.contact is not None,
-        )
-        under_way = self.intake.under_way
-        under_way.stores = stores_frames(plan)
-        under_way.sample_bytes = packing.sample_bytes(plan.chain)
-        if chains.time_windows(plan.chain) is not None:
-            under_way.ordered = OrderedStages(
-                driver,
-                plan.chain,
-                plan.normaliser,
-                seed=config.seed,
-                shards=config.parts,
-                actors=transforms.count,
-                silent_s=transforms.silent_s,
-            )
-            under_way.ordered.windows.no_masks = _why_no_masks(plan)
+        self.intake = build_ingest(driver, self.plan, self.source, nodes, inline=self.inline)
         self.epochs = SourceSupervisor(
-            self.source, self.intake, self.training, config, self.journal
+            self.source, self.intake, self.training, self.config, self.journal
         )
         self.epochs.begin()
 
@@ -399,8 +354,8 @@ class BaseRun(ABC):
     def _supervise_source(self) -> None:
         self.intake.watch()
         self.epochs.watch()
-        begun = self.intake.under_way.begun
-        ways = {"": self.intake.contact} | self.intake.matching.contacts()
+        begun = self.intake.in_flight.begun
+        ways = {"": self.intake.contact} | self.intake.stream_join.contacts()
         for name, recorder in self.recorders.items():
             recorder.watch(self.source, ways[name], begun=begun)
         if begun and self._saved is not None:
@@ -419,10 +374,10 @@ class BaseRun(ABC):
             return True
         if not (self.intake.over() and not self.intake.ready and self.training.idle()):
             return False
-        if self.intake.standing.state is StreamState.PRODUCER_LOST:
+        if self.intake.status.state is StreamState.PRODUCER_LOST:
             self._set_outcome("failed", self.epochs.lost_for_good())
             return True
-        if lost := self.intake.matching.lost():
+        if lost := self.intake.stream_join.lost():
             self._set_outcome("failed", f"{self.intake.stream} ended, but {lost}")
             return True
         after_end = self.config.limits.steps_after_end
@@ -434,23 +389,24 @@ class BaseRun(ABC):
 
     def _watch_drops(self) -> None:
         """Raise DataError if the fraction of dropped boxes exceeds limits.max_dropped."""
-        received, spoilt = self.intake.under_way.received, self.intake.under_way.spoilt
+        received = self.intake.in_flight.outcomes.received
+        unusable = self.intake.in_flight.outcomes.unusable
         limit = self.config.limits.max_dropped
-        if received >= DROPS_FROM and spoilt > limit * received:
+        if received >= DROPS_FROM and unusable > limit * received:
             reasons = self.ledger.balance().reasons
             worst = max((r for r in reasons if r.startswith("dropped")), key=reasons.__getitem__)
             raise DataError(
-                f"limits.max_dropped: {spoilt} of {received} boxes were dropped, above the limit "
-                f"of {limit:.0%}. Most common reason: {worst}. The stream contains "
-                f"{', '.join(self.intake.under_way.offers)}. Fix the stream or the transforms."
+                f"limits.max_dropped: {unusable} of {received} boxes were dropped, above the "
+                f"limit of {limit:.0%}. Most common reason: {worst}. The stream contains "
+                f"{', '.join(self.intake.in_flight.records)}. Fix the stream or the transforms."
                 + (STATIC_HINT if "missing:" in worst else "")
             )
 
     def _local_actors(self) -> list[ActorHandle]:
         handles = [*self._training_actors(), *self.feed.shards]
         handles += [r.node for r in self.intake.readers.values()]
-        handles += [p.node for p in self.intake.matching.partners if p.node is not None]
-        if (ordered := self.intake.under_way.ordered) is not None:
+        handles += [p.node for p in self.intake.stream_join.streams if p.node is not None]
+        if (ordered := self.intake.in_flight.ordered) is not None:
             handles += ordered.actors.values()
         here = socket.gethostname()  # a remote pid would name an unrelated local process
         return [h for h in handles if h.host == here]
@@ -463,16 +419,16 @@ class BaseRun(ABC):
     def _leave_stream(self, host: Executor | None) -> None:
         """Disconnect all readers, which unblocks a writer that is waiting for them."""
         if host is not None and hasattr(self, "intake"):
-            newest = max((r.seen for r in self.intake.readers.values()), default=-1)
-            seen = {"": None if self.intake.standing.over() else newest}
-            seen |= self.intake.matching.seen()
+            newest = max((r.last_iteration for r in self.intake.readers.values()), default=-1)
+            seen = {"": None if self.intake.status.over() else newest}
+            seen |= self.intake.stream_join.seen()
             for name, recorder in self.recorders.items():
                 recorder.finish(seen[name])
             gather_results(host, self.intake.leave(), within_s=LEAVE_S)
 
     def replaced(self) -> int:
         """Return the number of actor and producer restarts, including those before a resume."""
-        comebacks = self.epochs.comebacks if hasattr(self, "epochs") else 0
+        comebacks = self.epochs.reconnections if hasattr(self, "epochs") else 0
         return self.restarts.earlier + self.restarts.count + comebacks
 
     def divergence(self) -> dict[str, Any] | None:
@@ -647,17 +603,6 @@ class Run(BaseRun):
 
     def _training_actors(self) -> list[ActorHandle]:
         return [*(m.node for m in self.team.members.values()), *self.training.reducers.nodes]
-
-
-def _why_no_masks(plan: Plan) -> str:
-    """Return why a run must drop the frames that have invalid cells, or ""."""
-    if plan.config.learners.stages is not None:
-        return "learners.stages cannot mask them"
-    if chains.is_ragged(plan.chain):
-        return "a model with 'collate' cannot mask them"
-    if plan.normaliser is not None and not hasattr(plan.normaliser, "by_channel"):
-        return "only the default normaliser can mask them"
-    return ""
 
 
 def make_run(

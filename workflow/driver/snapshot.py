@@ -178,7 +178,7 @@ class SnapshotWriter(ABC, Generic[Snapshot]):
             moments=run.feed.moments,
             ledger=self._ledger.of(run.ledger),
             held_out=run.exam.state(),
-            windows=run.intake.under_way.windows_state(),
+            windows=run.intake.in_flight.windows_state(),
             plain=data_state(run),
         )
         snapshot = self._extend(data, final=final)
@@ -245,7 +245,7 @@ def data_state(run: DataContext) -> dict[str, Any]:
     return {
         "training": run.training.state(),
         "feed": run.feed.state(),
-        "position": run.intake.under_way.position(),
+        "position": run.intake.in_flight.position(),
         "unnumbered": [
             (stream, fate.value, why, boxes)
             for (stream, fate, why), boxes in run.ledger.unnumbered.items()

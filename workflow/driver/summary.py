@@ -98,7 +98,7 @@ def summarise(run: DataContext) -> dict[str, Any]:
     first_at = training.first_step_at if training else None
     training_s = time.time() - first_at if first_at else 0.0
     producer_s = produced.get("wall_s", 0.0)
-    state = intake.standing.state if intake else None
+    state = intake.status.state if intake else None
     return {
         "status": run.status,
         "reason": run.reason,
@@ -112,8 +112,8 @@ def summarise(run: DataContext) -> dict[str, Any]:
         "frames_seen": balance.received,
         "frames_lost": balance.fates["lost"],
         "frames_dropped": balance.fates["dropped"],
-        "iterations": intake.iterations + intake.under_way.earlier if intake else 0,
-        "partners": intake.matching.counts() if intake else {},
+        "iterations": intake.iterations + intake.in_flight.earlier if intake else 0,
+        "partners": intake.stream_join.counts() if intake else {},
         "samples": samples,
         "held_out_samples": balance.fates["held_out"],
         "training_steps": steps,
@@ -230,9 +230,9 @@ def _enter_unread(run: DataContext) -> None:
     """Enter the boxes that readers had seen but not read when the run ended."""
     if (intake := getattr(run, "intake", None)) is None:
         return
-    for key in intake.under_way.order.unassigned():
+    for key in intake.in_flight.order.unassigned():
         run.ledger.produced(key)
-    for key in intake.under_way.unread():
+    for key in intake.in_flight.unread():
         run.ledger.produced(key)
         entry = run.ledger.entries[key]
         if run.status == "stopped" and not (entry.received or entry.fates):
@@ -256,8 +256,8 @@ def rates(
 
     return {
         "producer_frames_per_s": per_s(balance.produced, produced.get("wall_s", 0.0)),
-        "read_bytes_per_s": per_s(run.ledger.bytes.read, intake.under_way.read_s),
-        "transform_frames_per_s": per_s(balance.transformed, intake.under_way.compute_s),
+        "read_bytes_per_s": per_s(run.ledger.bytes.read, intake.in_flight.read_s),
+        "transform_frames_per_s": per_s(balance.transformed, intake.in_flight.compute_s),
         "samples_per_s": per_s(training.feed.pacing.samples, wall_s),
         "training_steps_per_s": per_s(training.steps, training_s),
     }
@@ -301,7 +301,7 @@ def close_ledger(run: DataContext) -> Balance:
         StreamState.PRODUCER_LOST: "the producer died before it was read",
         StreamState.ENDED: PASSED_OVER,
     }
-    ends = intake.standing.ends if intake is not None else {}
+    ends = intake.status.ends if intake is not None else {}
     left = run.status == "stopped" and ends.get(run.source.name) not in whys
     run.ledger.settle(
         unread=run.source.name if left else None,

@@ -132,7 +132,7 @@ class Telemetry:
         """Add the producer and its ranks once it has sent data, and so has started them."""
         source = self._run.source
         pid = source.pid("producer")
-        if pid in (None, self._simulation.get("producer")) or not self._run.intake.under_way.begun:
+        if pid in (None, self._simulation.get("producer")) or not self._run.intake.in_flight.begun:
             return
         with suppress(IndexError):
             for name in itertools.chain(["producer"], map("rank-{}".format, itertools.count())):
@@ -173,7 +173,7 @@ class Telemetry:
         snapshot = self._collector.snapshot(
             driver=self._here,
             last=last,
-            streaming=not self._run.intake.standing.over(),
+            streaming=not self._run.intake.status.over(),
             step=training.steps,
             excluded=training.excluded(),
             free_bytes=free_bytes,

@@ -15,7 +15,7 @@ from typing import Any
 
 from workflow import stored
 from workflow.errors import BillowError, PayloadLost
-from workflow.ingest.in_flight import InFlightIteration
+from workflow.ingest.iteration import InFlightIteration
 from workflow.protocols import Normaliser
 from workflow.recipes import BatchRecipe
 from workflow.runtime.dispatcher import DriverContext
