@@ -16,7 +16,8 @@ from workflow.types import Array, Sample
 from workflow.windows.steps import INPUT, TARGET, single_step
 
 DOUBLE_ROUNDING = 2.0**-44  # like ROUNDING, for values that were kept as float64
-SINGLE_SPREAD, SINGLE_RANGE = 2.0**-10, (1e-30, 1e30)  # a std that float32 results can show
+SINGLE_SPREAD = 2.0**-10  # the least std, relative to the magnitude, that float32 results show
+SINGLE_RANGE = (1e-30, 1e30)  # magnitudes that float32 holds well
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -68,9 +69,8 @@ class ChannelNormaliser(RunningNormaliser):
     def merge(self, old: Moments, new: Moments) -> dict[str, Array]:
         merged = super().merge(old, new)
         for key in {**old, **new}:
-            if key.endswith(("/axes", "/masked")) or (
-                key.endswith("/float64") and not self._is_frozen(old)
-            ):
+            sets_precision = key.endswith("/float64") and not self._is_frozen(old)
+            if sets_precision or key.endswith(("/axes", "/masked")):
                 merged[key] = max((m[key] for m in (old, new) if key in m), key=int)
         return merged
 
@@ -98,12 +98,13 @@ class ChannelNormaliser(RunningNormaliser):
         if not moments.get(f"{name}/float64", 0):
             return np.float32
         mean, std = self._one_step(name, moments)
-        size, (least, most) = np.abs(mean) + std, SINGLE_RANGE
+        size = np.abs(mean) + std
+        least, most = SINGLE_RANGE
         single = (std >= SINGLE_SPREAD * size) & (std > least) & (size < most)
         return np.float32 if single.all() else np.float64
 
     def scale(self, name: str, stacked: Array, moments: Moments) -> tuple[Float64, Float64]:
-        """Return the mean and std of an array (rows, channels, *grid), shaped to broadcast.
+        """Return the mean and std of an array (samples, channels, *grid), shaped to broadcast.
 
         The array may also hold several steps; see `workflow.windows.steps`.
         """
@@ -112,15 +113,15 @@ class ChannelNormaliser(RunningNormaliser):
         mean, std = self._one_step(name, moments)
         axes = max(0, stacked.ndim - 2)
         if self.history and name != INPUT and axes - 1 == moments.get(f"{name}/axes"):
-            axes -= 1
+            axes -= 1  # the second axis counts the steps
         channels = stacked.shape[-1 - axes] if stacked.ndim > 1 else 1
-        if self.history and name == INPUT and channels > len(mean):
+        if self.history and name == INPUT and channels > len(mean):  # given fields of several steps
             first = self.history * len(moments[f"{TARGET}/mean"])
             steps = (channels - first) // max(1, len(mean) - first)
             mean, std = (np.r_[a[:first], np.tile(a[first:], steps)] for a in (mean, std))
         if channels != len(mean):
             raise DataError(
-                f"Cannot normalise '{name}': it must have shape (rows, "
+                f"Cannot normalise '{name}': it must have shape (samples, "
                 f"{len(moments[f'{name}/mean'])} channels, *grid), got {stacked.shape}."
             )
         shape = (-1,) + (1,) * axes
@@ -129,8 +130,10 @@ class ChannelNormaliser(RunningNormaliser):
     def _one_step(self, name: str, moments: Moments) -> tuple[Float64, Float64]:
         """Return the mean and std of each channel of one model step."""
         key = [(part, np.asarray(values).tobytes()) for part, values in moments.items()]
-        if (latest := self._latest.get(name)) is None or latest[0] != key:
-            latest = self._latest[name] = key, self._scale_of(name, moments)
+        latest = self._latest.get(name)
+        if latest is None or latest[0] != key:
+            latest = (key, self._scale_of(name, moments))
+            self._latest[name] = latest
         mean, std = latest[1]
         return mean.copy(), std.copy()
 
@@ -146,9 +149,12 @@ class ChannelNormaliser(RunningNormaliser):
             shared = self._shared(moments)
             for frame in range(self.history if name == INPUT else 1):
                 where = slice(frame * shared.shape[1], (frame + 1) * shared.shape[1])
-                (mean[where], variance[where]), rounding[where] = shared, _rounding(TARGET, moments)
-        std, size = np.sqrt(variance), np.abs(mean)
-        if (constant := std <= np.maximum(self.floor, rounding * size)).any():
+                mean[where], variance[where] = shared
+                rounding[where] = _rounding(TARGET, moments)
+        std = np.sqrt(variance)
+        size = np.abs(mean)
+        constant = std <= np.maximum(self.floor, rounding * size)
+        if constant.any():
             if (constant & (std > DOUBLE_ROUNDING * size) & (size > self.floor)).any():
                 self._warnings.say(
                     f"rounding {name}",
@@ -200,8 +206,10 @@ def _in_blocks(
     cells = math.prod(stacked.shape[stacked.ndim - mean.ndim + 1 :])
     if cells <= BLOCK:
         return formula(stacked, mean, std).astype(dtype)
-    source, out = np.asarray(stacked).reshape(-1, cells), np.empty(stacked.shape, dtype)
-    means, stds = mean.reshape(-1, 1), std.reshape(-1, 1)
+    source = np.asarray(stacked).reshape(-1, cells)
+    out = np.empty(stacked.shape, dtype)
+    means = mean.reshape(-1, 1)
+    stds = std.reshape(-1, 1)
     for row, target in enumerate(out.reshape(-1, cells)):
         scale = means[row % len(mean)], stds[row % len(mean)]
         for first in range(0, cells, BLOCK):

@@ -18,12 +18,15 @@ import numpy as np
 from transforms import meshes
 from transforms.invalid_cells import inspect_fields
 from workflow import stored
+from workflow import transform_abilities as abilities
 from workflow.errors import ConfigError
 from workflow.plugins import MAX_REPEATS, MAX_SIZE, at_most, suggest_name
 from workflow.protocols import Transform
+from workflow.transform_abilities import DeclaresDraws, supports
 from workflow.types import Array, Dropped, Frame, Targets
 from workflow.windows import GIVEN, NOW, STACKED, TIME_TOLERANCE, ModelStep, TimeWindows
 from workflow.windows.steps import INPUT, TARGET, channel_range
+from workflow.windows.tracks import Output
 
 VALIDATE_EVERY = 6  # outputs per input frame, so that at least two thirds of all windows train
 MAX_VALUE = 1e150  # float64 cannot hold the variance of larger values
@@ -128,7 +131,8 @@ class NextStep(_FieldStage):
         _check_records(self, self.needs())
         _check_positive(self, "stride", "period", "unroll", "validation_unroll")
         at_most(self, MAX_REPEATS, "history", "stride", "unroll", "validation_unroll")
-        if self.history < (1 if self.unrolls or not self.given else 0):
+        needs_input_frames = self.unrolls or not self.given
+        if self.history < (1 if needs_input_frames else 0):
             raise ConfigError(
                 "NextStep.history must be at least 1, or 0 with 'given' fields and one step, got "
                 f"{self.history}."
@@ -184,11 +188,12 @@ class NextStep(_FieldStage):
                 "what the arrays mean. Move your transform before NextStep, or set augments = True "
                 "on it if it only augments."
             )
-        vector, later = False, chain[chain.index(self) + 1 :]
+        later = chain[chain.index(self) + 1 :]
+        has_vector = False
         for stage in later:
-            if vector and isinstance(stage, Crop | Patch | Coarsen):
+            if has_vector and isinstance(stage, Crop | Patch | Coarsen):
                 raise ConfigError(f"With unroll, {type(stage).__name__} must precede Parameters.")
-            vector |= isinstance(stage, Parameters) and stage.append_to is None
+            has_vector |= isinstance(stage, Parameters) and stage.append_to is None
         for stage in chain:
             per_step = stage is self or (isinstance(stage, Parameters) and stage in later)
             if not per_step and set(stage.makes()) - set(self.needs()):
@@ -222,30 +227,46 @@ class NextStep(_FieldStage):
 
     def apply(self, frame: Frame, rng: np.random.Generator) -> Frame | Dropped:
         arrays = dict(frame.arrays)
-        if not any(name.startswith(STACKED) for name in arrays):
-            if isinstance(found := self.inspect(frame), Dropped):
-                return found
-            frame, arrays = found, {**found.arrays, **self.stack(found)}
-        given = {r: arrays.pop(name) for r in self.given if (name := f"{GIVEN}/{r}") in arrays}
+        if not any(name.startswith(STACKED) for name in arrays):  # else its reader has done this
+            inspected = self.inspect(frame)
+            if isinstance(inspected, Dropped):
+                return inspected
+            frame = inspected
+            arrays = {**frame.arrays, **self.stack(frame)}
+        given = {}
+        for record in self.given:
+            if f"{GIVEN}/{record}" in arrays:
+                given[record] = arrays.pop(f"{GIVEN}/{record}")
         window = self.windows.add(frame, arrays.pop(NOW, None), given)
         if isinstance(window, str):
             return Dropped(key=frame.key, by="NextStep", reason=window)
-        frames, later = [output.values for output in window[: self.history]], window[self.history :]
-        extras, now = [array for output in later for array in output.given], later[-1].values
-        if any(array.shape[1:] != now.shape[1:] for array in extras):
-            raise ConfigError(
-                f"Channels must share a grid, but the given fields have shapes "
-                f"{[a.shape[1:] for a in later[-1].given]} and the others {now.shape[1:]}. Choose "
-                "records of one shape, or put transforms.fields:Crop first."
-            )
-        arrays[INPUT] = stored.concatenate([*frames, *extras])
-        arrays[TARGET] = stored.stack([output.values for output in later]) if later[1:] else now
+        inputs = window[: self.history]
+        steps = window[self.history :]
+        newest = steps[-1]
+        arrays |= _input_and_target(inputs, steps)
         targets = Targets(
-            times_s=tuple(output.at.time_s for output in later),
-            parameters=tuple(output.parameters for output in later),
-            first_given=self.history * len(now),
+            times_s=tuple(output.at.time_s for output in steps),
+            parameters=tuple(output.parameters for output in steps),
+            first_given=self.history * len(newest.values),
         )
-        return replace(frame, arrays=arrays, targets=targets, parameters=later[-1].parameters)
+        return replace(frame, arrays=arrays, targets=targets, parameters=newest.parameters)
+
+
+def _input_and_target(inputs: Sequence[Output], steps: Sequence[Output]) -> dict[str, Array]:
+    """Join the outputs of a time window into the arrays of `workflow.windows.steps`."""
+    newest = steps[-1]
+    grid = newest.values.shape[1:]
+    given = [array for output in steps for array in output.given]
+    if any(array.shape[1:] != grid for array in given):
+        raise ConfigError(
+            f"Channels must share a grid, but the given fields have shapes "
+            f"{[array.shape[1:] for array in newest.given]} and the others {grid}. Choose "
+            "records of one shape, or put transforms.fields:Crop first."
+        )
+    joined = stored.concatenate([*(output.values for output in inputs), *given])
+    if len(steps) == 1:
+        return {INPUT: joined, TARGET: newest.values}
+    return {INPUT: joined, TARGET: stored.stack([output.values for output in steps])}
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -280,21 +301,15 @@ class Parameters(_FieldStage):
         targets = frame.targets or Targets((frame.time_s,), (frame.parameters,), 0)
         if len(targets.times_s) == 1:  # a transform may have changed them since the window
             targets = targets._replace(times_s=(frame.time_s,), parameters=(frame.parameters,))
-        steps = [*map(self._values, targets.parameters, targets.times_s)]
+        steps = list(map(self._values, targets.parameters, targets.times_s))  # each (values,)
+        unrolled = len(steps) > 1
         if self.append_to is None:
-            return _with(frame, {self.name: np.stack(steps) if steps[1:] else steps[0]})
-        if steps[1:] and self.append_to != INPUT:
+            return _with(frame, {self.name: np.stack(steps) if unrolled else steps[0]})
+        if unrolled and self.append_to != INPUT:
             raise ConfigError(f"With unroll, Parameters can be appended only to '{INPUT}'.")
-        array, constants = frame.arrays[self.append_to], dict[bytes, Any]()
-        first = targets.first_given if steps[1:] else len(array)
-        given, parts = (len(array) - first) // len(steps), [channel_range(array, 0, first)]
-        for i, values in enumerate(steps):
-            if (key := values.tobytes()) not in constants:
-                constant: Any = np.multiply.outer(values, np.ones(array.shape[1:], values.dtype))
-                constants[key] = stored.in_memory(constant) if stored.is_stored(array) else constant
-            parts += [channel_range(array, first + i * given, first + (i + 1) * given)]
-            parts += [constants[key]]
-        return _with(frame, {self.append_to: stored.concatenate([p for p in parts if len(p)])})
+        array = frame.arrays[self.append_to]
+        first_given = targets.first_given if unrolled else len(array)
+        return _with(frame, {self.append_to: _with_constants(array, first_given, steps)})
 
     def with_names(self, trained: Sequence[str]) -> Parameters:
         """Return the stage that takes a trained model's parameters, whichever others there are."""
@@ -312,6 +327,27 @@ class Parameters(_FieldStage):
                 "Parameters has no values. Have the simulation write parameters, or set time: true."
             )
         return _narrowed(values)
+
+
+def _with_constants(array: Array, first_given: int, steps: Sequence[Array]) -> Array:
+    """Insert each step's values as constant channels, after that step's given channels.
+
+    Args:
+        array: (channels, *grid). From `first_given` on, the steps have equally many channels.
+        first_given: The number of channels that belong to no step.
+        steps: A vector of values per step.
+    """
+    per_step = (len(array) - first_given) // len(steps)
+    parts = [channel_range(array, 0, first_given)]
+    constants: dict[bytes, Any] = {}  # steps with equal values share their channels
+    for i, values in enumerate(steps):
+        key = values.tobytes()
+        if key not in constants:
+            channels = np.multiply.outer(values, np.ones(array.shape[1:], values.dtype))
+            constants[key] = stored.in_memory(channels) if stored.is_stored(array) else channels
+        first = first_given + i * per_step
+        parts += [channel_range(array, first, first + per_step), constants[key]]
+    return stored.concatenate([part for part in parts if len(part)])
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -430,7 +466,8 @@ class Coarsen(_FieldStage):
         factor = _per_axis(self, "factor", frame)
 
         def coarsen(array: Array) -> Array:
-            leading, grid = array.shape[: -len(factor)], array.shape[-len(factor) :]
+            leading = array.shape[: -len(factor)]
+            grid = array.shape[-len(factor) :]
             if np.mod(grid, factor).any():
                 raise ConfigError(
                     f"Coarsen.factor {factor} does not divide the grid {grid}. Choose another "
@@ -441,7 +478,8 @@ class Coarsen(_FieldStage):
             blocks = [n for cells, f in zip(grid, factor, strict=True) for n in (cells // f, f)]
             within = tuple(range(-1, -len(blocks), -2))
             cells = array.reshape(*leading, *blocks)
-            if not np.isnan(mean := np.asarray(cells.mean(axis=within))).any():
+            mean = np.asarray(cells.mean(axis=within))
+            if not np.isnan(mean).any():
                 return mean
             valid = (~np.isnan(cells)).sum(axis=within).astype(mean.real.dtype)
             return np.asarray(np.nansum(cells, axis=within) / np.where(valid, valid, np.nan))
@@ -456,8 +494,9 @@ def autoregressive_stage(chain: Sequence[Transform]) -> NextStep | None:
     for stage in reversed(chain):
         if isinstance(stage, NextStep):
             return stage if stage.history else None
-        if (augments := getattr(stage, "augments", None)) is None:
-            augments = getattr(stage, "draws", False) and not stage.makes()
+        augments = abilities.augments(stage)
+        if augments is None:  # a random stage that adds no array is taken to augment
+            augments = supports(stage, DeclaresDraws) and stage.draws and not stage.makes()
         if not (augments or isinstance(stage, _FieldStage)):
             break
     return None
@@ -490,7 +529,8 @@ def _narrowed(array: Array) -> Array:
     if array.dtype == np.float32:
         return array
     cells = array.reshape(len(array), -1)
-    lows, highs = np.fmin.reduce(cells, axis=1), np.fmax.reduce(cells, axis=1)
+    lows = np.fmin.reduce(cells, axis=1)
+    highs = np.fmax.reduce(cells, axis=1)
     for i, (low, high) in enumerate(zip(lows.tolist(), highs.tolist(), strict=True)):
         size = max(-low, high)
         coarse = SINGLE_RANGE[0] < size < SINGLE_RANGE[1] and high - low >= SINGLE_SPREAD * size
@@ -513,7 +553,8 @@ def _map_fields(frame: Frame, change: Callable[[Array], Array]) -> Frame:
 
 
 def _per_axis(stage: object, name: str, frame: Frame) -> tuple[Any, ...]:
-    value, axes = getattr(stage, name), frame.box.axes[::-1]
+    value = getattr(stage, name)
+    axes = frame.box.axes[::-1]
     values = (value,) * len(axes) if isinstance(value, int) else tuple(value)
     if not axes or len(values) != len(axes):
         raise ConfigError(

@@ -44,9 +44,10 @@ class Fold:
         return {self.name: (self.folds,)}
 
     def apply(self, frame: Frame, rng: np.random.Generator) -> Frame:
-        box, member = frame.box, frame.member
-        alone = member is None and box.domain is not None and box.extent == box.domain.shape
-        if self.by == "iteration" or (alone and not box.tile):
+        box = frame.box
+        member = frame.member
+        whole_domain = member is None and box.domain is not None and box.extent == box.domain.shape
+        if self.by == "iteration" or (whole_domain and not box.tile):
             # Iterations are multiples of the output period, so they are hashed.
             group = zlib.crc32(b"%d" % frame.iteration)
         else:

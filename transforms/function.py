@@ -5,12 +5,13 @@ from __future__ import annotations
 import logging
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any
 
 import numpy as np
 
 from workflow.errors import ConfigError
 from workflow.plugins import Call, parameters_of
+from workflow.protocols import Transform
+from workflow.transform_abilities import DeclaresAugmentation, HasWindows, supports
 from workflow.types import Dropped, Frame
 
 log = logging.getLogger(__name__)
@@ -40,7 +41,8 @@ class Function:
     @property
     def augments(self) -> bool | None:
         """The function's own attribute, or None if it has none."""
-        return getattr(self.function.target, "augments", None)
+        target = self.function.target
+        return target.augments if supports(target, DeclaresAugmentation) else None
 
     @property
     def draws(self) -> bool:
@@ -56,9 +58,10 @@ class Function:
     def makes(self) -> Mapping[str, tuple[int | None, ...] | None]:
         return self.outputs
 
-    def check_place(self, chain: Sequence[Any]) -> None:
-        later = (getattr(stage, "windows", None) for stage in chain[chain.index(self) :])
-        if self.draws and any(windows and windows.history for windows in later):
+    def check_place(self, chain: Sequence[Transform]) -> None:
+        later = chain[chain.index(self) :]
+        windows = [stage.windows for stage in later if supports(stage, HasWindows)]
+        if self.draws and any(window and window.history for window in windows):
             log.warning(
                 "'%s' draws other random numbers for each frame of a time window. If it flips or "
                 "crops, move it after NextStep, so that input and target match.",
@@ -68,9 +71,10 @@ class Function:
     def apply(self, frame: Frame, rng: np.random.Generator) -> Frame | Dropped:
         names = list(parameters_of(self.function.target) or ())
         first = dict(frame.arrays) if names[:1] == ["arrays"] else frame
+        keywords = {"rng": rng} if "rng" in names else {}
         try:
-            result = self.function(first, **{"rng": rng} if "rng" in names else {})
-        except KeyError as e:
+            result = self.function(first, **keywords)
+        except KeyError as e:  # a record that the frame lacks, or else a bug in the function
             path = str(e).strip("'")
             present = {*frame.arrays, *(name.rpartition("/")[0] for name in frame.arrays)}
             if not {path, path.rpartition("/")[0]} & (set(self.records) - present):

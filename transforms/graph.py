@@ -41,13 +41,15 @@ class Graph:
 
     def defaults(self, chain: Sequence[Transform]) -> dict[str, Any]:
         step = autoregressive_stage(chain)
-        use, history = f"{__name__}:GraphNormaliser", step.history if step else 0
+        use = f"{__name__}:GraphNormaliser"
+        history = step.history if step else 0
         return {"transforms.normaliser": {"use": use, "history": history}}
 
     def apply(self, frame: Frame, rng: np.random.Generator) -> Frame:
         if frame.box.tile and any(count > 1 for _, _, count in frame.box.tile):
             raise ConfigError("Graph needs the whole mesh. Remove source.tiles.")
-        if (nodes := frame.particles[self.points]) > MAX_NODES:
+        nodes = frame.particles[self.points]
+        if nodes > MAX_NODES:
             raise ConfigError(f"Graph takes at most {MAX_NODES} nodes, got {nodes}.")
         position, *ends = self.needs()
         axes = np.stack([frame.arrays[path] for path in meshes.components(frame, [position])])

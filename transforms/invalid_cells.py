@@ -1,7 +1,7 @@
 """Find the invalid cells of mesh components, replace them by NaN, and summarise the rest.
 
 A peak or a point source must not be taken for a fault, so a value counts as one only if a wide
-gap separates it from all others. Ordinary fields cost a minimum, a maximum and a look at a few
+gap separates it from all others. Ordinary fields cost a minimum, a maximum and a sample of a few
 hundred cells. See docs/fields.md#invalid-values for the rules.
 """
 
@@ -16,13 +16,15 @@ import numpy as np
 from workflow.types import Array, FieldSummary, Frame, Unit
 from workflow.windows.tracks import MIN_FILL
 
-NETCDF_FILL, LARGEST = 9.969209968386869e36, float(np.finfo(np.float32).max)
+NETCDF_FILL = 9.969209968386869e36
+LARGEST = float(np.finfo(np.float32).max)
 USUAL_FILLS = (
     *(-999.0, -999.9, -999.99, -9999.0, -9999.9, -9999.99, -99999.0, -999999.0, 9999.0, 99999.0),
     *(-32768.0, -32767.0, 32767.0, 65535.0, NETCDF_FILL, LARGEST, -LARGEST),
 )
 FILL_GAP = 1e4  # any other fill value is at least MIN_FILL, and this many times the rest
-GAP, SPARSE_GAP = 1e3, 1e9  # of outliers over the rest; if most of the rest is negligible
+GAP = 1e3  # of outliers over the rest
+SPARSE_GAP = 1e9  # the same, if most of the rest is negligible
 COMPLEX_NAN = complex(math.nan, math.nan)  # each part becomes a channel
 SAMPLED = 251  # cells that show what is usual
 BLOCK = 2**16  # values that stay in the cache
@@ -68,8 +70,10 @@ def inspect_fields(
 def equals_fill(values: Array, fill: float) -> Array:
     """Return the cells that hold a fill value, which may have been rounded to float32."""
     cells: Array = values == fill
-    if abs(fill) <= LARGEST and (single := float(np.float32(fill))) != fill and single:
-        cells |= values == single
+    if abs(fill) <= LARGEST:
+        single = float(np.float32(fill))
+        if single and single != fill:
+            cells |= values == single
     return cells
 
 
@@ -77,7 +81,8 @@ class _Cells:
     """One component. Its values are copied before the first change."""
 
     def __init__(self, values: Array, axes: int) -> None:
-        self.values, self.changed = values, False
+        self.values = values
+        self.changed = False
         self._leading = values.shape[: values.ndim - axes] if 0 < axes < values.ndim else ()
         self.fills: list[float] = []
         self._outlier = 0.0
@@ -85,7 +90,9 @@ class _Cells:
 
     def _measure(self) -> None:
         real = self.values.real
-        self._invalid, self._low, self._high = 0, math.nan, math.nan
+        self._invalid = 0
+        self._low = math.nan
+        self._high = math.nan
         if real.size:
             self._low, self._high = _extremes(real)
         if real.size and math.isnan(self._low):
@@ -95,7 +102,8 @@ class _Cells:
     def _remove(self, where: tuple[int, ...], cells: Array) -> None:
         if not self.changed:
             dtype = np.result_type(self.values.dtype, np.float32)
-            self.values, self.changed = self.values.astype(dtype), True
+            self.values = self.values.astype(dtype)
+            self.changed = True
         self.values[where][cells] = COMPLEX_NAN if self.values.dtype.kind == "c" else np.nan
 
     def mask(self, fill_value: float | None, detect: bool) -> None:
@@ -192,7 +200,8 @@ def _outliers(values: Array, low: float, high: float, sample: Array) -> Array | 
     count = len(sample)
     centre = float(sample[count // 2]) if count else min(low, high, key=abs)
     usual = float(sample[-1 - count // 8] - sample[count // 8]) / 2 if count else 0.0
-    if (top := max(high - centre, centre - low)) <= GAP * usual:
+    top = max(high - centre, centre - low)
+    if top <= GAP * usual:
         return None
     if _is_peak(values, high if high - centre == top else low, centre):
         return None
@@ -231,8 +240,10 @@ def _oscillates(values: Array, span: float) -> bool:
     middle = tuple(n // 2 for n in values.shape)
     for axis in range(values.ndim if values.size else 0):
         line = values[(*middle[:axis], slice(None), *middle[axis + 1 :])].astype(np.float64)
-        if math.isnan(total := line.sum()):
-            total = (line := line[~np.isnan(line)]).sum()
+        total = line.sum()
+        if math.isnan(total):
+            line = line[~np.isnan(line)]
+            total = line.sum()
         if len(line) >= MIN_CELLS:
             line -= total / len(line)
             power = line @ line

@@ -29,7 +29,7 @@ Float64 = NDArray[np.float64]
 Moments = Mapping[str, Array]
 
 SAMPLES = "samples"
-AT_ONCE = 2**13  # values normalised per block
+BLOCK = 2**13  # values normalised per block
 MIN_ROWS = 16  # fewer rows cannot show what is typical
 ROUNDING = 2.0**-22  # a relative spread of this size is rounding of float32, not a signal
 
@@ -88,8 +88,8 @@ class RunningNormaliser:
 
     def check(self, makes: Mapping[str, tuple[int | None, ...] | None]) -> None:
         """Raise ConfigError if a setting names an array or column that samples do not have."""
-        for setting in ("groups", "uncentred"):
-            for name in getattr(self, setting):
+        for setting, names in (("groups", self.groups), ("uncentred", self.uncentred)):
+            for name in names:
                 if name not in makes:
                     raise ConfigError(
                         f"RunningNormaliser.{setting} must name arrays that the transforms produce "
@@ -98,7 +98,9 @@ class RunningNormaliser:
         for name, groups in self.groups.items():
             last = max((column for group in groups for column in group), default=0)
             shape = makes[name]
-            columns = None if shape is None else shape[-1] if shape else 1
+            if shape is None:
+                continue
+            columns = shape[-1] if shape else 1
             if columns is not None and last >= columns:
                 raise ConfigError(
                     f"RunningNormaliser.groups['{name}'] must use columns 0 to {columns - 1}, got "
@@ -125,17 +127,17 @@ class RunningNormaliser:
             return array
         for group in self._groups(name, len(usual)):
             usual[group] = usual[group].max()
-        wild = ((sizes > self.outlier * usual) & (usual > 0)).any(axis=1)
-        if not wild.any() or wild.all():
+        outlying = ((sizes > self.outlier * usual) & (usual > 0)).any(axis=1)
+        if not outlying.any() or outlying.all():
             return array
         self._warnings.say(
             f"outlier {name}",
-            f"{wild.sum()} outlier row(s) of '{name}' in box {sample.box.index}, with values up to "
-            f"{sizes[wild].max():.3g}, are left out of the normalisation statistics. If they are "
-            "physical, set transforms.normaliser.outlier=null.",
+            f"{outlying.sum()} outlier row(s) of '{name}' in box {sample.box.index}, with values "
+            f"up to {sizes[outlying].max():.3g}, are left out of the normalisation statistics. If "
+            "they are physical, set transforms.normaliser.outlier=null.",
             iteration=sample.iteration,
         )
-        kept: Array = array[~wild]
+        kept: Array = array[~outlying]
         return kept
 
     def _clip(self, name: str, normal: Array) -> Array:
@@ -144,9 +146,8 @@ class RunningNormaliser:
         if limit is None or normal.ndim != 3 or normal.shape[1] < MIN_ROWS:
             return normal
         if max(normal.max(initial=0), -normal.min(initial=0)) > limit:
-            rare = (np.abs(normal) > limit).sum(axis=1, keepdims=True) <= max(
-                1, normal.shape[1] // 100
-            )
+            beyond = (np.abs(normal) > limit).sum(axis=1, keepdims=True)  # (samples, 1, columns)
+            rare = beyond <= max(1, normal.shape[1] // 100)
             np.clip(normal, -limit, limit, out=normal, where=rare)
             self._warnings.say(
                 f"clip {name}",
@@ -161,22 +162,23 @@ class RunningNormaliser:
         merged: dict[str, Array] = {SAMPLES: np.asarray(old[SAMPLES] + new[SAMPLES])}
         for name in dict.fromkeys([*_names(old), *_names(new)]):
             both = [m for m in (old, new) if f"{name}/count" in m]
-            merged.update(_chan(name, *both) if len(both) == 2 else _only(name, both[0]))
+            merged.update(_merged(name, *both) if len(both) == 2 else _only(name, both[0]))
         return merged
 
     def normalise(self, name: str, stacked: Array, moments: Moments) -> Array:
         mean, std = self.scale(name, stacked, moments)
         # Use float64 to keep precision when the mean is much larger than the std. Work on flat
-        # blocks of rows so that the float64 temporaries stay in the cache.
-        together = max(1, AT_ONCE // len(mean))
-        means, stds = np.tile(mean, together), np.tile(std, together)
+        # blocks so that the float64 temporaries stay in the cache.
+        rows_per_block = max(1, BLOCK // len(mean))
+        means = np.tile(mean, rows_per_block)
+        stds = np.tile(std, rows_per_block)
         numbers = stacked.reshape(-1)
         normal = np.empty(numbers.shape, np.float32)
         for first in range(0, len(numbers), len(means)):
             part = numbers[first : first + len(means)]
-            away = part - means[: len(part)]
-            away /= stds[: len(part)]
-            normal[first : first + len(means)] = away
+            centred = part - means[: len(part)]
+            centred /= stds[: len(part)]
+            normal[first : first + len(means)] = centred
         return self._clip(name, normal.reshape(stacked.shape))
 
     def denormalise(self, name: str, stacked: Array, moments: Moments) -> Array:
@@ -191,7 +193,8 @@ class RunningNormaliser:
                 f"{_names(moments) or 'nothing'}). Measure samples that contain it first."
             )
         count = float(moments[f"{name}/count"])
-        means, m2s = moments[f"{name}/mean"], moments[f"{name}/m2"]
+        means = moments[f"{name}/mean"]
+        m2s = moments[f"{name}/m2"]
         if stacked.shape[-1:] != means.shape:
             raise DataError(
                 f"Cannot normalise '{name}': its moments have {len(means)} columns, got shape "
@@ -199,7 +202,8 @@ class RunningNormaliser:
             )
         if name in self.uncentred:
             means, m2s = np.zeros_like(means), m2s + count * np.square(means)
-        mean, std = means.copy(), np.sqrt(m2s / count)
+        mean = means.copy()
+        std = np.sqrt(m2s / count)
         std[std <= np.maximum(self.floor, ROUNDING * np.abs(means))] = 1.0  # constant columns
         for group in self._groups(name, len(means)):
             joint = means[group].mean()
@@ -207,7 +211,7 @@ class RunningNormaliser:
             between = 0.0 if self.mean == "column" else np.square(means[group] - joint).sum()
             spread = np.sqrt((m2s[group].sum() + count * between) / (count * len(group)))
             mean[group] = centre
-            std[group] = 1.0 if self._dead(spread, float(np.abs(joint))) else spread
+            std[group] = 1.0 if self._is_constant(spread, float(np.abs(joint))) else spread
         return mean, std
 
     def _groups(self, name: str, columns: int) -> list[list[int]]:
@@ -223,7 +227,7 @@ class RunningNormaliser:
             )
         return groups
 
-    def _dead(self, spread: float, size: float) -> bool:
+    def _is_constant(self, spread: float, size: float) -> bool:
         return bool(spread <= max(self.floor, ROUNDING * size))
 
     def _frozen(self, moments: Moments) -> bool:
@@ -245,8 +249,10 @@ def _moments_of(name: str, array: Array) -> dict[str, Array]:
     }
 
 
-def _chan(name: str, old: Moments, new: Moments) -> dict[str, Array]:
-    a, b = float(old[f"{name}/count"]), float(new[f"{name}/count"])
+def _merged(name: str, old: Moments, new: Moments) -> dict[str, Array]:
+    """Combine two sets of moments of one array, by Chan et al.'s formula."""
+    a = float(old[f"{name}/count"])
+    b = float(new[f"{name}/count"])
     if old[f"{name}/mean"].shape != new[f"{name}/mean"].shape:
         raise DataError(
             f"Cannot merge '{name}': it must have {len(old[f'{name}/mean'])} columns as before, "

@@ -121,8 +121,10 @@ def normalised_momentum(
     frame: Frame, species: str, record: str, warnings: StreamWarnings | None = None
 ) -> Float64:
     """Return u = p / (m c) = gamma beta of physical particles, (n, 3)."""
-    paths, mass_path = [f"{species}/{record}/{axis}" for axis in "xyz"], f"{species}/mass"
-    weighting, mass = weighting_of(frame, species), np.zeros(1)
+    paths = [f"{species}/{record}/{axis}" for axis in "xyz"]
+    mass_path = f"{species}/mass"
+    weighting = weighting_of(frame, species)
+    mass = np.zeros(1)
     if mass_path in frame.arrays:
         cancels = weighting_power(frame, mass_path) == weighting_power(frame, paths[0])
         if weighting is None and cancels and frame.arrays[mass_path].all():

@@ -101,11 +101,13 @@ class Boxes:
             if box.domain is None or not box.domain.spacing_m:
                 raise DataError("Boxes.unit is 'm', but no mesh gives the cell size. Use 'cells'.")
             centres = np.array([sum(box.bounds_m[axis]) / 2 for axis in box.axes])
-        elif self.unit == "fraction" and (domain := box.domain) is not None:
+        elif self.unit == "fraction" and box.domain is not None:
+            domain = box.domain
             # Output that covers only a part of `grid` keeps its place in it.
             ends = np.add(domain.first, domain.shape)
             if min(domain.first) < 0 or (ends > cells).any():
-                centres, cells = centres - domain.first, domain.shape
+                centres = centres - domain.first
+                cells = domain.shape
         return all(
             start * n <= centre < stop * n
             for (start, stop), n, centre in zip(region, cells, centres, strict=True)

@@ -97,7 +97,8 @@ class Subsample:
         if count < self.particles and self.short == "drop":
             reason = f"short box: {count} of {self.particles} particles"
             return Dropped(key=frame.key, by="Subsample", reason=reason)
-        weights, resampled = frame.arrays.get(prefix + "weighting"), dict(frame.resampled)
+        weights = frame.arrays.get(prefix + "weighting")
+        resampled = dict(frame.resampled)
         uniform = self.by == "uniform" or self.species in resampled
         if uniform or weights is None or all_equal(weights):
             chosen = draw(count, self.particles, rng)

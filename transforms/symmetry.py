@@ -11,6 +11,7 @@ import numpy as np
 
 from workflow.errors import ConfigError
 from workflow.protocols import Transform
+from workflow.transform_abilities import HasWindows, Remembers, supports, taken_arrays
 from workflow.types import Array, Frame
 
 
@@ -61,8 +62,8 @@ class Mirror:
     def check_place(self, chain: Sequence[Transform]) -> None:
         """Refuse a later stage that would combine reflected frames with unreflected ones."""
         for later in chain[chain.index(self) + 1 :]:
-            used = self.takes().keys() & {*later.needs(), *getattr(later, "takes", dict)()}
-            if used and (hasattr(later, "windows") or hasattr(later, "remembers")):
+            used = self.takes().keys() & {*later.needs(), *taken_arrays(later)}
+            if used and (supports(later, HasWindows) or supports(later, Remembers)):
                 raise ConfigError(
                     f"Mirror reflects each frame at random, but {type(later).__name__} then "
                     f"combines '{min(used)}' of several frames. Move Mirror after it, or remove it."
@@ -75,7 +76,8 @@ class Mirror:
     def reflect(self, arrays: Mapping[str, Array]) -> dict[str, Array]:
         """Return the mirror image of a sample's arrays; raise ConfigError if they do not fit."""
         cloud = arrays[self.array].copy()
-        if (last := max([*self.columns, *self.positions])) >= cloud.shape[-1]:
+        last = max([*self.columns, *self.positions])
+        if last >= cloud.shape[-1]:
             raise ConfigError(
                 f"Mirror names column {last}, but '{self.array}' has columns 0 to "
                 f"{cloud.shape[-1] - 1}."
@@ -83,11 +85,12 @@ class Mirror:
         cloud[..., [*self.columns, *self.positions]] *= -1
         cloud[..., [*self.positions]] += 1
         image = {**arrays, self.array: cloud}
-        for one, other in self.swap.items():
-            if arrays[one].shape != arrays[other].shape:
+        for first, second in self.swap.items():
+            if arrays[first].shape != arrays[second].shape:
                 raise ConfigError(
-                    f"Mirror.swap needs arrays of one shape, but '{one}' has {arrays[one].shape} "
-                    f"and '{other}' has {arrays[other].shape}."
+                    f"Mirror.swap needs arrays of one shape, but '{first}' has "
+                    f"{arrays[first].shape} and '{second}' has {arrays[second].shape}."
                 )
-            image[one], image[other] = arrays[other], arrays[one]
+            image[first] = arrays[second]
+            image[second] = arrays[first]
         return image

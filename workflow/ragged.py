@@ -1,7 +1,7 @@
 """Samples of different sizes and types, for models that have a `collate` function.
 
-They cannot be stacked. In batches and checkpoints, "<name>" instead holds the values of all rows
-one after the other, and "<name>:shapes" (rows, axes) their shapes.
+They cannot be stacked. In batches and checkpoints, "<name>" instead holds the values of all
+samples one after the other, and "<name>:shapes" (samples, axes) their shapes.
 """
 
 from __future__ import annotations
@@ -9,13 +9,14 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Any
+from typing import Any, Literal
 
 import numpy as np
 
 from workflow import stored
 from workflow.errors import ConfigError, DataError
 from workflow.protocols import Normaliser
+from workflow.transform_abilities import Collates, supports
 from workflow.types import Array, Frame, Sample
 
 SHAPES = ":shapes"
@@ -39,7 +40,7 @@ class Ragged:
 
 def collates(model: object) -> bool:
     """Return whether a model combines the samples of a batch itself."""
-    return getattr(model, "collate", None) is not None
+    return supports(model, Collates)
 
 
 def refuse_collating(model: object, command: str) -> None:
@@ -64,38 +65,40 @@ def join(samples: Sequence[Mapping[str, Array]]) -> dict[str, Array]:
     """
     joined = {}
     for name in samples[0] if samples else ():
-        rows = [sample[name] for sample in samples]
-        if len(kinds := set(map(_kind, rows))) > 1:
+        parts = [sample[name] for sample in samples]
+        kinds = set(map(_kind, parts))
+        if len(kinds) > 1:
             raise DataError(
                 f"'{name}' must have the same type and number of axes in all samples, got "
                 f"{' and '.join(sorted(kinds))}. Check the transform that produces it."
             )
-        values = [row.reshape(row.size) for row in rows if row.size]
-        joined[name] = stored.concatenate(values) if values else np.empty(0, rows[0].dtype)
-        joined[name + SHAPES] = np.array([row.shape for row in rows], np.int64)
+        values = [part.reshape(part.size) for part in parts if part.size]
+        joined[name] = stored.concatenate(values) if values else np.empty(0, parts[0].dtype)
+        joined[name + SHAPES] = np.array([part.shape for part in parts], np.int64)
     return joined
 
 
-def _kind(row: Array) -> str:
+def _kind(part: Array) -> str:
     """A field is float64 only in the outputs that need it."""
-    return f"{'floats' if row.dtype.kind == 'f' else row.dtype} with {row.ndim} axes"
+    return f"{'floats' if part.dtype.kind == 'f' else part.dtype} with {part.ndim} axes"
 
 
 def split(arrays: Mapping[str, Array]) -> list[dict[str, Array]]:
     """Invert `join`, without copying values."""
     names = [name for name in arrays if not name.endswith(SHAPES)]
     columns = [rows_of(arrays[name], arrays[name + SHAPES]) for name in names]
-    return [dict(zip(names, rows, strict=True)) for rows in zip(*columns, strict=True)]
+    return [dict(zip(names, parts, strict=True)) for parts in zip(*columns, strict=True)]
 
 
 def rows_of(values: Array, shapes: Array) -> list[Array]:
-    """Divide the values of one joined array into its rows."""
-    rows, first = [], 0
+    """Divide the values of one joined array into its samples."""
+    parts = []
+    first = 0
     for shape in map(tuple, shapes.tolist()):
         last = first + math.prod(shape)
-        rows.append(stored.flat_part(values, first, last).reshape(shape))
+        parts.append(stored.flat_part(values, first, last).reshape(shape))
         first = last
-    return rows
+    return parts
 
 
 def count_rows(arrays: Mapping[str, Array]) -> int:
@@ -111,7 +114,7 @@ def measurable(sample: Sample) -> Sample:
 
 
 def scale(
-    method: str,
+    method: Literal["normalise", "denormalise"],
     normaliser: Normaliser | None,
     name: str,
     array: Array,
@@ -120,8 +123,8 @@ def scale(
     """Apply "normalise" or "denormalise" to an array of one sample, if it is `measurable`."""
     if normaliser is None or not _is_scaled(array):
         return array
-    scaled: Array = getattr(normaliser, method)(name, _with_columns(array)[None], moments)
-    return scaled.reshape(array.shape)
+    apply = normaliser.normalise if method == "normalise" else normaliser.denormalise
+    return apply(name, _with_columns(array)[None], moments).reshape(array.shape)
 
 
 def _is_scaled(array: Array) -> bool:

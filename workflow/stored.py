@@ -14,7 +14,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from itertools import accumulate
-from typing import Any, NamedTuple, Protocol, cast
+from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 from numpy.typing import NDArray
@@ -122,7 +122,11 @@ class StoredArray:
         shape = (shape,) if isinstance(shape, int) else shape
         if math.prod(shape) != self.size:
             raise ValueError(f"cannot reshape a stored array of shape {self.shape} into {shape}")
-        return cast(Array, StoredArray(self.pieces, shape, self.dtype))
+        return StoredArray(self.pieces, shape, self.dtype).as_array()
+
+    def as_array(self) -> Array:
+        """Return this object, typed as the arrays that it stands in for in frames and samples."""
+        return self  # type: ignore[return-value]
 
     @cached_property
     def starts(self) -> list[int]:
@@ -169,7 +173,9 @@ def fetch(pieces: Iterable[Piece]) -> dict[str, Array]:
     for piece in pieces:
         by_class.setdefault(type(piece.source), {})[piece.source] = None
     found = (kind.fetch([*sources]) for kind, sources in by_class.items())
-    return {name: array for some in found for arrays in some for name, array in arrays.items()}
+    return {
+        name: array for of_class in found for arrays in of_class for name, array in arrays.items()
+    }
 
 
 def fetched(arrays: Mapping[str, Array]) -> dict[str, Array]:
@@ -177,14 +183,15 @@ def fetched(arrays: Mapping[str, Array]) -> dict[str, Array]:
     return {name: np.asarray(array) for name, array in arrays.items()}
 
 
-def in_memory(array: Array, *, measured: bool = False) -> StoredArray:
+def in_memory(array: Array | StoredArray, *, measured: bool = False) -> StoredArray:
     """Return an ordinary array as one local piece, and a stored array as it is.
 
     A new piece that is `measured` gets its moments, which saves a pass to count non-finite values.
     """
-    if is_stored(array):
-        return cast(StoredArray, array)
-    name, values = os.urandom(12).hex(), np.asarray(array, order="C").view()
+    if isinstance(array, StoredArray):
+        return array
+    name = os.urandom(12).hex()
+    values = np.asarray(array, order="C").view()
     values.flags.writeable = False
     moments, finite = _moments(values) if measured else (np.empty(0), False)
     non_finite = 0 if finite else count_non_finite(values)
@@ -213,7 +220,7 @@ def _joined(arrays: Sequence[Array], shape: tuple[int, ...]) -> Array:
     if mixed or unequal or math.prod(shape) != sum(a.size for a in arrays):
         raise ValueError(f"arrays of different shapes or types: {[a.shape for a in arrays]}")
     pieces = tuple(piece for array in arrays for piece in in_memory(array).pieces)
-    return cast(Array, StoredArray(pieces, shape, np.result_type(*dtypes)))
+    return StoredArray(pieces, shape, np.result_type(*dtypes)).as_array()
 
 
 def flat_part(array: Array | StoredArray, first: int, last: int) -> Array:
@@ -221,9 +228,10 @@ def flat_part(array: Array | StoredArray, first: int, last: int) -> Array:
     if first == last:
         return np.empty(0, array.dtype)
     if isinstance(array, StoredArray):
-        i, j = bisect_left(array.starts, first), bisect_left(array.starts, last)
+        i = bisect_left(array.starts, first)
+        j = bisect_left(array.starts, last)
         if (array.starts[i], array.starts[j]) == (first, last):
-            return cast(Array, StoredArray(array.pieces[i:j], (last - first,), array.dtype))
+            return StoredArray(array.pieces[i:j], (last - first,), array.dtype).as_array()
     return np.asarray(array).reshape(-1)[first:last]
 
 
@@ -263,16 +271,19 @@ def _moments(array: Array) -> tuple[NDArray[np.float64], bool]:
         variance = cells.var(axis=1, dtype=np.float64, mean=mean[:, None])
     finite = bool(np.isfinite(mean).all())
     for channel in np.flatnonzero(np.isnan(mean)):
-        if len(valid := cells[channel][~np.isnan(cells[channel])].astype(np.float64)):
-            mean[channel], variance[channel] = valid.mean(), valid.var()
+        valid = cells[channel][~np.isnan(cells[channel])].astype(np.float64)
+        if len(valid):
+            mean[channel] = valid.mean()
+            variance[channel] = valid.var()
     return np.stack([mean, variance * cells.shape[1]]), finite
 
 
 def _blocked_moments(values: Array) -> tuple[float, float]:
     """Return the mean and variance of (n,) values, reading them once and copying only a block."""
-    room, blocks = np.empty(BLOCK), []
+    buffer = np.empty(BLOCK)
+    blocks = []
     for first in range(0, len(values), BLOCK):
-        block = room[: len(values) - first]
+        block = buffer[: len(values) - first]
         block[:] = values[first : first + BLOCK]
         mean = np.einsum("i->", block) / len(block)  # unlike BLAS, the same for any thread count
         block -= mean

@@ -1,4 +1,4 @@
-"""The optional members of transforms and normalisers, and others that a frame's path uses.
+"""The optional members of transforms and normalisers, and those of models that shape samples.
 
 Each protocol here has one member. A plug-in gains an ability by defining that member, and need not
 inherit from anything. Test for one with `supports`, or use the functions at the end, which supply
@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeGuard, TypeVar
 
 from workflow.protocols import Normaliser, Transform
 from workflow.ranges import RangeSampling
-from workflow.types import Array, Box, Dropped, Frame, Member
+from workflow.types import Array, Box, Dropped, Frame
 
 if TYPE_CHECKING:
     from workflow.plugins import Call
@@ -24,7 +24,7 @@ Shape = tuple[int | None, ...] | None  # see `Transform.makes`
 
 
 def supports(plugin: object, ability: Callable[..., Ability]) -> TypeGuard[Ability]:
-    """Return whether a plug-in has the member of a protocol in this module.
+    """Return whether a plug-in has the member of one of these protocols.
 
     A method must be callable, and an attribute must not be None. `isinstance` would be too slow for
     every frame, would take a data field for a method of the same name, and from Python 3.12 on
@@ -175,7 +175,7 @@ class NamesParameters(Transform, Protocol):
         """Return the same stage for the parameters that a model was trained with."""
 
 
-# ---------------------------------------------------------------- other plug-ins
+# ---------------------------------------------------------------- normalisers and models
 
 
 class NormalisesByChannel(Normaliser, Protocol):
@@ -195,10 +195,10 @@ class TakesOwnOutput(Protocol):
         """The frames in a model's input if it is trained on its own predictions, or else 0."""
 
 
-class FromMember(Protocol):
+class Collates(Protocol):
     @property
-    def member(self) -> Member:
-        """The member of an ensemble that wrote this iteration (an `Arrival`)."""
+    def collate(self) -> Callable[..., Any]:
+        """A model's function that combines samples of different sizes; see `workflow.ragged`."""
 
 
 # ---------------------------------------------------------------- with defaults
@@ -239,8 +239,3 @@ def has_fields(stage: Transform) -> bool:
 def augments(stage: Transform) -> bool | None:
     """Return whether a stage only augments the data, or None if it does not declare that."""
     return bool(stage.augments) if supports(stage, DeclaresAugmentation) else None
-
-
-def member_of(arrival: object) -> Member | None:
-    """See `FromMember`."""
-    return arrival.member if supports(arrival, FromMember) else None

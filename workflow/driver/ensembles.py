@@ -34,4 +34,8 @@ def loss_listener(
     """Return a function that passes a micro-batch's loss to the design, if that is adaptive."""
     if config.source.ensemble is None or config.source.ensemble.design != "adaptive":
         return None
-    return lambda rows, loss: journal.write(LOSS, loss=loss, iterations=[row[1] for row in rows])
+
+    def write(samples: Sequence[Key], loss: float) -> None:
+        journal.write(LOSS, loss=loss, iterations=[iteration for _, iteration, _ in samples])
+
+    return write

@@ -27,9 +27,11 @@ from workflow.ensemble.multiplexer import PAUSE_S, Multiplexer
 from workflow.errors import BillowError
 from workflow.protocols import StreamWriter
 from workflow.runtime.executor import process_info
+from workflow.source_abilities import HasRanks, close_iterations
 from workflow.state.journal import Journal
 from workflow.streams.generator import build_producer
 from workflow.streams.ipc.parent_death import exit_with_parent
+from workflow.transform_abilities import supports
 from workflow.types import Hosting
 from workflow.utils.signals import WARNINGS
 
@@ -73,7 +75,7 @@ def _produce(options: argparse.Namespace, journal: Journal) -> int:
     iterations = producer.iterations(config.seed, hosting=Hosting.PROCESSES)
     journal.write("producer/load", epoch=options.epoch)  # may compile for a minute, once
     frames = next(iterations, None)  # ranks start before the stream has threads of its own
-    ranks = list(getattr(iterations, "pids", ()))
+    ranks = list(iterations.pids) if supports(iterations, HasRanks) else []
     journal.write("producer/start", pid=os.getpid(), ranks=ranks, epoch=options.epoch)
     stream = config.source.stream
     rendezvous = {"RendezvousReaderCount": str(options.readers)} if stream.engine == "sst" else {}
@@ -107,7 +109,7 @@ def _produce(options: argparse.Namespace, journal: Journal) -> int:
         raise
     finally:
         write_missed(journal, writer)
-    getattr(iterations, "close", lambda: None)()  # notifies ranks on other hosts
+    close_iterations(iterations)  # notifies ranks on other hosts
     journal.write(
         "producer/end",
         value="stopped" if stop.asked else "ended",
@@ -137,10 +139,12 @@ def _merge(config: Config, options: argparse.Namespace, journal: Journal) -> int
     stop = _StopRequest(writer)
     with closing(Multiplexer(config, options.folder, inline=False)) as members:
         while not (members.done or stop.asked):
-            if (published := members.poll()) is None:
+            published = members.poll()
+            if published is None:
                 time.sleep(PAUSE_S)
                 continue
-            writer.put_layout(layout := published.layout())
+            layout = published.layout()
+            writer.put_layout(layout)
             write_published(journal, published.number, layout.boxes, **writer.stats())
             write_missed(journal, writer)
     writer.close()

@@ -43,7 +43,9 @@ class Recorder:
     def __init__(
         self, reader: Any, out: Path, *, live: bool, records: Collection[str] | None = None
     ) -> None:
-        self._reader, self._out, self._live = reader, out, live
+        self._reader = reader
+        self._out = out
+        self._live = live
         self.copies = StreamCopier(reader, records=records)
         self._writer: ArchiveWriter | None = None
         self.first = -1  # number of the first iteration
@@ -71,7 +73,10 @@ class Recorder:
         self._reader.close()
         if self._writer is not None:
             lost = self.copies.state is StreamState.PRODUCER_LOST
-            self._writer.abandon() if lost else self._writer.close()
+            if lost:
+                self._writer.abandon()
+            else:
+                self._writer.close()
 
     def abandon(self) -> None:
         """Disconnect after an error, leaving the archive incomplete."""
@@ -150,11 +155,13 @@ def _format_summary(recorder: Recorder, began: float) -> str:
     stats = recorder.stats()
     if not stats["iterations"]:
         return "no iterations received, no archive created"
-    size, took_s = stats["bytes"] / MIB, time.monotonic() - began
-    words = [
+    size = stats["bytes"] / MIB
+    took_s = time.monotonic() - began
+    parts = [
         f"{stats['iterations']:.0f} iterations, {recorder.first} to {stats['last_iteration']:.0f}",
         f"{size:.1f} MiB, {stats['bytes_on_disk'] / MIB:.1f} on disk, {size / took_s:.1f} MiB/s",
         *(f"{stats[name]:.0f} {what}" for name, what in MISSING.items() if stats[name]),
     ]
-    stalls = recorder.copies.state is StreamState.STALLED
-    return "; ".join([*words, "the stream is stalled"] if stalls else words)
+    if recorder.copies.state is StreamState.STALLED:
+        parts.append("the stream is stalled")
+    return "; ".join(parts)

@@ -1,6 +1,6 @@
 """Entry point of the process that records a run's stream.
 
-    python -m workflow.driver.recorder_main RUNFOLDER --epoch N --stream PATH [--partner NAME]
+    python -m workflow.driver.recorder_main RUNFOLDER --epoch N --stream PATH [--secondary NAME]
 
 The recorder is an ordinary additional reader, and the run continues if it fails. It logs each
 iteration in its journal after writing it to the archive.
@@ -32,13 +32,15 @@ def main(argv: Sequence[str] | None = None) -> None:
     parser.add_argument("folder", type=Path)
     parser.add_argument("--epoch", type=int, required=True)
     parser.add_argument("--stream", type=Path, required=True)
-    parser.add_argument("--partner", default="", help="name of the secondary stream to record")
+    parser.add_argument(
+        "--secondary", "--partner", default="", help="name of the secondary stream to record"
+    )
     options = parser.parse_args(argv)
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(name)s: %(message)s")
     exit_with_parent()
     code = 3
     try:
-        file = journal_path(options.folder, options.epoch, options.partner)
+        file = journal_path(options.folder, options.epoch, options.secondary)
         with Journal(file, source="recorder") as journal:
             _record(options, journal)
             code = 0
@@ -54,25 +56,28 @@ def main(argv: Sequence[str] | None = None) -> None:
 
 def _record(options: argparse.Namespace, journal: Journal) -> None:
     source = read_config(options.folder / "config.yaml").source
-    stream, partner = source.stream, source.partners.get(options.partner)
-    own = None if partner is None else partner.parameters
+    stream = source.stream
+    secondary = source.partners.get(options.secondary)
+    parameters = stream.parameters
+    if secondary is not None and secondary.parameters is not None:
+        parameters = secondary.parameters
     with exit_on_signal():
         reader = streams.open_reader(
             "sst",
             options.stream,
             name="recorder",
             silence_s=stream.silence_s,
-            parameters=stream.parameters if own is None else own,
+            parameters=parameters,
             deadline_s=stream.open_deadline_s,
             apart=True,
-            layout=None if partner else source.layout,
+            layout=None if secondary else source.layout,
         )
     journal.write("recorder/join", pid=os.getpid(), epoch=options.epoch)
     # Import after connecting, so that the producer does not wait for the archive code to load.
     from workflow.driver.recorder import Recorder
     from workflow.streams.copier import POLL_S
 
-    archive = archive_path(options.folder, options.epoch, options.partner)
+    archive = archive_path(options.folder, options.epoch, options.secondary)
     recorder = Recorder(reader, archive, live=True)
     with stop_requests() as stop:
         try:
@@ -90,13 +95,18 @@ def _record(options: argparse.Namespace, journal: Journal) -> None:
     journal.write("recorder/end", value=ended, **recorder.stats())
 
 
-def archive_path(folder: Path, epoch: int, partner: str) -> Path:
-    """Return the archive of a restart generation; `partner` is "" for the main stream."""
-    return folder / "recording" / f"epoch-{epoch}{'-' * bool(partner)}{partner}.zarr"
+def archive_path(folder: Path, epoch: int, secondary: str) -> Path:
+    """Return the archive of a restart generation; `secondary` is "" for the main stream."""
+    return folder / "recording" / f"epoch-{_label(epoch, secondary)}.zarr"
 
 
-def journal_path(folder: Path, epoch: int, partner: str) -> Path:
-    return folder / "journal" / f"recorder-{epoch}{'-' * bool(partner)}{partner}.jsonl"
+def journal_path(folder: Path, epoch: int, secondary: str) -> Path:
+    """Return the journal of the recorder that writes `archive_path`."""
+    return folder / "journal" / f"recorder-{_label(epoch, secondary)}.jsonl"
+
+
+def _label(epoch: int, secondary: str) -> str:
+    return f"{epoch}-{secondary}" if secondary else str(epoch)
 
 
 if __name__ == "__main__":

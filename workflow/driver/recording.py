@@ -33,8 +33,8 @@ from workflow.utils.processes import is_suspended
 
 log = logging.getLogger(__name__)
 
-AGAIN_S = 1.0  # restart interval for a recorder that dies before the stream begins
-LOOK_S = 0.05  # polling interval for a recorder's progress
+RESTART_S = 1.0  # restart interval for a recorder that dies before the stream begins
+POLL_S = 0.05  # polling interval for a recorder's progress
 LINE_BYTES = 4096  # upper bound on the length of a recorder's journal line
 LOST = "recorder_lost"  # final state of a recording, besides the stream states and "stopped"
 
@@ -88,15 +88,23 @@ class SubprocessRecorders:
     The producer waits for the recorder as it does for transform actors, so the first iteration is
     recorded. A recorder that dies before then is replaced. After that it is not, because an archive
     can have only one writer.
+
+    Args:
+        folder: The run folder.
+        journal: The run's journal.
+        secondary: The name of the secondary stream to record, or "" for the main stream.
+        silent_s: How long a recorder may be suspended, or make no progress at the end.
     """
 
-    def __init__(self, folder: Path, journal: Journal, partner: str, *, silent_s: float) -> None:
-        self._folder, self._journal, self._silent_s = folder, journal, silent_s
-        self._partner = partner
+    def __init__(self, folder: Path, journal: Journal, secondary: str, *, silent_s: float) -> None:
+        self._folder = folder
+        self._journal = journal
+        self._silent_s = silent_s
+        self._secondary = secondary
         self._processes: dict[int, RecorderProcess] = {}
         self._contact: Contact | None = None
         self._lost: dict[int, str] = {}  # restart generation -> reason
-        self._moved_at = self._started_at = 0.0  # time.monotonic()
+        self._running_at = self._started_at = 0.0  # time.monotonic()
 
     @property
     def pid(self) -> int | None:
@@ -104,58 +112,64 @@ class SubprocessRecorders:
 
     def watch(self, source: Source, contact: Contact | None, *, begun: bool) -> None:
         """Start a recorder for a new restart generation, or supervise the current one."""
-        epoch, now = source.epoch, time.monotonic()
+        epoch = source.epoch
+        now = time.monotonic()
         if contact is None:
             return
         if epoch not in self._processes or (contact != self._contact and not begun):
             self._start(epoch, contact)
         process = self._processes[epoch]
         if process.pid is None or not is_suspended(process.pid):
-            self._moved_at = now
-        elif now - self._moved_at > self._silent_s:  # it blocks the simulation
+            self._running_at = now
+        elif now - self._running_at > self._silent_s:  # it blocks the simulation
             log.warning("Killing the recorder, which has been suspended for %g s.", self._silent_s)
             process.kill()
             process.wait_gone(1.0)
         if why := process.how_it_ended():
             self._lose(epoch, why)
-            if not begun and now - self._started_at > AGAIN_S:
+            if not begun and now - self._started_at > RESTART_S:
                 self._start(epoch, contact)
 
     def _start(self, epoch: int, contact: Contact) -> None:
         if epoch in self._processes:
             self._processes[epoch].kill()
             self._processes[epoch].wait_gone(1.0)
-        self._contact, self._started_at = contact, time.monotonic()
+        self._contact = contact
+        self._started_at = time.monotonic()
         self._lost.pop(epoch, None)
-        self._processes[epoch] = RecorderProcess(self._folder, self._partner)
+        self._processes[epoch] = RecorderProcess(self._folder, self._secondary)
         self._processes[epoch].start(epoch, contact.path)
 
     def _lose(self, epoch: int, why: str) -> None:
         if epoch not in self._lost:
             self._lost[epoch] = why
-            self._journal.write("recorder/lost", epoch=epoch, partner=self._partner, why=why)
+            self._journal.write("recorder/lost", epoch=epoch, partner=self._secondary, why=why)
             log.warning("The recorder failed; the run continues: %s", why)
 
     def finish(self, seen: int | None) -> None:
         for epoch, process in self._processes.items():
-            last, moved_at = -1, time.monotonic()
-            while process.exit_code() is None and time.monotonic() - moved_at < self._silent_s:
-                newest = last_recorded(journal_path(self._folder, epoch, self._partner))
+            last = -1
+            progress_at = time.monotonic()
+            while process.exit_code() is None and time.monotonic() - progress_at < self._silent_s:
+                newest = last_recorded(journal_path(self._folder, epoch, self._secondary))
                 if seen is not None and newest >= seen:
                     break
                 if newest != last:
-                    last, moved_at = newest, time.monotonic()
-                process.wait_gone(LOOK_S)
+                    last = newest
+                    progress_at = time.monotonic()
+                process.wait_gone(POLL_S)
             process.stop()
             if why := process.how_it_ended():
                 self._lose(epoch, why)
 
     def summary(self) -> list[dict[str, Any]]:
-        return [
-            archive_stats(self._folder, epoch, self._partner)
-            | ({"end": LOST, "why": self._lost[epoch]} if epoch in self._lost else {})
-            for epoch in self._processes
-        ]
+        archives = []
+        for epoch in self._processes:
+            stats = archive_stats(self._folder, epoch, self._secondary)
+            if epoch in self._lost:
+                stats |= {"end": LOST, "why": self._lost[epoch]}
+            archives.append(stats)
+        return archives
 
 
 class InlineRecorders:
@@ -177,9 +191,9 @@ class InlineRecorders:
         if self._reader is None and contact is not None:
             self._reader = source.make_reader()("recorder", contact)
         if self._reader is not None and not self._end:
-            self._keep()
+            self._record_available()
 
-    def _keep(self) -> None:
+    def _record_available(self) -> None:
         try:
             while (arrival := self._reader.poll()) is not None:
                 frames = arrival.read(arrival.boxes, arrival.offers())
@@ -195,7 +209,7 @@ class InlineRecorders:
 
     def finish(self, seen: int | None) -> None:
         if self._reader is not None and not self._end:
-            self._keep()
+            self._record_available()
         if self._reader is not None and not self._end:
             state = self._reader.state()
             self._close("stopped" if state is StreamState.RUNNING else state.value)
@@ -204,7 +218,10 @@ class InlineRecorders:
     def _close(self, end: str, why: str = "") -> None:
         self._end = end
         self._reader.close()
-        self._writer.close() if end in ("ended", "stopped") else self._writer.abandon()
+        if end in ("ended", "stopped"):
+            self._writer.close()
+        else:
+            self._writer.abandon()
         event = "recorder/lost" if why else "recorder/end"
         self._journal.write(event, value=end, why=why, **self._writer.stats())
 
@@ -223,16 +240,17 @@ def last_recorded(journal: Path) -> int:
         return -1
 
 
-def archive_stats(folder: Path, epoch: int, partner: str) -> dict[str, Any]:
+def archive_stats(folder: Path, epoch: int, secondary: str) -> dict[str, Any]:
     """Return an archive's path, counters and final state from its recorder's journal."""
     last: Mapping[str, Any] = {}
-    journal = journal_path(folder, epoch, partner)
+    journal = journal_path(folder, epoch, secondary)
     if journal.exists():
         for event in read_journal(journal):
-            last = event if "iterations" in event else last
+            if "iterations" in event:
+                last = event
     names = ("iterations", "bytes", "bytes_on_disk", *MISSING)
     return {
-        "archive": str(archive_path(folder, epoch, partner).relative_to(folder)),
+        "archive": str(archive_path(folder, epoch, secondary).relative_to(folder)),
         **{name: int(last.get(name, 0)) for name in names},
         "end": last.get("value", LOST),
         "why": last.get("why", ""),

@@ -8,9 +8,10 @@ from typing import TYPE_CHECKING
 
 from workflow import streams
 from workflow.config.loader import Config
-from workflow.config.source import SecondaryStreamConfig
+from workflow.config.source import SecondaryStreamConfig, SourceConfig
 from workflow.errors import BillowError, ConfigError
 from workflow.protocols import Producer
+from workflow.source_abilities import EstimatesSize, ListsOutputs
 from workflow.streams.contact import resolve_stream
 from workflow.streams.file_queue import existing_files
 from workflow.streams.foreign import refuse_foreign
@@ -18,6 +19,7 @@ from workflow.streams.generator import is_generator
 from workflow.streams.layouts.formats import is_openpmd
 from workflow.streams.layouts.spec import SourceLayout
 from workflow.streams.series_files import detect_contact_engine, detect_engine, series_exists
+from workflow.transform_abilities import supports
 
 if TYPE_CHECKING:
     from workflow.streams.probe import RecordingInfo
@@ -27,50 +29,26 @@ if TYPE_CHECKING:
 class SourceSchema:
     """The schema of a source. None means that a value is unknown before the run starts."""
 
-    offers: tuple[str, ...] | None = None  # records of an iteration
+    records: tuple[str, ...] | None = None  # of an iteration
     boxes: int | None = None  # of an iteration
     iterations: int | None = None
 
 
 def infer_source_schema(config: Config, producer: Producer | None) -> SourceSchema:
     """Inspect the producer or the files of a source; raise ConfigError if they are unusable."""
-    source, engine = config.source, config.source.stream.engine
+    source = config.source
     try:
         if is_generator(source.producer):  # only its first output shows the records
             return SourceSchema(boxes=source.tile_count or 1)
         if producer is not None:
-            if hasattr(producer, "iteration_bytes"):
-                producer.iteration_bytes()  # overflows now, rather than after the start
-            outputs = getattr(producer, "outputs", None)
-            return SourceSchema(
-                offers=producer.offers(),
-                boxes=source.tile_count or producer.boxes(),
-                iterations=None if outputs is None else len(outputs),
-            )
+            return _schema_of_producer(source, producer)
         if source.contact is None:  # an ensemble of commands
             return SourceSchema()
-        if engine == "sst":
+        if source.stream.engine == "sst":
             _refuse_file(source.contact)
             refuse_foreign(resolve_stream(source.contact), waiting=True)
             return SourceSchema()
-        if source.layout is None and engine in ("netcdf", "npy"):
-            raise ConfigError(streams.needs_layout(source.contact))
-        if source.follow:
-            existing_files(Path(source.contact), engine)  # refuses an ambiguous source
-            return SourceSchema()  # later files may have other records and boxes
-        described = _describe(source.contact, engine, "source.contact", source.layout)
-        offers = {*described.offers, *described.occasional}
-        known = SourceSchema(
-            boxes=source.tile_count or described.boxes,
-            iterations=len(described.iterations) if described.finished else None,
-        )
-        for name, partner in source.partners.items():
-            beside = secondary_engine(engine, partner)
-            if beside == "sst":
-                return known
-            other = _describe(partner.contact, beside, f"source.secondary_streams.{name}")
-            offers.update(other.offers, other.occasional)
-        return replace(known, offers=tuple(sorted(offers)))
+        return _schema_of_files(source, source.contact)
     except ConfigError:
         raise
     except ArithmeticError as e:
@@ -79,6 +57,38 @@ def infer_source_schema(config: Config, producer: Producer | None) -> SourceSche
         ) from e
     except BillowError as e:
         raise ConfigError(f"source: {e}") from e
+
+
+def _schema_of_producer(source: SourceConfig, producer: Producer) -> SourceSchema:
+    if supports(producer, EstimatesSize):
+        producer.iteration_bytes()  # overflows now, rather than after the start
+    return SourceSchema(
+        records=producer.offers(),
+        boxes=source.tile_count or producer.boxes(),
+        iterations=len(producer.outputs) if supports(producer, ListsOutputs) else None,
+    )
+
+
+def _schema_of_files(source: SourceConfig, contact: str) -> SourceSchema:
+    engine = source.stream.engine
+    if source.layout is None and engine in ("netcdf", "npy"):
+        raise ConfigError(streams.needs_layout(contact))
+    if source.follow:
+        existing_files(Path(contact), engine)  # refuses an ambiguous source
+        return SourceSchema()  # later files may have other records and boxes
+    main = _describe(contact, engine, "source.contact", source.layout)
+    schema = SourceSchema(
+        boxes=source.tile_count or main.boxes,
+        iterations=len(main.iterations) if main.finished else None,
+    )
+    records = {*main.offers, *main.occasional}
+    for name, secondary in source.partners.items():
+        own_engine = secondary_engine(engine, secondary)
+        if own_engine == "sst":
+            return schema  # its records are unknown until it is opened
+        other = _describe(secondary.contact, own_engine, f"source.secondary_streams.{name}")
+        records.update(other.offers, other.occasional)
+    return replace(schema, records=tuple(sorted(records)))
 
 
 def _refuse_file(contact: str) -> None:
@@ -91,11 +101,11 @@ def _refuse_file(contact: str) -> None:
         )
 
 
-def secondary_engine(engine: str, partner: SecondaryStreamConfig) -> str:
+def secondary_engine(engine: str, secondary: SecondaryStreamConfig) -> str:
     """Return the engine of a secondary stream, given that of the main stream."""
-    if partner.engine is not None or engine == "sst":
-        return partner.engine or "sst"
-    return detect_engine(Path(partner.contact))
+    if secondary.engine is not None or engine == "sst":
+        return secondary.engine or "sst"
+    return detect_engine(Path(secondary.contact))
 
 
 def _describe(

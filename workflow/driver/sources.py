@@ -37,42 +37,73 @@ KILLED_S = 3.0  # timeout for a process to exit after SIGKILL
 class Source(Protocol):
     """The origin of a run's stream.
 
-    The run calls `start`, polls `look` until the stream is reachable, and calls `turn` on every
-    pass of its loop. `lost` returns why the producer is gone, or "", and `sign_of_life` describes
-    its status. `again` advances to the next restart generation, and `stop` shuts the source down.
+    The run calls `start`, polls `look` until the stream is reachable, calls `turn` on every pass of
+    its loop, and finally `stop`. After a loss, `again` advances to the next restart generation.
     """
 
     first: int  # restart generation at which the run started or resumed
-    epoch: int
+    epoch: int  # the current restart generation
     patience_s: float  # timeout for the next writer to appear after a loss
     live: bool  # unread data disappears with the producer
 
     @property
-    def name(self) -> str: ...
-    def name_of(self, epoch: int) -> str: ...
-    def start(self) -> None: ...
-    def turn(self) -> None: ...
-    def make_reader(self) -> MakeReader: ...
-    def look(self) -> tuple[Contact | None, str]: ...  # (None, reason) if not reachable yet
-    def lost(self) -> str: ...
-    def final_state(self) -> StreamState | None: ...
-    def sign_of_life(self) -> str: ...
-    def wait_gone(self, at_most_s: float) -> None: ...
-    def may_come_again(self) -> bool: ...
-    def may_start_anew(self) -> bool: ...
-    def again(self) -> str: ...
-    def give_up(self) -> None: ...
-    def stop(self) -> None: ...
-    def pid(self, name: str) -> int | None: ...
+    def name(self) -> str:
+        """The name of the current generation's stream in the ledger."""
+
+    def name_of(self, epoch: int) -> str:
+        """Return the name of a restart generation's stream."""
+
+    def start(self) -> None:
+        """Begin the first restart generation."""
+
+    def turn(self) -> None:
+        """Do the source's work in the driver's thread, if it has any."""
+
+    def make_reader(self) -> MakeReader:
+        """Return the function with which a transform actor opens the stream."""
+
+    def look(self) -> tuple[Contact | None, str]:
+        """Return (contact, ""), or (None, reason) if the stream cannot be reached yet."""
+
+    def lost(self) -> str:
+        """Return why the producer is gone, or ""."""
+
+    def final_state(self) -> StreamState | None:
+        """Return ENDED or PRODUCER_LOST once the producer is known to be gone, else None."""
+
+    def sign_of_life(self) -> str:
+        """Describe the producer's last known activity, for error messages."""
+
+    def wait_gone(self, at_most_s: float) -> None:
+        """Wait for the producer process to exit, if there is one."""
+
+    def may_come_again(self) -> bool:
+        """Return whether a lost stream may continue as a new restart generation."""
+
+    def may_start_anew(self) -> bool:
+        """Return whether a producer that sent nothing may be restarted, regardless of on_lost."""
+
+    def again(self) -> str:
+        """Advance to the next restart generation; return the action, "restart" or "await"."""
+
+    def give_up(self) -> None:
+        """Kill the producer process, if there is one."""
+
+    def stop(self) -> None:
+        """Stop the producer, if the run started one."""
+
+    def pid(self, name: str) -> int | None:
+        """Return the process ID of "producer" or of "rank-N", if the run started it."""
 
 
 def secondary_reader(source: SourceConfig, name: str) -> tuple[StreamEndpoint, MakeReader]:
     """Return the endpoint and the reader factory of a secondary stream."""
-    partner, stream = source.partners[name], source.stream
-    engine = secondary_engine(stream.engine, partner)
+    secondary = source.partners[name]
+    stream = source.stream
+    engine = secondary_engine(stream.engine, secondary)
     inherited = dict(stream.parameters) if engine == stream.engine else {}
-    parameters = inherited if partner.parameters is None else dict(partner.parameters)
-    return StreamEndpoint(partner.contact, engine), partial(
+    parameters = inherited if secondary.parameters is None else dict(secondary.parameters)
+    return StreamEndpoint(secondary.contact, engine), partial(
         open_stream,
         engine=engine,
         parameters=parameters,
@@ -87,8 +118,8 @@ def secondary_reader(source: SourceConfig, name: str) -> tuple[StreamEndpoint, M
 def make_source(plan: Plan, folder: Path, *, inline: bool, first: int = 1) -> Source:
     """Create the configured source, starting at restart generation `first`."""
     source = plan.config.source
-    ways = [secondary_reader(source, name)[0] for name in source.partners]
-    live = sum(way.live for way in ways) + (source.stream.engine == "sst")
+    endpoints = [secondary_reader(source, name)[0] for name in source.partners]
+    live = sum(endpoint.live for endpoint in endpoints) + (source.stream.engine == "sst")
     if inline and source.partners and live > 1:
         raise ConfigError(
             f"source.secondary_streams: a separate process is needed for each of {live} SST "
@@ -107,13 +138,14 @@ def make_source(plan: Plan, folder: Path, *, inline: bool, first: int = 1) -> So
     return SubprocessSource(plan, first, folder)
 
 
-class _Named:
-    """Base class of sources. Gives each restart generation its own stream name in the ledger."""
+class _BaseSource:
+    """The defaults of `Source`, for one without a process that is never restarted."""
 
     def __init__(self, plan: Plan, first: int) -> None:
         self._source = plan.config.source
         self._validate_every = plan.config.held_out.every
-        self.first, self.epoch = first, first - 1
+        self.first = first
+        self.epoch = first - 1
         self.patience_s = self._source.stream.open_deadline_s
         self.live = self._source.stream.engine == "sst"
 
@@ -125,28 +157,25 @@ class _Named:
         return self.name_of(self.epoch)
 
     def turn(self) -> None:
-        """Do the source's work in the driver's thread, if it has any."""
+        pass
 
     def wait_gone(self, at_most_s: float) -> None:
-        """Wait for the producer process to exit, if there is one."""
+        pass
 
     def may_come_again(self) -> bool:
-        """Return whether a lost stream may continue as a new restart generation."""
         return False
 
     def may_start_anew(self) -> bool:
-        """Return whether a producer that sent nothing may be restarted, regardless of on_lost."""
         return False
 
     def again(self) -> str:
-        """Advance to the next restart generation; return the action, "restart" or "await"."""
         raise ConfigError(f"Source '{self.name}' cannot be restarted.")
 
     def give_up(self) -> None:
-        """Kill the producer process, if there is one."""
+        pass
 
     def stop(self) -> None:
-        """Stop the producer, if the run started one."""
+        pass
 
     def pid(self, name: str) -> int | None:
         return None
@@ -155,11 +184,9 @@ class _Named:
         return ""
 
     def final_state(self) -> StreamState | None:
-        """Return ENDED or PRODUCER_LOST once the producer is known to be gone, else None."""
         return None
 
     def sign_of_life(self) -> str:
-        """Describe the producer's last known activity, for error messages."""
         return "running inline"
 
     def make_reader(self) -> MakeReader:
@@ -184,7 +211,7 @@ def final_state(note: WriterStatusFile) -> StreamState | None:
     return states.get(note.life())
 
 
-class ExternalSource(_Named):
+class ExternalSource(_BaseSource):
     """A stream that the run does not produce: a live simulation or a file series.
 
     With `on_lost: wait`, a new writer at the same contact path starts the next restart generation.
@@ -193,8 +220,8 @@ class ExternalSource(_Named):
     def __init__(self, plan: Plan, first: int) -> None:
         super().__init__(plan, first)
         assert self._source.contact is not None
-        self._way = StreamEndpoint(self._source.contact, self._source.stream.engine)
-        self._path = self._way.path
+        self._endpoint = StreamEndpoint(self._source.contact, self._source.stream.engine)
+        self._path = self._endpoint.path
         self._began = time.time()
         self._end: StreamState | None = None  # of this generation, from the status file
         if self._source.on_lost == "wait":
@@ -210,7 +237,7 @@ class ExternalSource(_Named):
     def _warn_if_unfinished(self) -> None:
         if self.live or self._source.follow:
             return
-        if why := unfinished_reason(Path(self._path), self._way.engine, since=self._began):
+        if why := unfinished_reason(Path(self._path), self._endpoint.engine, since=self._began):
             log.warning(
                 "%s looks unfinished: %s. If the simulation is still running, set "
                 "source.follow=true to wait for the rest of its output.",
@@ -220,7 +247,7 @@ class ExternalSource(_Named):
 
     def look(self) -> tuple[Contact | None, str]:
         """Read the contact file in the driver, because actors may not have access to it."""
-        return self._way.look()
+        return self._endpoint.look()
 
     def lost(self) -> str:
         lost = self.final_state() is StreamState.PRODUCER_LOST
@@ -228,23 +255,24 @@ class ExternalSource(_Named):
 
     def final_state(self) -> StreamState | None:
         """Return the final state, cached because the next writer overwrites the status file."""
-        if self._end is None and self.live and self._way.found is not None:
-            self._end = final_state(writer_note_path(self._path, self._way.found))
+        if self._end is None and self.live and self._endpoint.found is not None:
+            self._end = final_state(writer_note_path(self._path, self._endpoint.found))
         return self._end
 
     def sign_of_life(self) -> str:
-        note = writer_note_path(self._path, self._way.found)
+        status_file = writer_note_path(self._path, self._endpoint.found)
         files = [Path(contact_name(self._path) + ".sst"), Path(self._path)]
         written = f"its contact file {self._path} {describe_age(files)}"
-        return written + {WriterState.UNKNOWN: ""}.get(
-            note.life(), f"; its writer is {note.life().value}"
-        )
+        writer = status_file.life()
+        if writer is WriterState.UNKNOWN:
+            return written
+        return f"{written}; its writer is {writer.value}"
 
     def may_come_again(self) -> bool:
         return self._source.on_lost == "wait"
 
     def again(self) -> str:
-        self._way.again()
+        self._endpoint.again()
         self._end = None
         self.epoch += 1
         return "await"
@@ -261,7 +289,7 @@ def describe_age(files: Sequence[Path]) -> str:
     return "does not exist"
 
 
-class SubprocessSource(_Named):
+class SubprocessSource(_BaseSource):
     """A producer that the run starts in a subprocess."""
 
     def __init__(self, plan: Plan, first: int, folder: Path) -> None:
@@ -286,20 +314,19 @@ class SubprocessSource(_Named):
 
     def final_state(self) -> StreamState | None:
         """Return the final state from the status file or, failing that, from the exit code."""
-        said = final_state(writer_note_path(self._process.path))
+        reported = final_state(writer_note_path(self._process.path))
         code = self._process.exit_code()
-        if said is not None or code is None:
-            return said
+        if reported is not None or code is None:
+            return reported
         return StreamState.ENDED if code == 0 else StreamState.PRODUCER_LOST
 
     def sign_of_life(self) -> str:
         code = self._process.exit_code()
-        state = f"process {self._process.pid} " + (
-            "is running" if code is None else f"exited with code {code}"
-        )
+        state = "is running" if code is None else f"exited with code {code}"
         last = self._process.last_words()
-        said = f" and ends with '{last}'" if last else ""
-        return f"{state}; its log {describe_age([self._process.log])}{said}"
+        ending = f" and ends with '{last}'" if last else ""
+        age = describe_age([self._process.log])
+        return f"process {self._process.pid} {state}; its log {age}{ending}"
 
     def wait_gone(self, at_most_s: float) -> None:
         self._process.wait_gone(at_most_s)
@@ -335,12 +362,13 @@ class SubprocessSource(_Named):
         return None
 
 
-class InlineSource(_Named):
+class InlineSource(_BaseSource):
     """A producer that the driver steps over an in-memory stream. Seeded runs are reproducible."""
 
     def __init__(self, plan: Plan, first: int, producer: Producer, folder: Path) -> None:
         super().__init__(plan, first)
-        self._producer, self._seed = producer, plan.config.seed
+        self._producer = producer
+        self._seed = plan.config.seed
         self.live = False
         self._stream = streams.MemoryStream(
             name=self.name_of(first),
@@ -409,12 +437,15 @@ class EnsembleSource(SubprocessSource):
         return False  # only a resume can tell which outputs have arrived
 
 
-class MemberSource(_Named):
+class MemberSource(_BaseSource):
     """An ensemble whose members the transform actors read; see `workflow.ingest.members`."""
 
     def __init__(self, plan: Plan, first: int, folder: Path, *, inline: bool) -> None:
         super().__init__(plan, first)
-        self._config, self._folder, self._inline, self.live = plan.config, folder, inline, False
+        self._config = plan.config
+        self._folder = folder
+        self._inline = inline
+        self.live = False
         self.stream: MemberStream | None = None
 
     def look(self) -> tuple[Contact | None, str]:

@@ -1,9 +1,9 @@
 """Place new members where the training loss is highest.
 
-Learners report one loss per micro-batch, the mean over rows from several members. A smooth function
-of the parameters is fitted to these means by ridge regression, so no extra model evaluations are
-needed. A new member is the best of a few random candidates, which favours difficult regions without
-abandoning the others.
+Learners report one loss per micro-batch, the mean over samples from several members. A smooth
+function of the parameters is fitted to these means by ridge regression, so no extra model
+evaluations are needed. A new member is the best of a few random candidates, which favours difficult
+regions without abandoning the others.
 """
 
 from __future__ import annotations
@@ -33,12 +33,15 @@ class AdaptiveDesign:
     """Moves training members according to the losses in a run's journal."""
 
     def __init__(self, design: Design, history: History, folder: Path) -> None:
-        self._design, self._history, self._tail = design, history, JournalTail(folder)
+        self._design = design
+        self._history = history
+        self._tail = JournalTail(folder)
         self._batches: deque[tuple[list[int], float]] = deque(maxlen=RECENT)
 
     def member(self, index: int) -> MemberSpec:
         """Return the next member. Held-out members stay in place, so validation is unbiased."""
-        owners, members = self._history.owners, self._history.members
+        owners = self._history.owners
+        members = self._history.members
         for event in self._tail.each():
             if event["event"] == LOSS and max(event["iterations"]) < len(owners):
                 loss = number(event["loss"])
@@ -61,7 +64,7 @@ def relative_loss(
 
     Args:
         points: (members, d) positions in the unit cube.
-        batches: The member of each row and the mean loss, in the order of training.
+        batches: The member of each sample and the mean loss, in the order of training.
         at: Where to estimate.
         rng: Places the basis functions.
     """
@@ -71,7 +74,7 @@ def relative_loss(
         return np.asarray(np.exp(-((x[:, None] - centres) ** 2).mean(axis=2) / (2 * 0.2**2)))
 
     of_member = basis(points)
-    x = np.array([of_member[rows].mean(axis=0) for rows, _ in batches])
+    x = np.array([of_member[members].mean(axis=0) for members, _ in batches])
     y = np.array([loss for _, loss in batches])
     for start in range(0, len(y), BLOCK):  # remove the progress of training
         block = slice(start, start + BLOCK)

@@ -45,11 +45,11 @@ class Attempt(Protocol):
     def unstarted_s(self) -> float:
         """Return for how long its command has run without any output to read, or 0."""
 
-    def streams(self) -> bool:
+    def is_streaming(self) -> bool:
         """Return whether its command waits for its outputs to be read."""
 
-    def excuse(self) -> None:
-        """Start the timeout for its next output anew."""
+    def restart_timeout(self) -> None:
+        """Restart the timeout for its next output."""
 
     def last_line(self) -> str:
         """Return the last line of its log, or ""."""
@@ -62,15 +62,17 @@ class FeedAttempt:
     """A member that its feed computes."""
 
     def __init__(self, feed: Feed) -> None:
-        self._feed, self.pid, self.done = feed, feed.pid, False
+        self._feed = feed
+        self.pid = feed.pid
+        self.done = False
 
     def unstarted_s(self) -> float:
         return 0.0
 
-    def streams(self) -> bool:
+    def is_streaming(self) -> bool:
         return False
 
-    def excuse(self) -> None:
+    def restart_timeout(self) -> None:
         pass
 
     def last_line(self) -> str:
@@ -92,7 +94,8 @@ class ProcessAttempt:
         self, source: SourceConfig, member: MemberSpec, attempt: int, run: Path, open_feed: OpenFeed
     ) -> None:
         assert source.ensemble is not None
-        self._ensemble, self._name = source.ensemble, f"member-{member.index}"
+        self._ensemble = source.ensemble
+        self._name = f"member-{member.index}"
         self._folder = run / "members" / f"{member.index}-{attempt}"
         self._log = run / "logs" / f"{self._name}-{attempt}.log"
         self._output = self._folder / (self._ensemble.output or "output.sst")
@@ -105,7 +108,8 @@ class ProcessAttempt:
         self._feed: Feed | None = None
         self._waiting_since: float | None = None
         self._exited_at: float | None = None
-        self._scan_at, self._began = 0.0, time.monotonic()
+        self._scan_at = 0.0
+        self._began = time.monotonic()
         self.done = False
         shutil.rmtree(self._folder, ignore_errors=True)  # from before a resume
         self._folder.mkdir(parents=True)
@@ -148,10 +152,10 @@ class ProcessAttempt:
     def unstarted_s(self) -> float:
         return time.monotonic() - self._began if self._feed is None else 0.0
 
-    def streams(self) -> bool:
+    def is_streaming(self) -> bool:
         return self._feed is not None and self._process.poll() is None
 
-    def excuse(self) -> None:
+    def restart_timeout(self) -> None:
         self._waiting_since = None
 
     def last_line(self) -> str:
@@ -167,13 +171,14 @@ class ProcessAttempt:
             with suppress(subprocess.TimeoutExpired):
                 self._process.wait(EXIT_S)  # its own error explains more than the reader's
             raise NodeLost(self._explain(str(e))) from e
-        now, limit_s = time.monotonic(), self._ensemble.timeout_s
+        now = time.monotonic()
+        limit_s = self._ensemble.timeout_s
         if output is not None or self.done:
             self._waiting_since = self._exited_at = None
             return output
         self._waiting_since = self._waiting_since or now
-        known = now if self._feed is None else self._feed.empty_at
-        if limit_s is not None and known - self._waiting_since > limit_s:
+        empty_until = now if self._feed is None else self._feed.empty_at
+        if limit_s is not None and empty_until - self._waiting_since > limit_s:
             raise NodeLost(self._explain(f"no output for {limit_s:g} s (ensemble.timeout_s)"))
         return None
 
@@ -181,13 +186,16 @@ class ProcessAttempt:
         code = self._process.poll()
         if code:
             raise NodeLost("it failed")
-        if self._feed is None and (make := self._find(exited=code == 0)):
-            self._feed = self._open_feed(make)
         if self._feed is None:
-            return None
-        if (output := self._feed.poll()) is not None:
+            make = self._find(exited=code == 0)
+            if make is None:
+                return None
+            self._feed = self._open_feed(make)
+        output = self._feed.poll()
+        if output is not None:
             return output
-        state, silent_s = self._feed.state(), 0.0
+        state = self._feed.state()
+        silent_s = 0.0
         if code == 0:
             self._exited_at = self._exited_at or time.monotonic()
             self.done = state is StreamState.ENDED
@@ -211,7 +219,8 @@ class ProcessAttempt:
             return None
         self._scan_at = time.monotonic() + SCAN_S
         path = self._output if named else min(self._folder.rglob("*.sst"), default=self._output)
-        if (contact := read_contact(path)[0]) is None:
+        contact, _ = read_contact(path)
+        if contact is None:
             return None
         return partial(
             StreamFeed,

@@ -15,10 +15,12 @@ CHECKED = 64  # members whose producers are built in advance
 
 def first_member(config: Config) -> MemberProducer | None:
     """Return the producer of member 0, or None for a command. Raise ConfigError on a mistake."""
-    ensemble, template, design = config.source.ensemble, config.source.producer, Design(config)
+    ensemble = config.source.ensemble
+    template = config.source.producer
+    design = Design(config)
     assert ensemble is not None
-    words = [*ensemble.launcher, *(ensemble.command or ())]
-    command = fill_in(words, dict.fromkeys(BUILT_IN) | design.member(0).parameters)
+    arguments = [*ensemble.launcher, *(ensemble.command or ())]
+    command = fill_in(arguments, dict.fromkeys(BUILT_IN) | design.member(0).parameters)
     if command and shutil.which(command[0]) is None:
         raise ConfigError(f"source.ensemble: '{command[0]}' was not found or is not executable.")
     if template is None:

@@ -38,7 +38,8 @@ class Design:
 
     def __init__(self, config: Config) -> None:
         assert config.source.ensemble is not None
-        self._ensemble, self._seed = config.source.ensemble, config.seed
+        self._ensemble = config.source.ensemble
+        self._seed = config.seed
         self._axes = dict(sorted(self._ensemble.parameters.items()))
         self.size = self._ensemble.size
         self._every = max(2, min(config.held_out.every, self.size))
@@ -49,7 +50,8 @@ class Design:
 
     def member(self, index: int, point: Sequence[float] = ()) -> MemberSpec:
         """Return a member, at another `point` of a sampled design if one is given."""
-        members, axes = self._ensemble.members, self._axes
+        members = self._ensemble.members
+        axes = self._axes
         if isinstance(members, list):
             parameters = dict(members[index])
         elif members is None:
@@ -76,7 +78,8 @@ class Design:
             return np.zeros((self.size, 0))
         from scipy.stats import qmc  # slow to import
 
-        axes, rng = len(self._axes), self.rng(POINTS)
+        axes = len(self._axes)
+        rng = self.rng(POINTS)
         if self._ensemble.design == "latin":
             return np.asarray(qmc.LatinHypercube(axes, rng=rng).random(self.size))
         return np.asarray(qmc.Sobol(axes, rng=rng).random_base2((self.size - 1).bit_length()))
@@ -87,7 +90,8 @@ def _value(axis: ParameterRange | list[Any], u: float) -> Any:
     if isinstance(axis, list) or axis.count:
         values = _grid_values(axis)
         return values[int(u * len(values))]
-    low, high = axis.min, axis.max + axis.integer
+    low = axis.min
+    high = axis.max + axis.integer
     value = low * (high / low) ** u if axis.log else low + u * (high - low)
     return math.floor(min(value, axis.max)) if axis.integer else value
 

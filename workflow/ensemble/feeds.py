@@ -116,7 +116,8 @@ class StreamFeed:
 
     def poll(self) -> Output | None:
         began = time.monotonic()
-        if (arrival := self._reader.poll()) is None:
+        arrival = self._reader.poll()
+        if arrival is None:
             self.empty_at = began
             return None
         stats = self._reader.stats()

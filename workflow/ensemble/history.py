@@ -17,7 +17,9 @@ from pathlib import Path
 from workflow.ensemble.design import MemberSpec
 from workflow.state.journal import Event, Journal, read_journal
 
-MEMBER, OUTPUT, REWIND = "ensemble/member", "ensemble/output", "ensemble/rewind"
+MEMBER = "ensemble/member"
+OUTPUT = "ensemble/output"
+REWIND = "ensemble/rewind"
 
 
 @dataclass
@@ -51,12 +53,14 @@ class History:
         member = self.members[index]
         if event["event"] == OUTPUT:
             member.outputs += 1
-            member.step, member.digest = event["position"] + 1, event["digest"]
+            member.step = event["position"] + 1
+            member.digest = event["digest"]
             self.owners.append(index)
             self.turns.remove(index)
             self.turns.append(index)
         else:
-            member.state, member.attempt = event["state"], event["attempt"]
+            member.state = event["state"]
+            member.attempt = event["attempt"]
             member.why = event["why"] or member.why
             if member.state in ("done", "failed"):
                 self.turns.remove(index)
@@ -74,7 +78,8 @@ def write_published(journal: Journal, number: int, boxes: int, **counters: float
 
 def read_history(folder: Path) -> History:
     """Replay the journal, leaving out what a resume has rolled back."""
-    history, file = History(), journal_path(folder)
+    history = History()
+    file = journal_path(folder)
     if not file.exists():
         return history
     rewinds = [event["after"] for event in read_journal(file) if event["event"] == REWIND]

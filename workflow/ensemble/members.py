@@ -12,6 +12,7 @@ from workflow import plugins
 from workflow.ensemble.design import MemberSpec
 from workflow.errors import ConfigError
 from workflow.protocols import Producer
+from workflow.source_abilities import close_iterations
 from workflow.streams.generator import build_producer
 from workflow.types import Frame, Hosting, Series
 
@@ -19,7 +20,7 @@ BUILT_IN = ("member", "seed", "attempt", "output")  # placeholders besides the p
 PLACEHOLDER = re.compile(r"\{(\{[\w.]+\})\}|(?<!\$)\{([^\W\d][\w.]*)\}")
 
 
-def fill_in(words: Sequence[str], values: Mapping[str, Any]) -> list[str]:
+def fill_in(arguments: Sequence[str], values: Mapping[str, Any]) -> list[str]:
     """Replace {name} by its value and {{name}} by {name}; leave other braces and ${name} alone."""
 
     def value(match: re.Match[str]) -> str:
@@ -30,7 +31,7 @@ def fill_in(words: Sequence[str], values: Mapping[str, Any]) -> list[str]:
             )
         return match[1] or str(values[match[2]])
 
-    return [PLACEHOLDER.sub(value, word) for word in words]
+    return [PLACEHOLDER.sub(value, argument) for argument in arguments]
 
 
 def producer_spec(template: Mapping[str, Any], member: MemberSpec) -> dict[str, Any]:
@@ -77,4 +78,4 @@ class MemberProducer:
                     replace(f, parameters={**f.parameters, **self.parameters}) for f in frames
                 )
         finally:
-            getattr(outputs, "close", lambda: None)()
+            close_iterations(outputs)

@@ -82,8 +82,10 @@ class Multiplexer:
 
     def __init__(self, config: Config, folder: Path, *, inline: bool) -> None:
         assert config.source.ensemble is not None
-        self._source, self._ensemble = config.source, config.source.ensemble
-        self._folder, template = folder.absolute(), config.source.producer
+        self._source = config.source
+        self._ensemble = config.source.ensemble
+        self._folder = folder.absolute()
+        template = config.source.producer
         self.in_feeds = (
             template is not None
             and not self._ensemble.launcher
@@ -91,7 +93,8 @@ class Multiplexer:
         )
         self._open_feed: OpenFeed = lambda index, make: make()
         self._on_repeated: Callable[[int, int, Output], None] = lambda *_: None
-        self._history, design = read_history(folder), Design(config)
+        self._history = read_history(folder)
+        design = Design(config)
         self._size = design.size
         self._design: Design | AdaptiveDesign = design
         if self._ensemble.design == "adaptive":
@@ -140,12 +143,16 @@ class Multiplexer:
 
     def waiting_for(self) -> str:
         """Describe the member whose turn it is, or return "" if none is running."""
-        if not self._history.turns or (index := self._history.turns[0]) not in self._running:
+        turns = self._history.turns
+        if not turns or turns[0] not in self._running:
             return ""
-        attempt, number = self._running[index].attempt, self._history.members[index].attempt
+        index = turns[0]
+        attempt = self._running[index].attempt
+        number = self._history.members[index].attempt
         what = "has not begun its output" if attempt.unstarted_s() else "owes its next output"
-        said = f"; its log ends with: {line}" if (line := attempt.last_line()) else ""
-        return f"member {index} (attempt {number}) {what}{said}"
+        line = attempt.last_line()
+        log_note = f"; its log ends with: {line}" if line else ""
+        return f"member {index} (attempt {number}) {what}{log_note}"
 
     def catch_up(self, index: int) -> bool:
         """Let a member repeat published outputs out of turn. Return False if it cannot."""
@@ -169,7 +176,7 @@ class Multiplexer:
         running = self._running.get(index)
         if running is None or running.attempt.unstarted_s() <= self._queued_s:
             return False
-        if not any(other.attempt.streams() for other in self._running.values()):
+        if not any(other.attempt.is_streaming() for other in self._running.values()):
             return False
         if self._queued_s:
             self._queued_s = 0.0
@@ -177,11 +184,12 @@ class Multiplexer:
             why += "for one that has yet to start. The order of outputs now depends on timing"
             log.warning("The launcher seems to have lost resources: %s.", why)
             self._journal.write("ensemble/queued", member=index, why=why)
-        running.attempt.excuse()
+        running.attempt.restart_timeout()
         return True
 
     def _fill(self) -> None:
-        members, turns = self._history.members, self._history.turns
+        members = self._history.members
+        turns = self._history.turns
         for index in turns:
             if index not in self._running:
                 member = members[index]
@@ -205,7 +213,10 @@ class Multiplexer:
     def _read(self, member: MemberState, *, new: bool) -> Output | None:
         """Skip the outputs that are already published and, if asked, return a new one."""
         running = self._running[member.spec.index]
-        while running.skip and (repeated := running.attempt.poll()) is not None:
+        while running.skip:
+            repeated = running.attempt.poll()
+            if repeated is None:
+                break
             self._on_repeated(member.spec.index, member.outputs - running.skip, repeated)
             running.skip -= 1
             running.diverged = not running.skip and repeated.digest != member.digest
@@ -235,7 +246,9 @@ class Multiplexer:
 
     def _publish(self, member: MemberState, output: Output) -> Published:
         """Journal an output, and label it as the next iteration of the merged stream."""
-        spec, number, position = member.spec, len(self._history.owners), member.outputs
+        spec = member.spec
+        number = len(self._history.owners)
+        position = member.outputs
         running = self._running[spec.index]
         step = member.step + running.diverged  # time windows do not span a gap
         running.diverged = False

@@ -23,9 +23,9 @@ def ensemble_summary(config: Config, folder: Path, ledger: Ledger) -> dict[str, 
     for key, entry in ledger.entries.items():
         if key.iteration < len(history.owners):
             boxes[history.owners[key.iteration]].update(
-                ["produced", *(fate.value for fate, _, _ in entry.fates)]
+                ["produced", *(outcome.value for outcome, _, _ in entry.fates)]
             )
-    names = ["produced", *(fate.value for fate in BoxOutcome)]
+    names = ["produced", *(outcome.value for outcome in BoxOutcome)]
     members = [
         {
             "member": member.spec.index,

@@ -15,9 +15,9 @@ from workflow.ingest.messages import IterationInfo, PollResult
 from workflow.ingest.tiles import Tiles, tiled
 from workflow.protocols import Arrival, StreamReader
 from workflow.ranges import Draw
+from workflow.source_abilities import member_of
 from workflow.streams.contact import Contact
 from workflow.streams.openpmd.step import StreamWarnings, take_warnings
-from workflow.transform_abilities import member_of
 from workflow.types import Box, Dropped, Frame, StreamState
 from workflow.utils.progressions import Progressions
 

@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 
 from workflow.protocols import Arrival
 from workflow.ranges import Draw
-from workflow.transform_abilities import member_of
+from workflow.source_abilities import member_of
 from workflow.types import Box, Domain, Dropped, Frame
 
 Tiles = Mapping[str, int]  # position axis -> number of tiles

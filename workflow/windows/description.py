@@ -35,7 +35,8 @@ class SourceDescription:
 
     def including(self, frame: Frame) -> SourceDescription:
         """Return the description after another frame. The first value of each entry is kept."""
-        summaries, new = frame.summaries, dict[str, Any]()
+        summaries = frame.summaries
+        new: dict[str, Any] = {}
         if added := [path for path in summaries if path not in self.components]:
             units = {path: unit_text(summaries[path].dimension) for path in added}
             new["components"] = {**self.components, **units}
@@ -57,35 +58,39 @@ class SourceDescription:
         """Return why a frame's fields are other quantities than the described ones, or ""."""
         if frame.summaries.keys() != self.components.keys():
             for record in sorted({path.partition("/")[0] for path in frame.summaries}):
-                known, found = (_of(record, paths) for paths in (self.components, frame.summaries))
+                known = _components_of(record, self.components)
+                found = _components_of(record, frame.summaries)
                 if known and known != found:
                     return f"'{record}' has the components {found}, but the model uses {known}"
         for path, summary in frame.summaries.items():
-            unit, wanted = unit_text(summary.dimension), self.components.get(path)
+            unit = unit_text(summary.dimension)
+            wanted = self.components.get(path)
             if unit and wanted and unit != wanted:
                 return f"'{path}' has the unit {unit}, but the model uses {wanted}"
         return ""
 
-    def doubts(self, frame: Frame) -> Iterator[tuple[str, str]]:
+    def differences(self, frame: Frame) -> Iterator[tuple[str, str]]:
         """Yield a topic and a sentence for each difference that may be intended."""
         for path, summary in frame.summaries.items():
             unit = unit_text(summary.dimension)
-            if (wanted := self.components.get(path, unit)) != unit:
+            wanted = self.components.get(path, unit)
+            if wanted != unit:
                 yield (
                     f"unit {path}",
                     f"'{path}' has the unit {unit or 'none'}, but the model uses "
                     f"{wanted or 'none'}. Check that it is the same quantity.",
                 )
-        found, known = _spacing(frame), self.spacing_m
+        found = _spacing(frame)
+        known = self.spacing_m
         if found and known and found != known:
             sizes = zip(found.values(), known.values(), strict=False)
-            if found.keys() != known.keys() or not all(
-                math.isclose(*pair, rel_tol=1e-3) for pair in sizes
-            ):
+            close = all(math.isclose(*pair, rel_tol=1e-3) for pair in sizes)
+            if found.keys() != known.keys() or not close:
                 yield (
                     "spacing",
-                    f"The grid spacing is {_show(found)}, but the model uses {_show(known)}. Its "
-                    "predictions are wrong unless the network is independent of the resolution.",
+                    f"The grid spacing is {_format_spacing(found)}, but the model uses "
+                    f"{_format_spacing(known)}. Its predictions are wrong unless the network is "
+                    "independent of the resolution.",
                 )
 
 
@@ -95,7 +100,7 @@ def unit_text(dimension: tuple[float, ...]) -> str:
     return " ".join(unit if n == 1 else f"{unit}^{n:g}" for unit, n in powers if n)
 
 
-def _of(record: str, paths: Mapping[str, Any]) -> list[str]:
+def _components_of(record: str, paths: Mapping[str, Any]) -> list[str]:
     return sorted(path for path in paths if path.partition("/")[0] == record)
 
 
@@ -104,5 +109,5 @@ def _spacing(frame: Frame) -> dict[str, float]:
     return dict(zip(domain.axes, map(float, domain.spacing_m), strict=False)) if domain else {}
 
 
-def _show(spacing_m: Mapping[str, float]) -> str:
+def _format_spacing(spacing_m: Mapping[str, float]) -> str:
     return ", ".join(f"{size:g} m in {axis}" for axis, size in spacing_m.items())

@@ -62,21 +62,25 @@ class GrowthMonitor:
     def copy(self) -> GrowthMonitor:
         """Return an independent copy."""
         other = GrowthMonitor()
-        other._fields, other.running = dict(self._fields), self.running
+        other._fields = dict(self._fields)
+        other.running = self.running
         return other
 
     def fault(self, member: int, iteration: int, path: str, field: FieldSummary) -> str:
         """Record one box of a field, and return what is wrong with it, or ""."""
-        if (own := self._fields.get((member, path))) is None:
+        own = self._fields.get((member, path))
+        if own is None:
             own = _Amplitude(field.low / 2 + field.high / 2, iteration)
             self._forget_finished(path)
         elif own.iteration != iteration:
             own = own._replace(iteration=iteration, age=own.age + 1)
-        amplitude, fault = max(field.high - own.centre, own.centre - field.low), ""
+        amplitude = max(field.high - own.centre, own.centre - field.low)
+        fault = ""
         if own.age >= QUIET and amplitude > JUMP * max(own.peak, own.jump) and own.peak:
             self._fields[member, path] = own._replace(jump=amplitude)
             return f"is suddenly over {JUMP:g} times larger"
-        if rose := amplitude > RISE * own.peak:
+        rose = amplitude > RISE * own.peak
+        if rose:
             own = own._replace(rises=(*own.rises, (own.age, amplitude)))
         if field.oscillates and (own.rejected or own.is_fast(amplitude)):
             fault = "grows and oscillates from cell to cell"
@@ -98,10 +102,10 @@ class GrowthMonitor:
             return ""
         settled = (other.peak for other in others if other.settled and not other.rejected)
         usual = max([median_low(other.peak for other in others), *settled]) or math.inf
-        alone = 2 * sum(other.is_fast(other.peak) for other in others) <= len(others)
-        if amplitude > FAST * usual and own.is_fast(amplitude) and alone:
+        exceptional = 2 * sum(other.is_fast(other.peak) for other in others) <= len(others)
+        if amplitude > FAST * usual and own.is_fast(amplitude) and exceptional:
             return "grows far beyond that of the other members"
-        if amplitude > FAR * usual and alone and (len(others) > 1 or own.rejected):
+        if amplitude > FAR * usual and exceptional and (len(others) > 1 or own.rejected):
             return "grows far beyond that of the other members"
         return ""
 

@@ -50,7 +50,8 @@ class OutputPeriod:
             return replace(self, last=now, interval=None)
         if now.iteration == self.last.iteration:
             return self
-        interval, known = now.since(self.last), self.confirmed
+        interval = now.since(self.last)
+        known = self.confirmed
         if interval.matches(self.interval) and not interval.matches(known):
             if known is not None and interval.iteration < known.iteration:
                 log.warning(
@@ -86,13 +87,13 @@ class ModelStep:
     known: Instant | None = None
     confirmed: bool = False
 
-    def same(self, one: Instant, other: Instant | None) -> bool:
+    def same(self, interval: Instant, other: Instant | None) -> bool:
         """Return whether two intervals are equal."""
         if other is None:
             return False
-        if self.tolerance is None or not (one.time_s or other.time_s):
-            return one.iteration == other.iteration
-        return math.isclose(one.time_s, other.time_s, rel_tol=self.tolerance)
+        if self.tolerance is None or not (interval.time_s or other.time_s):
+            return interval.iteration == other.iteration
+        return math.isclose(interval.time_s, other.time_s, rel_tol=self.tolerance)
 
     def matches(self, interval: Instant) -> bool:
         """Return whether an interval is one step."""
@@ -102,7 +103,8 @@ class ModelStep:
         """Return how many steps an interval spans, or 0 if that is no whole number."""
         step = self.known or Instant(self.period or 0, 0.0)
         if self.tolerance is not None and step.time_s:
-            steps = round(ratio := interval.time_s / step.time_s)
+            ratio = interval.time_s / step.time_s
+            steps = round(ratio)
             return steps if abs(ratio - steps) <= min(0.25, self.tolerance * steps) else 0
         whole = step.iteration > 0 and not interval.iteration % step.iteration
         return max(0, interval.iteration // step.iteration) if whole else 0

@@ -17,7 +17,8 @@ from collections.abc import Mapping
 from workflow import stored
 from workflow.types import Array
 
-INPUT, TARGET = "input", "target"
+INPUT = "input"
+TARGET = "target"
 
 
 def count_steps(arrays: Mapping[str, Array], history: int) -> int:
@@ -30,7 +31,9 @@ def single_step(arrays: Mapping[str, Array], history: int, step: int = -1) -> Ma
     """Return one step with its true input frames. Stored arrays remain stored if they can."""
     if (steps := count_steps(arrays, history)) == 1:
         return arrays
-    step, first, targets = step % steps, arrays[INPUT], arrays[TARGET]
+    step = step % steps
+    first = arrays[INPUT]
+    targets = arrays[TARGET]
     channels = targets.shape[1]
     frames = history * channels
     given = (len(first) - frames) // steps

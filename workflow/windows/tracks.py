@@ -23,7 +23,8 @@ log = logging.getLogger(__name__)
 
 FORMAT = 2  # adds the description, given fields, parameters and amplitudes
 STACKED = "window:"  # starts the arrays of a frame that was stacked for its window
-NOW, GIVEN = f"{STACKED}now", f"{STACKED}given"  # GIVEN is followed by "/<record>"
+NOW = f"{STACKED}now"  # its predicted fields
+GIVEN = f"{STACKED}given"  # followed by "/<record>"
 NO_WINDOW = "no time window"  # starts the drop reasons that are no fault
 FILLING = f"{NO_WINDOW}: too few consecutive outputs precede it"
 HELD_OUT = f"{NO_WINDOW}: its input is held out"
@@ -43,23 +44,25 @@ Place = tuple[int, int]  # the member, or -1, and the box
 
 
 class Output(NamedTuple):
-    """One box of one output. `number` is its `Member.step`, or -1."""
+    """One box of one output. Checkpoints store its fields by position."""
 
     at: Instant
-    corner: list[int]
+    corner: list[int]  # of the box; empty if no window may continue from this output
     held_out: bool
-    number: int
+    number: int  # its `Member.step`, or -1
     parameters: Mapping[str, float]
     interval: Instant | None  # since the previous output
-    values: Array
-    given: tuple[Array, ...] = ()
+    values: Array  # the predicted fields, (channels, *grid)
+    given: tuple[Array, ...] = ()  # one (channels, *grid) per given record
 
 
 class _Given(NamedTuple):
+    """The latest values of a given field in one box."""
+
     stream: str
     corner: list[int]
     checksums: list[int]
-    reused: bool
+    reused: bool  # for an output that lacked it
     values: Array
 
 
@@ -93,14 +96,20 @@ class TimeWindows:
         given: Sequence[str] = (),
         step: ModelStep = ModelStep(),  # noqa: B008
     ) -> None:
-        self.length, self.validation_length = length, validation_length or length
+        self.length = length
+        self.validation_length = validation_length or length
         self.history = length - 1 if history is None else history
-        self.stride, self.step, self._given = stride, step, tuple(given)
-        self.held_out, self.no_masks = False, ""
+        self.stride = stride
+        self.step = step
+        self._given = tuple(given)
+        self.held_out = False
+        self.no_masks = ""
         self.description = SourceDescription()
         self.growth: GrowthMonitor | None = GrowthMonitor()
         self.other_step: Instant | None = None
-        self._stream, self._trained, self._matched = "", False, False
+        self._stream = ""
+        self._trained = False
+        self._matched = False
         self._tracks: dict[Place, tuple[Output, ...]] = {}
         self._kept: dict[tuple[int, int, str], _Given] = {}  # by place and record
         self._ranges: dict[str, tuple[float, float]] = {}  # of each component's accepted values
@@ -116,11 +125,13 @@ class TimeWindows:
         """Check frames against a trained model's "period" and "source", as far as it has them."""
         if facts.get("period"):
             self.step = self.step.fixed(Instant(*facts["period"]))
-        self.description, self._trained = SourceDescription(**facts.get("source") or {}), True
+        self.description = SourceDescription(**facts.get("source") or {})
+        self._trained = True
 
     def step_mismatch(self) -> str:
         """Return the error message for `other_step`."""
-        known, found = self.step.known, self.other_step
+        known = self.step.known
+        found = self.other_step
         assert known is not None
         assert found is not None
         return (
@@ -143,33 +154,40 @@ class TimeWindows:
             ConfigError: The fields are not those that the model was trained on, or earlier
                 windows contain a fill value that only this frame reveals.
         """
+        given = given or {}
         place = self._enter(frame)
         now = self._output(frame, place, np.empty(0))
         if place not in self._tracks:  # keeps the parameters, even if this output is not used
             self._tracks[place] = (now._replace(corner=[]),)
-        if self.growth and (fills := self._unmasked_fills(frame)):
-            for record, field in (given or {}).items():
-                if not any(_is_of(path, record) for path in fills):
-                    self._keep(frame, place, record, field)
-            self._interrupt(place)
-            path, fill = min(fills.items())
-            return f"'{path}' is too uniform to confirm the fill value {fill:g}. {NAME_FILL}"
-        if reason := self._refusal(frame, place):
+        reason = self._unconfirmed_fill(frame, place, given) or self._refusal(frame, place)
+        if reason:
             self._interrupt(place)
             return reason
-        extras = [self._keep(frame, place, r, (given or {}).get(r)) for r in self._given]
+        fields = [self._given_at(frame, place, name, given.get(name)) for name in self._given]
         if values is None:
             return f"{NO_WINDOW}: it has only given fields"
-        if reason := next((extra for extra in extras if isinstance(extra, str)), ""):
-            self._interrupt(place)
-            return reason
-        now = now._replace(values=values, given=tuple(e for e in extras if not isinstance(e, str)))
-        track, reason = self._continued(place, now, frame.dt_s)
+        arrays = []
+        for field in fields:
+            if isinstance(field, str):
+                self._interrupt(place)
+                return field
+            arrays.append(field)
+        return self._window(place, now._replace(values=values, given=tuple(arrays)), frame.dt_s)
+
+    def _window(self, place: Place, now: Output, dt_s: float) -> list[Output] | str:
+        """Append an output to its track. Return the window that it ends, or why there is none."""
+        track, reason = self._continued(place, now, dt_s)
         longest = max(self.length, self.validation_length)
-        kept = now if longest > self.history + 1 else now._replace(given=())
-        kept = kept if longest > 1 else kept._replace(values=np.empty(0))
-        self._tracks[place] = (*track, kept)[-max(1, (longest - 1) * self.stride) :]
-        span = ((self.validation_length if now.held_out else self.length) - 1) * self.stride
+        kept = now
+        if longest <= self.history + 1:  # only the given fields of targets are used
+            kept = kept._replace(given=())
+        if longest <= 1:  # no later window contains it
+            kept = kept._replace(values=np.empty(0))
+        capacity = max(1, (longest - 1) * self.stride)
+        self._tracks[place] = (*track, kept)[-capacity:]
+
+        length = self.validation_length if now.held_out else self.length
+        span = (length - 1) * self.stride  # outputs before this one
         if len(track) < span:
             return reason
         window = [*track[len(track) - span :], now][:: self.stride]
@@ -178,11 +196,24 @@ class TimeWindows:
         self._delivered = True
         return window
 
+    def _unconfirmed_fill(self, frame: Frame, place: Place, given: Mapping[str, Array]) -> str:
+        """Return why a frame is unusable if it may hold an unmasked fill value, or else ""."""
+        fills = self._unmasked_fills(frame) if self.growth else {}
+        if not fills:
+            return ""
+        for record, field in given.items():  # a static field may never be written again
+            if not any(_is_of(path, record) for path in fills):
+                self._given_at(frame, place, record, field)
+        path, fill = min(fills.items())
+        return f"'{path}' is too uniform to confirm the fill value {fill:g}. {NAME_FILL}"
+
     def _enter(self, frame: Frame) -> Place:
         """Return a frame's place, and forget the simulations that have ended."""
-        if (member := frame.member) is None:
+        member = frame.member
+        if member is None:
             if frame.stream != self._stream:  # a restarted simulation need not continue the old one
-                self._stream, self._tracks = frame.stream, {}
+                self._stream = frame.stream
+                self._tracks = {}
             return -1, frame.box.index
         if member.running is not None:
             alive = {member.index, *member.running}
@@ -206,8 +237,8 @@ class TimeWindows:
             if self._trained:
                 raise ConfigError(f"{conflict}. Use data like that of the training.")
             return conflict
-        for topic, doubt in self.description.doubts(frame):
-            self._warn(topic, doubt)
+        for topic, difference in self.description.differences(frame):
+            self._warn(topic, difference)
         who = "the simulation" if frame.member is None else f"member {frame.member.index}"
         faults = []
         for path, field in frame.summaries.items():
@@ -215,14 +246,15 @@ class TimeWindows:
                 return f"non-finite or invalid cells in '{path}', and {self.no_masks}"
             if self.growth and not field.trusted:
                 fault = self.growth.fault(place[0], frame.iteration, path, field)
-                faults += [f"{who} is unstable: '{path}' {fault}; {KEEP}"] if fault else []
+                if fault:
+                    faults.append(f"{who} is unstable: '{path}' {fault}; {KEEP}")
         if faults:
             return faults[0]
         for path, field in frame.summaries.items():
             low, high = self._ranges.get(path, (field.low, field.high))
             self._ranges[path] = min(low, field.low), max(high, field.high)
             if field.invalid:
-                self._name_invalid(frame, who, path, field)
+                self._warn_invalid(frame, who, path, field)
         if not (self._trained and self.description.components):
             self.description = self.description.including(frame)
         return ""
@@ -235,7 +267,8 @@ class TimeWindows:
         fields = {path: field for path, field in frame.summaries.items() if not field.trusted}
         found = [fill for field in fields.values() for fill in field.fill_values]
         for path, ends in self._ranges.items():
-            if not (fill := _fill_among(ends, found)):
+            fill = _fill_among(ends, found)
+            if not fill:
                 continue
             if self._delivered or any(_is_of(path, record) for record in self._given):
                 raise ConfigError(
@@ -244,27 +277,34 @@ class TimeWindows:
                 )
             for place in self._tracks:
                 self._interrupt(place)
-            self._ranges, self.growth = {}, GrowthMonitor()
+            self._ranges = {}
+            self.growth = GrowthMonitor()
             break
         known = self.description.fill_values
         fills = {path: _fill_among((f.low, f.high), known) for path, f in fields.items()}
         return {path: fill for path, fill in fills.items() if fill}
 
-    def _name_invalid(self, frame: Frame, who: str, path: str, field: FieldSummary) -> None:
+    def _warn_invalid(self, frame: Frame, who: str, path: str, field: FieldSummary) -> None:
         causes = [f"the fill value {value:g}" for value in field.fill_values]
-        causes += [f"outliers up to {field.outlier:.3g}"] if field.outlier else []
+        if field.outlier:
+            causes.append(f"outliers up to {field.outlier:.3g}")
+        advice = f"; {KEEP}" if causes and not field.trusted else ""
         self._warn(
             f"invalid {path} {field.fill_values} {bool(field.outlier)}",
             f"'{path}' of {who} has {field.invalid} invalid cell(s) in box {frame.box.index} at "
             f"time {frame.time_s:g}: {' and '.join(causes) or 'NaN'}. Such cells are masked in "
-            f"statistics, loss and metrics{f'; {KEEP}' if causes and not field.trusted else ''}.",
+            f"statistics, loss and metrics{advice}.",
         )
 
-    def _keep(self, frame: Frame, place: Place, record: str, values: Array | None) -> Array | str:
-        """Return a given field at a frame's time, or why it is unknown."""
-        key, corner = (*place, record), _corner(frame.box)
+    def _given_at(
+        self, frame: Frame, place: Place, record: str, values: Array | None
+    ) -> Array | str:
+        """Keep a given field's `values`, if any. Return it at the frame's time, or why not."""
+        key = (*place, record)
+        corner = _corner(frame.box)
         kept = self._kept.get(key)
-        kept = kept if kept and kept.corner == corner else None
+        if kept and kept.corner != corner:  # the box has moved
+            kept = None
         if values is None:
             if kept is None or not stored.is_intact([kept.values]):
                 return f"missing: {record}"
@@ -289,13 +329,18 @@ class TimeWindows:
 
     def _output(self, frame: Frame, place: Place, values: Array) -> Output:
         """Place a frame in its simulation's own time, with the parameters that it omits."""
-        iteration, number = frame.iteration, -1
-        if (member := frame.member) is not None:
+        iteration = frame.iteration
+        number = -1
+        member = frame.member
+        if member is not None:
             number = member.step
             iteration = member.step if member.iteration is None else member.iteration
         at = Instant(int(iteration), float(frame.time_s) if math.isfinite(frame.time_s) else 0.0)
-        parameters, interval = dict(frame.parameters), None
-        for last in self._tracks.get(place, ())[-1:]:
+        parameters = dict(frame.parameters)
+        interval = None
+        track = self._tracks.get(place)
+        if track:
+            last = track[-1]
             interval = at.since(last.at)
             for name, value in last.parameters.items():
                 constant = name not in self.description.varying
@@ -308,7 +353,8 @@ class TimeWindows:
         track = self._tracks.get(place, ())
         if not track or now.interval is None or not self.history:
             return (), FILLING
-        last, before = track[-1], self.step.known
+        last = track[-1]
+        before = self.step.known
         if not last.corner or now.number not in (-1, last.number + 1):
             return (), FILLING
         if last.corner != now.corner or last.values.shape != now.values.shape:
@@ -318,20 +364,22 @@ class TimeWindows:
             log.warning(
                 "Outputs are %s apart, but the first time windows had an interval of %s. Set "
                 "NextStep's 'interval_s' to train on one interval only.",
-                *(self.step.known, before),
+                self.step.known,
+                before,
             )
-            self._tracks = {key: some[-1:] for key, some in self._tracks.items()}
+            self._tracks = {key: outputs[-1:] for key, outputs in self._tracks.items()}
             track = track[-1:]
         if self.step.matches(now.interval):
-            self._matched, self.other_step = True, None
+            self._matched = True
+            self.other_step = None
             return track, FILLING
         if self.step.known and self.step.same(now.interval, last.interval):
             self.other_step = None if self._matched else now.interval
+            outputs = "Outputs" if place[0] < 0 else f"Outputs of member {place[0]}"
             self._warn(
                 "interval",
-                f"Outputs {'' if place[0] < 0 else f'of member {place[0]} '}that are "
-                f"{now.interval} apart are left out, because the model's interval is "
-                f"{self.step.known}.",
+                f"{outputs} that are {now.interval} apart are left out, because the model's "
+                f"interval is {self.step.known}.",
             )
         return (), GAP if self.step.known else NO_STEP
 
@@ -345,8 +393,10 @@ class TimeWindows:
     def snapshot(self) -> TimeWindows:
         """Return an independent copy that shares the arrays."""
         other = copy.copy(self)
-        other._tracks, other._kept = dict(self._tracks), dict(self._kept)
-        other.growth, other._ranges = self.growth and self.growth.copy(), dict(self._ranges)
+        other._tracks = dict(self._tracks)
+        other._kept = dict(self._kept)
+        other.growth = self.growth and self.growth.copy()
+        other._ranges = dict(self._ranges)
         return other
 
     def state(self) -> dict[str, Array]:
@@ -359,7 +409,7 @@ class TimeWindows:
             for place, track in self._tracks.items()
             if stored.is_intact(a for output in track for a in (output.values, *output.given))
         }
-        kept = {key: one for key, one in self._kept.items() if stored.is_intact([one.values])}
+        kept = {key: field for key, field in self._kept.items() if stored.is_intact([field.values])}
         about = {
             "format": FORMAT,
             "stream": self._stream,
@@ -369,11 +419,11 @@ class TimeWindows:
             "ranges": self._ranges,
             "delivered": self._delivered,
             "tracks": [(key, [(*o[:6], len(o.given)) for o in t]) for key, t in tracks.items()],
-            "given": [(key, one[:4]) for key, one in kept.items()],
+            "given": [(key, field[:4]) for key, field in kept.items()],
         }
         return {
             "about": np.frombuffer(json.dumps(about, default=float).encode(), np.uint8),
-            **{f"given/{i}": one.values for i, one in enumerate(kept.values())},
+            **{f"given/{i}": field.values for i, field in enumerate(kept.values())},
             **{
                 f"data/{i}/{j}/{k}": array
                 for i, track in enumerate(tracks.values())
@@ -390,12 +440,14 @@ class TimeWindows:
             about = json.loads(np.asarray(state["about"]).tobytes())
             if about["format"] not in range(1, FORMAT + 1):
                 raise ValueError(f"format {about['format']} needs a later version of Billow")
-            self._stream, inferred = about["stream"], about["inferred"]
+            self._stream = about["stream"]
+            inferred = about["inferred"]
             known = inferred["period"] and Instant(*inferred["period"])
             self.step = replace(self.step, known=known, confirmed=bool(inferred["confirmed"]))
             self.description = SourceDescription(**about.get("source", {}))
             self.growth = GrowthMonitor(about.get("growth", ()))
-            self._ranges, self._delivered = about.get("ranges", {}), about.get("delivered", True)
+            self._ranges = about.get("ranges", {})
+            self._delivered = about.get("delivered", True)
             self._kept = {
                 (member, box, record): _Given._make([*facts, state[f"given/{i}"]])
                 for i, ((member, box, record), facts) in enumerate(about.get("given", ()))

@@ -59,8 +59,15 @@ NAMES: dict[str, str] = {
 
 _READERS = {"there": "readers"}
 _SERVICES = {"host": "executor", "inbox": "dispatcher"}
+_SECONDARY = {"partner": "secondary"}
 
 KEYWORDS: dict[str, dict[str, str]] = {
+    "workflow.driver.recorder_main:archive_path": _SECONDARY,
+    "workflow.driver.recorder_main:journal_path": _SECONDARY,
+    "workflow.driver.recording:SubprocessRecorders": _SECONDARY,
+    "workflow.driver.recording:archive_stats": _SECONDARY,
+    "workflow.driver.source_schema:SourceSchema": {"offers": "records"},
+    "workflow.driver.source_schema:secondary_engine": _SECONDARY,
     "workflow.driver.source_restarts:SourceSupervisor": {
         "comebacks": "reconnections",
         "intake": "ingest",
