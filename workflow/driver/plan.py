@@ -163,7 +163,7 @@ def _plan(config: Config) -> Plan:
         producer = first_member(config)
     elif source.producer is not None:
         producer = build_producer(source.producer)
-    chain = build_chain(config, lambda: infer_source_schema(config, producer).offers)
+    chain = build_chain(config, lambda: infer_source_schema(config, producer).records)
     config = with_chain_defaults(config, chain)
     model = build_model(config, chain)
     if ragged.collates(model):
@@ -180,7 +180,7 @@ def _plan(config: Config) -> Plan:
     normaliser, moments = _pretrained_statistics(model, normaliser)
     coming = infer_source_schema(config, producer)
     boxes = coming.boxes
-    chains.check(chain, coming.offers)
+    chains.check(chain, coming.records)
     if boxes is not None:
         _check_boxes(config, boxes, chain)
     if hasattr(normaliser, "check"):
@@ -226,7 +226,7 @@ def _plan(config: Config) -> Plan:
         learner=learner,
         reducer=plugins.load(config.reducer.use or _reducer(config), "reducer.use"),
         boxes=boxes,
-        offers=coming.offers,
+        offers=coming.records,
         iterations=coming.iterations,
         moments=moments,
     )
