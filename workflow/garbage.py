@@ -26,6 +26,19 @@ def collection_paused() -> Iterator[None]:
             resume_collection()
 
 
+@contextmanager
+def existing_objects_frozen() -> Iterator[None]:
+    """Spare the collector the objects that exist so far, such as those of imported modules."""
+    if gc.get_freeze_count() >= FROZEN_BY_PYTHON:  # the program, or another run, has frozen them
+        yield
+        return
+    gc.freeze()
+    try:
+        yield
+    finally:
+        gc.unfreeze()
+
+
 def resume_collection() -> None:
     """Enable the collector without scanning the new objects once for every generation."""
     if gc.get_freeze_count() < FROZEN_BY_PYTHON:  # otherwise the program wants them frozen

@@ -34,7 +34,7 @@ from workflow.driver.source_restarts import SourceSupervisor
 from workflow.driver.telemetry import Telemetry, start_telemetry
 from workflow.driver.training import build_trainer
 from workflow.errors import BillowError, CheckpointError, ConfigError, DataError
-from workflow.garbage import collection_paused
+from workflow.garbage import collection_paused, existing_objects_frozen
 from workflow.ingest import chain as chains
 from workflow.monitor.memory import MemorySampler
 from workflow.runtime.dispatcher import Dispatcher, DriverContext, RestartBudget
@@ -160,7 +160,8 @@ class BaseRun(ABC):
             host = host or self._make_host()
             self._stop.waiting = False
             self._build(host)
-            self._train()
+            with nullcontext() if self.inline else existing_objects_frozen():
+                self._train()
             if self.status == "ended":
                 self.reason = self.epochs.after_the_end()
         except StopWaiting:

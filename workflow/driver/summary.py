@@ -277,7 +277,7 @@ def producer_stats(run: DataContext) -> dict[str, Any]:
                     if (fate := OF_BOXES[event["event"]]) is None:
                         run.ledger.published(key)
                     else:
-                        run.ledger.told(key, fate, why=event["why"])
+                        run.ledger.undelivered(key, fate, why=event["why"])
                 last = event if "wall_s" in event else last
         except DataError as e:
             run.journal.write("journal/broken", why=str(e))

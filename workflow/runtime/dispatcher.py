@@ -21,6 +21,7 @@ log = logging.getLogger(__name__)
 STARTUP_S = 600.0  # this much of an actor's start-up does not count against a call's timeout
 RESTART_WINDOW_S = 3600.0
 OWN_WORK_S = 1.0  # of the driver between two turns; a longer delay does not count for timeouts
+CHECK_S_PER_CALL = 1e-3  # between checks of the timeouts, which visit every pending call
 
 Take = Callable[[Any], None]
 Fail = Callable[[BillowError], None]
@@ -44,7 +45,9 @@ class Dispatcher:
     def __init__(self, host: Executor) -> None:
         self._host = host
         self._waiting: dict[ActorFuture, _Pending] = {}
-        self._now, self._turned_at = 0.0, time.monotonic()
+        self._now = 0.0
+        self._turned_at = time.monotonic()
+        self._checked_at = 0.0  # for timeouts
         self._heard_at: WeakKeyDictionary[ActorHandle, float] = WeakKeyDictionary()
         self.raised: set[str] = set()  # the methods in which an actor raised an unexpected error
         self.unrecorded: set[str] = set()  # the methods whose result made its handler raise
@@ -112,7 +115,9 @@ class Dispatcher:
         before, self._turned_at = self._turned_at, time.monotonic()
         self._now += min(self._turned_at - before, timeout_s + OWN_WORK_S)
         self._answer(done)
-        self._kill_unresponsive()
+        if self._now - self._checked_at >= CHECK_S_PER_CALL * len(self._waiting):
+            self._checked_at = self._now
+            self._kill_unresponsive()
 
     def _answer(self, there: Sequence[ActorFuture]) -> None:
         for call in there:

@@ -26,7 +26,7 @@ from collections import Counter, OrderedDict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import cache, partial
-from itertools import repeat
+from itertools import filterfalse, repeat
 from typing import Any
 
 import numpy as np
@@ -62,7 +62,10 @@ UPDATE_LOST = (BoxOutcome.UNTRAINED, "run", "its updates were lost with the lear
 
 @dataclass
 class LedgerEntry:
-    """The history of one box. Packing it moves `drawn` and `replayed` to the ledger's totals."""
+    """The history of one box.
+
+    Only entries from older checkpoints count `drawn` and `replayed`; the ledger keeps totals.
+    """
 
     produced: bool = False  # reported by the producer, or implied by receiving it
     received: bool = False
@@ -86,7 +89,7 @@ class LedgerEntries(Mapping[Key, LedgerEntry]):
         self.recent: OrderedDict[Key, LedgerEntry] = OrderedDict()  # least recently used first
         self.changed: set[Key] = set()  # recent entries, since the last checkpoint
         self.packed = PackedMap()  # a recent entry supersedes its row here
-        self.drawn = self.replayed = 0  # totals of the entries that were packed
+        self.drawn = self.replayed = 0  # totals, without the counts of recent entries
         self.streams: dict[str, int] = {}
         self.ends: list[tuple[Outcome, ...]] = []  # the distinct values of `fates`
         self._end_numbers: dict[tuple[Outcome, ...], int] = {}
@@ -292,7 +295,10 @@ class Ledger:
         self._reader_counts: dict[str, int] = {}  # stream -> most boxes that one reader counted
         self._mismatches: list[str] = []
         self._published: dict[str, dict[int, int]] = {}  # stream -> iteration -> position
-        self._told: dict[Key, tuple[BoxOutcome, str]] = {}
+        self._reported: dict[Key, tuple[BoxOutcome, str]] = {}  # by the producer
+        # Boxes that are known to be trained. Most draws are of these, and need no entry.
+        self._trained: set[Key] = set()
+        self._trained_limit = 2 * max(in_use or 0, LEAST_RECENT)
 
     def take_changed(self) -> set[Key]:
         """Return and reset the set of recent boxes changed since the last call."""
@@ -301,6 +307,7 @@ class Ledger:
 
     def enter(self, key: Key, entry: LedgerEntry) -> None:
         """Restore a box's entry from a checkpoint."""
+        self._trained.discard(key)
         self.entries.edit(key)
         self.entries.recent[key] = entry
 
@@ -334,10 +341,10 @@ class Ledger:
             if boxes > known[stream]
         ]
 
-    def told(self, key: Key, fate: BoxOutcome, *, why: str) -> None:
+    def undelivered(self, key: Key, fate: BoxOutcome, *, why: str) -> None:
         """Record the producer's outcome for an undelivered box, used if it never arrives."""
         self.produced(key)
-        self._told[Key(*key)] = fate, why
+        self._reported[Key(*key)] = fate, why
 
     def received(self, key: Key) -> None:
         """Record that a transform actor read a box, which implies that it was produced."""
@@ -352,23 +359,29 @@ class Ledger:
         self.entries.edit(key).fates.append((fate, by, why))
 
     def trained(self, now: Iterable[Key], replayed: Iterable[Key]) -> list[Key]:
-        """Record the recent and replayed rows of an applied update; return those first used."""
+        """Record the recent and replayed samples of an applied update; return those first used."""
+        drawn = [*map(tuple, now)]
+        recent = len(drawn)
+        drawn += map(tuple, replayed)
+        self.entries.drawn += len(drawn)
+        self.entries.replayed += len(drawn) - recent
+        if len(self._trained) > self._trained_limit:
+            self._trained.clear()
         first_used = []
-        for keys, again in ((now, 0), (replayed, 1)):
-            for key in keys:
-                entry = self.entries.edit(key)
-                if WAS_TRAINED not in entry.fates:
-                    entry.fates.append(WAS_TRAINED)
-                    first_used.append(Key(*key))
-                entry.drawn += 1
-                entry.replayed += again
+        for key in map(Key._make, filterfalse(self._trained.__contains__, drawn)):
+            self._trained.add(key)
+            fates = self.entries.edit(key).fates
+            if WAS_TRAINED not in fates:
+                fates.append(WAS_TRAINED)
+                first_used.append(key)
         return first_used
 
     def withdraw(self, first_used: Iterable[Key], *, drawn: int, replayed: int) -> None:
-        """Undo `trained` for an update that was lost, given its result and its row counts."""
+        """Undo `trained` for an update that was lost, given its result and its sample counts."""
         self.entries.drawn -= drawn
         self.entries.replayed -= replayed
         for key in first_used:
+            self._trained.discard(key)
             fates = self.entries.edit(key).fates
             fates[fates.index(WAS_TRAINED)] = UPDATE_LOST
 
@@ -417,7 +430,7 @@ class Ledger:
         for key in keys:
             entry, place = self.entries[key], self._place(key)
             gap = place < last.get(key.stream, place)
-            fate, why = self._told.get(key, (BoxOutcome.LOST, ""))
+            fate, why = self._reported.get(key, (BoxOutcome.LOST, ""))
             if entry.transformed:
                 self.end(
                     key,
@@ -429,7 +442,7 @@ class Ledger:
                 continue  # received without an outcome: `balance` reports the discrepancy
             elif key.stream == unread and fate is BoxOutcome.LOST and not gap:
                 self.end(key, BoxOutcome.UNREAD)
-            elif key in self._told:
+            elif key in self._reported:
                 self.end(key, fate, by="stream", why=why)
             elif place < first.get(key.stream, place):
                 self.end(key, BoxOutcome.BEFORE_JOIN)

@@ -171,4 +171,6 @@ NAMES: dict[str, str] = {
     "workflow.utils.tcp:words": "decode_text",
 }
 
-KEYWORDS: dict[str, dict[str, str]] = {}
+KEYWORDS: dict[str, dict[str, str]] = {
+    "workflow.state.ledger:Ledger": {"told": "undelivered"},
+}
