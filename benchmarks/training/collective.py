@@ -2,6 +2,7 @@
 
 The hosts are network namespaces with one one-thread learner each, so this needs root. Gradients
 cross a bridge in the kernel. Models and batches are those of `whole_job`; Billow also validates.
+Steps are timed from step 20 on, when Billow has read the file that DDP holds in memory.
 """
 
 from __future__ import annotations
@@ -21,8 +22,7 @@ from workflow.drill.network import Network, address, why_unavailable
 from workflow.errors import ConfigError
 from workflow.state.journal import read_journal
 
-CASES = {"medium": ("3.7M", 110), "wide": ("50M", 30)}  # parameters and steps
-WARM_UP = 10  # steps
+CASES = {"medium": ("3.7M", 120), "wide": ("50M", 40)}  # parameters and steps
 INTERFACE = "fast0"
 
 
@@ -57,7 +57,7 @@ def billow(network: Network, head: str, case: str, folder: Path) -> float:
     assert {e["host"] for e in events if e["event"] == "learner/join"} == set(hosts)
     times = [e["t"] for e in events if e["event"] == "reduce/update"]
     assert len(times) == steps
-    return whole_job.step_ms(times, WARM_UP)
+    return whole_job.step_ms(times)
 
 
 def ddp(network: Network, case: str, folder: Path) -> float:
@@ -69,7 +69,7 @@ def ddp(network: Network, case: str, folder: Path) -> float:
     exit_codes = [rank.wait() for rank in ranks]
     if any(exit_codes):
         raise RuntimeError("A rank of DDP failed.")
-    return whole_job.step_ms(json.loads((folder / "ddp.json").read_text()), WARM_UP)
+    return whole_job.step_ms(json.loads((folder / "ddp.json").read_text()))
 
 
 def compare(hosts: int, cases: Sequence[str], rounds: int) -> list[dict[str, Any]]:

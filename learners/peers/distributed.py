@@ -175,7 +175,8 @@ class GlooTransport(ProcessGroupTransport):
     def _open(self) -> None:
         group, options = self.group, dist.ProcessGroupGloo._Options()
         options._devices = [dist.ProcessGroupGloo.create_device(hostname=group.addresses[0])]
-        options._timeout, options._threads = self._timeout(), 1
+        options._timeout = self._timeout()
+        options._threads = 2 if group.collective else 1  # as in DDP, two buckets travel at once
         self._backend = dist.ProcessGroupGloo(self._store, group.rank, group.size, options)
 
     def _finish(self, transfer: Any) -> None:

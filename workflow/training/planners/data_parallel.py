@@ -34,6 +34,7 @@ log = logging.getLogger(__name__)
 
 MAX_STEPS = 64  # per block
 BLOCK_S, LONGEST_BLOCK_S = 0.3, 5.0
+COLLECTIVE_BLOCK_S = 1.0  # the calls for a block take about 50 ms of CPU time on two hosts
 BLOCK_S_PER_LEARNER = 0.08  # keeps the driver's calls for each block to a few percent of its time
 HASH_S = 60.0  # between comparisons of the weights, if each step's sum is confirmed anyway
 REDUCER_S = 1.0  # the least time that learners wait for reducers
@@ -94,7 +95,8 @@ class DataParallelPlanner:
     @property
     def block_s(self) -> float:
         wanted_s = BLOCK_S_PER_LEARNER * len(self._learners.members)
-        return min(max(BLOCK_S, wanted_s), LONGEST_BLOCK_S)
+        shortest_s = COLLECTIVE_BLOCK_S if self._connector.collective else BLOCK_S
+        return min(max(shortest_s, wanted_s), LONGEST_BLOCK_S)
 
     def plan(self, steps: Sequence[PreparedStep], step_s: float) -> Request | StepResult | None:
         first = steps[0]
