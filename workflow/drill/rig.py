@@ -22,7 +22,7 @@ from workflow.drill.network import Network
 from workflow.drill.plan import Fault
 from workflow.drill.record import FOLDER
 from workflow.errors import RunFailed
-from workflow.streams.ipc.parent_death import PARENT_PID
+from workflow.process.parent_death import PARENT_PID
 from workflow.utils.processes import PYTHON, python_environment
 
 POLL_S, MEMORY_S, STOP_S = 0.1, 10.0, 300.0

@@ -8,8 +8,8 @@ from pathlib import Path
 from workflow.driver.folder import describe_run
 from workflow.driver.launch import load_plan
 from workflow.driver.run import make_run
+from workflow.process.parent_death import exit_with_parent
 from workflow.state.run_lock import run_lock
-from workflow.streams.ipc.parent_death import exit_with_parent
 
 
 def main() -> None:

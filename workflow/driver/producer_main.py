@@ -25,12 +25,12 @@ from workflow.config.loader import Config, read_config
 from workflow.ensemble.history import write_published
 from workflow.ensemble.multiplexer import PAUSE_S, Multiplexer
 from workflow.errors import BillowError
+from workflow.process.parent_death import exit_with_parent
 from workflow.protocols import StreamWriter
 from workflow.runtime.executor import process_info
 from workflow.source_abilities import HasRanks, close_iterations
 from workflow.state.journal import Journal
 from workflow.streams.generator import build_producer
-from workflow.streams.ipc.parent_death import exit_with_parent
 from workflow.transform_abilities import supports
 from workflow.types import Hosting
 from workflow.utils.signals import WARNINGS

@@ -19,8 +19,8 @@ from pathlib import Path
 from workflow import streams
 from workflow.config.loader import read_config
 from workflow.errors import BillowError
+from workflow.process.parent_death import exit_with_parent
 from workflow.state.journal import Journal
-from workflow.streams.ipc.parent_death import exit_with_parent
 from workflow.utils.signals import exit_on_signal, stop_requests
 
 log = logging.getLogger(__name__)

@@ -1,4 +1,4 @@
-"""Write the output from a helper process: python -m workflow.inference.output FD.
+"""Write the output through a helper process.
 
 SST blocks its whole process while it waits for a reader, which would stop both the reading of the
 source and Ctrl-C.
@@ -6,27 +6,19 @@ source and Ctrl-C.
 
 from __future__ import annotations
 
-import os
-import select
-import signal
-import socket
-import subprocess
-import sys
 import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from pathlib import Path
 
-from workflow.errors import BillowError, ConfigError, StreamError
-from workflow.streams.ipc.parent_death import PARENT_PID, exit_with_parent
-from workflow.streams.ipc.shared_memory import SharedMemoryChannel
+from workflow.errors import BillowError, ConfigError
+from workflow.streams.proxy_writer import ProxyWriter, WriterSetup
 from workflow.types import Array
 from workflow.utils.files import check_new_path
-from workflow.utils.processes import PYTHON, python_environment
-from workflow.utils.signals import StopWaiting, handling
+from workflow.utils.signals import StopWaiting
 
 ENGINES = {".sst": "SST", ".bp": "BP5", ".bp5": "BP5"}
-GRACE_S = 5.0  # that a stream's readers get after a stop request
+GRACE_S = 5.0  # that a stream's readers get after a stop request, and a file after an error
 
 
 def check_output(path: Path) -> None:
@@ -49,80 +41,64 @@ class Output:
     def __init__(
         self, path: Path, attributes: Mapping[str, str], readers: int, stopping: Callable[[], bool]
     ) -> None:
-        self._path, self._stopping, self._live = path, stopping, path.suffix == ".sst"
-        ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        self._channel = SharedMemoryChannel(ours)
-        with theirs:
-            self._process = subprocess.Popen(
-                [*PYTHON, "-m", __name__, str(theirs.fileno())],
-                stdin=subprocess.DEVNULL,
-                pass_fds=[theirs.fileno()],
-                start_new_session=True,
-                env={**python_environment(), PARENT_PID: str(os.getpid())},
-            )
-        parameters = {"RendezvousReaderCount": str(readers)} if self._live else {}
-        self._channel.send((ENGINES[path.suffix], path, parameters, dict(attributes)))
+        self._path = path
+        self._stopping = stopping
+        self._live = path.suffix == ".sst"
+        self._breaking_off = False
+        self._writer_failed = False
+        self._grace_began = time.monotonic()
+        setup = WriterSetup(
+            engine=ENGINES[path.suffix],
+            path=path,
+            parameters={"RendezvousReaderCount": str(readers)} if self._live else {},
+            attributes=dict(attributes),
+        )
+        self._writer = ProxyWriter(setup, pipelined=True, while_waiting=self._limit_wait)
 
-    def put(self, arrays: Mapping[str, Array] | None) -> None:
-        """Send a step, or None for the end, as soon as the previous one is written."""
-        self._wait()
-        with suppress(ConnectionError):  # the next wait reports it
-            self._channel.send(arrays)
+    def put(self, arrays: Mapping[str, Array]) -> None:
+        """Send a step as soon as the previous one is written.
 
-    def _wait(self) -> None:
-        asked_at = time.monotonic()
-        while not select.select([self._channel], [], [], 0.05)[0]:
-            if not (self._live and self._stopping()):
-                asked_at = time.monotonic()
-            elif time.monotonic() - asked_at > GRACE_S:
-                raise StopWaiting
+        Raises:
+            StopWaiting: A stop was requested, and the readers took nothing for `GRACE_S`.
+        """
+        self._grace_began = time.monotonic()
         try:
-            error = self._channel.receive()
-        except (EOFError, OSError):
-            error = StreamError(f"{self._path}: the writer process has exited.")
-        if error:
-            raise error
+            self._writer.put_arrays(arrays)
+        except BillowError:
+            self._writer_failed = True
+            raise
+
+    def _limit_wait(self) -> None:
+        """Raise StopWaiting once there has been a reason to give up for `GRACE_S`."""
+        stream_stopped = self._live and self._stopping()
+        if not (stream_stopped or self._breaking_off):
+            self._grace_began = time.monotonic()
+        elif time.monotonic() - self._grace_began > GRACE_S:
+            raise StopWaiting
 
     def __enter__(self) -> Output:
         return self
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        self._grace_began = time.monotonic()
+        if kind is None:
+            self._close()
+        elif self._live or self._writer_failed:
+            self._abandon()
+        else:
+            self._breaking_off = True
+            with suppress(BillowError, StopWaiting):  # the body's own error matters more
+                self._writer.break_off()  # closes the file and marks it as incomplete
+
+    def _close(self) -> None:
         try:
-            if kind is None:
-                self.put(None)
-                self._wait()
-            elif not self._live:
-                self._channel.close()  # the file is then closed and marked as incomplete
-                with suppress(subprocess.TimeoutExpired):
-                    self._process.wait(GRACE_S)
-        finally:
-            waiting = self._process.poll() is None
-            self._process.kill()
-            self._process.wait()
-            self._channel.close()
-            if self._live and waiting:
-                self._path.unlink(missing_ok=True)
+            self._writer.close()
+        except KeyboardInterrupt:  # includes StopWaiting
+            self._abandon()
+            raise
 
-
-def _serve(channel: SharedMemoryChannel) -> None:
-    from workflow.streams.adios.plain_writer import PlainWriter  # loads ADIOS2
-
-    try:
-        writer = PlainWriter(*channel.receive())
-        channel.send(None)
-        while (arrays := channel.receive()) is not None:
-            writer.put_arrays(arrays)
-            del arrays  # lets the owner reuse their memory
-            channel.send(None)
-        writer.close()
-        channel.send(None)
-    except BillowError as e:
-        channel.send(e)
-    except (EOFError, ConnectionError):
-        writer.break_off()
-
-
-if __name__ == "__main__":
-    exit_with_parent()
-    with handling(signal.SIG_IGN):  # a scheduler signals every process of a job
-        _serve(SharedMemoryChannel(socket.socket(fileno=int(sys.argv[1]))))
+    def _abandon(self) -> None:
+        self._writer.abandon()
+        # A killed writer leaves its contact file. If it failed, the file may be another writer's.
+        if self._live and not self._writer_failed:
+            self._path.unlink(missing_ok=True)

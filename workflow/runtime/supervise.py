@@ -12,7 +12,7 @@ import subprocess
 from collections.abc import Sequence
 from pathlib import Path
 
-from workflow.streams.ipc.parent_death import PARENT_PID
+from workflow.process.parent_death import PARENT_PID
 from workflow.utils.processes import PYTHON, python_environment
 
 STOP_S = 10.0  # grace period between SIGTERM and SIGKILL

@@ -18,7 +18,7 @@ from workflow.streams.array_frames import FrameBuilder
 from workflow.streams.openpmd.labels import check_parameters
 from workflow.streams.openpmd.layout import build_layout, without_patches
 from workflow.streams.openpmd.schema import Layout
-from workflow.streams.proxy_writer import ProxyWriter
+from workflow.streams.proxy_writer import ProxyWriter, WriterSetup
 from workflow.types import Unit
 
 if TYPE_CHECKING:
@@ -163,9 +163,8 @@ def _open(place: Path, parameters: Mapping[str, str], *, wait: bool) -> AdiosWri
     opens_at_once = str(parameters.get("RendezvousReaderCount")) == "0"
     threads = threading.current_thread() is not threading.main_thread()
     if engine == "SST" and (threads or threading.active_count() > 1 or opens_at_once):
-        return ProxyWriter(
-            place, parameters=parameters, encoding="variable_based", waits_for_reader=wait
-        )
+        setup = WriterSetup(engine=engine, path=place, parameters=parameters, waits_for_reader=wait)
+        return ProxyWriter(setup)
     from workflow.streams.adios.writer import AdiosWriter  # loads ADIOS2
 
     with _interruptible():

@@ -1,4 +1,4 @@
-"""Read HDF5 and JSON recordings in a helper process; see `hdf5_main`.
+"""Read HDF5 and JSON recordings in a helper process; see `workflow.streams.hdf5`.
 
 An unusable file or iteration makes `poll` raise IterationSkipped, even if it crashes the helper,
 and the next `poll` continues. The final state is PRODUCER_LOST instead of ENDED if nothing was
@@ -8,123 +8,31 @@ readable, or if an unknown number of iterations is missing.
 from __future__ import annotations
 
 import logging
-import socket
-import subprocess
 import time
-from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import dataclass, field
-from importlib.util import find_spec
-from multiprocessing.connection import Connection
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-import numpy as np
-
-from workflow.errors import ConfigError, DataError, IterationSkipped
+from workflow.errors import DataError, IterationSkipped
 from workflow.streams.file_queue import FileQueue, is_closed, is_locked
+from workflow.streams.hdf5.client import FileClient
+from workflow.streams.hdf5.contents import ApiContents, Skipped
 from workflow.streams.held import require_released
 from workflow.streams.openpmd.iteration import Iteration
 from workflow.streams.openpmd.step import Span, StreamWarnings, read_software
 from workflow.streams.status import OVER
 from workflow.types import Array, StreamState
-from workflow.utils.install import install_command
-from workflow.utils.processes import PYTHON, python_environment
 
 log = logging.getLogger(__name__)
-
-ANSWER_S = 30.0  # request timeout; a damaged file can cause an infinite loop
-DATA_S = 300.0  # timeout for the data of one iteration
-
-
-@dataclass(kw_only=True)
-class ApiContents:
-    """The metadata of an iteration, under the full names that ADIOS2 would use."""
-
-    number: int
-    base: str
-    variables: dict[str, tuple[int, ...]] = field(default_factory=dict)  # name -> shape
-    itemsizes: dict[str, int] = field(default_factory=dict)  # of the variables
-    attributes: dict[str, Any] = field(default_factory=dict)
-    hosts: list[str] = field(default_factory=list)
-    warnings: list[str] = field(default_factory=list)  # about what was left out
-
-
-class ApiClient:
-    """Client of the openPMD-api process, which starts on the first request."""
-
-    def __init__(self) -> None:
-        if find_spec("openpmd_api") is None:
-            raise ConfigError(
-                "HDF5, JSON and blosc-compressed BP files require the package openpmd-api. Run: "
-                f"{install_command('hdf5')}"
-            )
-        self._process: subprocess.Popen[bytes] | None = None
-
-    def _start(self) -> None:
-        ours, theirs = socket.socketpair()
-        with theirs:
-            self._process = subprocess.Popen(
-                [*PYTHON, "-m", "workflow.streams.hdf5_main", str(theirs.fileno())],
-                stdin=subprocess.DEVNULL,
-                stdout=subprocess.DEVNULL,
-                stderr=subprocess.DEVNULL,
-                pass_fds=[theirs.fileno()],
-                env=python_environment(),
-            )
-        self._connection = Connection(ours.detach())
-
-    def ask(self, *request: Any, within_s: float = ANSWER_S) -> Any:
-        """Send a request and return the body of the reply. Raise DataError on failure."""
-        if self._process is None:
-            self._start()
-        try:
-            self._connection.send(request)
-            if not self._connection.poll(within_s):
-                raise DataError(f"nothing was read within {within_s:g} s: {self._end()}")
-            word, *answer = self._connection.recv()
-        except (EOFError, OSError) as e:
-            raise DataError(f"the reader process died: {self._end()}") from e
-        if word == "error":
-            raise DataError(" ".join(str(answer[0]).split())[:300])
-        return answer[0] if answer else None
-
-    def arrays(self, wanted: Sequence[tuple[str, Span]]) -> list[Array]:
-        """Fetch spans of variables."""
-        told = self.ask("fetch", list(wanted), within_s=DATA_S)
-        arrays = [np.zeros(shape, dtype) for shape, dtype in told]
-        try:
-            for array in arrays:
-                if array.size:
-                    self._connection.recv_bytes_into(array.reshape(-1).view(np.uint8).data)
-        except (EOFError, OSError) as e:
-            raise DataError(f"the reader process died: {self._end()}") from e
-        return arrays
-
-    def _end(self) -> str:
-        """Stop the process and describe how it exited."""
-        process, self._process = self._process, None
-        if process is None:
-            return "it had already exited"
-        self._connection.close()
-        try:
-            code = process.wait(1.0)  # it is either exiting or hung
-        except subprocess.TimeoutExpired:
-            process.kill()
-            process.wait()
-            return "it did not answer"
-        return f"killed by signal {-code}" if code < 0 else f"exit code {code}"
-
-    def close(self) -> None:
-        """Close the connection, which ends the process."""
-        if self._process is not None:
-            self._end()
 
 
 class ApiStep:
     """The `StreamStep` of the iteration that is open in the helper process."""
 
-    def __init__(self, room: ApiClient, contents: ApiContents) -> None:
-        self._room, self._contents = room, contents
+    def __init__(self, client: FileClient, contents: ApiContents) -> None:
+        self._client = client
+        self._contents = contents
         self.bytes_read = 0
 
     def variables(self) -> Collection[str]:
@@ -143,8 +51,7 @@ class ApiStep:
         return self._contents.itemsizes[variable]
 
     def spans(self, variable: str) -> list[Span]:
-        spans: list[Span] = self._room.ask("spans", variable)
-        return spans
+        return self._client.spans(variable)
 
     def writers(self, variable: str) -> list[int]:
         return []
@@ -152,7 +59,7 @@ class ApiStep:
     def fetch(self, wanted: Sequence[tuple[str, Span]]) -> list[Array]:
         if missing := [name for name, _ in wanted if name not in self._contents.variables]:
             raise DataError(f"missing: {missing[0]}")
-        arrays = self._room.arrays(wanted) if wanted else []
+        arrays = self._client.fetch(wanted) if wanted else []
         self.bytes_read += sum(a.nbytes for a in arrays)
         return arrays
 
@@ -175,7 +82,7 @@ class ApiReader:
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self.name = name
-        self._room, self._notices = ApiClient(), StreamWarnings(name)
+        self._client, self._notices = FileClient(), StreamWarnings(name)
         self._files = FileQueue(Path(path), engine, idle_s=idle_s, clock=clock)
         self._files.wait_for_first(name, deadline_s)
         self._silence_s, self._clock, self._news_at = silence_s, clock, clock()
@@ -195,7 +102,8 @@ class ApiReader:
         while self._state not in OVER:
             if self._file is None and not self._next_file():
                 return None
-            contents = self._ask("next")
+            with self._skipping_file_on_error():
+                contents = self._client.next()
             if contents is None:
                 file, self._file = self._file, None
                 if self._file_is_empty and self._files.is_series:
@@ -203,12 +111,12 @@ class ApiReader:
                 continue
             self._file_is_empty = False
             self._state, self._news_at = StreamState.RUNNING, self._clock()
-            if isinstance(contents, str):
-                raise IterationSkipped(f"{self._file}: {contents}.")
+            if isinstance(contents, Skipped):
+                raise IterationSkipped(f"{self._file}: {contents.reason}.")
             for words in contents.warnings:
                 self._notices.say(words, words, iteration=contents.number)
             try:
-                self._step = ApiStep(self._room, contents)
+                self._step = ApiStep(self._client, contents)
                 self._held = Iteration(
                     self._step,
                     stream=self.name,
@@ -234,7 +142,7 @@ class ApiReader:
         if file is None:
             if self._files.over:
                 self._state = self._final_state()
-                self._room.close()
+                self._client.close()
             elif self._clock() - self._news_at > self._silence_s:
                 self._state = StreamState.STALLED
             return False
@@ -243,7 +151,8 @@ class ApiReader:
             advice = "Raise source.idle_timeout_s" if self._follows else "Set source.follow=true"
             raise IterationSkipped(f"{file} is still open for writing. {advice} to wait for it.")
         self._file, self._file_is_empty, self._unclosed = file, True, not is_closed(file)
-        self._ask("open", str(file), {"unclosed": self._unclosed})
+        with self._skipping_file_on_error():
+            self._client.open(file, unclosed=self._unclosed)
         return True
 
     def _final_state(self) -> StreamState:
@@ -254,9 +163,10 @@ class ApiReader:
         ended = self._stats["iterations"] and not lost
         return StreamState.ENDED if ended else StreamState.PRODUCER_LOST
 
-    def _ask(self, *request: Any) -> Any:
+    @contextmanager
+    def _skipping_file_on_error(self) -> Iterator[None]:
         try:
-            return self._room.ask(*request)
+            yield
         except DataError as e:
             file, self._file, self._damaged = self._file, None, True
             raise IterationSkipped(
@@ -269,7 +179,7 @@ class ApiReader:
         if step is not None:
             self._stats["bytes_read"] += step.bytes_read
             try:
-                self._room.ask("release")
+                self._client.release()
             except DataError as e:
                 log.warning("%s: %s: %s", self.name, self._file, e)
                 self._file, self._damaged = None, True
@@ -286,7 +196,7 @@ class ApiReader:
         """Release any held iteration and close the reader."""
         if self._held is not None:
             self._held.release()
-        self._room.close()
+        self._client.close()
 
     def stats(self) -> Mapping[str, float]:
         """Return iterations, bytes_read, gaps (always 0) and last_iteration (-1 if none)."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterator
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -40,63 +40,90 @@ def describe(
     path: Path | str,
     engine: str = "bp5",
     *,
-    tell: Callable[[int], None] = lambda _: None,
+    on_iteration: Callable[[int], None] = lambda _: None,
     layout: SourceLayout | None = None,
 ) -> RecordingInfo:
     """Scan a recording in this process; see `workflow.streams.describe`.
 
-    `tell` is called with each iteration number. A damaged BP file can crash the process, which
-    `probe_main` guards against.
+    `on_iteration` is called with each iteration number. A damaged BP file can crash the process,
+    which `describe_in_subprocess` guards against.
     """
-    reader = _open(path, engine.lower(), layout)
-    series: Series | None = None
-    offers: set[str] = set()
-    varied: set[str] = set()  # components that are not the same constant in every iteration
-    seen: set[str] = set()
-    skipped: list[str] = []
-    boxes = most = 0
-    iterations: list[int] = []
-    try:
+    with closing(RecordingScan(path, engine, layout)) as scan:
+        while (number := scan.advance()) is not None:
+            on_iteration(number)
+        return scan.result()
+
+
+class RecordingScan:
+    """Collects a `RecordingInfo`, one iteration at a time."""
+
+    def __init__(self, path: Path | str, engine: str, layout: SourceLayout | None) -> None:
+        self._path = path
+        self._reader = _open(path, engine.lower(), layout)
+        self._series: Series | None = None
+        self._always: set[str] = set()  # records that every iteration has
+        self._ever: set[str] = set()
+        self._varied: set[str] = set()  # components that are not one constant in all iterations
+        self._skipped: list[str] = []
+        self._iterations: list[int] = []
+        self._boxes = 0
+        self._iteration_bytes = 0
+
+    def advance(self) -> int | None:
+        """Scan the next usable iteration and return its number, or None after the last one."""
         while True:
             try:
-                if (arrival := reader.poll()) is None:
-                    break
+                iteration = self._reader.poll()
             except IterationSkipped as e:
-                skipped.append(str(e))
+                self._skipped.append(str(e))
                 continue
+            if iteration is None:
+                return None
             try:
-                here = read_series(arrival, *reader.software())
+                series = read_series(iteration, *self._reader.software())
             except DataError as e:
-                skipped.append(f"{path}, iteration {arrival.iteration}: {e}")
-                arrival.release()
+                self._skipped.append(f"{self._path}, iteration {iteration.iteration}: {e}")
+                iteration.release()
                 continue
-            seen.update(arrival.offers())
-            series = here if series is None else _merge_series(series, here, varied)
-            offers = set(arrival.offers()) if not iterations else offers & set(arrival.offers())
-            boxes = max(boxes, len(arrival.boxes))
-            most = max(most, arrival.size())
-            iterations.append(arrival.iteration)
-            tell(arrival.iteration)
-            arrival.release()
+            self._add(iteration, series)
+            iteration.release()
             with suppress(DataError):  # `poll` reports a bad output when the run reaches it
-                iterations += getattr(reader, "skip_alike", list)()
-        finished = reader.state() is StreamState.ENDED
-    finally:
-        reader.close()
-    if series is None:
-        raise DataError(skipped[0] if skipped else f"{path} contains no iterations.")
-    for why in skipped:
-        log.warning("Unusable iteration: %s", why)
-    return RecordingInfo(
-        series=series,
-        offers=tuple(sorted(offers)),
-        boxes=boxes,
-        iterations=tuple(iterations),
-        finished=finished,
-        iteration_bytes=most,
-        occasional=tuple(sorted(seen - offers)),
-        skipped=tuple(skipped),
-    )
+                self._iterations += getattr(self._reader, "skip_alike", list)()
+            return int(iteration.iteration)
+
+    def _add(self, iteration: Iteration, series: Series) -> None:
+        records = set(iteration.offers())
+        if self._series is None:
+            self._series = series
+            self._always = records
+        else:
+            self._series = _merge_series(self._series, series, self._varied)
+            self._always &= records
+        self._ever |= records
+        self._boxes = max(self._boxes, len(iteration.boxes))
+        self._iteration_bytes = max(self._iteration_bytes, iteration.size())
+        self._iterations.append(iteration.iteration)
+
+    def result(self) -> RecordingInfo:
+        """Return what was found. Raise DataError if no iteration was usable."""
+        if self._series is None:
+            empty = f"{self._path} contains no iterations."
+            raise DataError(self._skipped[0] if self._skipped else empty)
+        for reason in self._skipped:
+            log.warning("Unusable iteration: %s", reason)
+        return RecordingInfo(
+            series=self._series,
+            offers=tuple(sorted(self._always)),
+            boxes=self._boxes,
+            iterations=tuple(self._iterations),
+            finished=self._reader.state() is StreamState.ENDED,
+            iteration_bytes=self._iteration_bytes,
+            occasional=tuple(sorted(self._ever - self._always)),
+            skipped=tuple(self._skipped),
+        )
+
+    def close(self) -> None:
+        self._reader.close()
 
 
 def readable_iterations(reader: StreamReader, errors: list[str]) -> Iterator[Iteration]:

@@ -1,33 +1,28 @@
-"""Scan a BP series in a subprocess.
+"""Scan a BP series in a helper process.
 
-A flipped bit in the metadata can crash or hang ADIOS2. The subprocess turns that into a DataError.
+A flipped bit in the metadata can crash or hang ADIOS2. The helper turns that into a DataError.
 """
 
 from __future__ import annotations
 
-import contextlib
 import logging
-import os
-import signal
-import socket
-import subprocess
-import sys
-from collections.abc import Iterator
-from contextlib import contextmanager
-from multiprocessing.connection import Connection
+from contextlib import closing
+from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from workflow.errors import BillowError, DataError
-from workflow.utils.processes import PYTHON, python_environment
+from workflow.process.helper import HelperLost, HelperProcess
+from workflow.process.service import Service
+from workflow.streams.probe import RecordingInfo, RecordingScan
 
 if TYPE_CHECKING:
     from workflow.streams.layouts.spec import SourceLayout
-    from workflow.streams.probe import RecordingInfo
 
 log = logging.getLogger(__name__)
 
-SILENCE_S = 60.0  # timeout for the child, which reports after every iteration
+SILENCE_S = 60.0  # timeout for each iteration
+COPY_BELOW_BYTES = 2**26  # the result outlives the helper, and should not keep its memory
 
 
 def describe_in_subprocess(
@@ -37,92 +32,79 @@ def describe_in_subprocess(
     silence_s: float = SILENCE_S,
     layout: SourceLayout | None = None,
 ) -> RecordingInfo:
-    """Run `probe.describe` in a child process. Raise DataError if it dies or hangs."""
-    seen = "none"
-    with _child(path, engine) as (process, connection):
-        with contextlib.suppress(OSError):  # the loop reports a child that has exited
-            connection.send(layout)
-        while True:
-            try:
-                if not connection.poll(silence_s):
-                    why = f"hung: it made no progress for {silence_s:g} s"
-                    break
-                kind, *answer = connection.recv()
-            except (EOFError, OSError):
-                why = _exit_reason(process)
-                break
-            if kind == "iteration":
-                seen = str(answer[0])
-            elif kind == "log":
-                log.log(answer[0], "%s", answer[1])
-            elif kind == "error":
-                raise answer[0]
-            else:
-                return answer[0]  # type: ignore[no-any-return]
-    raise DataError(
-        f"{path}: ADIOS2 cannot read this BP series: the process scanning it {why} (last "
-        f"iteration read: {seen}). The file is damaged: copy it again, or read only the earlier "
-        "iterations."
-    )
-
-
-@contextmanager
-def _child(path: Path | str, engine: str) -> Iterator[tuple[subprocess.Popen[bytes], Connection]]:
-    ours, theirs = socket.socketpair()
-    code = "from workflow.streams.probe_main import run_probe; run_probe()"
-    with theirs:
-        process = subprocess.Popen(
-            [*PYTHON, "-c", code, str(theirs.fileno()), str(path), engine],
-            stdin=subprocess.DEVNULL,
-            stdout=subprocess.DEVNULL,
-            stderr=subprocess.DEVNULL,
-            pass_fds=[theirs.fileno()],
-            env=python_environment(),
-        )
-    connection = Connection(ours.detach())
+    """Do what `probe.describe` does in a helper process. Raise DataError if that dies or hangs."""
+    last: int | str = "none"
     try:
-        yield process, connection
-    finally:
-        connection.close()
-        process.kill()
-        process.wait()
+        helper = HelperProcess(ScanService, quiet=True, copy_below_bytes=COPY_BELOW_BYTES)
+        with closing(helper):
+            helper.call(ScanService.open, path, engine, layout, timeout_s=silence_s)
+            while True:
+                progress = helper.call(ScanService.advance, timeout_s=silence_s)
+                for level, message in progress.log:
+                    log.log(level, "%s", message)
+                if isinstance(progress.outcome, RecordingInfo):
+                    return progress.outcome
+                if isinstance(progress.outcome, BillowError):
+                    raise progress.outcome
+                last = progress.outcome
+    except HelperLost as e:
+        raise DataError(
+            f"{path}: ADIOS2 cannot read this BP series: the process scanning it ended ({e}; last "
+            f"iteration read: {last}). The file is damaged: copy it again, or read only the "
+            "earlier iterations."
+        ) from e
 
 
-def _exit_reason(process: subprocess.Popen[bytes]) -> str:
-    try:
-        code = process.wait(10.0)
-    except subprocess.TimeoutExpired:
-        return "hung while exiting"
-    if code < 0:
-        with contextlib.suppress(ValueError):
-            return f"was killed by {signal.Signals(-code).name}"
-    return f"ended with exit code {code}"
+@dataclass(frozen=True)
+class ScanProgress:
+    """One step of a scan.
+
+    Attributes:
+        outcome: The number of the iteration that was scanned, or how the scan ended.
+        log: The level and text of the messages that were logged meanwhile.
+    """
+
+    outcome: int | RecordingInfo | BillowError
+    log: list[tuple[int, str]]
 
 
-def run_probe() -> None:
-    """Scan a series and report each iteration to the parent. Entry point of the child."""
-    connection, (path, engine) = Connection(int(sys.argv[1])), sys.argv[2:]
-    logging.basicConfig(handlers=[_ToParent(connection)], level=logging.WARNING)
-    try:
-        from workflow.streams.probe import describe
+class ScanService(Service):
+    """The `RecordingScan` in the helper process."""
 
-        described = describe(
-            path, engine, tell=lambda n: connection.send(("iteration", n)), layout=connection.recv()
-        )
-    except BillowError as e:
-        connection.send(("error", e))
-    except Exception as e:  # report unexpected errors instead of just exiting
-        connection.send(("error", DataError(f"{path}: cannot be read: {type(e).__name__}: {e}")))
-    else:
-        connection.send(("done", described))
-    connection.close()
-    os._exit(0)  # an engine that has read a damaged file may crash in its destructors
+    def __init__(self) -> None:
+        self._log = _LogCollector()
+        logging.basicConfig(handlers=[self._log], level=logging.WARNING)
+
+    def open(self, path: Path | str, engine: str, layout: SourceLayout | None) -> None:
+        self._path = path
+        self._scan = RecordingScan(path, engine, layout)
+
+    def advance(self) -> ScanProgress:
+        outcome: int | RecordingInfo | BillowError
+        try:
+            number = self._scan.advance()
+            outcome = self._scan.result() if number is None else number
+        except Exception as e:  # the owner needs the log in this case too
+            outcome = self.explain(e)
+        if not isinstance(outcome, int):
+            self._scan.close()
+        return ScanProgress(outcome, self._log.take())
+
+    def explain(self, error: Exception) -> BillowError:
+        if isinstance(error, BillowError):
+            return error
+        return DataError(f"{self._path}: cannot be read: {type(error).__name__}: {error}")
 
 
-class _ToParent(logging.Handler):
-    def __init__(self, connection: Any) -> None:
+class _LogCollector(logging.Handler):
+    def __init__(self) -> None:
         super().__init__()
-        self._connection = connection
+        self._messages: list[tuple[int, str]] = []
 
     def emit(self, record: logging.LogRecord) -> None:
-        self._connection.send(("log", record.levelno, record.getMessage()))
+        self._messages.append((record.levelno, record.getMessage()))
+
+    def take(self) -> list[tuple[int, str]]:
+        messages = self._messages
+        self._messages = []
+        return messages

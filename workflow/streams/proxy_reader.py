@@ -1,57 +1,58 @@
-"""Read an SST stream through a helper process; see `reader_main`."""
+"""Read an SST stream through a helper process.
+
+A writer admits readers at the end of a step. With ADIOS2 2.12.1, a reader that dies while waiting
+for admission makes the writer's next step segfault. Actors can be killed at any time, so a detached
+helper waits on their behalf. If its owner dies first, it waits for admission, disconnects cleanly
+and exits. After admission it dies with its owner.
+"""
 
 from __future__ import annotations
 
 import math
-import os
-import select
-import socket
-import subprocess
 import time
-from collections.abc import Collection, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Collection, Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar, TypeVarTuple
 
 from workflow.errors import BillowError, NodeLost, StreamBroken, StreamError, StreamTimeout
+from workflow.process.helper import HelperLost, HelperProcess
 from workflow.ranges import Draw
 from workflow.streams.contact import GRACE_S, Contact, contact_name, explain_hang, writer_note_path
 from workflow.streams.held import require_released
-from workflow.streams.ipc.shared_memory import SharedMemoryChannel
 from workflow.streams.openpmd.schema import Layout
 from workflow.streams.openpmd.step import UNFORWARDED
 from workflow.streams.presence import ReaderStatusFile, WriterState, adios_version
+from workflow.streams.reader_main import IterationHeader, ReaderReport, ReaderService, ReaderSetup
+from workflow.streams.status import OVER
 from workflow.streams.tuning import reader_environment
 from workflow.types import Box, Dropped, Frame, Member, StreamState
-from workflow.utils.processes import PYTHON, python_environment
+from workflow.utils.processes import python_environment
 
 if TYPE_CHECKING:
     from workflow.streams.layouts.spec import SourceLayout
 
-# Fork to detach the helper, so that it survives when its owner's children are killed.
-# It sends one byte when its imports are done.
-START = """
-import contextlib, os, sys
-os.fork() and os._exit(0)
-from workflow.streams.reader_main import main
-with contextlib.suppress(OSError):
-    os.write(int(sys.argv[1]), b".")
-main()
-"""
-LOOK_S = 0.2  # interval between writer liveness checks while waiting for data
+T = TypeVar("T")
+Arguments = TypeVarTuple("Arguments")
+
+CHECK_S = 0.2  # interval between writer liveness checks while waiting for data
 HUNG_S = 2.0  # time to wait for data after the writer has exited
-OVER = (StreamState.ENDED, StreamState.PRODUCER_LOST)
 
 
 class ProxyReader:
     """A `StreamReader` whose process can be killed at any time without harming the writer.
 
-    See `open_reader` for the arguments.
+    While no iteration is held, the helper is already waiting for the next one, so `poll` only has
+    to look for its reply. See `open_reader` for the arguments.
+
+    Attributes:
+        receiver_pid: The id of the helper process.
 
     Raises:
         StreamTimeout: The writer did not admit the reader within `deadline_s` (None: no limit). The
             helper process keeps waiting, and disconnects cleanly once it is admitted.
     """
+
+    written_s = math.nan  # only archives know when an iteration was recorded
 
     def __init__(
         self,
@@ -68,124 +69,163 @@ class ProxyReader:
         self.name = name
         self._silence_s = silence_s
         self._state = StreamState.RUNNING
+        self._closed = False
         self._broken = ""  # why no more data can be read, once the producer has died
         self._held: ProxyArrival | None = None
         self._stats: Mapping[str, float] = {}
         self._status_file = ReaderStatusFile.of(contact_name(path), name)
-        self._channel, self._owner_pipe = _start_reader_process()
-        setup: dict[str, Any] = {"path": path, "contact": contact, "name": name}
-        setup |= {
-            "parameters": dict(parameters),
-            "layout": layout,
-            "validate_every": validate_every,
-        }
-        self._channel.send({**setup, "seat": self._status_file, "deadline_s": deadline_s or 0.0})
-        with suppress(ConnectionError):  # `hear` reports a helper that has exited
-            os.read(self._channel.fileno(), 1)  # its imports do not count against the timeout
-        timeout_s = None if deadline_s is None else deadline_s + GRACE_S
-        if not select.select([self._channel], [], [], timeout_s)[0]:
-            self.close()
-            words = explain_hang(deadline_s or 0.0, adios_version())
-            raise StreamTimeout(f"stream '{name}' ({path}): {words}")
-        self._writer = writer_note_path(path, contact)
-        self._is_writer_gone = self._writer.watch()
+        setup = ReaderSetup(
+            path=path,
+            contact=contact,
+            name=name,
+            parameters=dict(parameters),
+            deadline_s=deadline_s or 0.0,
+            layout=layout,
+            validate_every=validate_every,
+            status_file=self._status_file,
+        )
+        environment = reader_environment(python_environment())
         try:
-            self.receiver_pid: int = self.hear()
-        except BillowError:
+            self._helper = HelperProcess(ReaderService, detached=True, environment=environment)
+        except HelperLost as e:
+            raise NodeLost(f"{name}: the stream's reader process has exited") from e
+        self.receiver_pid = self._helper.pid
+        try:
+            self._join(setup, timeout_s=None if deadline_s is None else deadline_s + GRACE_S)
+        except BaseException:
             self.close()
             raise
-        self._news_at = time.monotonic()
+        self._request_next()
 
-    def hear(self) -> Any:
-        """Return the reader process's next message, re-raising any error that it reports.
+    def _join(self, setup: ReaderSetup, *, timeout_s: float | None) -> None:
+        """Wait until the writer has admitted the helper."""
+        self._helper.submit(ReaderService.open, setup)
+        if not self._helper.wait(timeout_s):
+            explanation = explain_hang(setup.deadline_s, adios_version())
+            raise StreamTimeout(f"stream '{self.name}' ({setup.path}): {explanation}")
+        self._writer = writer_note_path(setup.path, setup.contact)
+        self._is_writer_gone = self._writer.watch()
+        self._receive()
+
+    def poll(self) -> ProxyArrival | None:
+        """Return the next iteration, or None.
+
+        Raises:
+            DataError: A step is not openPMD. Polling can continue.
+            NodeLost: The helper process has exited, although the writer lives.
+        """
+        require_released(self.name, self._held)
+        if self._closed or self._state in OVER:
+            return None
+        if not self._helper.wait(0.0):
+            if time.monotonic() - self._requested_at > self._silence_s:
+                self._state = StreamState.STALLED
+            return None
+        try:
+            header: IterationHeader | StreamState = self._receive()
+        except StreamBroken:
+            return None  # `state` reports it
+        except BillowError as e:
+            if not isinstance(e, NodeLost):
+                self._request_next()
+            raise
+        if isinstance(header, StreamState):
+            self._state = header
+            return None
+        UNFORWARDED.extend(header.warnings)
+        self._state = StreamState.RUNNING
+        self._held = ProxyArrival(
+            self,
+            iteration=header.iteration,
+            time_s=header.time_s,
+            dt_s=header.dt_s,
+            boxes=header.boxes,
+            records=header.records,
+            size=header.size_bytes,
+            member=header.member,
+        )
+        return self._held
+
+    def call(
+        self, method: Callable[[ReaderService, *Arguments], ReaderReport[T]], *arguments: *Arguments
+    ) -> T:
+        """Run a method on the held iteration in the helper process.
 
         Raises:
             StreamBroken: The writer died, and the engine reported that, hung or crashed.
-            NodeLost: The reader process has exited for another reason.
+            NodeLost: The helper process has exited for another reason.
         """
-        gone_at = math.inf
-        while not select.select([self._channel], [], [], LOOK_S)[0]:
-            gone_at = min(gone_at, time.monotonic()) if self._is_writer_gone() else math.inf
-            if time.monotonic() - gone_at > HUNG_S:
+        if self._broken:
+            raise StreamBroken(self._broken)
+        if self._closed:
+            raise self._exit_error()
+        self._helper.submit(method, *arguments)
+        self._wait_for_transfer()
+        result: T = self._receive()
+        return result
+
+    def released(self) -> None:
+        """Release the held iteration in the helper process."""
+        self._held = None
+        if not self._closed:
+            self._request_next()
+
+    def _request_next(self) -> None:
+        self._requested_at = time.monotonic()
+        self._helper.submit(ReaderService.advance)
+
+    def _wait_for_transfer(self) -> None:
+        """Wait for the helper's reply, unless the engine hangs because the writer died."""
+        gone_since = math.inf
+        while not self._helper.wait(CHECK_S):
+            now = time.monotonic()
+            gone_since = min(gone_since, now) if self._is_writer_gone() else math.inf
+            if now - gone_since > HUNG_S:
                 raise self._break_off(
                     "its producer died during a transfer, while closing the stream"
                 )
-        try:
-            self._stats, reply = self._channel.receive()
-        except EOFError:
-            raise self._exit_error() from None
-        if isinstance(reply, StreamBroken):
-            raise self._break_off(str(reply))
-        if isinstance(reply, BillowError):
-            raise reply
-        return reply
 
-    def say(self, *order: Any) -> None:
-        """Send a command to the reader process. Raises the same errors as `hear`."""
-        if self._broken:
-            raise StreamBroken(self._broken)
+    def _receive(self) -> Any:
+        """Return the value in the helper's reply. Raises the same errors as `call`."""
         try:
-            self._channel.send(order)
-        except OSError:
+            report: ReaderReport[Any] = self._helper.result()
+        except HelperLost:
             raise self._exit_error() from None
+        except StreamBroken as e:
+            raise self._break_off(str(e)) from None
+        self._stats = report.stats
+        return report.value
 
-    def _break_off(self, why: str) -> StreamBroken:
+    def _break_off(self, reason: str) -> StreamBroken:
         """Leave a stream whose producer died. Every later read fails with the same error."""
-        self._broken, self._state = why, StreamState.PRODUCER_LOST
+        self._broken = reason
+        self._state = StreamState.PRODUCER_LOST
         self.close()
-        return StreamBroken(why)
+        return StreamBroken(reason)
 
     def _exit_error(self) -> BillowError:
-        """Return the error for a reader process that has exited."""
+        """Return the error for a helper process that has exited."""
         if self._is_writer_gone() and self._writer.life() is not WriterState.CLOSED:
             return self._break_off("its producer died, and the reader process exited")
         return NodeLost(f"{self.name}: the stream's reader process has exited")
 
-    def poll(self) -> ProxyArrival | None:
-        """Return the next iteration, or None. Raise DataError if a step is not openPMD."""
-        require_released(self.name, self._held)
-        if self._state in OVER:
-            return None
-        if not select.select([self._channel], [], [], 0.0)[0]:
-            if time.monotonic() - self._news_at > self._silence_s:
-                self._state = StreamState.STALLED
-            return None
-        try:
-            reply = self.hear()
-        except StreamBroken:
-            return None  # `state` reports it
-        if isinstance(reply, StreamState):
-            self._state = reply
-            return None
-        UNFORWARDED.extend(reply.pop("warnings"))
-        self._state, self._held = StreamState.RUNNING, ProxyArrival(self, **reply)
-        return self._held
-
-    def released(self) -> None:
-        """Release the held iteration in the reader process."""
-        self._held, self._news_at = None, time.monotonic()
-        if self._owner_pipe >= 0:
-            with suppress(StreamBroken):  # the data that were read are still valid
-                self.say("release")
-
     def state(self) -> StreamState:
+        """Return the state as of the last poll."""
         return self._state
 
     def stats(self) -> Mapping[str, float]:
-        """Return the counters last reported by the reader process."""
+        """Return the counters last reported by the helper; see `AdiosReader.stats`."""
         return self._stats
 
     def close(self) -> None:
         """Leave the stream."""
+        self._closed = True
         self._status_file.remove()
-        self._channel.close()
-        if self._owner_pipe >= 0:
-            os.close(self._owner_pipe)
-            self._owner_pipe = -1
+        self._helper.close()
 
 
 class ProxyArrival:
-    """An `Arrival` whose data are held by the reader process."""
+    """An `Arrival` whose data are held by the helper process."""
 
     def __init__(
         self,
@@ -195,57 +235,45 @@ class ProxyArrival:
         time_s: float,
         dt_s: float,
         boxes: tuple[Box, ...],
-        offers: tuple[str, ...],
+        records: tuple[str, ...],
         size: int,
         member: Member | None = None,
     ) -> None:
+        self.iteration = iteration
+        self.time_s = time_s
+        self.dt_s = dt_s
+        self.boxes = boxes
         self.member = member
-        self.iteration, self.time_s, self.dt_s, self.boxes = iteration, time_s, dt_s, boxes
-        self._offers, self._size = offers, size
-        self._reader: ProxyReader | None = reader
+        self._records = records
+        self._size = size
+        self._reader: ProxyReader | None = reader  # None once released
 
     def offers(self) -> tuple[str, ...]:
-        return self._offers
+        """Return the names of the records in this iteration."""
+        return self._records
 
     def size(self) -> int:
+        """Return the total size of all non-constant components in bytes."""
         return self._size
 
     def read(
         self, boxes: Sequence[Box], records: Sequence[str], draw: Draw | None = None
     ) -> list[Frame | Dropped]:
-        if self._reader is None:
-            raise StreamError(f"iteration {self.iteration} is released; read before release().")
-        self._reader.say("read", boxes, records, draw)
-        frames: list[Frame | Dropped] = self._reader.hear()
-        return frames
+        """See `Iteration.read`. The frames' arrays are views of shared memory."""
+        return self._holder().call(ReaderService.read, boxes, records, draw)
 
     def copy(self, records: Collection[str] | None = None) -> Layout:
-        """See `iteration.Iteration.copy`."""
-        assert self._reader is not None, "copy before release()"
-        self._reader.say("copy", records)
-        layout: Layout = self._reader.hear()
-        return layout
+        """See `Iteration.copy`."""
+        return self._holder().call(ReaderService.copy, records)
 
     def release(self) -> None:
         """Release the iteration. Idempotent."""
-        reader, self._reader = self._reader, None
+        reader = self._reader
+        self._reader = None
         if reader is not None:
             reader.released()
 
-
-def _start_reader_process() -> tuple[SharedMemoryChannel, int]:
-    """Start a reader process; return its channel and a pipe that kills it when closed."""
-    here, there = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-    end, owner_pipe = os.pipe()
-    with there:
-        files = [there.fileno(), end]
-        subprocess.run(
-            [*PYTHON, "-c", START, *map(str, files)],
-            stdin=subprocess.DEVNULL,
-            pass_fds=files,
-            start_new_session=True,
-            check=True,
-            env=reader_environment(python_environment()),
-        )
-    os.close(end)
-    return SharedMemoryChannel(here), owner_pipe
+    def _holder(self) -> ProxyReader:
+        if self._reader is None:
+            raise StreamError(f"iteration {self.iteration} is released; read before release().")
+        return self._reader

@@ -1,161 +1,252 @@
-"""Write an SST stream through a helper process, so that other threads keep running.
+"""Write a stream or file through a helper process.
 
-    python -m workflow.streams.proxy_writer FD
-
-ADIOS2 holds the interpreter lock while it waits for a reader or for space in its queue. If the run
-that should read the stream is in the same process, that wait would never end.
+ADIOS2 holds the interpreter lock while it waits for a reader or for space in its queue. That stops
+the other threads and the signal handlers of its process. If the run that should read the stream is
+one of those threads, the wait never ends.
 """
 
 from __future__ import annotations
 
-import os
-import signal
-import socket
-import subprocess
-import sys
 import threading
-from collections.abc import Mapping
-from concurrent.futures import Future
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
 
-from workflow.errors import BillowError, StreamBroken
-from workflow.streams.ipc.parent_death import PARENT_PID, exit_with_parent
-from workflow.streams.ipc.shared_memory import SharedMemoryChannel
+from workflow.errors import StreamBroken
+from workflow.process.channel import SharedMemoryBuffer
+from workflow.process.helper import HelperLost, HelperProcess
+from workflow.process.service import Service
 from workflow.streams.openpmd.schema import Encoding, Layout
-from workflow.types import Missed
-from workflow.utils.processes import PYTHON, python_environment
-from workflow.utils.signals import STOPS
+from workflow.types import Array, Frame, Missed, Series
+
+CHECK_S = 0.05  # interval between the calls of `while_waiting`
+
+
+@dataclass(frozen=True, kw_only=True)
+class WriterSetup:
+    """The arguments of an `AdiosWriter`, and the constant text `attributes` of its output."""
+
+    engine: str
+    path: Path | str
+    parameters: Mapping[str, str]
+    series: Series | None = None
+    encoding: Encoding = "variable_based"
+    waits_for_reader: bool = False
+    attributes: Mapping[str, str] = field(default_factory=dict)
+
+
+@dataclass(frozen=True)
+class WriterReport:
+    """The writer's counters after a call, and the iterations that it lost in that call."""
+
+    stats: Mapping[str, float]
+    missed: Sequence[Missed]
+
+
+class WriterService(Service):
+    """The `AdiosWriter` in the helper process."""
+
+    def __init__(self) -> None:
+        from workflow.streams.adios.writer import AdiosWriter  # only the helper loads ADIOS2
+
+        self._writer_class = AdiosWriter
+
+    def open(self, setup: WriterSetup) -> WriterReport:
+        self._writer = self._writer_class(
+            setup.engine,
+            setup.path,
+            setup.series,
+            parameters=setup.parameters,
+            encoding=setup.encoding,
+            waits_for_reader=setup.waits_for_reader,
+        )
+        self._writer.define_attributes(setup.attributes)
+        return self._report()
+
+    def put(self, frames: Sequence[Frame]) -> WriterReport:
+        self._writer.put(frames)
+        return self._report()
+
+    def put_layout(self, layout: Layout) -> WriterReport:
+        self._writer.put_layout(layout)
+        return self._report()
+
+    def put_arrays(self, arrays: Mapping[str, Array]) -> WriterReport:
+        self._writer.put_arrays(arrays)
+        return self._report()
+
+    def admit_readers(self) -> WriterReport:
+        self._writer.admit_readers()
+        return self._report()
+
+    def close(self) -> WriterReport:
+        self._writer.close()
+        return self._report()
+
+    def break_off(self) -> WriterReport:
+        self._writer.break_off()
+        return self._report()
+
+    def _report(self) -> WriterReport:
+        return WriterReport(self._writer.stats(), self._writer.missed())
 
 
 class ProxyWriter:
-    """An `AdiosWriter` for SST in a helper process. Its calls block only the calling thread.
+    """An `AdiosWriter` in a helper process. Its calls block only the calling thread.
 
+    The methods raise what those of `AdiosWriter` raise, and StreamBroken if the helper has exited.
     The helper exits with this process, and when this object is closed or garbage-collected.
+
+    Args:
+        setup: What to open.
+        pipelined: Return as soon as a call is sent, including the one that opens the writer. The
+            next call first waits for it, and raises its error.
+        while_waiting: Called every `CHECK_S` while the helper is busy. It may raise an exception
+            to end the wait.
     """
 
     def __init__(
         self,
-        path: Path,
+        setup: WriterSetup,
         *,
-        parameters: Mapping[str, str],
-        encoding: Encoding,
-        waits_for_reader: bool,
+        pipelined: bool = False,
+        while_waiting: Callable[[], None] | None = None,
     ) -> None:
-        self._path, self._lock, self._ended = path, threading.RLock(), False
+        self._path = setup.path
+        self._pipelined = pipelined
+        self._while_waiting = while_waiting
+        self._lock = threading.RLock()  # held during a call
+        self._unanswered = False  # whether the helper owes a reply
+        self._closed = False
+        self._stats: Mapping[str, float] = {}
         self._missed: list[Missed] = []
-        here, there = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        self._channel = SharedMemoryChannel(here)
-        with there:
-            started: Future[subprocess.Popen[bytes]] = Future()
-            threading.Thread(target=_run_helper, args=(there, started), daemon=True).start()
-            self._process = started.result()
-        options = {
-            "parameters": dict(parameters),
-            "encoding": encoding,
-            "waits_for_reader": waits_for_reader,
-        }
         try:
-            self._call(path, options)
+            self._helper = HelperProcess(WriterService)
+        except (OSError, HelperLost) as e:
+            raise StreamBroken(f"Cannot start a process to write {setup.path}: {e}") from e
+        try:
+            self._call(WriterService.open, setup)
         except BaseException:
             self.abandon()
             raise
 
+    @property
+    def pid(self) -> int:
+        """The id of the helper process."""
+        return self._helper.pid
+
     def put_layout(self, layout: Layout) -> None:
         """Publish one iteration; see `AdiosWriter.put_layout`."""
-        self._call("put_layout", layout)
+        self._call(WriterService.put_layout, layout)
+
+    def put_arrays(self, arrays: Mapping[str, Array]) -> None:
+        """Publish one step without openPMD metadata; see `AdiosWriter.put_arrays`."""
+        self._call(WriterService.put_arrays, arrays)
+
+    def prepare(self, frames: Sequence[Frame]) -> SharedMemoryBuffer:
+        """Copy an iteration for `put_prepared` or `withdraw`, even during another thread's call."""
+        return self._helper.prepare(WriterService.put, frames)
+
+    def put_prepared(self, iteration: SharedMemoryBuffer) -> None:
+        """Publish a prepared iteration; see `AdiosWriter.put`."""
+        with self._lock:
+            self._finish_call()
+            self._start_call(iteration)
+
+    def withdraw(self, iteration: SharedMemoryBuffer) -> None:
+        """Discard a prepared iteration."""
+        self._helper.withdraw(iteration)
+
+    def admit_readers(self) -> None:
+        """Publish an empty step; see `AdiosWriter.admit_readers`."""
+        self._call(WriterService.admit_readers)
 
     def missed(self) -> list[Missed]:
         """Return the iterations lost since the last call."""
-        missed, self._missed = self._missed, []
+        missed = self._missed
+        self._missed = []
         return missed
+
+    def stats(self) -> Mapping[str, float]:
+        """Return the counters of the `AdiosWriter` as of its last reply."""
+        return self._stats
+
+    def check(self) -> None:
+        """Raise StreamBroken if the helper has exited. Any thread may call this."""
+        if self._helper.has_exited():
+            raise self._exit_error()
 
     def close(self) -> None:
         """Wait for readers to drain the queue, then close. Readers see ENDED."""
-        self._end("close")
+        self._end(WriterService.close)
 
     def break_off(self) -> None:
         """Wait for readers to drain the queue, then end the stream as PRODUCER_LOST."""
-        self._end("break_off")
+        self._end(WriterService.break_off)
+
+    def kill(self) -> None:
+        """Break the stream, but keep the shared memory, which another thread may be filling."""
+        self._helper.kill()
 
     def abandon(self) -> None:
         """Abort the stream. Readers see PRODUCER_LOST."""
-        self._process.kill()  # first, as it ends a call that holds the lock
-        self._process.wait()
+        self.kill()  # first, as it ends a call that holds the lock
         with self._lock:
-            self._ended = True
-            self._channel.close()
+            self._closed = True
+            self._helper.close()
 
-    def _end(self, method: str) -> None:
+    def _end(self, method: Callable[[WriterService], WriterReport]) -> None:
         with self._lock:
+            if self._closed:
+                return
             try:
-                if not self._ended:
-                    self._call(method)
+                self._call(method)
+                self._finish_call()
             finally:
                 self.abandon()
 
-    def _call(self, *request: Any) -> None:
+    def _call(self, method: Callable[..., WriterReport], *arguments: object) -> None:
         with self._lock:
+            self._finish_call()
+            self._start_call(self._helper.prepare(method, *arguments))
+
+    def _start_call(self, call: SharedMemoryBuffer) -> None:
+        with self._killing_if_interrupted():
+            self._helper.deliver(call)
+            self._unanswered = True
+        if not self._pipelined:
+            self._finish_call()
+
+    def _finish_call(self) -> None:
+        """Wait for any reply that the helper owes. If interrupted, the next call resumes this."""
+        if self._closed:
+            raise self._exit_error()
+        if not self._unanswered:
+            return
+        while not self._helper.wait(CHECK_S if self._while_waiting else None):
+            assert self._while_waiting is not None
+            self._while_waiting()
+        with self._killing_if_interrupted():
+            self._unanswered = False
             try:
-                if self._ended:
-                    raise EOFError
-                self._channel.send(request)
-                reply = self._channel.receive()
-            except (EOFError, OSError) as e:
-                self.abandon()
-                raise StreamBroken(
-                    f"{self._path}: the process that writes the stream has exited with code "
-                    f"{self._process.returncode}. Open a new writer."
-                ) from e
-            except BaseException:  # Ctrl-C: the next call would receive this call's reply
-                self.abandon()
-                raise
-        if isinstance(reply, BillowError):
-            raise reply
-        self._missed += reply
+                report: WriterReport = self._helper.result()
+            except HelperLost as e:
+                raise self._exit_error() from e
+        self._stats = report.stats
+        self._missed += report.missed
 
+    @contextmanager
+    def _killing_if_interrupted(self) -> Iterator[None]:
+        """After Ctrl-C in mid-message, a later call could receive the reply to this one."""
+        try:
+            yield
+        except KeyboardInterrupt:
+            self.kill()
+            raise
 
-def _run_helper(line: socket.socket, started: Future[subprocess.Popen[bytes]]) -> None:
-    """Start the helper and outlive it: the kernel kills it when the starting thread ends."""
-    try:
-        signal.pthread_sigmask(signal.SIG_BLOCK, STOPS)  # inherited: its owner handles these
-        process = subprocess.Popen(
-            [*PYTHON, "-m", __name__, str(line.fileno())],
-            stdin=subprocess.DEVNULL,
-            pass_fds=[line.fileno()],
-            env=python_environment() | {PARENT_PID: str(os.getpid())},
+    def _exit_error(self) -> StreamBroken:
+        return StreamBroken(
+            f"{self._path}: the writer process (pid {self.pid}) has exited: "
+            f"{self._helper.exit_reason()}. Its readers see a lost producer; restart the producer."
         )
-    except OSError as e:
-        started.set_exception(StreamBroken(f"Cannot start a process to write the stream: {e}"))
-        return
-    started.set_result(process)
-    process.wait()
-
-
-def _serve(channel: SharedMemoryChannel) -> None:
-    from workflow.streams.adios.writer import AdiosWriter  # only the helper loads ADIOS2
-
-    path, options = channel.receive()
-    try:
-        writer = AdiosWriter("SST", path, None, **options)
-    except BillowError as e:
-        channel.send(e)
-        return
-    reply: list[Missed] | BillowError = []
-    try:
-        while True:
-            channel.send(reply)
-            method, *arguments = channel.receive()
-            try:
-                getattr(writer, method)(*arguments)
-                reply = writer.missed()
-            except BillowError as e:
-                reply = type(e)(*e.args)  # without the traceback, which refers to the arrays
-            del arguments  # lets the owner reuse their memory
-    except (EOFError, OSError):
-        os._exit(3)  # skip destructors, which could close the stream cleanly
-
-
-if __name__ == "__main__":
-    exit_with_parent()
-    _serve(SharedMemoryChannel(socket.socket(fileno=int(sys.argv[1]))))

@@ -1,6 +1,6 @@
 """An SST writer with its own queue, which decouples the simulation from its readers.
 
-    put ──copy──▶ backlog (memory, then disk) ──thread──▶ writer process ──SST──▶ readers
+    put ──copy──▶ backlog (memory, then disk) ──thread──▶ ProxyWriter ──SST──▶ readers
 
 ADIOS2's queue can only block or silently drop the newest step. This writer supports every
 `Backpressure` policy and reports undelivered iterations through `missed`.
@@ -8,39 +8,30 @@ ADIOS2's queue can only block or silently drop the newest step. This writer supp
 
 from __future__ import annotations
 
-import json
 import logging
-import os
-import socket
-import subprocess
 import threading
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
 
-from workflow.errors import DataError, StreamBroken, StreamError, StreamTimeout
-from workflow.streams.backpressure import BROKE, Backlog, BacklogEntry, Backpressure, Destination
-from workflow.streams.ipc import shared_memory
-from workflow.streams.ipc.parent_death import PARENT_PID
-from workflow.streams.ipc.shared_memory import SharedMemoryBuffer
+from workflow.errors import StreamBroken, StreamError, StreamTimeout
+from workflow.process.channel import SharedMemoryBuffer
+from workflow.streams.backpressure import BROKE, Backlog, Backpressure, Destination
 from workflow.streams.openpmd.layout import build_layout
 from workflow.streams.openpmd.schema import Encoding
 from workflow.streams.presence import ReaderRegistry
+from workflow.streams.proxy_writer import ProxyWriter, WriterSetup
 from workflow.streams.spool import Spool
 from workflow.streams.writer_context import WriterContext
 from workflow.types import Frame, Missed, Series
-from workflow.utils.processes import PYTHON, python_environment
 
 log = logging.getLogger(__name__)
 
-TURN_S = 0.1  # interval between checks of the writer process while blocked
-LOOK_S = 0.02  # polling interval while waiting for a reader
-DOOR_S = 0.2  # interval between empty steps that admit readers
+CHECK_S = 0.1  # interval between checks of the writer process while blocked
+POLL_S = 0.02  # polling interval while waiting for a reader
+ADMIT_S = 0.2  # interval between empty steps that admit readers
 IN_ENGINE = 3  # maximum iterations in the engine: one being read, one queued, one being put
-GONE_S = 5.0  # time allowed for the writer process to exit
-ERRORS = {e.__name__: e for e in (DataError, StreamBroken, StreamError)}
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -49,12 +40,11 @@ class _Entry:
 
     iteration: int
     boxes: tuple[int, ...]
-    parcel: SharedMemoryBuffer | None
-    place: Path | None
+    buffer: SharedMemoryBuffer | None  # None: it is in the spool
 
 
 class QueuedWriter(WriterContext):
-    """A `StreamWriter` that queues iterations for a separate writer process.
+    """A `StreamWriter` that queues iterations in front of a `ProxyWriter`.
 
     Opening blocks until `RendezvousReaderCount` readers connect. Only `close` ends the stream
     cleanly. A failed producer calls `abandon` or just exits, which kills the writer process. See
@@ -70,36 +60,40 @@ class QueuedWriter(WriterContext):
         encoding: Encoding,
         pressure: Backpressure,
     ) -> None:
-        self._series, self._encoding, self._pressure = series, encoding, pressure
+        self._series = series
+        self._encoding = encoding
+        self._pressure = pressure
         self._began = time.monotonic()
         self._backlog: Backlog[_Entry] = Backlog(pressure)
-        self._condition = threading.Condition()
-        self._free: list[SharedMemoryBuffer] = []
+        self._condition = threading.Condition()  # guards the backlog, `_missed` and `_error`
         self._in_flight: _Entry | None = None  # being published by the writer process
         self._error: Exception | None = None
-        self._closing = self._closed = self._hurry = False
+        self._closing = False
+        self._closed = False
+        self._waits_for_reader = pressure.on_no_reader != "drop"
         self._taken_at_stall: int | None = None  # backlog.taken when max_stall_s expired
         self._missed: list[Missed] = []
-        self._writer_stats: Mapping[str, float] = {}  # counters of the writer process
         names = ("iterations", "queued", "dropped", "blocked_s", "no_reader_s")
         self._stats = {**dict.fromkeys(names, 0.0), "last_iteration": -1.0}
         self._spool = Spool(pressure.spool, series) if pressure.spills and pressure.spool else None
-        self._line, self._process = _start_writer_process()
-        setup = {
-            "path": str(path),
-            "series": series,
-            "encoding": encoding,
-            "parameters": {**parameters, "QueueLimit": "1"},
-        }
-        self._hand_over(setup)
+        self._writer = ProxyWriter(
+            WriterSetup(
+                engine="SST",
+                path=path,
+                series=series,
+                encoding=encoding,
+                parameters={**parameters, "QueueLimit": "1"},
+            )
+        )
         self._readers = ReaderRegistry(str(path).removesuffix(".sst"))
         self._readers.opened(int(parameters.get("RendezvousReaderCount", "1")))
-        self._thread = threading.Thread(target=self._feed, name="pump feeder", daemon=True)
+        self._thread = threading.Thread(target=self._feed, name="stream backlog", daemon=True)
         self._thread.start()
 
     @property
-    def pump_pid(self) -> int:
-        return self._process.pid
+    def writer_pid(self) -> int:
+        """The id of the writer process."""
+        return self._writer.pid
 
     # ------------------------------------------------------------ the simulation's side
 
@@ -122,12 +116,13 @@ class QueuedWriter(WriterContext):
         if place is Destination.NOWHERE:
             self._stats["iterations"] += 1
             return
-        entry = _Entry(
-            iteration=frames[0].iteration,
-            boxes=boxes,
-            parcel=self._packed(tuple(frames)) if place is Destination.MEMORY else None,
-            place=self._spool.put(frames) if place is Destination.DISK and self._spool else None,
-        )
+        buffer = None
+        if place is Destination.DISK:
+            assert self._spool is not None
+            self._spool.put(frames)
+        else:
+            buffer = self._writer.prepare(tuple(frames))
+        entry = _Entry(iteration=frames[0].iteration, boxes=boxes, buffer=buffer)
         with self._condition:
             if self._error is not None:  # failed meanwhile; the backlog is already counted lost
                 self._recycle(entry)
@@ -166,39 +161,36 @@ class QueuedWriter(WriterContext):
         limit = self._pressure.max_stall_s
         if limit is not None and self._taken_at_stall == self._backlog.taken:
             return False
-        left = TURN_S if limit is None else began + limit - time.monotonic()
+        left = CHECK_S if limit is None else began + limit - time.monotonic()
         if left <= 0:
             self._taken_at_stall = self._backlog.taken
             log.warning("readers stalled for more than %g s: dropping new iterations", limit)
             return False
-        self._condition.wait(min(left, TURN_S))
+        self._condition.wait(min(left, CHECK_S))
         return True
 
     def _drop(self, iteration: int, boxes: tuple[int, ...], why: str) -> None:
         self._stats["dropped"] += 1
         self._missed.append(Missed(iteration=iteration, boxes=boxes, fate="dropped", why=why))
 
-    def _packed(self, value: Any) -> SharedMemoryBuffer:
-        with self._condition:
-            packed = self._free.pop() if self._free else SharedMemoryBuffer()
-        packed.pack(value)
-        return packed
-
     def _recycle(self, entry: _Entry) -> None:
-        if entry.parcel is not None:
-            self._free.append(entry.parcel)
+        if entry.buffer is not None:
+            self._writer.withdraw(entry.buffer)
 
     def _check(self) -> None:
         """Raise the error that broke the stream, if any."""
-        if self._error is None and self._process.poll() is not None and not self._closing:
-            self._fail(self._writer_exit_error())
+        if self._error is None and not self._closing:
+            try:
+                self._writer.check()
+            except StreamBroken as e:
+                self._fail(e)
         if self._error is not None:
             raise self._error
 
     # ------------------------------------------------------------ the thread's side
 
     def _feed(self) -> None:
-        """Send queued iterations to the writer process, then the command to close."""
+        """Send queued iterations to the writer process, then close it."""
         try:
             while self._wait_for_entry():
                 self._seek_reader()
@@ -207,12 +199,12 @@ class QueuedWriter(WriterContext):
                     self._in_flight = waiting.item if waiting else None
                     self._condition.notify_all()
                 if waiting is not None:
-                    self._publish(waiting)
-            shared_memory.send_command(self._line, shared_memory.END)
-            self._await_reply()
+                    self._publish(waiting.item)
+            self._writer.close()
         except Exception as e:
             with self._condition:
-                self._fail(self._writer_exit_error() if isinstance(e, OSError) else e)
+                self._fail(e)
+            self._writer.kill()  # readers need not wait until the simulation notices
 
     def _wait_for_entry(self) -> bool:
         """Wait for a queued iteration. Return False once the stream is closing and drained."""
@@ -225,62 +217,27 @@ class QueuedWriter(WriterContext):
 
     def _seek_reader(self) -> None:
         """Wait for a reader, admitting any that arrive, unless `on_no_reader` is "drop"."""
-        began, door_s = time.monotonic(), -DOOR_S
-        while not (self._pressure.on_no_reader == "drop" or self._hurry or self._readers.inside()):
-            if self._readers.coming() and time.monotonic() - door_s > DOOR_S:
-                shared_memory.send_command(self._line, shared_memory.DOOR)
-                self._await_reply()
-                door_s = time.monotonic()
-            time.sleep(LOOK_S)
+        began = time.monotonic()
+        admitted_at = -ADMIT_S
+        while self._waits_for_reader and not self._readers.inside():
+            if self._readers.coming() and time.monotonic() - admitted_at > ADMIT_S:
+                self._writer.admit_readers()
+                admitted_at = time.monotonic()
+            time.sleep(POLL_S)
             if self._error is not None:
                 raise self._error
         self._stats["no_reader_s"] += time.monotonic() - began
 
-    def _publish(self, waiting: BacklogEntry[_Entry]) -> None:
-        entry = waiting.item
-        packed = entry.parcel
-        if packed is None:
+    def _publish(self, entry: _Entry) -> None:
+        buffer = entry.buffer
+        if buffer is None:
             assert self._spool is not None
-            assert entry.place is not None
-            packed = self._packed(self._spool.take())
-        packed.send(self._line)
-        self._await_reply()
+            buffer = self._writer.prepare(self._spool.take())
+        self._writer.put_prepared(buffer)
         with self._condition:
-            self._free.append(packed)
+            self._missed += self._writer.missed()
             self._in_flight = None
             self._stats["last_iteration"] = float(entry.iteration)
-
-    def _hand_over(self, value: Any) -> None:
-        packed = self._packed(value)
-        packed.send(self._line)
-        self._await_reply()
-        self._free.append(packed)
-
-    def _await_reply(self) -> None:
-        """Wait for the writer process's reply, which signals that it is ready for more."""
-        words = self._line.recv(1 << 16)
-        if not words:
-            raise self._writer_exit_error()
-        facts = json.loads(words)
-        if "failed" in facts:
-            raise ERRORS.get(facts["failed"], StreamError)(facts["words"])
-        with self._condition:
-            self._writer_stats = facts["stats"]
-            self._missed += [
-                Missed(**{**missed, "boxes": tuple(missed["boxes"])})
-                for missed in facts.get("missed", ())
-            ]
-
-    def _writer_exit_error(self) -> StreamBroken:
-        try:
-            code: int | None = self._process.wait(GONE_S)
-        except subprocess.TimeoutExpired:
-            code = None
-        how = f"killed by signal {-code}" if code and code < 0 else f"exit code {code}"
-        return StreamBroken(
-            f"the stream's writer process (pid {self._process.pid}) has exited: {how}. Its "
-            "readers see a lost producer; restart the producer."
-        )
 
     def _fail(self, error: Exception) -> None:
         """Record the first error and count all queued iterations as lost."""
@@ -297,7 +254,7 @@ class QueuedWriter(WriterContext):
 
     def stop_waiting(self) -> None:
         """Stop waiting for readers. Iterations written without one are counted as lost."""
-        self._hurry = True
+        self._waits_for_reader = False
 
     def close(self) -> None:
         """Publish the queued iterations and close. Readers see ENDED after reading them.
@@ -311,14 +268,16 @@ class QueuedWriter(WriterContext):
         with self._condition:
             self._closing = True
             self._condition.notify_all()
-        since, taken = time.monotonic(), self._backlog.taken
+        progress_at = time.monotonic()
+        taken = self._backlog.taken
         while self._thread.is_alive():
-            self._thread.join(TURN_S)
+            self._thread.join(CHECK_S)
             if taken != self._backlog.taken:
-                since, taken = time.monotonic(), self._backlog.taken
+                progress_at = time.monotonic()
+                taken = self._backlog.taken
             limit = self._pressure.max_end_stall_s
             unseen = 1 if len(self._backlog) else IN_ENGINE
-            if limit is not None and time.monotonic() - since > unseen * limit:
+            if limit is not None and time.monotonic() - progress_at > unseen * limit:
                 self._give_up(limit)
         self._leave()
         if self._error is not None:
@@ -340,27 +299,22 @@ class QueuedWriter(WriterContext):
             return
         with self._condition:
             self._fail(error or StreamError("the stream was abandoned."))
-        self._process.kill()
+        self._writer.kill()
         self._thread.join()
         self._leave()
 
     def _leave(self) -> None:
         self._closed = True
-        if self._error is not None:
-            self._process.kill()
-        self._process.wait()
-        self._line.close()
-        for packed in self._free:
-            packed.close()
-        self._free = []
+        self._writer.abandon()  # frees the shared memory; a closed stream stays closed
         if self._spool is not None:
             self._spool.close()
 
     def missed(self) -> list[Missed]:
         """Return the iterations dropped or lost since the last call."""
         with self._condition:
-            told, self._missed = self._missed, []
-        return told
+            missed = self._missed
+            self._missed = []
+        return missed
 
     def stats(self) -> Mapping[str, float]:
         """Return the writer's counters.
@@ -369,25 +323,13 @@ class QueuedWriter(WriterContext):
         high_water (peak queue length), bytes (published), blocked_s (in put), no_reader_s,
         pump_blocked_s (in the writer process), rendezvous_s, last_iteration (published) and wall_s.
         """
+        writer = self._writer.stats()
         with self._condition:
             return {
                 **self._stats,
                 **self._backlog.counters(),
-                "bytes": self._writer_stats.get("bytes", 0.0),
-                "pump_blocked_s": self._writer_stats.get("blocked_s", 0.0),
-                "rendezvous_s": self._writer_stats.get("rendezvous_s", 0.0),
+                "bytes": writer.get("bytes", 0.0),
+                "pump_blocked_s": writer.get("blocked_s", 0.0),
+                "rendezvous_s": writer.get("rendezvous_s", 0.0),
                 "wall_s": time.monotonic() - self._began,
             }
-
-
-def _start_writer_process() -> tuple[socket.socket, subprocess.Popen[bytes]]:
-    """Start the writer process and return its socket and handle."""
-    here, there = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-    with there:
-        process = subprocess.Popen(
-            [*PYTHON, "-m", "workflow.streams.writer_main", str(there.fileno())],
-            stdin=subprocess.DEVNULL,
-            pass_fds=[there.fileno()],
-            env=python_environment() | {PARENT_PID: str(os.getpid())},
-        )
-    return here, process

@@ -1,134 +1,179 @@
-"""Helper process that reads an SST stream for a `proxy_reader.ProxyReader`.
-
-Its arguments are two descriptors: the channel, and a pipe that the owner keeps open.
-
-A writer admits readers at the end of a step. With ADIOS2 2.12.1, a reader that dies while waiting
-for admission makes the writer's next step segfault. Actors can be killed at any time, so this
-process waits on their behalf. If the owner dies first, it waits for admission, disconnects cleanly
-and exits. After admission it dies with its owner.
-"""
+"""The SST reader in the helper process of a `ProxyReader`, and its replies."""
 
 from __future__ import annotations
 
-import fcntl
-import logging
-import os
-import select
-import signal
-import socket
-import sys
-from collections.abc import Sequence
-from typing import Any
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Generic, TypeVar
 
 from workflow.errors import BillowError
-from workflow.streams.adios.reader import AdiosReader
-from workflow.streams.ipc.shared_memory import SharedMemoryBuffer, SharedMemoryChannel
+from workflow.process.channel import SharedMemoryBuffer, SharedMemoryChannel
+from workflow.process.service import Call, Service
+from workflow.ranges import Draw
+from workflow.streams.contact import Contact
 from workflow.streams.openpmd.iteration import Iteration
+from workflow.streams.openpmd.schema import Layout
 from workflow.streams.openpmd.step import take_warnings
-from workflow.utils.signals import WARNINGS
+from workflow.streams.presence import ReaderStatusFile
+from workflow.types import Box, Dropped, Frame, Member, StreamState
 
-log = logging.getLogger(__name__)
+if TYPE_CHECKING:
+    from workflow.streams.adios.reader import AdiosReader
+    from workflow.streams.layouts.spec import SourceLayout
+
+T = TypeVar("T")
 
 READ_AHEAD_BYTES = 2**22  # a smaller transfer is not worth the risk of making it in vain
 
 
-def main() -> None:
-    """Serve one stream to its end; never returns."""
-    for number in (signal.SIGINT, *WARNINGS):  # the owner handles these
-        signal.signal(number, signal.SIG_IGN)
-    channel, owner_pipe = (
-        SharedMemoryChannel(socket.socket(fileno=int(sys.argv[1]))),
-        int(sys.argv[2]),
-    )
-    try:
-        _receive(channel, owner_pipe)
-    except (EOFError, OSError):
-        log.info("the owner of this reader process has exited")
-    except Exception:  # log the traceback; the owner sees the channel close
-        log.exception("the reader process failed")
-    os._exit(0)
+@dataclass(frozen=True, kw_only=True)
+class ReaderSetup:
+    """The arguments of an `AdiosReader`."""
+
+    path: Path | str
+    contact: Contact | None
+    name: str
+    parameters: Mapping[str, str]
+    deadline_s: float
+    layout: SourceLayout | None
+    validate_every: int
+    status_file: ReaderStatusFile
 
 
-def _receive(channel: SharedMemoryChannel, owner_pipe: int) -> None:
-    setup = channel.receive()
-    try:
-        reader = AdiosReader("SST", **setup, waits=True)
-    except BillowError as e:
-        channel.send(({}, e))
-        return
-    try:
-        _exit_with_owner(owner_pipe)
-        channel.send((reader.stats(), os.getpid()))
-        _serve(channel, reader)
-    finally:
-        reader.close()
+@dataclass(frozen=True, kw_only=True)
+class IterationHeader:
+    """The metadata of the held iteration, and the stream's new warnings."""
+
+    iteration: int
+    time_s: float
+    dt_s: float
+    boxes: tuple[Box, ...]
+    records: tuple[str, ...]
+    size_bytes: int
+    member: Member | None
+    warnings: Sequence[str]
 
 
-def _exit_with_owner(owner_pipe: int) -> None:
-    """Have the kernel kill this process, even if it hangs, when the owner's pipe closes.
+@dataclass(frozen=True)
+class ReaderReport(Generic[T]):
+    """The result of a call, and the reader's counters after it."""
 
-    Raises:
-        EOFError: The pipe is already closed.
+    value: T
+    stats: Mapping[str, float]
+
+
+class ReaderService(Service):
+    """Holds one iteration at a time, and reads from it on request.
+
+    If the owner read all boxes of an iteration, the same records of the next one are read in
+    advance, while the owner still works on the previous one.
     """
-    fcntl.fcntl(owner_pipe, fcntl.F_SETOWN, os.getpid())
-    fcntl.fcntl(owner_pipe, fcntl.F_SETSIG, signal.SIGKILL)
-    fcntl.fcntl(owner_pipe, fcntl.F_SETFL, fcntl.fcntl(owner_pipe, fcntl.F_GETFL) | os.O_ASYNC)
-    if select.select([owner_pipe], [], [], 0.0)[0]:
-        raise EOFError
 
+    def __init__(self) -> None:
+        from workflow.streams.adios.reader import AdiosReader  # only the helper loads ADIOS2
 
-def _serve(channel: SharedMemoryChannel, reader: AdiosReader) -> None:
-    """Announce each iteration and serve the requests for it."""
-    records: Sequence[str] | None = None  # that the owner read of all boxes of the last iteration
-    while True:
-        try:
-            arrival = reader.poll()
-        except BillowError as e:
-            channel.send((reader.stats(), e))
-            continue
-        if arrival is None:
-            state = reader.state()
-            reader.close()  # close first: once notified, the owner may kill this process
-            channel.send((reader.stats(), state))
+        self._reader_class = AdiosReader
+        self._reader: AdiosReader | None = None
+        self._held: Iteration | None = None
+        self._last_records: Sequence[str] | None = None  # of the last call, if it read all boxes
+        self._expected_records: Sequence[str] | None = None  # the same, of the last iteration
+        self._read_ahead: SharedMemoryBuffer | None = None  # the reply to the expected call
+
+    def open(self, setup: ReaderSetup) -> ReaderReport[None]:
+        """Wait until the writer admits this reader."""
+        self._reader = self._reader_class(
+            "SST",
+            setup.path,
+            contact=setup.contact,
+            name=setup.name,
+            parameters=setup.parameters,
+            deadline_s=setup.deadline_s,
+            layout=setup.layout,
+            validate_every=setup.validate_every,
+            status_file=setup.status_file,
+            waits=True,
+        )
+        return self._report(None)
+
+    def advance(self) -> ReaderReport[IterationHeader | StreamState]:
+        """Release the held iteration, and wait for the next one or for the final state."""
+        assert self._reader is not None
+        if self._held is not None:
+            self._held.release()
+            self._held = None
+        self._held = self._reader.poll()
+        if self._held is None:
+            self._reader.close()  # close first: once notified, the owner may kill this process
+            return self._report(self._reader.state())
+        header = IterationHeader(
+            iteration=self._held.iteration,
+            time_s=self._held.time_s,
+            dt_s=self._held.dt_s,
+            boxes=self._held.boxes,
+            records=self._held.offers(),
+            size_bytes=self._held.size(),
+            member=self._held.member,
+            warnings=take_warnings(),
+        )
+        return self._report(header)
+
+    def read(
+        self, boxes: Sequence[Box], records: Sequence[str], draw: Draw | None
+    ) -> ReaderReport[list[Frame | Dropped]]:
+        assert self._held is not None
+        return self._report(self._held.read(boxes, records, draw))
+
+    def copy(self, records: Collection[str] | None) -> ReaderReport[Layout]:
+        assert self._held is not None
+        return self._report(self._held.copy(records))
+
+    def serve(self, channel: SharedMemoryChannel) -> None:
+        call: Call = channel.receive()
+        if call.method == "advance":
+            self._discard_read_ahead(channel)
+            channel.send(self.execute(call))
+            self._start_read_ahead(channel)
             return
-        facts = {name: getattr(arrival, name) for name in ("iteration", "time_s", "dt_s", "boxes")}
-        facts |= {"offers": arrival.offers(), "size": arrival.size(), "warnings": take_warnings()}
-        channel.send((reader.stats(), facts | {"member": arrival.member}))
-        large = arrival.size() >= READ_AHEAD_BYTES
-        records = _serve_iteration(channel, reader, arrival, records if large else None)
-
-
-def _serve_iteration(
-    channel: SharedMemoryChannel,
-    reader: AdiosReader,
-    arrival: Iteration,
-    expected: Sequence[str] | None,
-) -> Sequence[str] | None:
-    """Serve requests for one iteration until it is released. Return the records read in full.
-
-    The `expected` records are read in advance, while the owner works on the previous iteration.
-    """
-
-    def prepare(what: str, *how: Any) -> SharedMemoryBuffer:
-        try:
-            answer: Any = arrival.copy(*how) if what == "copy" else arrival.read(*how)
-        except BillowError as e:
-            answer = e
-        return channel.prepare((reader.stats(), answer))
-
-    def in_full(what: str, *how: Any) -> Sequence[str] | None:
-        whole = what == "read" and how[2] is None and tuple(how[0]) == tuple(arrival.boxes)
-        return how[1] if whole and not any(box.tile for box in how[0]) else None
-
-    records, ready = None, prepare("read", arrival.boxes, expected) if expected else None
-    while (order := channel.receive())[0] != "release":
-        records = in_full(*order)
-        if ready and records == expected:
-            channel.deliver(ready)
-            ready = None
+        self._last_records = self._records_read_in_full(call)
+        if self._read_ahead is not None and self._last_records == self._expected_records:
+            channel.deliver(self._read_ahead)
+            self._read_ahead = None
         else:
-            channel.deliver(prepare(*order))
-    if ready:
-        channel.withdraw(ready)
-    arrival.release()
-    return records
+            channel.send(self.execute(call))
+
+    def _start_read_ahead(self, channel: SharedMemoryChannel) -> None:
+        if self._held is None:
+            return
+        self._expected_records = self._last_records
+        self._last_records = None
+        if self._expected_records and self._held.size() >= READ_AHEAD_BYTES:
+            call = Call("read", (self._held.boxes, self._expected_records, None))
+            self._read_ahead = channel.prepare(self.execute(call))
+
+    def _discard_read_ahead(self, channel: SharedMemoryChannel) -> None:
+        if self._read_ahead is not None:
+            channel.withdraw(self._read_ahead)
+            self._read_ahead = None
+
+    def _records_read_in_full(self, call: Call) -> Sequence[str] | None:
+        """Return the records of a call that reads all particles of all boxes, or else None."""
+        if call.method != "read" or self._held is None:
+            return None
+        boxes, records, draw = call.arguments
+        if draw is not None or tuple(boxes) != self._held.boxes or any(box.tile for box in boxes):
+            return None
+        return tuple(records)
+
+    def _report(self, value: T) -> ReaderReport[T]:
+        assert self._reader is not None
+        return ReaderReport(value, self._reader.stats())
+
+    def explain(self, error: Exception) -> BillowError:
+        if isinstance(error, BillowError):
+            return super().explain(error)
+        raise error  # ends the process, so that the run replaces its owner
+
+    def disconnect(self) -> None:
+        if self._reader is not None:
+            self._reader.close()

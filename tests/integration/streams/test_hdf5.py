@@ -25,7 +25,7 @@ from workflow import plugins, streams
 from workflow.driver.plan import plan
 from workflow.errors import ConfigError, DataError, StreamTimeout
 from workflow.ingest import chain as chains
-from workflow.streams import hdf5_reader
+from workflow.streams.hdf5 import client
 from workflow.types import Dropped, Hosting, StreamState
 
 
@@ -155,7 +155,7 @@ def test_a_file_that_was_cut_off_is_refused_wherever_the_cut_is(series, tmp_path
 
 @pytest.mark.slow
 def test_flipped_bits_never_take_the_reader_down(series, tmp_path, monkeypatch):
-    monkeypatch.setitem(hdf5_reader.ApiClient.ask.__kwdefaults__, "within_s", 5.0)
+    monkeypatch.setattr(client, "ANSWER_S", 5.0)
     whole = (series / "all.h5").read_bytes()
     rng = random.Random(4)
     outcomes = set()
@@ -221,7 +221,7 @@ def test_one_damaged_file_of_a_series_is_an_error_and_the_others_are_read(series
 def test_a_killed_reading_process_is_an_error_that_says_so(series):
     reader = streams.open_reader("hdf5", series / "all.h5", name="s")
     arrival = reader.poll()
-    os.kill(reader._room._process.pid, signal.SIGKILL)
+    os.kill(reader._client._helper.pid, signal.SIGKILL)
     (dropped,) = arrival.read(arrival.boxes[:1], ["E"])
     assert isinstance(dropped, Dropped)
     assert "killed by signal 9" in dropped.reason
@@ -232,16 +232,16 @@ def test_a_killed_reading_process_is_an_error_that_says_so(series):
 def test_a_closed_reader_leaves_no_process_behind(series):
     reader = streams.open_reader("hdf5", series / "all.h5", name="s")
     reader.poll()
-    process = reader._room._process
+    helper = reader._client._helper
     reader.close()
-    assert process.returncode == 0
+    assert helper.has_exited()
 
 
 # ---------------------------------------------------------------- in a run
 
 
 def test_without_the_extra_the_error_says_how_to_install_it(series, monkeypatch):
-    monkeypatch.setattr(hdf5_reader, "find_spec", lambda name: None)
+    monkeypatch.setattr(client, "find_spec", lambda name: None)
     with pytest.raises(ConfigError, match=r"pip install .*/.*\[hdf5\]"):
         streams.open_reader("hdf5", series / "all.h5", name="s")
 

@@ -8,9 +8,9 @@ from types import SimpleNamespace
 
 import pytest
 
+from workflow.process import parent_death
 from workflow.runtime import dispatcher, ray_agent
 from workflow.runtime.executor import ActorFuture, ActorHandle
-from workflow.streams.ipc import parent_death
 
 
 @pytest.mark.parametrize(("parent", "code"), [(os.getpid, 0), (os.getppid, 3)])

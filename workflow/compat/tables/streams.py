@@ -19,7 +19,13 @@ MODULES: dict[str, str] = {
     "workflow.streams.archive_write": "workflow.streams.archive.writer",
     "workflow.streams.blocks": "workflow.streams.openpmd.step",
     "workflow.streams.goodbye": "workflow.streams.writer_context",
+    "workflow.streams.hdf5_file": "workflow.streams.hdf5.h5py_file",
+    "workflow.streams.hdf5_main": "workflow.streams.hdf5.openpmd_api_file",
     "workflow.streams.identity": "workflow.streams.adios.identity",
+    "workflow.streams.ipc": "workflow.process",
+    "workflow.streams.ipc.parent_death": "workflow.process.parent_death",
+    "workflow.streams.ipc.shared_memory": "workflow.process.channel",
+    "workflow.streams.ipc.watchdog": "workflow.process.watchdog",
     "workflow.streams.lifeline": "workflow.streams.ipc.parent_death",
     "workflow.streams.mail": "workflow.streams.ipc.shared_memory",
     "workflow.streams.openpmd": "workflow.streams.openpmd.schema",
@@ -42,11 +48,24 @@ MODULES: dict[str, str] = {
     "workflow.streams.received": "workflow.streams.proxy_reader",
     "workflow.streams.receiver": "workflow.streams.reader_main",
     "workflow.streams.watchdog": "workflow.streams.ipc.watchdog",
+    "workflow.streams.writer_main": "workflow.process.helper_main",
     "workflow.streams.writer_note": "workflow.streams.presence",
     "workflow.way": "workflow.streams.endpoint",
 }
 
+ADAPTERS = "workflow.compat.adapters.streams"
+
 NAMES: dict[str, str] = {
+    "workflow.process.channel:DOOR": f"{ADAPTERS}:DOOR",
+    "workflow.process.channel:END": f"{ADAPTERS}:END",
+    "workflow.process.channel:PUT": f"{ADAPTERS}:PUT",
+    "workflow.process.channel:receive": f"{ADAPTERS}:receive",
+    "workflow.process.channel:send_command": f"{ADAPTERS}:send_command",
+    "workflow.streams.hdf5_main:ApiServer": f"{ADAPTERS}:ApiServer",
+    "workflow.streams.hdf5_main:serve": f"{ADAPTERS}:serve",
+    "workflow.streams.hdf5_reader:ApiClient": f"{ADAPTERS}:ApiClient",
+    "workflow.streams.probe_main:run_probe": "workflow.process.helper_main:main",
+    "workflow.streams.reader_main:main": "workflow.process.helper_main:main",
     "workflow.streams.bp_files:check_whole": "check_integrity",
     "workflow.streams.adios.engine:engine_room": "bindings",
     "workflow.streams.adios.engine:message_of": "error_message",
@@ -138,4 +157,11 @@ NAMES: dict[str, str] = {
     "workflow.streams:check_pressure": "check_backpressure",
 }
 
-KEYWORDS: dict[str, dict[str, str]] = {}
+KEYWORDS: dict[str, dict[str, str]] = {
+    "workflow.streams.adios.reader:AdiosReader": {"seat": "status_file"},
+    "workflow.streams.adios.writer:AdiosWriter": {"let_in": "admit_readers"},
+    "workflow.streams.hdf5_reader:ApiStep": {"room": "client"},
+    "workflow.streams.probe:describe": {"tell": "on_iteration"},
+    "workflow.streams.proxy_reader:ProxyArrival.__init__": {"offers": "records"},
+    "workflow.streams.queued_writer:QueuedWriter": {"pump_pid": "writer_pid"},
+}

@@ -11,7 +11,8 @@ from pathlib import Path
 
 from workflow.errors import ConfigError, DataError
 from workflow.streams.bp_files import is_flattened
-from workflow.streams.hdf5_reader import ApiClient, ApiContents
+from workflow.streams.hdf5.client import FileClient
+from workflow.streams.hdf5.contents import ApiContents
 from workflow.streams.openpmd.step import Span
 from workflow.types import Array
 
@@ -20,7 +21,7 @@ class Decompressor:
     """Keeps an openPMD-api process, started on first use, at the reader's iteration."""
 
     def __init__(self) -> None:
-        self._client: ApiClient | None = None
+        self._client: FileClient | None = None
         self._wanted: tuple[Path, int, str] | None = None  # file, iteration, base path
         self._file: Path | None = None
         self._contents: ApiContents | None = None
@@ -35,16 +36,16 @@ class Decompressor:
             raise DataError("it is not part of an openPMD iteration")
         file, iteration, base = self._wanted
         try:
-            client = self._client = self._client or ApiClient()
+            client = self._client = self._client or FileClient()
             if file != self._file:
-                client.ask("open", str(file), {"random_access": is_flattened(file)})
+                client.open(file, random_access=is_flattened(file))
                 self._file, self._contents = file, None
             while self._contents is None or self._contents.number != iteration:
-                if (found := client.ask("next")) is None:
+                if (found := client.next()) is None:
                     raise DataError(f"iteration {iteration} was not found")
                 self._contents = found if isinstance(found, ApiContents) else None
             theirs = self._contents.base
-            return client.arrays([(theirs + n.removeprefix(base), span) for n, span in wanted])
+            return client.fetch([(theirs + n.removeprefix(base), span) for n, span in wanted])
         except (ConfigError, DataError) as e:
             self._file = None
             raise DataError(str(e)) from e

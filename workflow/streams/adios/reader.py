@@ -29,6 +29,7 @@ from workflow.errors import (
     StreamBroken,
     StreamTimeout,
 )
+from workflow.process.watchdog import kill_on_timeout
 from workflow.streams.adios.arrays import ArrayStep
 from workflow.streams.adios.decompress import Decompressor
 from workflow.streams.adios.engine import (
@@ -62,7 +63,6 @@ from workflow.streams.contact import (
 )
 from workflow.streams.file_queue import FileQueue
 from workflow.streams.held import require_released
-from workflow.streams.ipc.watchdog import kill_on_timeout
 from workflow.streams.openpmd.contents import Contents
 from workflow.streams.openpmd.iteration import Iteration
 from workflow.streams.openpmd.schema import GROUPS, RANK_TABLE, parse_rank_table
@@ -93,7 +93,7 @@ class AdiosReader:
     Args:
         engine: "SST" or "BP".
         waits: Block without a timeout in `poll` and while being admitted to a live stream.
-        seat: Status file to use when reading on behalf of another process.
+        status_file: Status file to use when reading on behalf of another process.
         clock: Returns monotonic time in seconds.
     """
 
@@ -113,7 +113,7 @@ class AdiosReader:
         layout: SourceLayout | None = None,
         validate_every: int = 2,
         waits: bool = False,
-        seat: ReaderStatusFile | None = None,
+        status_file: ReaderStatusFile | None = None,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self.name = name
@@ -151,7 +151,7 @@ class AdiosReader:
         self._stats = dict.fromkeys(("iterations", "bytes_read", "gaps", "missed_before_join"), 0.0)
         self._stats["last_iteration"] = -1.0
         self._wait_s = -1.0 if waits else 0.0  # BeginStep timeout: infinite or zero
-        self._status_file = seat or ReaderStatusFile.of(contact_name(path), name)
+        self._status_file = status_file or ReaderStatusFile.of(contact_name(path), name)
         if self._live:
             keep_freed_memory()
             self._opened: OpenEngine | None = self._join(path, contact)

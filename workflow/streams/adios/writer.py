@@ -10,6 +10,7 @@ import logging
 import socket
 import time
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -126,8 +127,9 @@ class AdiosWriter(WriterContext):
         A box's host may be "" (unknown) or None (this machine).
         """
         assert self._series is not None, "put() requires a series"
-        self._last = build_layout(self._series, frames, self._encoding, last=self._last)
-        self.put_layout(self._last, date=self._date)
+        layout = build_layout(self._series, frames, self._encoding, last=self._last)
+        self._last = replace(layout, variables={})  # the caller may reuse the arrays' memory
+        self.put_layout(layout, date=self._date)
 
     def put_layout(self, layout: Layout, *, date: str | None = None) -> None:
         """Publish one iteration with exactly the names, blocks and attributes of a layout.
@@ -151,9 +153,7 @@ class AdiosWriter(WriterContext):
         had_reader = self._readers.inside()
         self._begin_step()
         self._attributes.define(news, layout.said)
-        alive = [self._put(name, array) for name, array in variables.items()]
-        self._wait(self._engine.EndStep)
-        del alive  # the engine reads deferred blocks until the step has ended
+        self._end_step(variables)
         if not (had_reader and self._readers.inside()):
             boxes = tuple(range(layout.boxes))
             self._missed.append(
@@ -165,6 +165,27 @@ class AdiosWriter(WriterContext):
         self._stats["bytes"] += sum(
             block.nbytes for array in layout.variables.values() for _, block in array.blocks
         )
+
+    def define_attributes(self, attributes: Mapping[str, str]) -> None:
+        """Add constant text attributes to the output. Call this before the first step."""
+        self._attributes.define(attributes, None)
+
+    def put_arrays(self, arrays: Mapping[str, Array]) -> None:
+        """Publish whole arrays as one step, without openPMD metadata. Empty ones are left out."""
+        variables = {
+            name: GlobalArray(dtype=a.dtype, shape=a.shape, blocks=(((0,) * a.ndim, a),))
+            for name, a in arrays.items()
+            if a.size
+        }
+        self._check(variables)
+        self._begin_step()
+        self._end_step(variables)
+
+    def _end_step(self, variables: Mapping[str, GlobalArray]) -> None:
+        """Put the variables and end the step, which blocks while the engine's queue is full."""
+        buffers = [self._put(name, array) for name, array in variables.items()]
+        self._wait(self._engine.EndStep)
+        del buffers  # the engine reads deferred blocks until the step has ended
 
     def _begin_step(self) -> None:
         self._wait(self._engine.BeginStep, bindings.StepMode.Append, -1.0)
@@ -187,21 +208,19 @@ class AdiosWriter(WriterContext):
         began, door_s = time.monotonic(), -DOOR_S
         while self._waits and not self._readers.inside():
             if self._readers.coming() and time.monotonic() - door_s > DOOR_S:
-                self.let_in()
+                self.admit_readers()
                 door_s = time.monotonic()
             time.sleep(LOOK_S)
         self._stats["no_reader_s"] += time.monotonic() - began
 
-    def let_in(self) -> None:
+    def admit_readers(self) -> None:
         """Publish an empty step to admit waiting readers.
 
         The engine admits readers at the end of a step, which they do not receive. That step must
         therefore carry no iteration.
         """
         self._begin_step()
-        alive = self._put(DOOR, NOTHING)
-        self._wait(self._engine.EndStep)
-        del alive
+        self._end_step({DOOR: NOTHING})
 
     def stop_waiting(self) -> None:
         """Stop waiting for readers. Iterations written without one are counted as lost."""

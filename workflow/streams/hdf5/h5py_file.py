@@ -1,4 +1,4 @@
-"""Serve the requests of `hdf5_main` with h5py.
+"""Read openPMD files in HDF5 with h5py.
 
 openPMD-api leaves out float16 and big-endian datasets, and any record that lacks an attribute.
 h5py lists the file as it is, so HDF5 and BP are interpreted by the same rules.
@@ -7,49 +7,45 @@ h5py lists the file as it is, so HDF5 and BP are interpreted by the same rules.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from pathlib import Path
 from typing import Any
 
 import h5py
 import numpy as np
 
-from workflow.streams.hdf5_reader import ApiContents
+from workflow.streams.hdf5.contents import ApiContents, Skipped
 from workflow.streams.openpmd.schema import RANK_TABLE, parse_rank_table
 from workflow.streams.openpmd.step import Span
 from workflow.types import Array
 
 
-class Hdf5Server:
-    """Serves requests for one open HDF5 file."""
+class H5pyFile:
+    """An `OpenFile`. If its writer left it `unclosed`, the last iteration is skipped."""
 
-    def __init__(self) -> None:
-        self._file: Any = None
-        self._waiting: list[tuple[int, str]] = []  # number and base path
-        self._unclosed = False
-
-    def open(self, path: str, *, unclosed: bool = False) -> tuple[Any, ...]:
-        """Open a file. If its writer left it `unclosed`, the last iteration is skipped."""
+    def __init__(self, path: Path, *, unclosed: bool) -> None:
+        self._unclosed = unclosed
         # A lock would make a simulation fail when it reopens the file.
-        self._file, self._unclosed = h5py.File(path, "r", locking=False), unclosed
+        self._file: Any = h5py.File(path, "r", locking=False)
         root = self._file.attrs
         if "openPMD" not in root:
             raise ValueError("it has no root attribute openPMD, and no source.layout is given")
         base = _convert(root.get("basePath", "/data/%T/"))
         head, numbered, tail = base.partition("%T")
         group = self._file.get(head)
+        self._waiting: list[tuple[int, str]]  # number and base path of the remaining iterations
         if group is None:
             self._waiting = []
         elif numbered and _convert(root.get("iterationEncoding", "")) != "variableBased":
             self._waiting = sorted((int(n), head + n + tail) for n in group if n.isdecimal())
         else:
             self._waiting = [(int(np.ravel(group.attrs.get("snapshot", 0))[0]), head)]
-        return ("opened",)
 
-    def next(self) -> tuple[Any, ...]:
+    def next(self) -> ApiContents | Skipped | None:
         if not self._waiting:
-            return ("end",)
+            return None
         number, base = self._waiting.pop(0)
         if self._unclosed and not self._waiting:
-            return ("skipped", f"iteration {number} may be incomplete: the file was not closed")
+            return Skipped(f"iteration {number} may be incomplete: the file was not closed")
         contents = ApiContents(number=number, base=base.rstrip("/") + "/")
         try:
             _collect_attributes(contents, "", self._file)
@@ -57,12 +53,12 @@ class Hdf5Server:
             if RANK_TABLE in self._file:
                 contents.hosts = parse_rank_table(self._file[RANK_TABLE][()])
         except Exception as e:  # h5py maps damage to many exception types
-            return ("skipped", f"iteration {number} cannot be read: {e}")
-        return ("iteration", contents)
+            return Skipped(f"iteration {number} cannot be read: {e}")
+        return contents
 
-    def spans(self, variable: str) -> tuple[Any, ...]:
+    def spans(self, variable: str) -> list[Span]:
         shape = self._file[variable].shape
-        return ("spans", [((0,) * len(shape), shape)])
+        return [((0,) * len(shape), shape)]
 
     def fetch(self, wanted: Sequence[tuple[str, Span]]) -> list[Array]:
         datasets = {name: self._file[name] for name in {name for name, _ in wanted}}
@@ -72,14 +68,11 @@ class Hdf5Server:
             arrays.append(_native(np.asarray(part)).reshape(count))
         return arrays
 
-    def release(self) -> tuple[Any, ...]:
-        return ("done",)
+    def release(self) -> None:
+        """Do nothing: h5py keeps no iteration open."""
 
-    def close(self) -> tuple[Any, ...]:
-        file, self._file = self._file, None
-        if file is not None:
-            file.close()
-        return ("done",)
+    def close(self) -> None:
+        self._file.close()
 
 
 def _walk(contents: ApiContents, path: str, node: Any) -> None:

@@ -1,30 +1,14 @@
-"""Helper process that reads files with openPMD-api or, for HDF5, with h5py if it is installed.
-
-    python -m workflow.streams.hdf5_main FD
-
-It serves requests from `hdf5_reader.py`. A damaged file can crash the library; with a separate
-process the reader survives and raises DataError.
-
-    ("open", path, options)      -> ("opened",)
-    ("next",)                    -> ("iteration", ApiContents), ("skipped", why) or ("end",)
-    ("spans", variable)          -> ("spans", [(start, count), ...])
-    ("fetch", [(variable, span), ...]) -> ("arrays", [(shape, dtype), ...]), then the bytes
-    ("release",), ("close",)     -> ("done",)
-    any failure                  -> ("error", message)
-"""
+"""Read JSON, BP and HDF5 files with openPMD-api. Only a helper process may import this."""
 
 from __future__ import annotations
 
 import json
 import os
 import re
-import sys
 import tempfile
 from collections import deque
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
-from importlib.util import find_spec
-from multiprocessing.connection import Connection
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -32,7 +16,7 @@ import numpy as np
 import openpmd_api as io
 
 from workflow.streams.bp_files import remove_profile
-from workflow.streams.hdf5_reader import ApiContents
+from workflow.streams.hdf5.contents import ApiContents, Skipped
 from workflow.streams.openpmd.step import Span
 from workflow.types import Array
 
@@ -40,32 +24,24 @@ SCALAR = io.Mesh_Record_Component.SCALAR
 SKIP_REPORT = re.compile(r"(?im)^.*skip.*(?:\n(?:Read Error|Object type|Error type|Further).*)*")
 
 
-class ApiServer:
-    """Serves requests for the open file and its current iteration."""
+class OpenPmdApiFile:
+    """An `OpenFile`. See `FileClient.open` for the arguments."""
 
-    def __init__(self) -> None:
-        self._series: Any = None
-        self._path = Path()
-        self._iterations: Iterator[Any] = iter(())
+    def __init__(self, path: Path, *, unclosed: bool, random_access: bool) -> None:
+        self._path = path
         self._held: Any = None
         self._components: dict[str, Any] = {}
-        self._replies: deque[tuple[Any, ...]] = deque()
+        self._results: deque[ApiContents | Skipped | None] = deque()  # for the next calls of `next`
         self._warnings: list[str] = []
-
-    def open(
-        self, path: str, *, random_access: bool = False, unclosed: bool = False
-    ) -> tuple[Any, ...]:
-        self.close()
-        self._path = Path(path)
         if unclosed:
             raise ValueError("it is truncated, or its writer did not close it")
         # Otherwise a species is left out if its constants have shape [1], as FBPIC's do.
         os.environ["OPENPMD_VERIFY_HOMOGENEOUS_EXTENTS"] = "0"
         access = io.Access.read_only if random_access else io.Access.read_linear
+        options = json.dumps({"defer_iteration_parsing": True})
         with self._collecting_warnings():
-            self._series = io.Series(path, access, json.dumps({"defer_iteration_parsing": True}))
-            self._iterations = iter(self._series.read_iterations())
-        return ("opened",)
+            self._series: Any = io.Series(str(path), access, options)
+            self._iterations: Iterator[Any] = iter(self._series.read_iterations())
 
     @contextmanager
     def _collecting_warnings(self) -> Iterator[None]:
@@ -81,31 +57,32 @@ class ApiServer:
             file.seek(0)
             text = file.read().decode(errors="replace")
         for report in SKIP_REPORT.findall(text):
-            words = "openPMD-api: " + " ".join(re.sub(r"'0x\w+'", "", report).split())
-            if "read iteration" in words.lower():
-                self._replies.append(("skipped", words))
+            message = "openPMD-api: " + " ".join(re.sub(r"'0x\w+'", "", report).split())
+            if "read iteration" in message.lower():
+                self._results.append(Skipped(message))
             else:
-                self._warnings.append(words)
+                self._warnings.append(message)
 
-    def next(self) -> tuple[Any, ...]:
-        if not self._replies:
+    def next(self) -> ApiContents | Skipped | None:
+        if not self._results:
             with self._collecting_warnings():
-                reply = self._advance()
-            if reply[0] == "iteration":
-                reply[1].warnings, self._warnings = self._warnings, []
-            self._replies.append(reply)
-        return self._replies.popleft()
+                contents = self._advance()
+            if contents is not None:
+                contents.warnings = self._warnings
+                self._warnings = []
+            self._results.append(contents)  # after the iterations that were skipped on the way
+        return self._results.popleft()
 
-    def _advance(self) -> tuple[Any, ...]:
+    def _advance(self) -> ApiContents | None:
         self.release()
         held = next(self._iterations, None)
         if held is None:
-            return ("end",)
+            return None
         self._held = held
         number = int(held.iteration_index)
         contents = ApiContents(number=number, base=f"/data/{number}/")
         self._walk(contents)
-        return ("iteration", contents)
+        return contents
 
     def _walk(self, contents: ApiContents) -> None:
         base, held = contents.base, self._held
@@ -138,9 +115,9 @@ class ApiServer:
             contents.itemsizes[full] = component.dtype.itemsize
             self._components[full] = component
 
-    def spans(self, variable: str) -> tuple[Any, ...]:
+    def spans(self, variable: str) -> list[Span]:
         chunks = self._components[variable].available_chunks()
-        return ("spans", [(tuple(c.offset), tuple(c.extent)) for c in chunks])
+        return [(tuple(chunk.offset), tuple(chunk.extent)) for chunk in chunks]
 
     def fetch(self, wanted: Sequence[tuple[str, Span]]) -> list[Array]:
         loads = []
@@ -158,20 +135,18 @@ class ApiServer:
             for array, (name, span) in zip(loads, wanted, strict=True)
         ]
 
-    def release(self) -> tuple[Any, ...]:
+    def release(self) -> None:
         self._components.clear()
-        if self._held is not None:
-            held, self._held = self._held, None
+        held = self._held
+        self._held = None
+        if held is not None:
             held.close()
-        return ("done",)
 
-    def close(self) -> tuple[Any, ...]:
+    def close(self) -> None:
         self.release()
-        self._iterations, series, self._series = iter(()), self._series, None
-        if series is not None:
-            series.close()
-            remove_profile(self._path)
-        return ("done",)
+        self._iterations = iter(())
+        self._series.close()
+        remove_profile(self._path)
 
 
 def _part(loaded: Array, component: Any, span: Span) -> Array:
@@ -185,8 +160,8 @@ def _part(loaded: Array, component: Any, span: Span) -> Array:
 def _folder(series: Any, kind: str) -> str:
     """Return the path of meshes or particles relative to an iteration."""
     attribute = f"{kind}Path"
-    said = series.get_attribute(attribute) if attribute in series.attributes else kind
-    return str(said).strip("/") + "/"
+    path = series.get_attribute(attribute) if attribute in series.attributes else kind
+    return str(path).strip("/") + "/"
 
 
 def _collect_attributes(contents: ApiContents, prefix: str, thing: Any) -> None:
@@ -198,44 +173,3 @@ def _collect_attributes(contents: ApiContents, prefix: str, thing: Any) -> None:
             continue
         texts = isinstance(value, str) or (isinstance(value, list) and isinstance(value[0], str))
         contents.attributes[prefix + name] = value if texts else np.asarray(value, dtypes[name])
-
-
-def _server_for(path: Path) -> Any:
-    if path.is_dir() or path.suffix == ".json" or find_spec("h5py") is None:
-        return ApiServer()
-    from workflow.streams.hdf5_file import Hdf5Server
-
-    return Hdf5Server()
-
-
-def serve(connection: Connection) -> None:
-    """Serve requests until the connection closes."""
-    server: Any = ApiServer()
-    while True:
-        try:
-            name, *arguments = connection.recv()
-        except EOFError:
-            return
-        try:
-            if name == "open":
-                with suppress(Exception):  # a damaged file must not cost the next one
-                    server.close()
-                path, *options = arguments
-                server = _server_for(Path(path))
-                answer = server.open(path, **dict(*options))
-            else:
-                answer = getattr(server, name)(*arguments)
-        except Exception as e:  # the reader turns any library error into a DataError
-            connection.send(("error", f"{type(e).__name__}: {e}"))
-            continue
-        if name != "fetch":
-            connection.send(answer)
-            continue
-        connection.send(("arrays", [(a.shape, a.dtype.str) for a in answer]))
-        for array in answer:
-            if array.size:
-                connection.send_bytes(array.reshape(-1).view(np.uint8).data)
-
-
-if __name__ == "__main__":
-    serve(Connection(int(sys.argv[1])))

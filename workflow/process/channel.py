@@ -1,0 +1,194 @@
+"""Pass objects with large arrays between processes through shared memory (Linux only).
+
+`SharedMemoryBuffer` copies an object once into anonymous memory, which is freed with its last user.
+`SharedMemoryChannel` exchanges buffers in both directions and maps each only once. Received arrays
+are read-only views of the sender's memory. When they are no longer referenced, the next message
+back releases the buffer for reuse.
+
+Objects are pickled, so use this only between a process and a helper that it started.
+"""
+
+from __future__ import annotations
+
+import errno
+import io
+import mmap
+import os
+import pickle
+import socket
+import struct
+import weakref
+from array import array
+from collections.abc import Sequence
+from typing import Any
+
+import numpy as np
+
+from workflow.errors import StreamError
+from workflow.types import Array
+from workflow.utils.memory_files import create_memory_file
+
+ALIGN = 64  # array alignment in bytes
+# A message is a buffer's descriptor, this header, and the numbers of the buffers that it releases.
+HEADER = struct.Struct("<QQ")  # offset and length of the buffer's table of contents
+MAX_RELEASED = 256  # per message; the next one takes the rest
+MESSAGE_BYTES = HEADER.size + 8 * MAX_RELEASED
+
+
+class _Pickler(pickle.Pickler):
+    """Pickles broadcast scalars without expanding them."""
+
+    def reducer_override(self, value: Any) -> Any:
+        if isinstance(value, np.ndarray) and value.ndim and value.size and not any(value.strides):
+            return np.broadcast_to, (np.array(value.flat[0], value.dtype), value.shape)
+        return NotImplemented
+
+
+class SharedMemoryBuffer:
+    """A reusable, growing buffer for one object at a time. Not thread-safe.
+
+    It holds the object's arrays, followed by a table of contents: the pickle without the arrays'
+    data, and the offset and length of each array.
+    """
+
+    def __init__(self) -> None:
+        try:
+            self._file = create_memory_file("billow")
+        except OSError as e:
+            raise StreamError(f"Cannot allocate shared memory for the stream: {e}.") from e
+        self._close = weakref.finalize(self, os.close, self._file)  # also runs if never closed
+        self.number = os.fstat(self._file).st_ino  # identical in every process
+        self._map: mmap.mmap | None = None
+        self._table = (0, 0)
+
+    def pack(self, value: Any) -> None:
+        """Copy an object into the buffer, replacing the previous one."""
+        views: list[memoryview] = []
+        pickled = io.BytesIO()
+        _Pickler(pickled, protocol=5, buffer_callback=lambda b: views.append(b.raw())).dump(value)
+        spans = []
+        end = 0
+        for view in views:
+            spans.append((end, view.nbytes))
+            end += -(-view.nbytes // ALIGN) * ALIGN
+        table = pickle.dumps((pickled.getvalue(), spans))
+        target = np.frombuffer(self._reserve(end + len(table)), np.uint8)
+        for (start, size), view in zip(spans, views, strict=True):
+            if size:
+                target[start : start + size] = np.frombuffer(view, np.uint8)
+        target[end : end + len(table)] = np.frombuffer(table, np.uint8)
+        self._table = (end, len(table))
+
+    def send(self, line: socket.socket, released: Sequence[int] = ()) -> None:
+        """Send the buffer's descriptor, and the numbers of the peer's buffers that are free again.
+
+        Do not modify the buffer until the peer has released it.
+        """
+        message = HEADER.pack(*self._table) + array("Q", released).tobytes()
+        socket.send_fds(line, [message], [self._file])
+
+    def close(self) -> None:
+        """Free the memory."""
+        self._map = None  # unmapped with its last view
+        self._close()
+        self._file = -1
+
+    def _reserve(self, size: int) -> mmap.mmap:
+        if self._map is None or len(self._map) < size:
+            self._map = None
+            os.ftruncate(self._file, size)
+            self._map = mmap.mmap(self._file, size)
+        return self._map
+
+
+class SharedMemoryChannel:
+    """One end of a two-way channel.
+
+    One thread sends and receives. Another may call `prepare` and `withdraw` meanwhile.
+
+    Args:
+        line: A SOCK_SEQPACKET socket, which the channel takes over.
+        copy_below_bytes: Copy the arrays out of smaller messages. A view keeps a whole buffer and
+            its descriptor in use, so a receiver that keeps many would run out of descriptors.
+    """
+
+    def __init__(self, line: socket.socket, *, copy_below_bytes: int = 0) -> None:
+        self._line = line
+        self._copy_below_bytes = copy_below_bytes
+        self._buffers: dict[int, SharedMemoryBuffer] = {}  # by number
+        self._free: list[int] = []  # local buffers available for reuse
+        self._maps: dict[int, mmap.mmap] = {}  # the peer's buffers
+        self._released: list[int] = []  # the peer's buffers that are no longer referenced
+
+    def send(self, value: Any) -> None:
+        """Send an object. Raise OSError if the peer has disconnected."""
+        self.deliver(self.prepare(value))
+
+    def prepare(self, value: Any) -> SharedMemoryBuffer:
+        """Copy an object into a buffer, which must be passed to `deliver` or `withdraw`."""
+        try:
+            packed = self._buffers[self._free.pop()]
+        except IndexError:
+            packed = SharedMemoryBuffer()
+            self._buffers[packed.number] = packed
+        packed.pack(value)
+        return packed
+
+    def deliver(self, packed: SharedMemoryBuffer) -> None:
+        """Send a prepared object. Raise OSError if the peer has disconnected."""
+        count = min(len(self._released), MAX_RELEASED)  # any thread may append meanwhile
+        packed.send(self._line, [self._released.pop() for _ in range(count)])
+
+    def withdraw(self, packed: SharedMemoryBuffer) -> None:
+        """Discard a prepared object."""
+        self._free.append(packed.number)
+
+    def receive(self) -> Any:
+        """Wait for the next object. Raise EOFError if the peer has disconnected."""
+        try:
+            message, files, _, _ = socket.recv_fds(self._line, MESSAGE_BYTES, 1)
+        except ConnectionError as e:
+            raise EOFError from e
+        if not message:
+            raise EOFError
+        if not files:  # the kernel drops a descriptor that it cannot install
+            raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
+        table_start, table_size = HEADER.unpack_from(message)
+        self._free.extend(array("Q", message[HEADER.size :]))
+        size = table_start + table_size
+        number, mapping = self._map(files[0], size)
+        memory = np.frombuffer(mapping, np.uint8)
+        weakref.finalize(memory, self._released.append, number).atexit = False
+        pickled, spans = pickle.loads(memory[table_start:size].data)
+        arrays = [memory[start : start + length] for start, length in spans]
+        if size < self._copy_below_bytes:
+            return pickle.loads(pickled, buffers=map(_read_only_copy, arrays))
+        return pickle.loads(pickled, buffers=arrays)
+
+    def _map(self, file: int, size: int) -> tuple[int, mmap.mmap]:
+        """Map a buffer, close its descriptor, and return its number and mapping."""
+        try:
+            status = os.fstat(file)
+            mapping = self._maps.get(status.st_ino)
+            if mapping is None or len(mapping) < size:
+                mapping = mmap.mmap(file, status.st_size, prot=mmap.PROT_READ)
+                self._maps[status.st_ino] = mapping
+        finally:
+            os.close(file)
+        return status.st_ino, mapping
+
+    def fileno(self) -> int:
+        return self._line.fileno()
+
+    def close(self) -> None:
+        """Close the channel. Received arrays remain valid."""
+        self._line.close()
+        for packed in list(self._buffers.values()):
+            packed.close()
+        self._maps.clear()
+
+
+def _read_only_copy(view: Array) -> Array:
+    copy = view.copy()
+    copy.flags.writeable = False  # so that small and large messages behave alike
+    return copy

@@ -1,0 +1,215 @@
+"""Run one object in a process of its own, and call its methods.
+
+    helper = HelperProcess(WriterService)
+    helper.call(WriterService.open, setup)
+
+A helper contains a native library that blocks its whole process, or that crashes on bad input. It
+ignores the stop signals, which terminals and schedulers send to every process, and leaves them to
+its owner. It is killed when the owner closes it, drops it or dies.
+"""
+
+from __future__ import annotations
+
+import os
+import select
+import signal
+import socket
+import subprocess
+import weakref
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from typing import Any, Generic, TypeVar, TypeVarTuple
+
+from workflow.errors import BillowError
+from workflow.process.channel import SharedMemoryBuffer, SharedMemoryChannel
+from workflow.process.service import Call, Reply, Service
+from workflow.utils.processes import PYTHON, python_environment
+from workflow.utils.signals import STOPS
+
+S = TypeVar("S", bound=Service)
+R = TypeVar("R")
+Arguments = TypeVarTuple("Arguments")
+
+EXIT_S = 5.0  # time for a process to end once its channel has closed
+
+
+class HelperLost(BillowError):
+    """A helper process has ended. The message says how, as in "killed by signal 9"."""
+
+
+class HelperProcess(Generic[S]):
+    """A process that serves one `Service`. The constructor waits until it has started.
+
+    Calls are answered in order. `call` waits for the reply; after `submit`, the caller can do other
+    work and fetch it with `result`. Arguments and results travel through shared memory, and their
+    arrays arrive read-only. One thread makes the calls. Others may use `prepare`, `withdraw`,
+    `has_exited`, `exit_reason` and `kill`.
+
+    Args:
+        service: The class to serve.
+        detached: Let the process outlive its owner until its first call has returned. It is then
+            no child of the owner, so `kill` and the exit status are not available.
+        quiet: Discard its standard output and error.
+        environment: Its environment variables; by default `python_environment()`.
+        copy_below_bytes: See `SharedMemoryChannel`.
+
+    Attributes:
+        pid: The process id.
+
+    Raises:
+        HelperLost: The process ended while it was starting.
+        OSError: It cannot be started.
+    """
+
+    def __init__(
+        self,
+        service: type[S],
+        *,
+        detached: bool = False,
+        quiet: bool = False,
+        environment: Mapping[str, str] | None = None,
+        copy_below_bytes: int = 0,
+    ) -> None:
+        self._detached = detached
+        ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        self._channel = SharedMemoryChannel(ours, copy_below_bytes=copy_below_bytes)
+        self._poller = select.poll()
+        self._poller.register(ours, select.POLLIN)
+        with theirs:
+            try:
+                self._process = self._start(service, theirs.fileno(), quiet, environment)
+            except BaseException:
+                self._channel.close()
+                raise
+        try:
+            self.pid: int = self.result()
+        except BaseException:
+            self.close()
+            raise
+        if detached:
+            self._process.wait()  # it has forked the helper and exited
+
+    def _start(
+        self, service: type[S], channel_fd: int, quiet: bool, environment: Mapping[str, str] | None
+    ) -> subprocess.Popen[bytes]:
+        # The helper dies when this pipe closes, which the kernel does if this process dies.
+        their_end, our_end = os.pipe()
+        self._close_pipe = weakref.finalize(self, os.close, our_end)
+        self._close_pipe.atexit = False  # an exit handler may still want to close a stream
+        _helpers.add(self)
+        command = [
+            *PYTHON,
+            "-m",
+            "workflow.process.helper_main",
+            f"{service.__module__}:{service.__qualname__}",
+            str(channel_fd),
+            str(their_end),
+            "detached" if self._detached else "attached",
+        ]
+        output = subprocess.DEVNULL if quiet else None
+        # The helper inherits this mask and keeps it. SIG_IGN would not do: it comes too late for a
+        # process that is starting, and SST replaces it with a SIGINT handler that exits.
+        mask = signal.pthread_sigmask(signal.SIG_BLOCK, STOPS)
+        try:
+            return subprocess.Popen(
+                command,
+                stdin=subprocess.DEVNULL,
+                stdout=output,
+                stderr=output,
+                pass_fds=[channel_fd, their_end],
+                start_new_session=self._detached,
+                env=environment or python_environment(),
+            )
+        finally:
+            os.close(their_end)
+            signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+
+    def call(
+        self,
+        method: Callable[[S, *Arguments], R],
+        *arguments: *Arguments,
+        timeout_s: float | None = None,
+    ) -> R:
+        """Run a method of the service and return its result.
+
+        Raises:
+            BillowError: The method raised it; see `Service.explain`.
+            HelperLost: The process has ended, or was killed because `timeout_s` had passed.
+        """
+        self.submit(method, *arguments)
+        if timeout_s is not None and not self.wait(timeout_s):
+            self.close()
+            raise HelperLost(f"no answer within {timeout_s:g} s")
+        result: R = self.result()
+        return result
+
+    def submit(self, method: Callable[[S, *Arguments], object], *arguments: *Arguments) -> None:
+        """Start a call. If the process has ended, `result` reports that."""
+        self.deliver(self.prepare(method, *arguments))
+
+    def prepare(
+        self, method: Callable[[S, *Arguments], object], *arguments: *Arguments
+    ) -> SharedMemoryBuffer:
+        """Copy a call into shared memory, to be passed to `deliver` or `withdraw` later."""
+        return self._channel.prepare(Call(method.__name__, arguments))
+
+    def deliver(self, call: SharedMemoryBuffer) -> None:
+        """Start a prepared call. If the process has ended, `result` reports that."""
+        with suppress(ConnectionError):
+            self._channel.deliver(call)
+
+    def withdraw(self, call: SharedMemoryBuffer) -> None:
+        """Discard a prepared call."""
+        self._channel.withdraw(call)
+
+    def wait(self, timeout_s: float | None) -> bool:
+        """Return True as soon as `result` would not block, or False after `timeout_s`."""
+        timeout_ms = None if timeout_s is None else 1000 * max(timeout_s, 0.0)
+        return bool(self._poller.poll(timeout_ms))
+
+    def result(self) -> Any:
+        """Wait for the result of the oldest unanswered call. Raises the same errors as `call`."""
+        try:
+            reply: Reply = self._channel.receive()
+        except EOFError:
+            raise HelperLost(self.exit_reason()) from None
+        if reply.error is not None:
+            raise reply.error
+        return reply.value
+
+    def has_exited(self) -> bool:
+        """Return whether the process has ended. It must not be detached."""
+        return self._process.poll() is not None
+
+    def exit_reason(self) -> str:
+        """Wait briefly for the process to end, and say how it did."""
+        if self._detached:
+            return "unknown exit status"
+        try:
+            code = self._process.wait(EXIT_S)
+        except subprocess.TimeoutExpired:
+            return "hung while exiting"
+        return f"killed by signal {-code}" if code < 0 else f"exit code {code}"
+
+    def kill(self) -> None:
+        """End the process, and with it any call that waits for it. It must not be detached."""
+        self._process.kill()
+        self._process.wait()
+
+    def close(self) -> None:
+        """End the process and free the shared memory. Received arrays remain valid. Idempotent."""
+        self._channel.close()
+        self._close_pipe()
+        self.kill()
+
+
+_helpers: weakref.WeakSet[HelperProcess[Any]] = weakref.WeakSet()
+
+
+def _close_inherited_pipes() -> None:
+    """Keep a forked process, such as a worker of a pool, from keeping the helpers alive."""
+    for helper in _helpers:
+        helper._close_pipe()
+
+
+os.register_at_fork(after_in_child=_close_inherited_pipes)

@@ -1,0 +1,61 @@
+"""Entry point of a `HelperProcess`.
+
+python -m workflow.process.helper_main SERVICE CHANNEL_FD OWNER_PIPE_FD attached|detached
+"""
+
+from __future__ import annotations
+
+import os
+import pkgutil
+import socket
+import sys
+import traceback
+
+from workflow.process.parent_death import exit_with_pipe
+
+# Destructors could end a stream as if it were complete, or crash after a damaged file. So the
+# service stays referenced, and the process ends with `os._exit`.
+_services: list[object] = []
+
+
+def main() -> None:
+    """Serve calls until the owner leaves; never returns."""
+    service_path, channel_fd, owner_pipe, mode = sys.argv[1:]
+    detached = mode == "detached"
+    if detached and os.fork():  # an orphan survives when its owner's children are killed
+        os._exit(0)
+    code = 0
+    try:
+        _serve(service_path, int(channel_fd), int(owner_pipe), detached=detached)
+    except (EOFError, ConnectionError):
+        pass  # the owner has left
+    except Exception:
+        traceback.print_exc()
+        code = 1
+    os._exit(code)
+
+
+def _serve(service_path: str, channel_fd: int, owner_pipe: int, *, detached: bool) -> None:
+    if not detached:
+        exit_with_pipe(owner_pipe)
+    # NumPy starts threads, so these imports must follow the fork.
+    from workflow.process.channel import SharedMemoryChannel
+    from workflow.process.service import Reply, Service
+
+    channel = SharedMemoryChannel(socket.socket(fileno=channel_fd))
+    service: Service = pkgutil.resolve_name(service_path)()
+    _services.append(service)
+    try:
+        channel.send(Reply(os.getpid()))
+        if detached:
+            first_reply = service.execute(channel.receive())
+            exit_with_pipe(owner_pipe)
+            channel.send(first_reply)
+        while True:
+            service.serve(channel)
+    finally:
+        service.disconnect()
+
+
+if __name__ == "__main__":
+    main()
