@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -18,11 +18,9 @@ from workflow.errors import DataError, IterationSkipped
 from workflow.streams.file_queue import FileQueue, is_closed, is_locked
 from workflow.streams.hdf5.client import FileClient
 from workflow.streams.hdf5.contents import ApiContents, Skipped
-from workflow.streams.held import require_released
-from workflow.streams.openpmd.iteration import Iteration
-from workflow.streams.openpmd.step import Span, StreamWarnings, read_software
-from workflow.streams.status import OVER
-from workflow.types import Array, StreamState
+from workflow.streams.openpmd.step import Span
+from workflow.streams.readers.step_reader import NextStep, StepReader
+from workflow.types import Array
 
 log = logging.getLogger(__name__)
 
@@ -64,11 +62,8 @@ class ApiStep:
         return arrays
 
 
-class ApiReader:
-    """A `StreamReader` for HDF5 and JSON that holds one iteration at a time.
-
-    See `open_reader` for the arguments.
-    """
+class ApiReader(StepReader):
+    """The reader of HDF5 and JSON. See `open_reader` for the arguments."""
 
     def __init__(
         self,
@@ -81,124 +76,95 @@ class ApiReader:
         idle_s: float | None = None,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        self.name = name
-        self._client, self._notices = FileClient(), StreamWarnings(name)
+        super().__init__(name, silence_s=silence_s, clock=clock)
+        self._client = FileClient()
         self._files = FileQueue(Path(path), engine, idle_s=idle_s, clock=clock)
         self._files.wait_for_first(name, deadline_s)
-        self._silence_s, self._clock, self._news_at = silence_s, clock, clock()
         self._follows = idle_s is not None
-        self._unclosed = self._file_is_empty = False  # of the last file that was opened
-        self._file: Path | None = None
-        self._step: ApiStep | None = None
-        self._held: Iteration | None = None
-        self._state = StreamState.RUNNING
-        self._damaged = False
-        self._stats = dict.fromkeys(("iterations", "bytes_read", "gaps"), 0.0)
-        self._stats["last_iteration"] = -1.0
+        self._file: Path | None = None  # None between two files
+        self._file_is_empty = False  # this and the next are of the last file that was opened
+        self._unclosed = False
+        self._damaged = False  # whether any file could not be read to its end
 
-    def poll(self) -> Iteration | None:
-        """Return the next iteration, or None. After a DataError, polling can continue."""
-        require_released(self.name, self._held)
-        while self._state not in OVER:
-            if self._file is None and not self._next_file():
-                return None
+    def _next_step(self) -> NextStep | None:
+        contents = self._next_contents()
+        if contents is None:
+            return None
+        self._file_is_empty = False
+        if isinstance(contents, Skipped):
+            self._note_progress()
+            raise IterationSkipped(f"{self._file}: {contents.reason}.")
+        for message in contents.warnings:
+            self._warnings.say(message, message, iteration=contents.number)
+        step = ApiStep(self._client, contents)
+        self._count_bytes_of(step)
+        return NextStep(step=step, number=contents.number, base=contents.base, hosts=contents.hosts)
+
+    def _next_contents(self) -> ApiContents | Skipped | None:
+        """Open the next iteration, in the next file if this one has no more."""
+        while self._file is not None or self._open_next_file():
             with self._skipping_file_on_error():
                 contents = self._client.next()
-            if contents is None:
-                file, self._file = self._file, None
-                if self._file_is_empty and self._files.is_series:
-                    raise IterationSkipped(f"{file} contains no iteration.")
-                continue
-            self._file_is_empty = False
-            self._state, self._news_at = StreamState.RUNNING, self._clock()
-            if isinstance(contents, Skipped):
-                raise IterationSkipped(f"{self._file}: {contents.reason}.")
-            for words in contents.warnings:
-                self._notices.say(words, words, iteration=contents.number)
-            try:
-                self._step = ApiStep(self._client, contents)
-                self._held = Iteration(
-                    self._step,
-                    stream=self.name,
-                    number=contents.number,
-                    base=contents.base,
-                    hosts=contents.hosts,
-                    on_release=self._released,
-                    notices=self._notices,
-                    fresh=True,
-                )
-            except Exception as e:  # includes unforeseen malformed data
-                self._released()
-                raise IterationSkipped(
-                    f"{self._file}: iteration {contents.number} is not valid openPMD: {e}"
-                ) from e
-            self._stats["iterations"] += 1
-            self._stats["last_iteration"] = float(contents.number)
-            return self._held
+            if contents is not None:
+                return contents
+            file = self._file
+            self._file = None
+            if self._file_is_empty and self._files.is_series:
+                raise IterationSkipped(f"{file} contains no iteration.")
         return None
 
-    def _next_file(self) -> bool:
+    def _open_next_file(self) -> bool:
+        """Open the next file and return True, or update the state if there is none."""
         file = self._files.next()
         if file is None:
             if self._files.over:
-                self._state = self._final_state()
+                self._end(complete=self._has_read_any and not self._is_truncated())
                 self._client.close()
-            elif self._clock() - self._news_at > self._silence_s:
-                self._state = StreamState.STALLED
+            else:
+                self._note_quiet()
             return False
         if is_locked(file):
             self._unclosed = True
             advice = "Raise source.idle_timeout_s" if self._follows else "Set source.follow=true"
             raise IterationSkipped(f"{file} is still open for writing. {advice} to wait for it.")
-        self._file, self._file_is_empty, self._unclosed = file, True, not is_closed(file)
+        self._file = file
+        self._file_is_empty = True
+        self._unclosed = not is_closed(file)
         with self._skipping_file_on_error():
             self._client.open(file, unclosed=self._unclosed)
         return True
 
-    def _final_state(self) -> StreamState:
+    def _is_truncated(self) -> bool:
+        """Return whether an unknown number of iterations is missing at the end."""
         if self._files.is_series:
-            lost = self._follows and self._unclosed
-        else:
-            lost = self._damaged or self._unclosed
-        ended = self._stats["iterations"] and not lost
-        return StreamState.ENDED if ended else StreamState.PRODUCER_LOST
+            return self._follows and self._unclosed
+        return self._damaged or self._unclosed
 
     @contextmanager
     def _skipping_file_on_error(self) -> Iterator[None]:
         try:
             yield
         except DataError as e:
-            file, self._file, self._damaged = self._file, None, True
+            file = self._leave_damaged_file()
             raise IterationSkipped(
                 f"stream '{self.name}': {file} cannot be read: {e}. Check that it "
                 "is a complete openPMD file."
             ) from e
 
-    def _released(self) -> None:
-        step, self._held, self._step = self._step, None, None
-        if step is not None:
-            self._stats["bytes_read"] += step.bytes_read
-            try:
-                self._client.release()
-            except DataError as e:
-                log.warning("%s: %s: %s", self.name, self._file, e)
-                self._file, self._damaged = None, True
+    def _leave_damaged_file(self) -> Path | None:
+        file = self._file
+        self._file = None
+        self._damaged = True
+        return file
 
-    def software(self) -> tuple[str, str]:
-        """Return the name and version of the software that wrote the held iteration."""
-        return read_software(self._step, self.name)
+    def _place(self) -> str:
+        return str(self._file)
 
-    def state(self) -> StreamState:
-        """Return the state as of the last poll."""
-        return self._state
+    def _release_step(self) -> None:
+        try:
+            self._client.release()
+        except DataError as e:
+            log.warning("%s: %s: %s", self.name, self._leave_damaged_file(), e)
 
-    def close(self) -> None:
-        """Release any held iteration and close the reader."""
-        if self._held is not None:
-            self._held.release()
+    def _close_source(self) -> None:
         self._client.close()
-
-    def stats(self) -> Mapping[str, float]:
-        """Return iterations, bytes_read, gaps (always 0) and last_iteration (-1 if none)."""
-        now = 0 if self._step is None else self._step.bytes_read
-        return {**self._stats, "bytes_read": self._stats["bytes_read"] + now}

@@ -12,17 +12,20 @@ from workflow.streams.foreign import refuse_foreign
 from workflow.streams.series_files import PATTERN, resolve_source
 
 if TYPE_CHECKING:
-    from workflow.streams.adios.reader import AdiosReader
-    from workflow.streams.archive.reader import ArchiveReader
-    from workflow.streams.hdf5_reader import ApiReader
-    from workflow.streams.layouts.reader import ArrayFileReader
     from workflow.streams.layouts.spec import SourceLayout
     from workflow.streams.proxy_reader import ProxyReader
+    from workflow.streams.readers.step_reader import StepReader
 
 READERS = {
-    "sst": "SST", "bp5": "BP", "bp4": "BP", "zarr": "zarr", "hdf5": "hdf5", "json": "json",
-    "netcdf": "netcdf", "npy": "npy",
-}  # fmt: skip
+    "sst": "SST",
+    "bp5": "BP",
+    "bp4": "BP",
+    "zarr": "zarr",
+    "hdf5": "hdf5",
+    "json": "json",
+    "netcdf": "netcdf",
+    "npy": "npy",
+}
 
 
 def open_reader(
@@ -40,7 +43,7 @@ def open_reader(
     idle_s: float | None = None,
     layout: SourceLayout | None = None,
     validate_every: int = 2,
-) -> AdiosReader | ProxyReader | ArchiveReader | ApiReader | ArrayFileReader:
+) -> StepReader | ProxyReader:
     """Open a stream or recording for reading.
 
     If an iteration of a recording is unusable, `poll` raises IterationSkipped and can be called

@@ -7,13 +7,14 @@ from collections.abc import Callable, Iterator
 from contextlib import closing, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from workflow.errors import ConfigError, DataError, IterationSkipped
 from workflow.protocols import StreamReader
 from workflow.streams.opening import READERS, open_reader
 from workflow.streams.openpmd.iteration import Iteration
 from workflow.streams.openpmd.series import read_series
+from workflow.streams.readers.step_reader import StepReader
 from workflow.types import Series, StreamState
 
 if TYPE_CHECKING:
@@ -88,8 +89,8 @@ class RecordingScan:
             self._add(iteration, series)
             iteration.release()
             with suppress(DataError):  # `poll` reports a bad output when the run reaches it
-                self._iterations += getattr(self._reader, "skip_alike", list)()
-            return int(iteration.iteration)
+                self._iterations += self._reader.skip_alike()
+            return iteration.iteration
 
     def _add(self, iteration: Iteration, series: Series) -> None:
         records = set(iteration.offers())
@@ -140,16 +141,18 @@ def readable_iterations(reader: StreamReader, errors: list[str]) -> Iterator[Ite
         yield iteration
 
 
-def _open(path: Path | str, engine: str, layout: SourceLayout | None) -> Any:
+def _open(path: Path | str, engine: str, layout: SourceLayout | None) -> StepReader:
     engine = "bp5" if engine == "bp" else engine
     if engine == "sst" or engine not in READERS:
         raise ConfigError(
             f"describe: engine must be bp5, zarr, hdf5, json, netcdf or npy, got '{engine}'. A "
             "live stream cannot be described before it runs."
         )
-    return open_reader(
+    reader = open_reader(
         engine, path, name=Path(path).name, deadline_s=0.0, follow=False, layout=layout
     )
+    assert isinstance(reader, StepReader)
+    return reader
 
 
 def _merge_series(old: Series, new: Series, varied: set[str]) -> Series:

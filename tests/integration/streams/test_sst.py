@@ -175,8 +175,8 @@ def test_an_open_that_hangs_ends_its_process_with_a_reason(tmp_path, start):
     os.kill(writer.process.pid, signal.SIGSTOP)
     Path(f"{path}.writer").unlink()  # a foreign writer leaves no note
     code = (
-        "import sys; from workflow.streams.adios import reader as adios_reader; "
-        "adios_reader.GRACE_S "
+        "import sys; from workflow.streams.adios import connect; "
+        "connect.GRACE_S "
         "= 0.5\n"
         "from workflow import streams\n"
         "streams.open_reader('sst', sys.argv[1], name='a', deadline_s=0.5)"

@@ -76,7 +76,7 @@ NAMES: dict[str, str] = {
     "workflow.streams.adios.index:changed_text": "encode_changed",
     "workflow.streams.adios.index:index_of": "build_index",
     "workflow.streams.adios.index:mark_of": "hash_names",
-    "workflow.streams.adios.reader:Opened": "OpenEngine",
+    "workflow.streams.adios.reader:Opened": "workflow.streams.adios.connect:OpenEngine",
     "workflow.streams.adios.writer:Attributes": "AttributeWriter",
     "workflow.streams.archive.array:Compression": "ChunkCompression",
     "workflow.streams.archive.log:Part": "VariableExtent",
@@ -160,6 +160,7 @@ NAMES: dict[str, str] = {
 KEYWORDS: dict[str, dict[str, str]] = {
     "workflow.streams.adios.reader:AdiosReader": {"seat": "status_file"},
     "workflow.streams.adios.writer:AdiosWriter": {"let_in": "admit_readers"},
+    "workflow.streams.archive.reader:ArchiveStep": {"row": "entry"},
     "workflow.streams.hdf5_reader:ApiStep": {"room": "client"},
     "workflow.streams.probe:describe": {"tell": "on_iteration"},
     "workflow.streams.proxy_reader:ProxyArrival.__init__": {"offers": "records"},

@@ -133,7 +133,7 @@ def _stores(path: Path, engine: str) -> Generator[Store]:
     for file in existing_files(path, engine):
         try:
             if engine == "bp5":
-                from workflow.streams.adios.reader import array_steps  # loads ADIOS2
+                from workflow.streams.adios.connect import array_steps  # loads ADIOS2
 
                 yield from array_steps(file)
             else:

@@ -1,0 +1,1 @@
+"""The readers of streams and recordings. `workflow.streams.open_reader` chooses among them."""
