@@ -176,9 +176,9 @@ def _mesh(record: Any, component: Any) -> Mesh:
 # ---------------------------------------------------------------- as Billow reads it
 
 
-def differences(told: Iterator[tuple[int, Told]], reader: StreamReader) -> Iterator[str]:
+def differences(expected: Iterator[tuple[int, Told]], reader: StreamReader) -> Iterator[str]:
     """What a reader says otherwise than it was told, iteration by iteration, to the end."""
-    for number, wanted in told:
+    for number, wanted in expected:
         arrival = _next(reader)
         if arrival is None or arrival.iteration != number:
             got = "end of stream" if arrival is None else f"iteration {arrival.iteration}"
@@ -203,17 +203,19 @@ def _next(reader: StreamReader) -> Any:
     return arrival
 
 
-def of_iteration(told: Told, frames: Sequence[Any], boxes: Sequence[Box]) -> Iterator[str]:
+def of_iteration(expected: Told, frames: Sequence[Any], boxes: Sequence[Box]) -> Iterator[str]:
     """What differs in one iteration; `frames`: all records of all boxes."""
     dropped = [frame for frame in frames if not isinstance(frame, Frame)]
     if dropped or not frames:
         yield dropped[0].reason if dropped else "no box"
         return
-    yield from _differs("time", (frames[0].time_s, frames[0].dt_s), (told.time_s, told.dt_s))
-    yield from _differs("components", set(frames[0].arrays), set(told.components))
-    parts = {kind: parts_of(columns, boxes) for kind, columns in told.patches.items()}
-    for name in frames[0].arrays.keys() & told.components.keys():
-        wanted, unit = told.components[name], frames[0].units[name]
+    yield from _differs(
+        "time", (frames[0].time_s, frames[0].dt_s), (expected.time_s, expected.dt_s)
+    )
+    yield from _differs("components", set(frames[0].arrays), set(expected.components))
+    parts = {kind: parts_of(columns, boxes) for kind, columns in expected.patches.items()}
+    for name in frames[0].arrays.keys() & expected.components.keys():
+        wanted, unit = expected.components[name], frames[0].units[name]
         yield from _differs(f"{name}, unitSI", unit.si, wanted.si)
         yield from _differs(f"{name}, unitDimension", unit.dimension, wanted.dimension)
         yield from _differs(f"{name}, timeOffset", unit.time_offset, wanted.time_offset)
@@ -314,14 +316,14 @@ def compare(path: Path) -> tuple[int, list[str]]:
     """How many iterations a series has, and what differs."""
     numbers: list[int] = []
 
-    def told() -> Iterator[tuple[int, Told]]:
+    def expected() -> Iterator[tuple[int, Told]]:
         for number, one in read_by_openpmd_api(path):
             numbers.append(number)
             yield number, one
 
     reader = streams.open_reader(detect_engine(path), path, name="b", deadline_s=0.0, follow=False)
     try:
-        found = list(differences(told(), reader))
+        found = list(differences(expected(), reader))
         return len(numbers), found
     finally:
         reader.close()

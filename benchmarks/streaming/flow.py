@@ -48,10 +48,10 @@ LOAD = VortexFlow(last_step=1, rows=2)  # 2.5 million electrons, 79 MB a frame
 def run(*, quick: bool) -> list[dict[str, Any]]:
     """Time everything in turn and print the table; the median of 5 rounds, or 1."""
     rounds, outputs = (1, 10) if quick else (5, 30)
-    one = replace(LOAD, last_step=outputs)
-    many = replace(one, ranks=RANKS)
+    single = replace(LOAD, last_step=outputs)
+    many = replace(single, ranks=RANKS)
     rare = replace(LOAD, last_step=BATCH * outputs // 3, period=BATCH)
-    size = sum(a.nbytes for a in _arrays(next(one.iterations(0, hosting=Hosting.INLINE))))
+    size = sum(a.nbytes for a in _arrays(next(single.iterations(0, hosting=Hosting.INLINE))))
     particles = LOAD.rows * LOAD.per_row
     found: dict[str, list[float]] = {}
 
@@ -61,7 +61,7 @@ def run(*, quick: bool) -> list[dict[str, Any]]:
     for _ in range(rounds):
         note("copy", _copy(1, outputs))
         note("copies", _copy(RANKS, outputs))
-        note("inline", _produce(one, Hosting.INLINE))
+        note("inline", _produce(single, Hosting.INLINE))
         note("rare", _produce(rare, Hosting.INLINE))
         note("ranks", _produce(many, Hosting.PROCESSES))
         note("tcp", _tcp(size, outputs))

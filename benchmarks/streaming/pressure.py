@@ -1,9 +1,9 @@
 """Overhead of the queued writer process compared with ADIOS2's queue, and of the spool.
 
 The same iterations are sent over SST with the lossless `block` policy, either directly from the
-simulation (plain) or through a writer process (pump). `drain` measures a reader at full speed.
+simulation (plain) or through a writer process (queued). `drain` measures a reader at full speed.
 `put` measures how long a put delays a simulation that computes between iterations. The ratio is
-plain / pump, so above 1 the writer process is faster. Results are medians of alternating rounds.
+plain / queued, so above 1 the writer process is faster. Results are medians of alternating rounds.
 Spool results are means, because every eighth iteration creates one archive and removes another.
 """
 
@@ -35,7 +35,7 @@ PAUSE_S = {1: 0.01, 16: 0.06}  # between two iterations, in `put`; longer than o
 NUMBERS = ("e/position/x", "e/position/y", "e/momentum/x", "e/momentum/y")
 CHOICES = {
     "plain": Backpressure(on_full="block"),
-    "pump": Backpressure(on_full="block", max_stall_s=1e6),
+    "queued": Backpressure(on_full="block", max_stall_s=1e6),
 }
 
 
@@ -44,13 +44,13 @@ def run(*, quick: bool) -> list[dict[str, Any]]:
     rounds, iterations = (3, 30) if quick else (7, 60)
     rows = []
     for size in SIZES:
-        rows += _of_pump(size, rounds, iterations)
+        rows += _of_queue(size, rounds, iterations)
         rows.append(_of_spool(size, rounds))
     show("writer process vs. ADIOS2's queue; spool vs. BP5", rows, 2)
     return rows
 
 
-def _of_pump(size: int, rounds: int, iterations: int) -> list[dict[str, Any]]:
+def _of_queue(size: int, rounds: int, iterations: int) -> list[dict[str, Any]]:
     found: dict[tuple[str, str], list[float]] = {}
     for _ in range(rounds):
         for how, pause_s in (("drain", 0.0), ("put", PAUSE_S[size])):
@@ -60,7 +60,13 @@ def _of_pump(size: int, rounds: int, iterations: int) -> list[dict[str, Any]]:
                 )
     medians = {key: 1e3 * statistics.median(times) for key, times in found.items()}
     return [
-        row(f"{size} MiB: {what}", "ms", medians[how, "pump"], "plain block", medians[how, "plain"])
+        row(
+            f"{size} MiB: {what}",
+            "ms",
+            medians[how, "queued"],
+            "plain block",
+            medians[how, "plain"],
+        )
         for how, what in (
             ("drain", "iteration at full speed"),
             ("put", "put between compute steps"),

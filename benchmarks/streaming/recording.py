@@ -56,28 +56,40 @@ def run(*, quick: bool) -> list[dict[str, Any]]:
             for _ in range(rounds):
                 for name, measure in _measures(layout, count, place, grid).items():
                     found.setdefault(name, []).append(measure())
-        one = {name: statistics.median(values) for name, values in found.items()}
+        figures = {name: statistics.median(values) for name, values in found.items()}
         what = f"{total / MIB:.1f} MiB"
         rows += [
-            row(f"{what}: {name}", "CPU ms", 1e3 * one[name], "BP5", 1e3 * one["BP5 written"])
+            row(
+                f"{what}: {name}",
+                "CPU ms",
+                1e3 * figures[name],
+                "BP5",
+                1e3 * figures["BP5 written"],
+            )
             for name in (f"archive written, {kind}" for kind in COMPRESSIONS)
         ]
         rows += [
             row(
                 f"{what}: archive read",
                 "CPU ms",
-                1e3 * one["archive read"],
+                1e3 * figures["archive read"],
                 "BP5",
-                1e3 * one["BP5 read"],
+                1e3 * figures["BP5 read"],
             ),
             row(
                 f"{what}: recorded live",
                 "CPU ms",
-                1e3 * one["recorded live"],
+                1e3 * figures["recorded live"],
                 "only read",
-                1e3 * one["only read"],
+                1e3 * figures["only read"],
             ),
-            row(f"{what}: size, lz4", "MiB", one["size, lz4"] / MIB, "BP5", one["size, BP5"] / MIB),
+            row(
+                f"{what}: size, lz4",
+                "MiB",
+                figures["size, lz4"] / MIB,
+                "BP5",
+                figures["size, BP5"] / MIB,
+            ),
         ]
     show("recording cost per iteration", rows, 2)
     return rows
@@ -102,7 +114,7 @@ def _layout(grid: tuple[int, int]) -> Layout:
     )
     (frames,) = plasma.iterations(1, hosting=Hosting.INLINE)
     layout = build_layout(plasma.series(), frames, "variable_based")
-    return replace(layout, said=None, passing={})  # as a copy: nothing is known of the one before
+    return replace(layout, static=None, varying={})  # as a copy: nothing is known of the one before
 
 
 def _measures(

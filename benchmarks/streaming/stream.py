@@ -196,13 +196,13 @@ def two_ends(
     with tempfile.TemporaryDirectory(prefix="billow-bench-") as folder:
         rest = [str(Path(folder) / "s"), str(megabytes), str(steps), *settings]
         with _start(writer, rest) as sending, _start(reader, rest) as receiving:
-            told = receiving.communicate()[0]
+            printed = receiving.communicate()[0]
             sending.communicate()
     if sending.returncode or receiving.returncode:
         raise RuntimeError(
             f"{writer} and {reader} exited with codes {sending.returncode}, {receiving.returncode}"
         )
-    return float(told)
+    return float(printed)
 
 
 def through_file(megabytes: float, steps: int) -> float:

@@ -44,8 +44,8 @@ def put(path: str, megabytes: float, steps: int, settings: Sequence[str]) -> Non
     from workflow.streams.adios.engine import bindings
 
     sockets = _tuned(settings)
-    room = bindings.ADIOS()
-    io = room.DeclareIO("put")
+    adios = bindings.ADIOS()
+    io = adios.DeclareIO("put")
     io.SetEngine("BP5" if "bp5" in settings else "SST")
     io.SetParameters({} if "bp5" in settings else {"QueueLimit": "2"})
     engine = io.Open(path, bindings.Mode.Write)
@@ -68,8 +68,8 @@ def get(path: str, megabytes: float, steps: int, settings: Sequence[str]) -> Non
     from workflow.streams.adios.engine import bindings
 
     sockets = _tuned(settings)
-    room = bindings.ADIOS()
-    io = room.DeclareIO("get")
+    adios = bindings.ADIOS()
+    io = adios.DeclareIO("get")
     io.SetEngine("BP5" if "bp5" in settings else "SST")
     io.SetParameters({"SpeculativePreloadMode": "OFF"} if "selected" in settings else {})
     if "bp5" not in settings:

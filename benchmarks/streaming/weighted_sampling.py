@@ -29,7 +29,7 @@ def run(*, quick: bool) -> list[dict[str, Any]]:
     with tempfile.TemporaryDirectory() as folder:
         path = Path(folder) / "weights.bp5"
         _write(path, count)
-        read_s, frame = min((_read(path) for _ in range(REPEATS)), key=lambda one: one[0])
+        read_s, frame = min((_read(path) for _ in range(REPEATS)), key=lambda timed: timed[0])
     rows = []
     for size in (256, 4096, 30_000):
         sample_s = min(_sample(frame, size, seed) for seed in range(REPEATS))

@@ -133,7 +133,7 @@ def damaged(iteration: int) -> Layout:
         variables[name] = replace(p, blocks=nothing)
     elif iteration == 50:
         attributes = {**layout.attributes, f"{name}/unitSI": "much"}
-        return replace(layout, attributes=attributes, said=None)
+        return replace(layout, attributes=attributes, static=None)
     return replace(layout, variables=variables)
 
 

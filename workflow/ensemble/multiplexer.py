@@ -70,7 +70,7 @@ class Published:
             SNAPSHOT: np.array([self.number], np.uint64),
             BASE + LABEL: encode_label(self.member, self.parameters),
         }
-        return replace(layout, iteration=self.number, hosts=(), attributes=attributes, said=None)
+        return replace(layout, iteration=self.number, hosts=(), attributes=attributes, static=None)
 
 
 class Multiplexer:

@@ -192,8 +192,8 @@ class Backlog(Generic[T]):
         """Return whether an iteration of `size` bytes would have to wait."""
         if not self._pressure.waits or self.in_memory < self._pressure.limit:
             return False
-        room = self._pressure.spill_bytes - self.disk_bytes
-        return self._pressure.on_full == "block" or room < size
+        free_bytes = self._pressure.spill_bytes - self.disk_bytes
+        return self._pressure.on_full == "block" or free_bytes < size
 
     def counters(self) -> dict[str, float]:
         """Return spilled, drained (dequeued), waiting and high_water (peak queue length)."""

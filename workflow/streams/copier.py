@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 import logging
-import math
 from collections.abc import Collection
 from dataclasses import dataclass
-from typing import Any
+from typing import TYPE_CHECKING
 
 from workflow.errors import ConfigError, DataError, IterationSkipped, StreamBroken
 from workflow.streams.openpmd.schema import Layout
 from workflow.streams.openpmd.step import StreamWarnings
 from workflow.streams.status import OVER
 from workflow.types import StreamState
+
+if TYPE_CHECKING:
+    from workflow.streams.openpmd.iteration import Iteration
+    from workflow.streams.proxy_reader import ProxyArrival, ProxyReader
+    from workflow.streams.readers.step_reader import StepReader
 
 log = logging.getLogger(__name__)
 
@@ -36,9 +40,12 @@ class IterationCopy:
 class StreamCopier:
     """Copies all records, or only `records`, from a reader, and warns about anything skipped."""
 
-    def __init__(self, reader: Any, *, records: Collection[str] | None = None) -> None:
-        self._reader, self._records = reader, records
-        self._notices = StreamWarnings(reader.name)
+    def __init__(
+        self, reader: StepReader | ProxyReader, *, records: Collection[str] | None = None
+    ) -> None:
+        self._reader = reader
+        self._records = records
+        self._warnings = StreamWarnings(reader.name)
         self._skipped = 0  # consecutive skipped iterations
         self.unreadable = 0
 
@@ -49,11 +56,12 @@ class StreamCopier:
             ConfigError: The iteration has none of the selected records.
             DataError: More than `UNREADABLE` consecutive iterations were unreadable.
         """
-        arrival: Any = None
+        arrival = None
         try:
-            if (arrival := self._reader.poll()) is None:
+            arrival = self._reader.poll()
+            if arrival is None:
                 return None
-            layout: Layout = arrival.copy(self._chosen(arrival))
+            layout = arrival.copy(self._chosen(arrival))
         except StreamBroken as e:
             log.warning("%s: an iteration arrived incomplete: %s", self._reader.name, e)
             return None
@@ -64,21 +72,22 @@ class StreamCopier:
             if arrival is not None:
                 arrival.release()  # unblocks the simulation
         self._skipped = 0
-        return IterationCopy(layout=layout, written_s=getattr(self._reader, "written_s", math.nan))
+        return IterationCopy(layout=layout, written_s=self._reader.written_s)
 
-    def _chosen(self, arrival: Any) -> Collection[str] | None:
+    def _chosen(self, arrival: Iteration | ProxyArrival) -> Collection[str] | None:
         if self._records is None:
             return None
-        offers = arrival.offers()
-        missing = sorted(set(self._records) - set(offers))
+        available = arrival.offers()
+        missing = sorted(set(self._records) - set(available))
         if len(missing) == len(self._records):
             raise ConfigError(
                 f"--records: the stream has no {', '.join(missing)}. Available records: "
-                f"{', '.join(offers)}. Separate names with commas, e.g. e/momentum,e/weighting,E."
+                f"{', '.join(available)}. Separate names with commas, e.g. "
+                "e/momentum,e/weighting,E."
             )
         if missing:
-            words = f"the stream has no {', '.join(missing)}; copying the other records"
-            self._notices.say(f"no {missing}", words, iteration=arrival.iteration)
+            message = f"the stream has no {', '.join(missing)}; copying the other records"
+            self._warnings.say(f"no {missing}", message, iteration=arrival.iteration)
         return self._records
 
     def _skip(self, error: DataError) -> None:
@@ -88,15 +97,14 @@ class StreamCopier:
         if self._skipped > UNREADABLE:
             raise error
 
-    def notice(self, name: str, words: str, iteration: int) -> None:
+    def notice(self, name: str, message: str, iteration: int) -> None:
         """Log a warning once per stream."""
-        self._notices.say(name, words, iteration=iteration)
+        self._warnings.say(name, message, iteration=iteration)
 
     @property
     def state(self) -> StreamState:
         """The state of the stream."""
-        state: StreamState = self._reader.state()
-        return state
+        return self._reader.state()
 
     @property
     def over(self) -> bool:

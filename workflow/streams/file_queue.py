@@ -135,8 +135,8 @@ class FileQueue:
         if self._idle_s is None or not self.is_series:
             return
         if names := [f.name for f, old in self._taken.items() if fingerprint(f) not in (old, ())]:
-            words = f"changes made after reading were not used: {', '.join(names)}"
-            StreamWarnings(str(self.path)).say("changed", words)
+            message = f"changes made after reading were not used: {', '.join(names)}"
+            StreamWarnings(str(self.path)).say("changed", message)
 
 
 def existing_files(path: Path, engine: str) -> list[Path]:

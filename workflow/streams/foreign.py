@@ -55,9 +55,9 @@ def refuse_foreign(path: Path, *, waiting: bool = False) -> None:
     except OSError:
         return  # the reader reports it
     if found := [
-        one for one in found if not waiting or one[0] == path or one[1] != SUFFIXES["txt"]
+        match for match in found if not waiting or match[0] == path or match[1] != SUFFIXES["txt"]
     ]:
-        file, name = min(found, key=lambda one: (one[1] == SUFFIXES["txt"], one[0]))
+        file, name = min(found, key=lambda match: (match[1] == SUFFIXES["txt"], match[0]))
         raise ConfigError(
             f"{file} is {name}, which Billow does not read. {ADVICE.get(name, '')}{RECIPE}"
         )
@@ -79,4 +79,4 @@ def _formats(path: Path, depth: int) -> list[tuple[Path, str]]:
     if (path / "system" / "controlDict").is_file():
         return [(path, SUFFIXES["foam"])]
     entries = islice(path.iterdir(), MAX_ENTRIES) if depth >= 0 and path.is_dir() else ()
-    return [one for entry in entries for one in _formats(entry, depth - 1)]
+    return [match for entry in entries for match in _formats(entry, depth - 1)]

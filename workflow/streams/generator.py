@@ -53,8 +53,9 @@ class GeneratorProducer:
         self._seeded = "seed" in known and "seed" not in function.arguments
         required = (
             name
-            for name, one in known.items()
-            if one.default is one.empty and one.kind not in (one.VAR_POSITIONAL, one.VAR_KEYWORD)
+            for name, parameter in known.items()
+            if parameter.default is parameter.empty
+            and parameter.kind not in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD)
         )
         if missing := [name for name in required if name not in (*function.arguments, "seed")]:
             raise ConfigError(

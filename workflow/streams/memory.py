@@ -189,8 +189,8 @@ class MemoryStream:
 
     def missed(self) -> list[Missed]:
         """Return the iterations dropped or lost since the last call."""
-        told, self._missed = self._missed, []
-        return told
+        missed, self._missed = self._missed, []
+        return missed
 
     def stop_waiting(self) -> None:
         """Do nothing: this stream never blocks."""

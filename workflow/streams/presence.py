@@ -95,8 +95,8 @@ class WriterStatusFile:
 
     def checksums(self) -> dict[str, int]:
         """Return the stored checksums by file name."""
-        told = self._facts().get("checksums")
-        known = told if isinstance(told, dict) else {}
+        stored = self._facts().get("checksums")
+        known = stored if isinstance(stored, dict) else {}
         return {name: value for name, value in known.items() if isinstance(value, int)}
 
     def silent_s(self) -> float:
@@ -179,9 +179,9 @@ class ReaderStatusFile:
         safe = "".join(c if c.isalnum() or c in "-_." else "_" for c in whose)
         return cls(file=Path(stream + FOLDER) / safe, pid=pid, born=start_time(pid))
 
-    def write(self, seat: ReaderPhase) -> None:
-        ports = self._connections() if seat is ReaderPhase.INSIDE else []
-        facts = {"seat": seat.value, "pid": self.pid, "born": self.born, "ports": ports}
+    def write(self, phase: ReaderPhase) -> None:
+        ports = self._connections() if phase is ReaderPhase.INSIDE else []
+        facts = {"seat": phase.value, "pid": self.pid, "born": self.born, "ports": ports}
         new = self.file.with_name(self.file.name + NEW)
         try:
             self.file.parent.mkdir(parents=True, exist_ok=True)
@@ -225,7 +225,7 @@ class ReaderRegistry:
 
     def opened(self, expected: int) -> None:
         """Check whether all `expected` initial readers have status files."""
-        self.known = expected > 0 and sum(who.lives() for _, who in self._scan()) >= expected
+        self.known = expected > 0 and sum(watch.lives() for _, watch in self._scan()) >= expected
 
     def inside(self) -> bool:
         """Return whether a reader is connected, or assumed to be."""
@@ -236,7 +236,7 @@ class ReaderRegistry:
         return self.known and self._any(ReaderPhase.COMING)
 
     def _any(self, phase: ReaderPhase) -> bool:
-        return any(seat is phase and who.lives() for seat, who in self._scan())
+        return any(found is phase and reader.lives() for found, reader in self._scan())
 
     def _scan(self) -> list[tuple[ReaderPhase, ProcessWatch | ConnectionWatch]]:
         folder = Path(self.stream + FOLDER)
@@ -260,9 +260,12 @@ def _read_status_files(
             continue
         try:
             facts = json.loads(file.read_text())
-            seat, pid, born, host = (facts[k] for k in ("seat", "pid", "born", "host"))
+            phase, pid, born, host = (facts[k] for k in ("seat", "pid", "born", "host"))
             remote = ConnectionWatch({(ours, theirs) for ours, theirs in facts.get("ports", ())})
-            yield ReaderPhase(seat), ProcessWatch(pid, born) if host == machine_id() else remote
+            yield (
+                ReaderPhase(phase),
+                ProcessWatch(pid, born) if host == machine_id() else remote,
+            )
         except (OSError, ValueError, KeyError, TypeError):
             continue  # it is being removed
 

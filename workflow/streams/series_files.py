@@ -45,11 +45,11 @@ def resolve_source(path: Path, engine: str | None = None) -> Path:
         path = path.with_name(path.name.removesuffix(".%E"))
         files = _candidates(_matches(path, r"\.\w+"), engine)
         found = sorted({path.with_name(path.name + file.suffix) for file in files})
-        found = [one for one in found if not _is_bare_arrays(one)] or found
+        found = [candidate for candidate in found if not _is_bare_arrays(candidate)] or found
     else:
         found = _series_in(path, engine, SEARCH_DEPTH) or _series_by_content(path, engine)
     if len(found) > 1:
-        names = ", ".join(str(one.relative_to(path.parent)) for one in found[:8])
+        names = ", ".join(str(candidate.relative_to(path.parent)) for candidate in found[:8])
         raise ConfigError(
             f"{path} is ambiguous: it matches {len(found)} series ({names}). Give the path of one."
         )
@@ -180,14 +180,24 @@ def _series_in(folder: Path, engine: str | None, depth: int) -> list[Path]:
     if not folder.is_dir() or folder.suffix == ".zarr" or engine_of_content(folder):
         return []
     entries = _entries(folder)
-    found = [one for files in _families(_candidates(entries, engine)) for one in _patterns(files)]
-    if depth and all(one.suffix == ".json" or _is_bare_arrays(one) for one in found):
+    found = [
+        candidate
+        for files in _families(_candidates(entries, engine))
+        for candidate in _patterns(files)
+    ]
+    if depth and all(
+        candidate.suffix == ".json" or _is_bare_arrays(candidate) for candidate in found
+    ):
         inner = [entry for entry in entries if not entry.name.startswith(".")]
-        found += [one for entry in inner for one in _series_in(entry, engine, depth - 1)]
+        found += [
+            candidate for entry in inner for candidate in _series_in(entry, engine, depth - 1)
+        ]
     # JSON next to other output is usually a config or a profile, and NetCDF or .npy an input.
-    arrays = [one for one in found if _is_bare_arrays(one)]
-    texts = [one for one in found if one.suffix == ".json"]
-    others = [one for one in found if one not in arrays and one not in texts]
+    arrays = [candidate for candidate in found if _is_bare_arrays(candidate)]
+    texts = [candidate for candidate in found if candidate.suffix == ".json"]
+    others = [
+        candidate for candidate in found if candidate not in arrays and candidate not in texts
+    ]
     return others or (texts if not arrays or any(map(_is_openpmd_json, texts)) else arrays)
 
 
@@ -195,10 +205,10 @@ def _series_by_content(folder: Path, engine: str | None) -> list[Path]:
     """Return the numbered HDF5 or NetCDF files in a folder, whatever their names end in."""
     if not folder.is_dir() or folder.suffix == ".zarr" or engine_of_content(folder):
         return []
-    wanted = [one for one in ("hdf5", "netcdf") if engine in (one, None)]
+    wanted = [candidate for candidate in ("hdf5", "netcdf") if engine in (candidate, None)]
     families = _families(file for file in _entries(folder) if not file.name.startswith("."))
     series = (files for files in families if files[1:] and engine_of_content(files[0]) in wanted)
-    return [one for files in series for one in _patterns(files)]
+    return [candidate for files in series for candidate in _patterns(files)]
 
 
 def _families(files: Iterable[Path]) -> list[list[Path]]:

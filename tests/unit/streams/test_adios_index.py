@@ -57,14 +57,14 @@ def test_values_of_too_many_boxes_are_left_to_a_transfer():
 def test_what_was_said_is_forgotten_where_it_changed_and_after_a_gap():
     recall = IndexCache()
     recall.turn(0, encode_changed(["/data/time", "/software"]))
-    recall.said |= {"/data/time": 1.0, "/software": "x"}
+    recall.attribute_values |= {"/data/time": 1.0, "/software": "x"}
     recall.turn(1, encode_changed(["/data/time"]))
-    assert recall.said == {"/software": "x"}
+    assert recall.attribute_values == {"/software": "x"}
     recall.turn(3, encode_changed(["/data/time"]))  # nobody knows what step 2 changed
-    assert recall.said == {}
-    recall.said["/software"] = "x"
+    assert recall.attribute_values == {}
+    recall.attribute_values["/software"] = "x"
     recall.turn(4, None)  # of a writer that keeps no index
-    assert recall.said == {}
+    assert recall.attribute_values == {}
 
 
 def test_a_step_is_alike_if_only_times_sizes_and_the_same_groups_are_new():

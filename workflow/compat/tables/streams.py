@@ -158,10 +158,13 @@ NAMES: dict[str, str] = {
 }
 
 KEYWORDS: dict[str, dict[str, str]] = {
+    "workflow.streams.adios.index:IndexCache": {"said": "attribute_values"},
     "workflow.streams.adios.reader:AdiosReader": {"seat": "status_file"},
     "workflow.streams.adios.writer:AdiosWriter": {"let_in": "admit_readers"},
     "workflow.streams.archive.reader:ArchiveStep": {"row": "entry"},
     "workflow.streams.hdf5_reader:ApiStep": {"room": "client"},
+    "workflow.streams.openpmd.iteration:ComponentSelection": {"hand_on": "assemble"},
+    "workflow.streams.openpmd.schema:Layout": {"said": "static", "passing": "varying"},
     "workflow.streams.probe:describe": {"tell": "on_iteration"},
     "workflow.streams.proxy_reader:ProxyArrival.__init__": {"offers": "records"},
     "workflow.streams.queued_writer:QueuedWriter": {"pump_pid": "writer_pid"},

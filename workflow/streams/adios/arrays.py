@@ -40,8 +40,10 @@ class ArrayStep(EngineStep):
         elif name in self._local and (blocks := self.spans(name)):
             filled = {count[1:] for _, count in blocks if count[0]} or {blocks[0][1][1:]}
             if len(filled) > 1:
-                words = f"the blocks of the local array {name} differ in more than their first axis"
-                self._notices.say(name, f"{words}; it is skipped")
+                problem = (
+                    f"the blocks of the local array {name} differ in more than their first axis"
+                )
+                self._warnings.say(name, f"{problem}; it is skipped")
                 return None
             shape = (sum(count[0] for _, count in blocks), *filled.pop())
         else:
@@ -79,7 +81,7 @@ class ArrayStep(EngineStep):
         return counts
 
     def fetch(self, wanted: Sequence[tuple[str, Span]]) -> list[Array]:
-        others = [one for one in wanted if one[0] not in self._local]
+        others = [selection for selection in wanted if selection[0] not in self._local]
         read = iter(super().fetch(others) if others else ())
         return [
             self._fetch_local(name, span) if name in self._local else next(read)

@@ -21,7 +21,7 @@ import re
 import socket
 import sys
 from collections.abc import Callable, Collection, Mapping, Sequence
-from typing import Any, cast
+from typing import Any
 
 import numpy as np
 
@@ -59,7 +59,8 @@ ROUTES = ("NetworkInterface", "DataInterface", "ControlInterface")
 def _import_without_torch() -> tuple[Any, Any]:
     hidden = "torch" not in sys.modules
     if hidden:
-        cast(dict[str, Any], sys.modules)["torch"] = None  # an import of it now fails
+        modules: dict[str, Any] = sys.modules
+        modules["torch"] = None  # an import of it now fails
     try:
         import adios2
         import adios2.bindings
@@ -132,7 +133,7 @@ class EngineStep:
         self._compressor = ""  # that the engine was found to lack
         self._broken = ""  # why the engine must not be asked for data again
         self._abandoned: list[Array] = []  # buffers of a failed transfer, which the engine may fill
-        self._io, self._engine, self._notices, self._cache = io, engine, notices, recall
+        self._io, self._engine, self._warnings, self._cache = io, engine, notices, recall
         self.bytes_read = 0
         self._small: dict[str, Array] = {}  # variables whose values are known without a transfer
         self._spans: dict[str, list[Span]] = {}
@@ -158,7 +159,7 @@ class EngineStep:
         for name, facts in self._io.AvailableVariables().items():
             shape = _shape(facts["Shape"])
             if facts["Type"] not in DTYPES:
-                self._notices.say(
+                self._warnings.say(
                     name,
                     f"{name} is of type {facts['Type']}, which is not a NumPy numeric type; it is "
                     "skipped",
@@ -171,7 +172,7 @@ class EngineStep:
         return shapes
 
     def _note_local(self, name: str) -> None:
-        self._notices.say(
+        self._warnings.say(
             name,
             f"{name} is a local array with no global shape; it is skipped without source.layout",
         )
@@ -185,10 +186,10 @@ class EngineStep:
         return self._cache.names
 
     def attribute(self, name: str) -> Any:
-        said = self._cache.said
-        if name not in said:
-            said[name] = self._query_attribute(name)
-        return said[name]
+        cached = self._cache.attribute_values
+        if name not in cached:
+            cached[name] = self._query_attribute(name)
+        return cached[name]
 
     def _query_attribute(self, name: str) -> Any:
         attribute = self._io.InquireAttribute(name)
@@ -198,7 +199,7 @@ class EngineStep:
             texts = attribute.DataString()
             return texts[0] if len(texts) == 1 else list(texts)
         if attribute.Type() == "long double":  # the bindings expose it only as text
-            self._notices.say(
+            self._warnings.say(
                 name,
                 f"{name} is a long double, which the ADIOS2 Python bindings read to only six "
                 "digits; write it as double",
@@ -239,7 +240,7 @@ class EngineStep:
             return np.empty(count, DTYPES[kind])
         nothing = fill_unwritten(name, count, np.dtype(DTYPES[kind]))
         record = re.sub(r"/\d+/", "/", name)  # the same in every iteration
-        self._notices.say(f"holes {record}", f"{name}: elements never written are read as NaN")
+        self._warnings.say(f"holes {record}", f"{name}: elements never written are read as NaN")
         return nothing
 
     def _is_fully_written(self, name: str) -> bool:
@@ -298,14 +299,14 @@ class EngineStep:
                 raise DataError("it cannot share a live stream")
             arrays = self._decompress(wanted)
         except DataError as e:
-            words = (
+            message = (
                 f"{wanted[0][0]}: compressed with {self._compressor}, which this ADIOS2 build "
                 f"cannot decompress, and openPMD-api cannot read it instead ({e}). Write it "
                 "uncompressed, or install an ADIOS2 build that has this compressor"
             )
             if wanted[0][0] != RANK_TABLE:
-                self._notices.say("compressed", words)
-            raise DataError(words) from e
+                self._warnings.say("compressed", message)
+            raise DataError(message) from e
         for i, (name, (start, count)) in enumerate(wanted):
             if count and not self._is_fully_written(name):
                 whole = self._allocate(name, start, count, self._io.InquireVariable(name).Type())

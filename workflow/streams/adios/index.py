@@ -69,7 +69,7 @@ class IndexCache:
 
     def __init__(self) -> None:
         self._step: int | None = None
-        self.said: dict[str, Any] = {}  # cached attributes; None if absent
+        self.attribute_values: dict[str, Any] = {}  # cached attributes; None if absent
         self.names: set[str] = set()  # all attribute names, filled on first use
         self._types: dict[str, np.dtype[Any]] = {}  # of the variables, by sorted name
         self._axes: dict[str, int] = {}
@@ -81,13 +81,13 @@ class IndexCache:
     def turn(self, step: int, changed: str | None) -> None:
         """Advance to a step, invalidating the changed attributes, or all if those are unknown."""
         if changed is None or self._step is None or step != self._step + 1:
-            self.said.clear()
+            self.attribute_values.clear()
             self.names.clear()
             self.alike, self._groups = False, []
         else:
             names = changed.split("\n")
             for name in names:
-                self.said.pop(name, None)
+                self.attribute_values.pop(name, None)
             if self.names:
                 self.names.update(names)
             groups = [name for name in names if name.startswith(GROUPS)]

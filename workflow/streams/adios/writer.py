@@ -12,7 +12,7 @@ import time
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -43,9 +43,17 @@ from workflow.types import Array, Frame, Missed, Series
 
 log = logging.getLogger(__name__)
 OK = bindings.StepStatus.OK
-LOOK_S = 0.02  # polling interval while waiting for a reader
-DOOR_S = 0.2  # interval between empty steps that admit readers
+POLL_S = 0.02  # polling interval while waiting for a reader
+ADMIT_S = 0.2  # interval between empty steps that admit readers
 NOTHING = GlobalArray(dtype=np.dtype(np.uint8), shape=(1,), blocks=(((0,), np.zeros(1, np.uint8)),))
+
+
+class _Variable(NamedTuple):
+    """A variable that the engine has defined."""
+
+    handle: Any
+    dtype: np.dtype[Any]
+    dimensions: int
 
 
 class AdiosWriter(WriterContext):
@@ -71,22 +79,43 @@ class AdiosWriter(WriterContext):
         encoding: Encoding,
         waits_for_reader: bool = False,
     ) -> None:
-        self._series, self._encoding = series, encoding
-        self._host = socket.gethostname()
+        self._series = series
+        self._encoding = encoding
+        self._is_file = engine != "SST"
+        self._waits_for_reader = waits_for_reader
+        self._hostname = socket.gethostname()
         self._date = time.strftime("%Y-%m-%d %H:%M:%S %z")
+        self._missed: list[Missed] = []
+        self._variables: dict[str, _Variable] = {}
+        self._last: Layout | None = None  # the previous iteration, without its arrays
+        self._puts = 0
+        self._step = 0  # also counts the empty steps that admit readers
+        self._stats = dict.fromkeys(("iterations", "bytes", "blocked_s", "no_reader_s"), 0.0)
+        self._stats["last_iteration"] = -1.0
+
         self._adios: Any = bindings.ADIOS()
         self._io: Any = self._adios.DeclareIO("writer")
         self._io.SetEngine(engine)
-        name = str(path)
-        if engine == "SST":
+        self._attributes = AttributeWriter(self._io)
+        if self._is_file:
+            name = str(path)
+            self._io.SetParameters({key: str(value) for key, value in parameters.items()})
+            self._status_file = WriterStatusFile(file=Path(name) / "billow.writer")
+        else:
             name = contact_name(path)
             self._io.SetParameters(sst_parameters(parameters, writer=True))
             self._status_file = writer_note_path(path)
-        else:
-            self._io.SetParameters({k: str(v) for k, v in parameters.items()})
-            self._status_file = WriterStatusFile(file=Path(name) / "billow.writer")
-        self._is_file = engine != "SST"
         self._claim: FolderClaim | None = None
+        self._claim_path(path, name)
+        if not self._is_file:
+            keep_freed_memory()
+        self._sockets = NoDelaySockets()
+        self._began = time.monotonic()
+        self._open_engine(path, name)
+        self._stats["rendezvous_s"] = time.monotonic() - self._began
+
+    def _claim_path(self, path: Path | str, name: str) -> None:
+        """Raise StreamError unless this is the only writer of the path."""
         try:
             Path(name).parent.mkdir(parents=True, exist_ok=True)
             self._readers = ReaderRegistry(name)
@@ -97,17 +126,9 @@ class AdiosWriter(WriterContext):
                 claim_stream(Path(path))
         except OSError as e:
             raise StreamError(f"{path}: cannot be opened for writing: {e}") from e
-        if not self._is_file:
-            keep_freed_memory()
-        self._sockets = NoDelaySockets()
-        self._waits, self._missed = waits_for_reader, list[Missed]()
-        self._attributes = AttributeWriter(self._io)
-        self._variables: dict[str, tuple[Any, np.dtype[Any], int]] = {}  # handle, dtype, ndim
-        self._last: Layout | None = None
-        self._step = self._puts = 0  # _step also counts empty steps that admit readers
-        self._began = time.monotonic()
-        self._stats = dict.fromkeys(("iterations", "bytes", "blocked_s", "no_reader_s"), 0.0)
-        self._stats["last_iteration"] = -1.0
+
+    def _open_engine(self, path: Path | str, name: str) -> None:
+        """Open the file, or open the stream and wait for its initial readers."""
         try:
             self._engine: Any = self._io.Open(name, bindings.Mode.Write)
         except Exception as e:
@@ -119,12 +140,17 @@ class AdiosWriter(WriterContext):
         self._status_file.write("open")
         if not self._is_file:
             self._readers.opened(int(self._io.Parameters()["RendezvousReaderCount"]))
-        self._stats["rendezvous_s"] = time.monotonic() - self._began
 
     def put(self, frames: Sequence[Frame]) -> None:
         """Publish one iteration with one block per box, including boxes without particles.
 
-        A box's host may be "" (unknown) or None (this machine).
+        Args:
+            frames: One per box, with box indices 0 to n - 1. A box's host may be "" (unknown) or
+                None (this machine). The arrays may be modified as soon as this returns.
+
+        Raises:
+            DataError: The frames are inconsistent, or a dtype changed. Nothing was written.
+            StreamError: The stream is closed, or the engine failed.
         """
         assert self._series is not None, "put() requires a series"
         layout = build_layout(self._series, frames, self._encoding, last=self._last)
@@ -138,22 +164,24 @@ class AdiosWriter(WriterContext):
         """
         if self._engine is None:
             raise StreamError("the stream is closed; put() cannot be called after close().")
-        variables = {n: a.astype(stored_type(a.dtype, n)) for n, a in layout.variables.items()}
-        if layout.hosts:
-            hosts = [self._host if host is None else host for host in layout.hosts]
-            variables[RANK_TABLE] = rank_table(hosts)
-        more = {} if date is None else {"/date": date}
-        news = self._attributes.prepare(layout, step=self._puts, more=more)
-        self._check(variables)  # validate first, so that no check fails inside a step
+        # Validate everything first, so that no check fails inside a step.
+        variables = self._stored_variables(layout)
+        defaults = {} if date is None else {"/date": date}
+        changed = self._attributes.prepare(layout, step=self._puts, defaults=defaults)
+        self._check(variables)
+
         self._await_reader()
         if not self._is_file:
-            news[CHANGED] = encode_changed(news)
+            # These save a reader from asking the engine about every name in every step.
+            changed[CHANGED] = encode_changed(changed)
             if not any(map(has_holes, variables.values())):
-                news[INDEX] = build_index(self._step, variables)
+                changed[INDEX] = build_index(self._step, variables)
         had_reader = self._readers.inside()
         self._begin_step()
-        self._attributes.define(news, layout.said)
+        self._attributes.define(changed, layout.static)
         self._end_step(variables)
+
+        # The engine silently discards a step that no reader was there to receive.
         if not (had_reader and self._readers.inside()):
             boxes = tuple(range(layout.boxes))
             self._missed.append(
@@ -165,6 +193,17 @@ class AdiosWriter(WriterContext):
         self._stats["bytes"] += sum(
             block.nbytes for array in layout.variables.values() for _, block in array.blocks
         )
+
+    def _stored_variables(self, layout: Layout) -> dict[str, GlobalArray]:
+        """Return a layout's variables in dtypes that the engine has, and its rank table."""
+        variables = {
+            name: array.astype(stored_type(array.dtype, name))
+            for name, array in layout.variables.items()
+        }
+        if layout.hosts:
+            hosts = [self._hostname if host is None else host for host in layout.hosts]
+            variables[RANK_TABLE] = rank_table(hosts)
+        return variables
 
     def define_attributes(self, attributes: Mapping[str, str]) -> None:
         """Add constant text attributes to the output. Call this before the first step."""
@@ -205,12 +244,13 @@ class AdiosWriter(WriterContext):
 
     def _await_reader(self) -> None:
         """Block until a reader is connected, if configured to, admitting any that arrive."""
-        began, door_s = time.monotonic(), -DOOR_S
-        while self._waits and not self._readers.inside():
-            if self._readers.coming() and time.monotonic() - door_s > DOOR_S:
+        began = time.monotonic()
+        admitted_at = -ADMIT_S
+        while self._waits_for_reader and not self._readers.inside():
+            if self._readers.coming() and time.monotonic() - admitted_at > ADMIT_S:
                 self.admit_readers()
-                door_s = time.monotonic()
-            time.sleep(LOOK_S)
+                admitted_at = time.monotonic()
+            time.sleep(POLL_S)
         self._stats["no_reader_s"] += time.monotonic() - began
 
     def admit_readers(self) -> None:
@@ -224,35 +264,38 @@ class AdiosWriter(WriterContext):
 
     def stop_waiting(self) -> None:
         """Stop waiting for readers. Iterations written without one are counted as lost."""
-        self._waits = False
+        self._waits_for_reader = False
 
     def missed(self) -> list[Missed]:
         """Return the iterations dropped or lost since the last call."""
-        missed, self._missed = self._missed, []
+        missed = self._missed
+        self._missed = []
         return missed
 
     def _check(self, variables: Mapping[str, GlobalArray]) -> None:
         """Raise DataError if a variable's dtype or number of dimensions changed."""
         for name, array in variables.items():
-            _, dtype, dimensions = self._variables.get(name, (None, array.dtype, len(array.shape)))
-            if dtype != array.dtype or dimensions != len(array.shape):
+            known = self._variables.get(name)
+            if known is None:
+                continue
+            if known.dtype != array.dtype or known.dimensions != len(array.shape):
                 raise DataError(
-                    f"{name} had {dimensions} dimensions of {dtype} in the first iteration, but "
-                    f"now has shape {array.shape} of {array.dtype}. The dtype and the number of "
-                    "dimensions must not change."
+                    f"{name} had {known.dimensions} dimensions of {known.dtype} in the first "
+                    f"iteration, but now has shape {array.shape} of {array.dtype}. The dtype and "
+                    "the number of dimensions must not change."
                 )
 
     def _put(self, name: str, array: GlobalArray) -> list[Array]:
         """Put a variable's blocks and return the buffers to keep alive until the step ends."""
         shape = array.shape
         if name not in self._variables:
-            nothing, zeros = np.zeros(0, array.dtype), (0,) * len(shape)
-            variable = self._io.DefineVariable(name, nothing, shape, zeros, shape)
-            self._variables[name] = variable, array.dtype, len(shape)
-        variable = self._variables[name][0]
+            example = np.zeros(0, array.dtype)  # the bindings take the dtype from an array
+            handle = self._io.DefineVariable(name, example, shape, (0,) * len(shape), shape)
+            self._variables[name] = _Variable(handle, array.dtype, len(shape))
+        variable = self._variables[name].handle
         if shape:
             variable.SetShape(shape)
-        alive = []
+        buffers = []
         for start, block in array.blocks:
             content = np.ascontiguousarray(block, array.dtype)  # a scalar becomes shape (1,)
             if shape:
@@ -260,8 +303,8 @@ class AdiosWriter(WriterContext):
             # Pass the address: frames are read-only, and the bindings require writable arrays.
             address = content.__array_interface__["data"][0]
             self._engine.Put(variable, address, bindings.Mode.Deferred)
-            alive.append(content)
-        return alive
+            buffers.append(content)
+        return buffers
 
     def close(self) -> None:
         """Wait for readers to drain the queue, then close. Readers see ENDED."""
@@ -311,25 +354,32 @@ class AttributeWriter:
         self._known: dict[str, bytes] = {}
         self._static: AttributeSet | None = None  # static attributes already defined
 
-    def prepare(self, layout: Layout, *, step: int, more: Mapping[str, Any]) -> dict[str, Any]:
-        """Return the new or changed attributes; `more` supplies defaults."""
-        same = layout.said is not None and layout.said is self._static
-        attributes = layout.passing if same else {**more, **layout.attributes}
-        contents = {
-            n: content for name, value in attributes.items() for n, content in _content(name, value)
+    def prepare(self, layout: Layout, *, step: int, defaults: Mapping[str, Any]) -> dict[str, Any]:
+        """Return the attributes that are new or changed in the writer's iteration `step`."""
+        if layout.static is not None and layout.static is self._static:
+            attributes = layout.varying
+        else:
+            attributes = {**defaults, **layout.attributes}
+        contents: dict[str, Any] = {}
+        for name, value in attributes.items():
+            contents.update(_content(name, value))
+        # Attributes outlast their step, so openPMD records in which step each group was written.
+        written_in = np.array(step, np.uint64)
+        contents |= {GROUPS + group: written_in for group in ("/", *layout.groups)}
+        return {
+            name: content
+            for name, content in contents.items()
+            if self._known.get(name) != _key(content)
         }
-        mark = np.array(step, np.uint64)
-        contents |= {GROUPS + group: mark for group in ("/", *layout.groups)}
-        return {n: c for n, c in contents.items() if self._known.get(n) != _key(c)}
 
-    def define(self, contents: Mapping[str, Any], said: AttributeSet | None) -> None:
+    def define(self, contents: Mapping[str, Any], static: AttributeSet | None) -> None:
         """Define the prepared attributes. Call this inside a step."""
         for name, content in contents.items():
             if name in self._known:
                 self._io.RemoveAttribute(name)
             self._io.DefineAttribute(name, content)
             self._known[name] = _key(content)
-        self._static = said
+        self._static = static
 
 
 def _key(content: Any) -> bytes:

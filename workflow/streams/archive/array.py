@@ -21,7 +21,7 @@ import weakref
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
 
 import google_crc32c
 import numpy as np
@@ -63,9 +63,10 @@ class ChunkCompression:
         """Return the equivalent zarr codec chain."""
         chain: list[Any] = [BytesCodec(endian="little")]
         if self.name != "none":
+            name: Any = self.name  # the type of these names varies with zarr
             chain.append(
                 BloscCodec(
-                    cname=cast(Any, self.name),  # the type of these names varies with zarr
+                    cname=name,
                     clevel=self.level,
                     shuffle="shuffle",
                     typesize=dtype.itemsize,
@@ -269,8 +270,8 @@ class StoredArray:
             raise DataError(f"{self._name}: {e}") from e
 
     def _decode(self, body: memoryview, out: Array, skip: int) -> None:
-        content, told = body[:-4], int.from_bytes(body[-4:], "little")
-        if len(body) < 4 or int(google_crc32c.value(bytes(content))) != told:
+        content, stored_crc = body[:-4], int.from_bytes(body[-4:], "little")
+        if len(body) < 4 or int(google_crc32c.value(bytes(content))) != stored_crc:
             raise DataError(f"{self._name}: a chunk is damaged: its checksum does not match")
         whole = out if len(out) == self._chunk else np.empty(self._chunk, self.dtype)
         try:

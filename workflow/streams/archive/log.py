@@ -183,12 +183,12 @@ class LogReader:
         self._file.close()
 
 
-def _part(told: Mapping[str, Any], spans: int) -> VariableExtent:
-    at, span = int(told["at"]), int(told["spans"])
+def _part(encoded: Mapping[str, Any], spans: int) -> VariableExtent:
+    at, span = int(encoded["at"]), int(encoded["spans"])
     if at < 0 or not 0 <= span < spans:
         raise ValueError(f"invalid extent: offset {at}, span index {span} of {spans}")
     return VariableExtent(
-        array=safe_path(told["array"]), at=at, shape=_as_ints(told["shape"]), spans=span
+        array=safe_path(encoded["array"]), at=at, shape=_as_ints(encoded["shape"]), spans=span
     )
 
 
@@ -199,17 +199,17 @@ def _as_ints(numbers: Any) -> tuple[int, ...]:
     return found
 
 
-def _value(told: Any) -> Any:
+def _value(encoded: Any) -> Any:
     """Invert `to_json_value`."""
-    if isinstance(told, str):
-        return told
-    if isinstance(told, list):
-        return [str(text) for text in told]
-    dtype, shape = checked_type(told["type"], "attribute"), _as_ints(told["shape"])
-    if "hex" in told:
-        array = np.frombuffer(bytes.fromhex(told["hex"]), dtype)
+    if isinstance(encoded, str):
+        return encoded
+    if isinstance(encoded, list):
+        return [str(text) for text in encoded]
+    dtype, shape = checked_type(encoded["type"], "attribute"), _as_ints(encoded["shape"])
+    if "hex" in encoded:
+        array = np.frombuffer(bytes.fromhex(encoded["hex"]), dtype)
     else:
-        array = np.array(told["values"], dtype)
+        array = np.array(encoded["values"], dtype)
     if array.size != math.prod(shape):
         raise ValueError(f"{array.size} values of shape {shape}")
     return array.reshape(shape)

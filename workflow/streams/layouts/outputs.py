@@ -113,8 +113,8 @@ class Outputs:
             return None
         # A writer extends its arrays one after the other.
         if max(lengths.values()) - min(lengths.values()) > (axis == "time"):
-            told = ", ".join(f"{name} has {n}" for name, n in lengths.items())
-            raise DataError(f"The arrays differ in the length of their {axis} axis: {told}.")
+            listed = ", ".join(f"{name} has {n}" for name, n in lengths.items())
+            raise DataError(f"The arrays differ in the length of their {axis} axis: {listed}.")
         return min(lengths.values())
 
     def _written(self, names: Mapping[str, str], trajectory: int) -> int:

@@ -45,8 +45,8 @@ class Points:
         self.lengths: dict[str, int] = {}
         counts = {view.name: view.lengths["point"] for view in self._views.values()}
         if len(set(counts.values())) > 1:
-            told = ", ".join(f"{name} has {n}" for name, n in counts.items())
-            raise DataError(f"The records of {species} differ in their number of points: {told}.")
+            listed = ", ".join(f"{name} has {n}" for name, n in counts.items())
+            raise DataError(f"The records of {species} differ in their number of points: {listed}.")
         if not counts:
             return
         self._stored = max(counts.values())

@@ -183,7 +183,7 @@ class LastingStore:
         return kept.spans if kept else self._store.spans(variable)
 
     def fetch(self, wanted: Sequence[tuple[str, Span]]) -> list[Array]:
-        others = [one for one in wanted if one[0] not in self._kept]
+        others = [selection for selection in wanted if selection[0] not in self._kept]
         read = iter(self._store.fetch(others) if others else ())
         return [
             np.array(self._kept[name].values[slices(span)]) if name in self._kept else next(read)

@@ -101,7 +101,7 @@ def find_boxes(meshes: Meshes, hosts: Sequence[str]) -> BoxLayout:
         if part is not None:
             parts[kind] = part
     named = list(hosts) if len(hosts) == len(spans) else [""] * len(spans)
-    told = bool(parts) and set(contents.species()) <= parts.keys()
+    all_counted = bool(parts) and set(contents.species()) <= parts.keys()
     grids = tuple(lattice.domain() for _, lattice in meshes.on_grid())
     domain = _cached_domain(tuple(spans), axes, grids)
     boxes = tuple(
@@ -111,7 +111,7 @@ def find_boxes(meshes: Meshes, hosts: Sequence[str]) -> BoxLayout:
             extent=extent,
             domain=domain,
             host=named[i] or None,
-            particles=sum(part[i][1] for part in parts.values()) if told else None,
+            particles=sum(part[i][1] for part in parts.values()) if all_counted else None,
         )
         for i, (offset, extent) in enumerate(spans)
     )

@@ -41,7 +41,7 @@ class Contents:
         self, step: StreamStep, *, base: str, iteration: int, notices: StreamWarnings, fresh: bool
     ) -> None:
         self.step, self.base, self.iteration = step, base, iteration
-        self._notices, self._fresh = notices, fresh
+        self._warnings, self._fresh = notices, fresh
         self.meshes_path = path_of(step.attribute("/meshesPath"), "meshes/")
         self.particles_path = path_of(step.attribute("/particlesPath"), "particles/")
         self.records: dict[str, list[str]] = {}
@@ -223,8 +223,10 @@ class Contents:
         variables = self.components_of(species)
         lengths = [self.shape(c)[0] for c in variables]
         if not lengths:
-            said = [self.shape(c) for c in self.constants if self._is_of(c, species)]
-            lengths = [int(np.prod(shape)) for shape in said if shape not in ((), (1,))] or [1]
+            constant_shapes = [self.shape(c) for c in self.constants if self._is_of(c, species)]
+            lengths = [
+                int(np.prod(shape)) for shape in constant_shapes if shape not in ((), (1,))
+            ] or [1]
         return max(sorted(set(lengths)), key=lengths.count)
 
     def _is_of(self, component: str, species: str) -> bool:
@@ -283,9 +285,9 @@ class Contents:
             n[start:]: read_attribute(self.step, n) for n in names if not n.endswith(JSON_SUFFIX)
         }
 
-    def notice(self, about: str, words: str) -> None:
+    def notice(self, about: str, message: str) -> None:
         """Log a warning once per stream."""
-        self._notices.say(about, words, iteration=self.iteration)
+        self._warnings.say(about, message, iteration=self.iteration)
 
     def whole(self, variables: list[str]) -> list[Array]:
         """Fetch small variables in full, given their full paths."""

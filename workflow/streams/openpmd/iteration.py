@@ -56,7 +56,7 @@ class ComponentSelection:
     constant: Array | None = None
     indices: Array | None = None  # of particles found by position, instead of spans
 
-    def hand_on(self, transferred: Iterator[Array]) -> Array:
+    def assemble(self, transferred: Iterator[Array]) -> Array:
         """Build the frame's array from the fetched spans, or broadcast the constant."""
         if self.constant is not None:
             array: Array = np.broadcast_to(self.constant, self.spans[0][1])
@@ -65,12 +65,37 @@ class ComponentSelection:
             array = parts[0] if len(parts) == 1 else np.concatenate(parts)
         if isinstance(self.how, Lattice):
             return self.how.turned(array)
-        row: Array = array[0] if self.how else array
-        return row
+        if self.how:  # the mesh has one row per box
+            array = array[0]
+        return array
+
+
+ReadPlan = dict[str, ComponentSelection]  # what to read for one box, by component
 
 
 class Iteration:
-    """An `Arrival`: one iteration that the engine holds open."""
+    """An `Arrival`: one iteration that the engine holds open.
+
+    Construction parses only metadata. `read` then plans the selections of all boxes, fetches them
+    in one transfer, and assembles a frame per box.
+
+    Args:
+        step: The open step that contains the iteration.
+        stream: Value of `Frame.stream` in the frames that are read.
+        number: The iteration number.
+        base: The path of the iteration within the step, such as "/data/100/".
+        hosts: The host name of each writer rank; empty if unknown.
+        on_release: Called once, by `release`.
+        notices: Receives warnings about the data.
+        fresh: The step shows no attributes that are left over from earlier steps.
+        like: The previous iteration's contents, if only sizes and times have changed.
+
+    Attributes:
+        iteration: The iteration number.
+        time_s: Simulation time [s].
+        dt_s: Simulation time step [s].
+        boxes: The boxes that can be read.
+    """
 
     def __init__(
         self,
@@ -83,23 +108,26 @@ class Iteration:
         on_release: Callable[[], None],
         notices: StreamWarnings,
         fresh: bool,
-        like: Contents | None = None,  # previous contents, if only sizes and times changed
+        like: Contents | None = None,
     ) -> None:
-        self._step, self._stream = step, stream
-        self._on_release: Callable[[], None] | None = on_release
-        self.iteration, self.hosts = number, tuple(hosts)
-        self.contents = (
-            Contents(step, base=base, iteration=number, notices=notices, fresh=fresh)
-            if like is None
-            else like.again(step, iteration=number)
-        )
+        self._step = step
+        self._stream = stream
+        self._on_release: Callable[[], None] | None = on_release  # None once released
+        self.iteration = number
+        self.hosts = tuple(hosts)
+        if like is None:
+            self.contents = Contents(
+                step, base=base, iteration=number, notices=notices, fresh=fresh
+            )
+        else:
+            self.contents = like.again(step, iteration=number)
         self.meshes = Meshes(self.contents)
         unit_s = self.contents.number(base + "timeUnitSI", 1.0)
         self.time_s = self.contents.number(base + "time", float(number)) * unit_s
         self.dt_s = self.contents.number(base + "dt", 1.0) * unit_s
         self.member, self.parameters = decode_label(step.attribute(base + LABEL))
-        self._found = find_boxes(self.meshes, hosts)
-        self.boxes = self._found.boxes
+        self._box_layout = find_boxes(self.meshes, hosts)
+        self.boxes = self._box_layout.boxes
 
     def repeated(self, step: StreamStep, number: int, on_release: Callable[[], None]) -> Iteration:
         """Return an iteration with the same meshes and boxes, and no particles, without parsing.
@@ -108,12 +136,18 @@ class Iteration:
         """
         contents = _changed(self.contents, step=step, iteration=number)
         meshes = _changed(self.meshes, contents=contents)
-        own = {"contents": contents, "meshes": meshes, "iteration": number}
-        return _changed(self, _step=step, _on_release=on_release, **own)
+        return _changed(
+            self,
+            _step=step,
+            _on_release=on_release,
+            contents=contents,
+            meshes=meshes,
+            iteration=number,
+        )
 
     @cached_property
     def _locator(self) -> ParticleLocator:
-        return ParticleLocator(self.contents, self._found)
+        return ParticleLocator(self.contents, self._box_layout)
 
     def offers(self) -> tuple[str, ...]:
         """Return the names of the records in this iteration."""
@@ -126,10 +160,10 @@ class Iteration:
 
     def size(self) -> int:
         """Return the total size of all non-constant components in bytes."""
-        there = {c for components in self.contents.records.values() for c in components}
+        present = {c for components in self.contents.records.values() for c in components}
         return sum(
             math.prod(self.contents.shape(c)) * self._step.itemsize(self.contents.full(c))
-            for c in there - self.contents.constants.keys()
+            for c in present - self.contents.constants.keys()
         )
 
     def read(
@@ -154,18 +188,15 @@ class Iteration:
         components, missing = self._choose(records)
         if missing:
             return [self._dropped(box, f"missing: {missing}") for box in boxes]
-        plans: list[dict[str, ComponentSelection] | Dropped] = []
         try:
-            units = {c: self.contents.unit(c) for c in components}
+            units = {component: self.contents.unit(component) for component in components}
             plans = [self._plan(components, box, draw) for box in boxes]
-            wanted = list(self._wanted(plans))
-            many = len(boxes) >= GROUP
-            arrays = iter(fetch_merged(self._step, wanted) if many else self._step.fetch(wanted))
+            fetched = iter(self._fetch(plans))
             gathered = self._gather(plans)
         except DataError as e:
             return [self._dropped(box, f"unreadable: {e}") for box in boxes]
         return [
-            plan if isinstance(plan, Dropped) else self._frame(box, plan, arrays, gathered, units)
+            plan if isinstance(plan, Dropped) else self._frame(box, plan, fetched, gathered, units)
             for box, plan in zip(boxes, plans, strict=True)
         ]
 
@@ -178,36 +209,39 @@ class Iteration:
 
     def _choose(self, records: Sequence[str]) -> tuple[list[str], str]:
         """Return (components, ""), or ([], name) for the first missing record."""
-        there = self.contents.records
+        available = self.contents.records
         components: list[str] = []
-        for record in records:
-            whole = there.get(record)
-            if whole is None and record in there.get(record.rsplit("/", 1)[0], ()):
-                whole = [record]
-            if whole is None:
-                return [], record
-            components += [c for c in whole if c not in components]
+        for name in records:
+            if name in available:
+                chosen = available[name]
+            elif name in available.get(name.rsplit("/", 1)[0], ()):
+                chosen = [name]  # a single component of a record
+            else:
+                return [], name
+            components += [c for c in chosen if c not in components]
         return components, ""
 
-    def _plan(
-        self, components: Sequence[str], box: Box, draw: Draw | None
-    ) -> dict[str, ComponentSelection] | Dropped:
+    def _plan(self, components: Sequence[str], box: Box, draw: Draw | None) -> ReadPlan | Dropped:
+        """Decide what to read for a box. All records of a species share one draw."""
         drawn: dict[str, Ranges | None] = {}
         try:
             self._check_tile(components, box)
             if draw is not None:
                 key = Key(self._stream, self.iteration, box.index)
-                particles = self._particles(components, box)
-                drawn = {kind: draw(key, kind, count) for kind, count in particles.items()}
-            return {c: self._piece(c, box, drawn.get(c.split("/")[0])) for c in components}
+                counts = self._particles(components, box)
+                drawn = {species: draw(key, species, count) for species, count in counts.items()}
+            return {c: self._select(c, box, drawn.get(c.split("/")[0])) for c in components}
         except DataError as e:
             return self._dropped(box, f"unreadable: {e}")
 
     def _check_tile(self, components: Sequence[str], box: Box) -> None:
+        """Raise DataError if the box is a tile that cannot be cut out of these meshes."""
         if box.tile and not all(box.extent):
             raise DataError("source.tiles has more tiles than cells along an axis")
         for axis, _, count in box.tile:
-            for c in components if count > 1 and axis not in box.axes else ():
+            if count <= 1 or axis in box.axes:
+                continue
+            for c in components:
                 if self.contents.is_mesh(c) and c.split("/")[0] not in OFF_GRID:
                     raise DataError(
                         f"source.tiles: {c} has no axis {axis}; the grid has "
@@ -218,79 +252,88 @@ class Iteration:
         """Return a box's particle count for each species among the components."""
         counts = {}
         for component in components:
-            kind = component.split("/")[0]
-            if kind not in counts and not self.contents.is_mesh(component):
-                if (members := self._locator.members(kind, box)) is not None:
-                    counts[kind] = len(members)
-                else:
-                    counts[kind] = self._found.particles(kind, component)[box.index][1]
+            species = component.split("/")[0]
+            if species in counts or self.contents.is_mesh(component):
+                continue
+            indices = self._locator.members(species, box)
+            if indices is None:
+                _, counts[species] = self._box_layout.particles(species, component)[box.index]
+            else:
+                counts[species] = len(indices)
         return counts
 
-    def _piece(self, component: str, box: Box, ranges: Ranges | None) -> ComponentSelection:
+    def _select(self, component: str, box: Box, ranges: Ranges | None) -> ComponentSelection:
         """Select a box's spans in the component's global array."""
         contents = self.contents
         constant = contents.constants.get(component)
         if contents.is_mesh(component):
-            span, how = self.meshes.part(component, box, self.boxes, self._found.axes)
+            span, how = self.meshes.part(component, box, self.boxes, self._box_layout.axes)
             return ComponentSelection(spans=[span], how=how, constant=constant)
-        kind = component.split("/")[0]
-        shape, count = contents.shape(component), contents.count(kind)
+        species = component.split("/")[0]
+        shape = contents.shape(component)
+        count = contents.count(species)
         if constant is None and shape != (count,):
-            raise DataError(f"{component} has {shape[0]} values, for {count} particles of {kind}")
+            raise DataError(
+                f"{component} has {shape[0]} values, for {count} particles of {species}"
+            )
         if constant is not None and math.prod(shape) != count:
             contents.notice(
                 component, f"the constant {component} has shape {shape}, for {count} particles"
             )
-        if (members := self._locator.members(kind, box)) is not None:
-            return ComponentSelection(spans=[], indices=select_ranges(members, ranges))
-        start, n = self._found.particles(kind, component)[box.index]
-        parts = [(0, n)] if ranges is None else ranges
-        if constant is not None:
+        indices = self._locator.members(species, box)
+        if indices is not None:  # the box's particles are not contiguous
+            return ComponentSelection(spans=[], indices=select_ranges(indices, ranges))
+        start, in_box = self._box_layout.particles(species, component)[box.index]
+        parts = [(0, in_box)] if ranges is None else ranges
+        if constant is not None:  # only the number of particles matters
             parts = [(0, sum(length for _, length in parts))]
         spans = [((start + first,), (length,)) for first, length in parts]
         return ComponentSelection(spans=spans, constant=constant)
 
-    def _wanted(
-        self, plans: Sequence[dict[str, ComponentSelection] | Dropped]
-    ) -> Iterator[tuple[str, Span]]:
-        for plan in plans:
-            if not isinstance(plan, Dropped):
-                for c, piece in plan.items():
-                    if piece.constant is None:
-                        yield from ((self.contents.full(c), span) for span in piece.spans)
+    def _fetch(self, plans: Sequence[ReadPlan | Dropped]) -> list[Array]:
+        """Transfer all planned spans, in the order in which `_frame` consumes them."""
+        wanted = [
+            (self.contents.full(component), span)
+            for component, selection in _selections(plans)
+            if selection.constant is None
+            for span in selection.spans
+        ]
+        if len(plans) >= GROUP:
+            return fetch_merged(self._step, wanted)
+        return self._step.fetch(wanted)
 
-    def _gather(
-        self, plans: Sequence[dict[str, ComponentSelection] | Dropped]
-    ) -> dict[str, Iterator[Array]]:
+    def _gather(self, plans: Sequence[ReadPlan | Dropped]) -> dict[str, Iterator[Array]]:
         """Read particles found by position, once for all boxes. Each iterator is in box order."""
-        wanted: dict[str, list[Array]] = {}
-        for plan in plans:
-            for c, piece in () if isinstance(plan, Dropped) else plan.items():
-                if piece.indices is not None:
-                    wanted.setdefault(c, []).append(piece.indices)
+        wanted: dict[str, list[Array]] = {}  # by component, the indices of each box
+        for component, selection in _selections(plans):
+            if selection.indices is not None:
+                wanted.setdefault(component, []).append(selection.indices)
         gathered: dict[str, Iterator[Array]] = {}
-        for kind in self.contents.species():
-            if components := [c for c in wanted if c.startswith(kind + "/")]:
-                indices = wanted[components[0]]
-                cuts = np.cumsum([len(part) for part in indices])[:-1]
-                got = self._locator.gather(components, np.concatenate(indices))
-                gathered |= {c: iter(np.split(array, cuts)) for c, array in got.items()}
+        for species in self.contents.species():
+            components = [c for c in wanted if c.startswith(species + "/")]
+            if not components:
+                continue
+            indices = wanted[components[0]]  # the same for all components of a species
+            box_starts = np.cumsum([len(part) for part in indices])[:-1]
+            arrays = self._locator.gather(components, np.concatenate(indices))
+            gathered |= {c: iter(np.split(array, box_starts)) for c, array in arrays.items()}
         return gathered
 
     def _frame(
         self,
         box: Box,
-        plan: dict[str, ComponentSelection],
-        arrays: Iterator[Array],
+        plan: ReadPlan,
+        fetched: Iterator[Array],
         gathered: dict[str, Iterator[Array]],
         units: dict[str, Unit],
     ) -> Frame:
-        got = {
-            c: next(gathered[c]) if c in gathered else piece.hand_on(arrays)
-            for c, piece in plan.items()
+        """Take the next box's arrays from `fetched` and `gathered`, and check them."""
+        arrays = {
+            c: next(gathered[c]) if c in gathered else selection.assemble(fetched)
+            for c, selection in plan.items()
         }
-        check_positions(self.meshes, got, units)
-        self._locator.check_patch(box, got, units)
+        check_positions(self.meshes, arrays, units)
+        self._locator.check_patch(box, arrays, units)
         if box.tile:
             box = replace(box, ranges_m=self._locator.bounds_m(box))
         return Frame(
@@ -298,8 +341,8 @@ class Iteration:
             iteration=self.iteration,
             time_s=self.time_s,
             dt_s=self.dt_s,
-            box=with_ranges(box, got, units),
-            arrays=got,
+            box=with_ranges(box, arrays, units),
+            arrays=arrays,
             units=units,
             particles=self._particles(plan, box),
             member=self.member,
@@ -320,8 +363,15 @@ class Iteration:
     def release(self) -> None:
         """Release the iteration so that the writer can continue. Idempotent."""
         if self._on_release is not None:
-            on_release, self._on_release = self._on_release, None
+            on_release = self._on_release
+            self._on_release = None
             on_release()
+
+
+def _selections(plans: Sequence[ReadPlan | Dropped]) -> Iterator[tuple[str, ComponentSelection]]:
+    for plan in plans:
+        if not isinstance(plan, Dropped):
+            yield from plan.items()
 
 
 def _changed(original: T, **attributes: object) -> T:
@@ -343,7 +393,8 @@ def copy_iteration(arrival: Iteration, records: Collection[str] | None = None) -
         StreamBroken: The producer died during the transfer.
     """
     arrival.require_held()
-    contents, step = arrival.contents, arrival.contents.step
+    contents = arrival.contents
+    step = contents.step
     copy = Layout(iteration=arrival.iteration, hosts=arrival.hosts, boxes=len(arrival.boxes))
     places = {
         name: place
@@ -376,7 +427,8 @@ def copy_iteration(arrival: Iteration, records: Collection[str] | None = None) -
 def _target_path(name: str, arrival: Iteration) -> str:
     """Return a name's path in the copy, or "" if it belongs to another iteration."""
     mark = BOOLEAN if name.startswith(BOOLEAN) else ""
-    path, base = name[len(mark) :], arrival.contents.base
+    path = name[len(mark) :]
+    base = arrival.contents.base
     if path.startswith(base):
         return mark + BASE + path[len(base) :]
     return "" if path.startswith(base.removesuffix(f"{arrival.iteration}/")) else name

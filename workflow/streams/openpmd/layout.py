@@ -64,20 +64,20 @@ def build_layout(
         components={name: a.ndim for frame in frames for name, a in frame.arrays.items()},
         dimensions=len(first.box.offset),
     )
-    said = None if last is None else last.said
-    if said is None or not said.form.same(form):
-        said = static_attributes(form)
+    static = None if last is None else last.static
+    if static is None or not static.form.same(form):
+        static = static_attributes(form)
     layout = Layout(
         iteration=first.iteration,
         hosts=tuple(frame.box.host for frame in frames),
         boxes=len(frames),
-        groups=said.groups,
-        said=said,
-        passing=_times(base, first, series, encoding),
+        groups=static.groups,
+        static=static,
+        varying=_times(base, first, series, encoding),
     )
     # A stream keeps an attribute until it is overwritten.
-    if first.member or first.parameters or (last is not None and base + LABEL in last.passing):
-        layout.passing[base + LABEL] = encode_label(first.member, first.parameters)
+    if first.member or first.parameters or (last is not None and base + LABEL in last.varying):
+        layout.varying[base + LABEL] = encode_label(first.member, first.parameters)
     species: dict[str, list[str]] = {}
     for name in form.components:
         kind = name.split("/")[0]
@@ -87,7 +87,7 @@ def build_layout(
             species.setdefault(kind, []).append(name)
     for kind, names in species.items():
         _species(layout, base + PARTICLES, kind, names, series, frames)
-    layout.attributes.update({**said.attributes, **layout.passing})
+    layout.attributes.update({**static.attributes, **layout.varying})
     return without_patches(layout) if species and series.software == GENERATOR else layout
 
 
@@ -98,7 +98,7 @@ def without_patches(layout: Layout) -> Layout:
         variables={n: v for n, v in layout.variables.items() if f"/{PATCHES}" not in n},
         attributes={n: v for n, v in layout.attributes.items() if f"/{PATCHES}" not in n},
         groups={n for n in layout.groups if f"/{PATCHES}" not in n},
-        said=None,
+        static=None,
     )
 
 
@@ -218,7 +218,7 @@ def _species(
         )
     for name in series.constants:
         if name.split("/")[0] == kind:
-            layout.passing[f"{root}{name}/shape"] = np.array([total], np.uint64)
+            layout.varying[f"{root}{name}/shape"] = np.array([total], np.uint64)
     _patches(layout, f"{root}{kind}/{PATCHES}/", counts, starts, frames, series.grid.axes)
 
 

@@ -122,10 +122,10 @@ class Meshes:
         found = [self.first(mesh) for mesh in sorted(self.contents.meshes)]
         return sorted(
             ((component, lattice) for component, lattice in found if lattice is not None),
-            key=lambda one: (
-                one[1].measured,
-                not REFINED.search(one[0].split("/")[0]),
-                one[1].size,
+            key=lambda candidate: (
+                candidate[1].measured,
+                not REFINED.search(candidate[0].split("/")[0]),
+                candidate[1].size,
             ),
             reverse=True,
         )
@@ -142,7 +142,11 @@ class Meshes:
         if self._volume is None:
             found = [self.first(mesh)[1] for mesh in self.contents.meshes]
             self._volume = max(
-                (one.volume for one in found if one and is_partitioned(one, boxes, axes)),
+                (
+                    candidate.volume
+                    for candidate in found
+                    if candidate and is_partitioned(candidate, boxes, axes)
+                ),
                 default=0.0,
             )
         return lattice.volume > 0.99 * self._volume or not lattice.volume

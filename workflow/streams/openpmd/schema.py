@@ -69,8 +69,8 @@ class Layout:
     variables: dict[str, GlobalArray] = field(default_factory=dict)
     attributes: dict[str, Attribute] = field(default_factory=dict)
     groups: set[str] = field(default_factory=set)
-    said: AttributeSet | None = None  # static attributes shared with other iterations
-    passing: dict[str, Attribute] = field(default_factory=dict)  # the rest, if `said` is set
+    static: AttributeSet | None = None  # static attributes shared with other iterations
+    varying: dict[str, Attribute] = field(default_factory=dict)  # the rest, if `static` is set
 
     def group(self, path: str) -> None:
         """Add a group and its ancestors."""
@@ -171,31 +171,31 @@ class AttributeSet:
 
 def static_attributes(form: IterationStructure) -> AttributeSet:
     """Build the attributes shared by all iterations with this structure."""
-    said, series = AttributeSet(form=form), form.series
-    said.attributes.update(root_attributes(series, form.encoding))
-    said.attributes[form.base + "timeUnitSI"] = np.float64(series.dt_s)
-    said.group(form.base)
+    static, series = AttributeSet(form=form), form.series
+    static.attributes.update(root_attributes(series, form.encoding))
+    static.attributes[form.base + "timeUnitSI"] = np.float64(series.dt_s)
+    static.group(form.base)
     species: dict[str, None] = {}
     for name, dimensions in form.components.items():
         kind = name.split("/")[0]
         if kind in series.meshes:
-            _mesh(said, form, name, dimensions)
+            _mesh(static, form, name, dimensions)
             continue
         species[kind] = None
         if name not in series.constants:  # constants are handled below
-            _record(said, form, name)
-            said.group((form.base + PARTICLES + name).rsplit("/", 1)[0])
+            _record(static, form, name)
+            static.group((form.base + PARTICLES + name).rsplit("/", 1)[0])
     for name, value in series.constants.items():
         if name.split("/")[0] in species:
             path = form.base + PARTICLES + name
-            _record(said, form, name)
-            said.attributes[f"{path}/timeOffset"] = np.float64(form.unit(name).time_offset)
-            said.attributes[f"{path}/value"] = preserve_scalar_type(value)
-            said.group(path)
+            _record(static, form, name)
+            static.attributes[f"{path}/timeOffset"] = np.float64(form.unit(name).time_offset)
+            static.attributes[f"{path}/value"] = preserve_scalar_type(value)
+            static.group(path)
     for kind in species:
-        _patches(said, f"{form.base}{PARTICLES}{kind}/{PATCHES}", form.dimensions)
-    _others(said, form)
-    return said
+        _patches(static, f"{form.base}{PARTICLES}{kind}/{PATCHES}", form.dimensions)
+    _others(static, form)
+    return static
 
 
 def root_attributes(series: Series, encoding: Encoding) -> dict[str, Attribute]:
@@ -244,7 +244,7 @@ def _single(value: float | tuple[float, ...]) -> Array:
     return single if np.array_equal(single, exact) else exact
 
 
-def _mesh(said: AttributeSet, form: IterationStructure, name: str, dimensions: int) -> None:
+def _mesh(static: AttributeSet, form: IterationStructure, name: str, dimensions: int) -> None:
     """Add the attributes of a mesh component and its mesh."""
     kind, series = name.split("/")[0], form.series
     mesh, path, unit = form.base + MESHES + kind, form.base + MESHES + name, form.unit(name)
@@ -253,8 +253,8 @@ def _mesh(said: AttributeSet, form: IterationStructure, name: str, dimensions: i
     if kind not in OFF_GRID and dimensions == len(series.grid.shape):
         labels = list((series.grid.axes or AXES)[:dimensions][::-1])
         spacing, unit_length = grid_spacing(series)
-        said.attributes[f"{mesh}/fieldSmoothing"] = "none"
-    said.attributes.update(
+        static.attributes[f"{mesh}/fieldSmoothing"] = "none"
+    static.attributes.update(
         {
             f"{mesh}/axisLabels": labels,
             f"{mesh}/dataOrder": "C",
@@ -268,13 +268,13 @@ def _mesh(said: AttributeSet, form: IterationStructure, name: str, dimensions: i
             f"{path}/position": _single(series.mesh_position.get(name, (0.0,) * len(spacing))),
         }
     )
-    said.group(mesh if "/" in name else form.base + MESHES)
+    static.group(mesh if "/" in name else form.base + MESHES)
 
 
-def _record(said: AttributeSet, form: IterationStructure, name: str) -> None:
+def _record(static: AttributeSet, form: IterationStructure, name: str) -> None:
     """Add the attributes of a particle component and its record."""
     record, unit = form.base + PARTICLES + "/".join(name.split("/")[:2]), form.unit(name)
-    said.attributes.update(
+    static.attributes.update(
         {
             f"{record}/unitDimension": np.array(unit.dimension),
             f"{record}/timeOffset": _single(unit.time_offset),
@@ -292,21 +292,21 @@ def patch_columns(dimensions: int, axes: Sequence[str] = ()) -> Iterable[str]:
         yield from (f"offset/{axis}", f"extent/{axis}")
 
 
-def _patches(said: AttributeSet, path: str, dimensions: int) -> None:
-    for name in patch_columns(dimensions, said.form.series.grid.axes):
-        said.attributes[f"{path}/{name}/unitSI"] = np.float64(1.0)
-        said.attributes[f"{path}/{name.split('/')[0]}/unitDimension"] = np.array(DIMENSIONLESS)
-    said.group(f"{path}/offset")
-    said.group(f"{path}/extent")
+def _patches(static: AttributeSet, path: str, dimensions: int) -> None:
+    for name in patch_columns(dimensions, static.form.series.grid.axes):
+        static.attributes[f"{path}/{name}/unitSI"] = np.float64(1.0)
+        static.attributes[f"{path}/{name.split('/')[0]}/unitDimension"] = np.array(DIMENSIONLESS)
+    static.group(f"{path}/offset")
+    static.group(f"{path}/extent")
 
 
-def _others(said: AttributeSet, form: IterationStructure) -> None:
+def _others(static: AttributeSet, form: IterationStructure) -> None:
     """Add the series' non-root attributes, except those of absent meshes and species."""
     meshes = {form.base + MESHES + n for n in form.components if n in form.series.meshes}  # scalar
-    there = said.groups | meshes
+    there = static.groups | meshes
     for name, value in form.series.attributes.items():
         parts = name.split("/")
         if not name.startswith("/") and (
             len(parts) < 3 or form.base + "/".join(parts[:2]) in there
         ):
-            said.attributes[form.base + name] = value
+            static.attributes[form.base + name] = value

@@ -89,13 +89,13 @@ class StreamWarnings:
 
     def __init__(self, stream: str) -> None:
         self._stream = stream
-        self._said: set[str] = set()
+        self._logged: set[str] = set()
 
     def say(self, about: str, words: str, *, iteration: int | None = None) -> None:
         """Log `words` unless a warning with the key `about` was already logged."""
-        if about in self._said:
+        if about in self._logged:
             return
-        self._said.add(about)
+        self._logged.add(about)
         where = "" if iteration is None else f", iteration {iteration}"
         message = f"{self._stream}{where}: {words}{ONCE}"
         log.warning("%s", message)
