@@ -50,13 +50,16 @@ def bucket_ranges(size: int, parameters: int) -> list[tuple[int, int]]:
 
 def split(first: int, last: int, block: Block, count: int) -> list[Chunk]:
     """Divide a range into at most `count` chunks and assign them to the aggregators."""
-    edges = [first + (last - first) * i // count for i in range(count + 1)]
     ring = 2 * block.aggregators
-    return [
-        Chunk(a, b, ring[i : i + block.replicas])
-        for i, (a, b) in enumerate(pairwise(edges))
-        if a < b
-    ]
+    return split_among(first, last, [ring[i : i + block.replicas] for i in range(count)])
+
+
+def split_among(first: int, last: int, owners: Sequence[tuple[int, ...]]) -> list[Chunk]:
+    """Divide a range evenly, into one chunk for each tuple of ranks. Empty chunks are omitted."""
+    count = len(owners)
+    edges = [first + (last - first) * i // count for i in range(count + 1)]
+    ranges = zip(pairwise(edges), owners, strict=True)
+    return [Chunk(begin, end, ranks) for (begin, end), ranks in ranges if begin < end]
 
 
 class ChunkAggregator:

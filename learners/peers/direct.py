@@ -66,7 +66,7 @@ class DirectAllReduce:
         self._transport, self._configured, self._voting = transport, rule, voting
         self._rank, self._size, self._buffers = transport.group.rank, size, buffers
         overlap = transport.overlaps and RuleTraits.of(rule).by_column
-        self._ranges = bucket_ranges(size, parameters) if overlap else [(0, size)]
+        self._ranges = self._buckets_of(overlap, parameters)
         self._results = transport.allocate(size)  # peers read it while the optimizer uses _update
         self._update = transport.allocate(size)
         self._inbox: dict[tuple[int, int], Tensor] = {}  # by gradient position and first value
@@ -84,13 +84,24 @@ class DirectAllReduce:
         self._traced = self._voting or block.traced
         pairs = [pair for pair in block.disputes if self._rank in pair]
         self._ignored = {rank for pair in pairs for rank in pair} - {self._rank}
-        count = len(block.aggregators) if self._sharded() else 1
-        buckets = [some for a, b in self._ranges if (some := split(a, b, block, count))]
+        buckets = [some for a, b in self._ranges if (some := self._split(a, b, block))]
         if buckets != self._buckets:
             self._buckets, self._inbox = buckets, {}
         self._chunks: dict[Owners, list[Chunk]] = defaultdict(list)
         for chunk in (chunk for bucket in buckets for chunk in bucket):
             self._chunks[chunk.owners].append(chunk)
+
+    def _buckets_of(self, overlap: bool, parameters: int) -> list[tuple[int, int]]:
+        return bucket_ranges(self._size, parameters) if overlap else [(0, self._size)]
+
+    def _split(self, first: int, last: int, block: Block) -> list[Chunk]:
+        count = len(block.aggregators) if self._sharded() else 1
+        return split(first, last, block, count)
+
+    def _buffers_in(self, chunk: Chunk) -> int:
+        """Return how many of a chunk's last values are changes of buffers."""
+        first_buffer = self._size - self._buffers
+        return max(0, chunk.last - max(chunk.first, first_buffer))
 
     def _sharded(self) -> bool:
         return RuleTraits.of(self._rule).by_column
@@ -234,9 +245,8 @@ class DirectAllReduce:
 
     def _reduce(self, rule: Rule, rows: Sequence[Tensor], chunk: Chunk) -> Array:
         out, sends = chunk.of(self._results), self._rank == chunk.owners[0]
-        tail = min(len(out), max(0, chunk.last - self._size + self._buffers))
         with np.errstate(invalid="ignore", over="ignore"):
-            buffers = tail if self._buffers else None
+            buffers = self._buffers_in(chunk) if self._buffers else None
             products = self._apply(rule, rows, out, buffers=buffers, measure=sends)
         self._attack(chunk)
         return products

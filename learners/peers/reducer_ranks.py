@@ -3,26 +3,33 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from functools import partial
 from typing import Any, Protocol
 
 import numpy as np
 import torch
+from torch import Tensor
 
-from learners.peers.chunks import is_finite
+from learners.peers.chunks import Chunk, is_finite, split_among
 from learners.peers.direct import DirectAllReduce, Finding, Owners, Rows
 from learners.peers.transport import Exchanges
 from learners.reducers import median
+from learners.reducers.angles import gram_matrix
 from learners.reducers.pairwise import centred_gram
 from learners.reducers.rules import weighted_sum
-from workflow.averaging.blocks import StepReport
+from workflow.averaging.blocks import Block, Contribution, StepReport
+from workflow.digests import digest_of
 from workflow.protocols import Rule, Weighing
 from workflow.types import Array, Gradient, Update
 
 
 class ReducerPlugin(Protocol):
-    """A `reducer.use` class; see `learners.reducers.reducer.Reducer.reduce`."""
+    """A `reducer.use` class; see `learners.reducers.reducer.Reducer.reduce` and docs/api.md."""
 
-    def reduce(self, step: int, *gradients: Any) -> tuple[Mapping[str, Any], Update]: ...
+    def reduce(
+        self, step: int, *gradients: Any, **options: Any
+    ) -> tuple[Mapping[str, Any], Update]: ...
 
 
 class WeighingAllReduce(DirectAllReduce):
@@ -43,64 +50,150 @@ class WeighingAllReduce(DirectAllReduce):
             if all(is_finite(all_rows[i]) for i in used):  # otherwise this round is discarded
                 stacked = np.stack([all_rows[i].numpy() for i in used])
                 gram += centred_gram(stacked, median(stacked))
-        table, _ = yield from self._all_gather(gram.ravel())
-        total, weighing = table.sum(axis=0).reshape(gram.shape), rule
+        grams, _ = yield from self._all_gather(gram.ravel())
+        total = grams.sum(axis=0).reshape(gram.shape)
+        return partial(_weigh, rule, total)
 
-        def weigh(offers: Array) -> Array:
-            return weighted_sum(offers, weighing.weights(total))
 
-        return weigh
+def _weigh(rule: Weighing, gram: Array, gradients: Array) -> Array:
+    return weighted_sum(gradients, rule.weights(gram))
+
+
+@dataclass(frozen=True)
+class PluginResult:
+    """What a `reducer.use` class made of one chunk of the gradients.
+
+    Attributes:
+        values: That chunk of the update, or None.
+        finding: The gradients that it left out, or why there are no values.
+        metrics: The metadata that it returned.
+    """
+
+    values: Array | None
+    finding: Finding
+    metrics: Mapping[str, Any]
 
 
 class PluginAllReduce(DirectAllReduce):
-    """Calls a `reducer.use` class with whole gradients.
+    """Calls a `reducer.use` class with whole gradients, once in each step.
 
     Attributes:
         plugin: Its instance, on the reducers.
+        residuals: The state of compression by key, which the class updates; otherwise None.
     """
 
     plugin: ReducerPlugin
+    residuals: dict[str, Any] | None = None
+
+    def _buckets_of(self, overlap: bool, parameters: int) -> list[tuple[int, int]]:
+        return [(0, self._size)]
 
     def _sharded(self) -> bool:
         return False
 
-    def begin(self, *arguments: Any) -> None:
-        super().begin(*arguments)
+    def begin(self, step: int, inputs: Sequence[Contribution], own: Mapping[str, Tensor]) -> None:
+        super().begin(step, inputs, own)
         self._findings: dict[Owners, Finding] = {}
 
     def _aggregate(
         self, rows: Rows, left_out: frozenset[int], report: StepReport
     ) -> Exchanges[dict[Owners, Finding]]:
         yield from ()
-        for chunk, all_rows in rows.items() if not self._findings else ():
-            receipt, update = self._call([row.numpy() for row in all_rows])
-            report.metrics = dict(receipt)
-            if receipt.get("forged"):  # their digests were checked when they were loaded
-                self._findings[chunk.owners] = Finding(frozenset(), "rule: it named a forgery")
-            elif update.values is None:
-                self._findings[chunk.owners] = Finding(frozenset(), update.reason or "rule")
-            else:
-                self._results.copy_(torch.tensor(update.values))
-                self._attack(chunk)
-                unused = [i for i, c in enumerate(self._inputs) if c.name not in receipt["used"]]
-                self._findings[chunk.owners] = Finding(frozenset(unused))
+        for chunk, all_rows in rows.items():
+            if chunk.owners not in self._findings:
+                result = self._call(chunk, [row.numpy() for row in all_rows])
+                report.metrics = dict(result.metrics)
+                self._findings[chunk.owners] = result.finding
         return self._findings
 
-    def _call(self, rows: Sequence[Array]) -> tuple[Mapping[str, Any], Update]:
+    def _call(self, chunk: Chunk, rows: Sequence[Array]) -> PluginResult:
+        """Pass one chunk of all gradients to the class, and write its result to `_results`."""
         gradients = [
             Gradient(
-                learner=one.name,
+                learner=contribution.name,
                 step=self._step,
-                part=one.part,
+                part=contribution.part,
                 values=values.copy(),
                 rows=(),
-                digest=one.digest,
-                buffers=self._buffers,
+                digest=self._digest(contribution, values),
+                buffers=self._buffers_in(chunk),
             )
-            for one, values in sorted(zip(self._inputs, rows, strict=True), key=lambda p: p[0].name)
+            for contribution, values in zip(self._inputs, rows, strict=True)
         ]
+        gradients.sort(key=lambda gradient: gradient.learner)
         names = [gradient.learner for gradient in gradients]
-        if not self._voting:
-            return self.plugin.reduce(self._step, gradients, names, names)
-        voted = {gradient.learner: gradient.digest for gradient in gradients}
-        return self.plugin.reduce(self._step, gradients, voted, self._block.unverified)
+        about: tuple[Any, Any] = (names, names)  # those expected, and the senders
+        if self._voting:
+            voted = {gradient.learner: gradient.digest for gradient in gradients}
+            about = (voted, self._block.unverified)
+        options = {} if self.residuals is None else {"memory": self.residuals}
+        metrics, update = self.plugin.reduce(self._step, gradients, *about, **options)
+
+        if metrics.get("forged"):  # their digests were checked when they were loaded
+            return PluginResult(None, Finding(frozenset(), "rule: it named a forgery"), metrics)
+        if update.values is None:
+            return PluginResult(None, Finding(frozenset(), update.reason or "rule"), metrics)
+        chunk.of(self._results).copy_(torch.tensor(update.values))
+        self._attack(chunk)
+        unused = (i for i, c in enumerate(self._inputs) if c.name not in metrics["used"])
+        return PluginResult(update.values, Finding(frozenset(unused)), metrics)
+
+    def _digest(self, contribution: Contribution, values: Array) -> str:
+        return contribution.digest
+
+
+class ShardedPluginAllReduce(PluginAllReduce):
+    """Calls a coordinate-wise `reducer.use` class with one chunk of all gradients.
+
+    A reducer always gets the same chunk, so its instance may keep state for each coordinate. If
+    another chunk's reducer leaves out a gradient, it is called again, with NaN in that gradient.
+    """
+
+    def _split(self, first: int, last: int, block: Block) -> list[Chunk]:
+        return split_among(first, last, block.chunk_owners)
+
+    def begin(self, step: int, inputs: Sequence[Contribution], own: Mapping[str, Tensor]) -> None:
+        super().begin(step, inputs, own)
+        self._rejected = ()  # only the class knows which gradients it can use
+
+    def _aggregate(
+        self, rows: Rows, left_out: frozenset[int], report: StepReport
+    ) -> Exchanges[dict[Owners, Finding]]:
+        yield from ()
+        for chunk, all_rows in rows.items():
+            first = self._findings.get(chunk.owners)
+            if first is not None and left_out <= first.unusable:
+                continue
+            arrays = [row.numpy() for row in all_rows]
+            for i in left_out:
+                arrays[i] = np.full_like(arrays[i], np.nan)
+            result = self._call(chunk, arrays)
+            if first is None:
+                self._findings[chunk.owners] = result.finding
+                report.problems |= self._reasons(result)
+            else:
+                # The unusable gradients remain its own finding, which other replicas must share.
+                failure = result.finding.failure
+                if not failure and result.finding.unusable != left_out:
+                    failure = "rule: the chunks of reducer.use disagree on the usable gradients"
+                self._findings[chunk.owners] = Finding(first.unusable, failure)
+            report.gram = self._inner_products(chunk, arrays, result)
+        return dict(self._findings)
+
+    def _digest(self, contribution: Contribution, values: Array) -> str:
+        return digest_of({"values": values}) if contribution.digest else ""
+
+    def _reasons(self, result: PluginResult) -> dict[str, str]:
+        """Return why the class left gradients out, as far as it says."""
+        suspects = result.metrics.get("suspects", {})
+        names = [self._inputs[i].name for i in result.finding.unusable]
+        return {name: suspects[name] for name in names if name in suspects}
+
+    def _inner_products(
+        self, chunk: Chunk, rows: Sequence[Array], result: PluginResult
+    ) -> Array | None:
+        """Return this chunk's share of `StepReport.gram`. The class's norms cover only a chunk."""
+        if result.values is None or self._rank != chunk.owners[0]:
+            return None
+        used = [row for i, row in enumerate(rows) if i not in result.finding.unusable]
+        return gram_matrix([*used, result.values])

@@ -7,6 +7,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -26,7 +27,7 @@ from learners.peers.equivocation import Equivocator
 from learners.peers.in_process import InProcessTransport
 from learners.peers.optimizer_shards import step_shards
 from learners.peers.overlap import Ready
-from learners.peers.reducer_ranks import PluginAllReduce, WeighingAllReduce
+from learners.peers.reducer_ranks import PluginAllReduce, ShardedPluginAllReduce, WeighingAllReduce
 from learners.peers.scheduled import ScheduledAllReduce
 from learners.peers.shared_memory import ALIGN, SharedMemoryTransport
 from learners.peers.transport import (
@@ -50,7 +51,7 @@ from workflow.averaging.blocks import (
     GradientShape,
     StepReport,
 )
-from workflow.averaging.plans import AllReducePlan
+from workflow.averaging.plans import AllReducePlan, Replica
 from workflow.digests import digest_of
 from workflow.errors import ConfigError, NodeLost, PayloadLost, StreamError
 from workflow.protocols import Attack, Compression, Rule
@@ -89,6 +90,7 @@ class Aggregation:
         compression: Sparsifies the gradients.
         weighing: Whether several reducers share a rule that compares whole gradients.
         plugin: Whether the reducers call a `reducer.use` class.
+        sharded_plugin: Whether each of them calls it with one chunk of the gradients.
         optimizer: The optimizer plug-in, for its shards.
         threads: Number of torch threads, for the same.
         checksums: Whether messages need them, because the ranks do not compare digests.
@@ -101,6 +103,7 @@ class Aggregation:
     compression: Compression | None = None
     weighing: bool = False
     plugin: bool = False
+    sharded_plugin: bool = False
     optimizer: Optimizer | None = None
     threads: int = 1
     checksums: bool = False
@@ -213,25 +216,53 @@ class Worker:
 
         return self._attempt(listen)
 
-    def connect(self, endpoints: Sequence[Any], plan: AllReducePlan | None) -> Any:
-        """Join the group, using the direct all-reduce if there is no plan. May return a `Fault`."""
-        return self._attempt(lambda: self._connect(endpoints, plan))
+    def connect(
+        self, endpoints: Sequence[Any], plan: AllReducePlan | None, replicas: Sequence[Replica] = ()
+    ) -> Any:
+        """Join the group. May return a `Fault`.
 
-    def _connect(self, endpoints: Sequence[Any], plan: AllReducePlan | None) -> None:
-        transport, settings = self._transport, self._aggregation
+        Args:
+            endpoints: The results of `listen`, by rank.
+            plan: The schedule of partial sums, or None for the direct all-reduce.
+            replicas: See `ScheduledAllReduce`.
+        """
+        return self._attempt(lambda: self._connect(endpoints, plan, replicas))
+
+    def _connect(
+        self, endpoints: Sequence[Any], plan: AllReducePlan | None, replicas: Sequence[Replica]
+    ) -> None:
+        transport = self._transport
         assert transport is not None
         transport.connect(endpoints)
         if transport.group.collective:
             self._reduction = CollectiveMean(transport, self._shape)
             return
-        transport = self._channel = _checked(transport) if settings.checksums else transport
-        if plan is not None:
+        # The digests of scheduled replicas would not show which link damaged a partial sum.
+        needs_checksums = self._aggregation.checksums or replicas
+        self._channel = _checked(transport) if needs_checksums else transport
+        if plan is None:
+            self._reduction = self._direct_all_reduce(self._channel)
+        else:
             self._reduction = ScheduledAllReduce(
-                transport, plan, size=self._shape.size, compression=settings.compression
+                self._channel,
+                plan,
+                size=self._shape.size,
+                compression=self._aggregation.compression,
+                replicas=replicas,
             )
-            return
-        kind = WeighingAllReduce if settings.weighing else DirectAllReduce
-        reduction = self._reduction = (PluginAllReduce if settings.plugin else kind)(
+        if self._shard_attack is not None:
+            self._reduction.corrupt = partial(_corrupt, self._shard_attack)
+
+    def _direct_all_reduce(self, transport: Transport) -> DirectAllReduce:
+        settings = self._aggregation
+        kind = DirectAllReduce
+        if settings.sharded_plugin:
+            kind = ShardedPluginAllReduce
+        elif settings.plugin:
+            kind = PluginAllReduce
+        elif settings.weighing:
+            kind = WeighingAllReduce
+        reduction = kind(
             transport,
             settings.rule,
             voting=settings.voting,
@@ -243,11 +274,8 @@ class Worker:
             reduction.plugin = self.wrapped
         if self._equivocation is not None:
             reduction.equivocator = Equivocator(self._equivocation, transport)
-        if (attack := self._shard_attack) is not None:
-            reduction.corrupt_replicas = self._learner is None
-            reduction.corrupt = lambda values, step: attack(
-                values, step=step, rng=np.random.default_rng(step)
-            )
+        reduction.corrupt_replicas = self._learner is None
+        return reduction
 
     def roll_back(self, number: int) -> None:
         """Leave the group, and undo the block with this number if it was atomic."""
@@ -348,6 +376,8 @@ class Worker:
         try:
             if isinstance(self._reduction, DirectAllReduce):
                 self._reduction.prepare(block)
+            if isinstance(self._reduction, PluginAllReduce) and self._aggregation.compression:
+                self._reduction.residuals = self._carried
             for step in block.steps:
                 report = yield from self._step(transport, block, step, batches)
                 report.ended_s = time.perf_counter() - began
@@ -552,6 +582,10 @@ def _checked(transport: Transport) -> Transport:
     return (
         transport if isinstance(transport, SharedMemoryTransport) else CheckedTransport(transport)
     )
+
+
+def _corrupt(attack: Attack, values: Array, step: int) -> Array:
+    return attack(values, step=step, rng=np.random.default_rng(step))
 
 
 def _load_voted(

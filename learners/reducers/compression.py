@@ -7,15 +7,14 @@ but not lost (Gupta et al. 2021, "DCT", arXiv 2010.08899).
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
 
-from learners.reducers.reducer import Reducer, all_finite, label_by_sender
 from workflow.errors import ConfigError
-from workflow.protocols import Compression, Rule
-from workflow.types import Array, Gradient, Update
+from workflow.protocols import Compression
+from workflow.types import Array
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -65,39 +64,6 @@ def sparsify(
     return kept, len(places) / len(total), memory
 
 
-class CompressingReducer:
-    """A `Reducer` that first compresses each gradient, as a learner does before sending it."""
-
-    def __init__(self, *, rule: Rule, quorum: int, compression: Compression) -> None:
-        self._reducer, self._compression = Reducer(rule=rule, quorum=quorum), compression
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._reducer, name)
-
-    def reduce(
-        self,
-        step: int,
-        offers: Sequence[Gradient],
-        expected: Sequence[str],
-        by: Sequence[str],
-        *,
-        memory: dict[str, Any],
-    ) -> tuple[Mapping[str, Any], Update]:
-        """Aggregate, and update each micro-batch's state in `memory` unless the step is skipped."""
-        sent, density, after = label_by_sender(offers, by), dict[str, float](), dict[str, Any]()
-        for i, offer in enumerate(sent):
-            if all_finite(offer.values):
-                key = f"compression/{offer.part}"
-                values, density[offer.learner], after[key] = sparsify(
-                    self._compression, offer.values, memory.get(key, {}), step=step
-                )
-                sent[i] = replace(offer, values=values)
-        receipt, update = self._reducer.reduce(step, sent, expected)
-        if update.values is not None:
-            memory.update(after)
-        return {**receipt, "density": density}, update
-
-
 @dataclass(frozen=True, kw_only=True)
 class SparseChunk:
     """A chunk of a sum, stored as indices and values."""
@@ -127,6 +93,16 @@ def sum_chunks(values: Sequence[SparseChunk]) -> SparseChunk:
         which, weights=np.concatenate([v.values for v in values]), minlength=len(places)
     )
     return SparseChunk(size=values[0].size, places=places, values=summed)
+
+
+def add_chunks(chunks: Sequence[Any]) -> Any:
+    """Sum dense or sparse chunks in the given order."""
+    if isinstance(chunks[0], SparseChunk):
+        return sum_chunks(chunks)
+    total = np.array(chunks[0])
+    for chunk in chunks[1:]:
+        total += chunk
+    return total
 
 
 def to_dense(value: SparseChunk) -> Array:

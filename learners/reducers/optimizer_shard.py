@@ -1,6 +1,6 @@
-"""A reducer that also runs the optimizer on one shard of the weights.
+"""Run the optimizer on one shard of the weights.
 
-With weight-update sharding (Xu et al. 2020, arXiv 2004.13336), each of n reducers updates 1/n of
+With weight-update sharding (Xu et al. 2020, arXiv 2004.13336), each of n ranks updates 1/n of
 the weights and learners receive weights instead of an update. Learners hold no optimizer state, and
 their weights are bitwise identical on any hardware.
 
@@ -11,14 +11,11 @@ as Adam give the same bits as without sharding.
 
 from __future__ import annotations
 
-import time
-from collections.abc import Callable, Mapping, Sequence
-from typing import Any
+from collections.abc import Mapping, Sequence
 
 import numpy as np
 import torch
 
-from learners.environment import deterministic_torch
 from learners.protocols import Optimizer
 from learners.state.snapshots import OPTIMIZER, WEIGHTS, OptimizerState, set_gradient
 from workflow.errors import DataError
@@ -26,44 +23,6 @@ from workflow.types import Array, Update
 
 ALIGN = 16  # fused optimizers round the values after the last whole SIMD vector differently
 FIRST = "first"  # state key: the shard's offset in the flat update
-
-
-class OptimizerShardReducer:
-    """Actor that wraps the reducer `use(**arguments)` and adds a sharded optimizer step."""
-
-    def __init__(
-        self, *, use: Callable[..., Any], optimizer: Optimizer, threads: int = 1, **arguments: Any
-    ) -> None:
-        self._reducer = use(**arguments)
-        self._optimizer, self._threads = optimizer, threads
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._reducer, name)
-
-    def advance(
-        self,
-        states: Sequence[Mapping[str, Array]],
-        update: Update,
-        share: tuple[int, int] | None = None,
-    ) -> tuple[Mapping[str, Any], Mapping[str, Array], Mapping[str, Array]]:
-        """Apply an update to one shard.
-
-        Args:
-            states: Mappings that together hold the previous weights and moments.
-            update: The full update.
-            share: (index, shard count) if `states` is a full learner state that must be sliced
-                first.
-
-        Returns:
-            Metadata (busy_s) and the shard's new weights and moments.
-        """
-        begin = time.perf_counter()
-        state = {name: array for some in states for name, array in some.items()}
-        with deterministic_torch(self._threads):
-            weights, moments = step_shard(
-                self._optimizer, shard_state(state, *share) if share else state, update
-            )
-        return {"busy_s": time.perf_counter() - begin}, weights, moments
 
 
 def step_shard(

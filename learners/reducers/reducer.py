@@ -39,6 +39,8 @@ class Reducer:
         suspicion: Thresholds for flagging learners that oppose the others.
     """
 
+    by_column = True  # with a coordinate-wise rule, `reduce` also works on chunks of the gradients
+
     def __init__(self, *, rule: Rule, quorum: int, suspicion: Suspicion | None = None) -> None:
         if quorum < 1:
             raise ConfigError(f"reducer.quorum must be at least 1, got {quorum}.")

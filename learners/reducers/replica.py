@@ -1,55 +1,12 @@
-"""Replicated aggregation: reducers repeat the same work so that none has to be trusted."""
+"""Identify an update by its digest, so that no reducer that delivers it has to be trusted."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import replace
-from typing import Any
-
-import numpy as np
+from collections.abc import Sequence
 
 from workflow.digests import digest_of
 from workflow.errors import DataError
-from workflow.protocols import Attack
-from workflow.types import Array, Update
-
-
-class ReplicaReducer:
-    """Actor that wraps the reducer `use(**arguments)` and reports each update's digest.
-
-    An `attack` makes it Byzantine, for experiments.
-    """
-
-    def __init__(
-        self, *, use: Callable[..., Any], attack: Attack | None = None, **arguments: Any
-    ) -> None:
-        self._reducer, self._attack = use(**arguments), attack
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._reducer, name)
-
-    def reduce(self, step: int, *offered: Any) -> tuple[Mapping[str, Any], Update]:
-        """Call the wrapped `reduce` and add the update's digest to the metadata."""
-        receipt, update = self._reducer.reduce(step, *offered)
-        if update.values is not None:
-            update = replace(update, values=self._said(update.values, step))
-        return {**receipt, "digest": digest_of_update(update)}, update
-
-    def collect(self, step: int, *offered: Any) -> tuple[Any, ...]:
-        """Return (metadata, *chunks) for the other reducers in this replica group."""
-        receipt, *pieces = self._reducer.collect(step, *offered)
-        return receipt, *(self._said(piece, step) for piece in pieces)
-
-    def conclude(self, step: int, *made: Any) -> tuple[Mapping[str, Any], Update]:
-        """Assemble the replica group's update and add its digest to the metadata."""
-        receipt, update = self._reducer.conclude(step, *made)
-        return {**receipt, "digest": digest_of_update(update)}, update
-
-    def _said(self, values: Array, step: int) -> Array:
-        if self._attack is None or not values.size:
-            return values
-        lie = self._attack(values.ravel(), step=step, rng=np.random.default_rng(step))
-        return lie.reshape(values.shape)
+from workflow.types import Update
 
 
 def digest_of_update(update: Update) -> str:

@@ -20,6 +20,8 @@ from workflow.types import Array, Gradient, Update
 class VotedReducer:
     """Reducer actor that identifies gradients by micro-batch ("part-0") instead of by sender."""
 
+    by_column = True  # see `Reducer`
+
     def __init__(self, *, rule: Rule, quorum: int) -> None:
         self._rule = rule
         self._reducer = Reducer(rule=rule, quorum=quorum)

@@ -73,6 +73,19 @@ OPTIONS = {  # name: (fewest learners, settings); see `has_clean_weights`
     "replicas with equivocation": (3, ("reducer.replicas=3", ATTACK("Equivocate"))),
     "trimmed mean": (3, ("reducer.rule=trimmed_mean",)),
 }
+# Only seeds from LATER_SEEDS draw these, so that earlier seeds keep their schedules.
+LATER_SEEDS = 1_000_000
+OWN_REDUCER = ("reducer.use=learners.reducers.reducer:Reducer", "reducer.count=2")
+RING = ("reducer.replicas=3", "reducer.count=2", "reducer.averaging=Ring")
+MESH = "reducer.averaging={use: 'workflow.averaging:Mesh', rows: 2, columns: 2}"
+LATER_OPTIONS = {
+    "own sharded reducer": (1, OWN_REDUCER),
+    "own sharded reducer, median": (3, (*OWN_REDUCER, "reducer.rule=median")),
+    "own sharded replicas": (1, (*OWN_REDUCER, "reducer.replicas=3")),
+    "rings of replicas": (1, RING),
+    "rings of replicas, votes": (3, (*RING, VOTES)),
+    "meshes of replicas": (1, ("reducer.replicas=3", "reducer.count=3", MESH)),
+}
 COLLECTIVE = "cluster.scheme=gloo_collective"
 
 
@@ -169,8 +182,8 @@ def draw_defect(rng, option, learners):
 
 def draw(seed):
     rng = random.Random(seed)
-    option = rng.choice(["mean", "mean", *OPTIONS])
-    least, settings = OPTIONS[option]
+    option = rng.choice(["mean", "mean", *OPTIONS] if seed < LATER_SEEDS else [*LATER_OPTIONS])
+    least, settings = (OPTIONS | LATER_OPTIONS)[option]
     learners = rng.randint(least, 5)
     parts = learners if is_robust(option) else rng.randint(1, 3)
     work = (

@@ -8,7 +8,15 @@ import numpy as np
 import pytest
 
 from tests.simulation import defects
-from tests.simulation.schedules import Fault, check, clean_run, draw, execute
+from tests.simulation.schedules import (
+    LATER_OPTIONS,
+    LATER_SEEDS,
+    Fault,
+    check,
+    clean_run,
+    draw,
+    execute,
+)
 from workflow.driver import summary
 from workflow.training.batch_scheduler import BatchScheduler
 
@@ -20,6 +28,12 @@ def test_schedules(first):
     summaries = [check(seed) for seed in range(first, first + BATCH)]
     assert any(one["restarts"] for one in summaries)
     assert any(one["steps_lost"] for one in summaries)
+
+
+def test_schedules_of_the_later_options():
+    seeds = range(LATER_SEEDS, LATER_SEEDS + 24)
+    assert {draw(seed).option for seed in seeds} == LATER_OPTIONS.keys()
+    assert sum(check(seed)["restarts"] for seed in seeds)
 
 
 @pytest.mark.parametrize(

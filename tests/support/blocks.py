@@ -1,6 +1,11 @@
 """Choose the training loop of inline runs."""
 
-from workflow.driver import training
+from functools import partial
+
+from workflow.compat.adapters.training.factory import StepwiseFactory, make_aggregator
+from workflow.compat.adapters.training.learner_group import UpdatedLearnerGroup
+from workflow.compat.adapters.training.loop import TrainingLoop
+from workflow.driver.training import make_coordinator
 from workflow.training.planners.data_parallel import DataParallelPlanner
 
 
@@ -17,5 +22,33 @@ def use_long_blocks(monkeypatch):
 
 
 def use_stepwise_loop(monkeypatch):
-    """Run the loop of earlier releases, in which reducer actors see whole gradients."""
-    monkeypatch.setattr(training, "why_stepwise", lambda config, averaging: "a test")
+    """Run the released `TrainingLoop`, in which reducer actors see whole gradients."""
+    monkeypatch.setattr("workflow.driver.run.build_trainer", _build_loop)
+
+
+def _build_loop(driver, plan, actors, feed, past):
+    config = plan.config
+    learners = UpdatedLearnerGroup(
+        driver,
+        start=actors.learner,
+        names=[f"learner-{i}" for i in range(config.learners.count)],
+        silent_s=config.learners.silent_s,
+        compare_weights=not config.reducer.votes,
+    )
+    start = StepwiseFactory(driver.host, plan, actors.make_reader).reducer
+    reducers = make_aggregator(plan, driver, start, learners)
+    voting = partial(make_coordinator, driver, plan, learners, reducers.compare)
+    return TrainingLoop(
+        driver,
+        feed=feed,
+        team=learners,
+        reducers=reducers,
+        quorum=plan.quorum,
+        deadline_s=config.reducer.deadline_s,
+        max_skipped=config.reducer.max_skipped,
+        stand_in=plan.stand_in,
+        past=past,
+        rotate=bool(plan.attacks) or not plan.stand_in,
+        mean=plan.mean,
+        voting=voting if config.reducer.votes else None,
+    )

@@ -1,5 +1,5 @@
 """All-reduce schedules (direct, ring, grid and 2-D mesh), their cost model, and the plug-ins
-that choose among them. This package does no I/O; `workflow.aggregation.sharded` executes the
+that choose among them. This package does no I/O; `learners.peers.scheduled` executes the
 schedules.
 """
 

@@ -14,6 +14,7 @@ from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Any, NamedTuple
 
+from workflow.averaging.plans import Replica
 from workflow.protocols import Rule
 from workflow.types import Array
 from workflow.utils.device_errors import is_device_error
@@ -79,6 +80,7 @@ class Block:
         unverified: The gradients of a vote that too few learners computed.
         rule: Replaces the configured rule, if that does not tolerate so many faults.
         reducers: The configured number of reducers that share the work, or 0.
+        chunk_owners: The aggregators of each chunk, if a `reducer.use` class needs fixed chunks.
         shards: The number of optimizer shards, or 0 if each learner runs the whole optimizer.
         atomic: The block changes state that only one rank holds, so a fault undoes all its steps.
         hashed: Whether the learners report a digest of their weights at the end.
@@ -97,6 +99,7 @@ class Block:
     unverified: tuple[str, ...] = ()
     rule: Rule | None = None
     reducers: int = 0
+    chunk_owners: tuple[tuple[int, ...], ...] = ()
     shards: int = 0
     atomic: bool = False
     hashed: bool = True
@@ -122,17 +125,24 @@ class Block:
         """Return the rank that holds an optimizer shard, or a reducer's share of the gradients."""
         return self.aggregators[shard % len(self.aggregators)]
 
-    def summands(self, inputs: Sequence[Contribution]) -> list[Summand]:
-        """Group a step's gradients: by reducer if there are any, otherwise each by itself."""
+    def summands(
+        self, inputs: Sequence[Contribution], replicas: Sequence[Replica] = ()
+    ) -> list[Summand]:
+        """Group a step's gradients: by reducer if there are any, otherwise each by itself.
+
+        With `replicas`, each of these groups of reducers adds up all gradients.
+        """
         if not self.reducers:
             return [Summand(c.name, f"compression/{c.part}", c.ranks[0], [c]) for c in inputs]
-        names = sorted(one.name for one in inputs)
+        names = sorted(contribution.name for contribution in inputs)
         shares: dict[int, list[Contribution]] = defaultdict(list)
-        for one in inputs:
-            shares[names.index(one.name) % self.reducers].append(one)
+        for contribution in inputs:
+            shares[names.index(contribution.name) % self.reducers].append(contribution)
+        groups = [replica.ranks for replica in replicas] or [self.aggregators]
         return [
-            Summand(f"share-{i}", f"compression/{i}", self.owner(i), some)
-            for i, some in sorted(shares.items())
+            Summand(f"share-{i}", f"compression/{i}", ranks[i % len(ranks)], share)
+            for ranks in groups
+            for i, share in sorted(shares.items())
         ]
 
 

@@ -44,6 +44,13 @@ class AllReducePlan:
     left_out: tuple[int, ...] = ()
 
 
+class Replica(NamedTuple):
+    """A group of reducers that computes the whole update."""
+
+    plan: AllReducePlan
+    ranks: tuple[int, ...]  # of the plan's members, in their order
+
+
 @dataclass(frozen=True, kw_only=True)
 class LinkCosts:
     """A latency and bandwidth model of the network.

@@ -1,10 +1,13 @@
-"""What the step engine needs to know about an aggregation rule."""
+"""What the step engine needs to know about an aggregation rule or a `reducer.use` class."""
 
 from __future__ import annotations
 
+import enum
 from dataclasses import dataclass
+from typing import Any, Protocol, runtime_checkable
 
-from workflow.protocols import Rule, Weighing
+from workflow.averaging.strategies import Averaging
+from workflow.protocols import Compression, Rule, Weighing
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -43,3 +46,49 @@ def declared_tolerances(rule: object) -> dict[str, int]:
 def tolerated_faults(rule: object) -> int | None:
     """Return the number of Byzantine gradients that a rule tolerates, if it declares one."""
     return next(iter(declared_tolerances(rule).values()), None)
+
+
+@dataclass(frozen=True, kw_only=True)
+class ReducerSettings:
+    """The `reducer` section of a config, with its plug-ins built."""
+
+    rule: Rule
+    quorum: int
+    count: int
+    averaging: Averaging
+    compression: Compression | None
+
+
+@runtime_checkable
+class SelfDividingReducer(Protocol):
+    """A `reducer.use` class that applies `count`, `averaging` and `compression` by itself.
+
+    One reducer receives the whole gradients, and the others stand by. With compression, `reduce`
+    also receives the residuals as `memory`, by `Summand.key`, and updates them.
+    """
+
+    def for_run(self, settings: ReducerSettings) -> Any:
+        """Return the object whose `reduce` is called. This is a class method."""
+
+
+class Division(enum.Enum):
+    """How several reducers share the work of a step."""
+
+    ANY_CHUNK = enum.auto()  # they hold no state, so those that respond divide the gradients
+    FIXED_CHUNKS = enum.auto()  # each calls a `reducer.use` class, always with the same chunk
+    UNDIVIDED = enum.auto()  # see `SelfDividingReducer`
+
+
+def reduces_by_column(reducer: object) -> bool:
+    """Return whether a `reducer.use` class may be called with a chunk of each gradient.
+
+    It says so with `by_column = True`, which does not extend to a subclass's own `reduce`.
+    """
+    if not isinstance(reducer, type):
+        return False
+    for base in reducer.__mro__:
+        if "by_column" in vars(base):
+            return bool(vars(base)["by_column"])
+        if "reduce" in vars(base):
+            break
+    return False

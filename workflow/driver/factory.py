@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from workflow import plugins
-from workflow.averaging.traits import RuleTraits
+from workflow.averaging.traits import Division, ReducerSettings, RuleTraits
 from workflow.driver.adapters import learner_options
 from workflow.driver.plan import Plan
 from workflow.driver.sources import secondary_reader
@@ -138,7 +138,16 @@ class ActorFactory:
     def reducer(self, name: str) -> tuple[ActorHandle, ActorFuture]:
         plan = self._plan
         use = plan.reducer if self._config.reducer.use else None
-        arguments = {"rule": plan.rule, "quorum": plan.configured_quorum}
+        arguments: dict[str, Any] = {"rule": plan.rule, "quorum": plan.configured_quorum}
+        if plan.division is Division.UNDIVIDED:
+            use = plan.reducer.for_run
+            settings = ReducerSettings(
+                **arguments,
+                count=self._config.reducer.count,
+                averaging=plan.averaging,
+                compression=plan.compression,
+            )
+            arguments = {"settings": settings}
         return self._worker(name, "reducer", use, arguments, plan.reducer_attacks)
 
     def _worker(
@@ -158,6 +167,7 @@ class ActorFactory:
             compression=plan.compression,
             weighing=wanted.count > 1 and RuleTraits.of(plan.rule).weighs,
             plugin=wanted.use is not None,
+            sharded_plugin=plan.division is Division.FIXED_CHUNKS,
             optimizer=plan.optimizer,
             threads=self._config.learners.threads,
             checksums=wanted.copies == 1

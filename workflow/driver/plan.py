@@ -17,6 +17,7 @@ import numpy as np
 from workflow import plugins, ragged
 from workflow.averaging import Averaging, Cheapest, Direct, Grid, Mesh
 from workflow.averaging.plans import LinkCosts
+from workflow.averaging.traits import Division, RuleTraits, SelfDividingReducer
 from workflow.config.loader import Config
 from workflow.config.schema import MAX_REDUCERS
 from workflow.config.section import PlugIn
@@ -24,7 +25,13 @@ from workflow.diagnosis.models import load_classifier
 from workflow.driver.adapters import build_chain, build_optimizer, learner_options
 from workflow.driver.chain_defaults import build_model, check_rollouts, with_chain_defaults
 from workflow.driver.source_schema import SourceSchema, infer_source_schema
-from workflow.driver.topology import InPlaceLearner, check_stages, check_topology, why_reducers
+from workflow.driver.topology import (
+    InPlaceLearner,
+    check_sharded_reducer,
+    check_stages,
+    check_topology,
+    why_reducers,
+)
 from workflow.ensemble.checks import first_member
 from workflow.errors import ConfigError, DataError
 from workflow.ingest import chain as chains
@@ -123,6 +130,15 @@ class Plan:
         return bool(why_reducers(self.config, self.rule))
 
     @property
+    def division(self) -> Division:
+        """How several reducers share the work of a step."""
+        if isinstance(self.reducer, SelfDividingReducer):
+            return Division.UNDIVIDED
+        if self.config.reducer.use and self.config.reducer.count > 1:
+            return Division.FIXED_CHUNKS
+        return Division.ANY_CHUNK
+
+    @property
     def works_in_place(self) -> bool:
         """Whether training bypasses the learner class's `gradient`, `vote` and `apply`."""
         return isinstance(self.learner, InPlaceLearner) and self.learner.works_in_place()
@@ -200,6 +216,8 @@ def _plan(config: Config) -> Plan:
     _check_rule(rule, config.offers)
     averaging = _averaging(config, rule)
     check_topology(config, rule, averaging)
+    reducer = plugins.load(config.reducer.use or _reducer(config), "reducer.use")
+    check_sharded_reducer(config, reducer, rule, averaging)
     return Plan(
         config=config,
         producer=producer,
@@ -224,7 +242,7 @@ def _plan(config: Config) -> Plan:
         evict=_choice(config, "evict"),
         shard=plugins.load(config.replay.use, "replay.use"),
         learner=learner,
-        reducer=plugins.load(config.reducer.use or _reducer(config), "reducer.use"),
+        reducer=reducer,
         boxes=boxes,
         offers=coming.records,
         iterations=coming.iterations,
@@ -290,7 +308,7 @@ def _averaging(config: Config, rule: Rule) -> Averaging:
     """Build the all-reduce schedule and check that it supports the rule."""
     asked, where = config.reducer, "reducer.averaging"
     averaging: Averaging = _named(asked.averaging, AVERAGING, Averaging, where)
-    if asked.count > 1 and not (getattr(rule, "by_column", False) or isinstance(rule, Weighing)):
+    if asked.count > 1 and not (RuleTraits.of(rule).by_column or isinstance(rule, Weighing)):
         raise ConfigError(
             f"reducer.rule: {rule} needs complete gradients, but each of the {asked.count} "
             "reducers sees only a shard. Use one reducer, or a coordinate-wise or distance-based "
@@ -332,12 +350,10 @@ def _compression(config: Config, rule: Rule) -> Compression | None:
 
 def _works_on_sums(rule: Rule) -> bool:
     """Return whether a rule can be computed from partial sums of gradients."""
-    return bool(getattr(rule, "of_sums", False))
+    return RuleTraits.of(rule).of_sums
 
 
 def _reducer(config: Config) -> str:
-    if config.reducer.count > 1:
-        return f"{RULES}.averager:Averager"
     return f"{RULES}.voted:VotedReducer" if config.reducer.votes else f"{RULES}.reducer:Reducer"
 
 

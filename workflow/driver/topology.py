@@ -2,17 +2,16 @@
 
 from __future__ import annotations
 
-import logging
+from collections.abc import Mapping
 from typing import Any, Protocol, runtime_checkable
 
 from workflow import plugins
 from workflow.averaging import Averaging, Cheapest, Direct
-from workflow.averaging.traits import RuleTraits
+from workflow.averaging.traits import RuleTraits, SelfDividingReducer, reduces_by_column
 from workflow.config.loader import Config
 from workflow.errors import ConfigError
 from workflow.protocols import Rule
-
-log = logging.getLogger(__name__)
+from workflow.types import Array, Update
 
 STANDARD_LEARNER = "learners.learner:TorchLearner"
 
@@ -22,6 +21,17 @@ class InPlaceLearner(Protocol):
     """See `TorchLearner.works_in_place`."""
 
     def works_in_place(self) -> bool: ...
+
+
+@runtime_checkable
+class CheckpointedReducer(Protocol):
+    """The methods of a `reducer.use` class; see `learners.reducers.reducer.Reducer`."""
+
+    def reduce(self, step: int, *gradients: Any) -> tuple[Mapping[str, Any], Update]: ...
+
+    def state(self) -> Mapping[str, Array]: ...
+
+    def load_state(self, state: Mapping[str, Array]) -> None: ...
 
 
 def why_reducers(config: Config, rule: Rule) -> str:
@@ -39,13 +49,28 @@ def why_reducers(config: Config, rule: Rule) -> str:
     return next((setting for setting, given in settings.items() if given), "")
 
 
-def why_stepwise(config: Config, averaging: Averaging) -> str:
-    """Return the settings that need the training loop of earlier releases, or ""."""
+def check_sharded_reducer(config: Config, reducer: Any, rule: Rule, averaging: Averaging) -> None:
+    """Raise ConfigError if a `reducer.use` class cannot share its work among several reducers."""
     asked = config.reducer
-    if asked.count > 1 and asked.use is not None:
-        return "reducer.use with reducer.count"
-    scheduled = not isinstance(averaging, Cheapest | Direct)
-    return "reducer.averaging with reducer.replicas" if scheduled and asked.copies > 1 else ""
+    if asked.use is None or asked.count == 1 or isinstance(reducer, SelfDividingReducer):
+        return
+    problem = ""
+    if not (reduces_by_column(reducer) and isinstance(reducer, CheckpointedReducer)):
+        problem = (
+            f"'{asked.use}' does not support that. It needs the methods reduce, state and "
+            "load_state, and `by_column = True` in the class that defines reduce"
+        )
+    elif not RuleTraits.of(rule).by_column:
+        problem = f"the rule {rule} needs whole gradients"
+    elif not isinstance(averaging, Cheapest | Direct):
+        problem = "reducer.averaging would give it partial sums"
+    elif asked.compression is not None:
+        problem = "reducer.compression would give it partial sums"
+    if problem:
+        raise ConfigError(
+            f"reducer.count is {asked.count}, so each reducer calls the reducer.use class with one "
+            f"chunk of every gradient, but {problem}. Remove reducer.count or reducer.use."
+        )
 
 
 def check_stages(config: Config, rule: Rule, learner: object, model: Any, optimizer: Any) -> None:
@@ -80,8 +105,6 @@ def check_stages(config: Config, rule: Rule, learner: object, model: Any, optimi
 def check_topology(config: Config, rule: Rule, averaging: Averaging) -> None:
     """Raise ConfigError if an option would have no effect, or could not be verified."""
     asked, actors = config.reducer, why_reducers(config, rule)
-    if config.cluster.interfaces and (settings := why_stepwise(config, averaging)):
-        log.warning("cluster.interfaces does not apply to the gradients of %s.", settings)
     if asked.attacks and asked.copies == 1:
         if actors:
             raise ConfigError(f"reducer.attacks needs reducer.replicas when used with {actors}.")

@@ -6,11 +6,10 @@ from functools import partial
 
 from workflow import plugins
 from workflow.averaging import Cheapest, Direct
-from workflow.averaging.traits import RuleTraits
+from workflow.averaging.traits import Division, RuleTraits
 from workflow.driver.factory import ActorFactory
 from workflow.driver.plan import Plan, accepts_count
 from workflow.driver.stages import build_pipeline
-from workflow.driver.topology import why_stepwise
 from workflow.protocols import Rule
 from workflow.runtime.dispatcher import DriverContext
 from workflow.state.step_log import StepLog
@@ -40,10 +39,6 @@ def build_trainer(
     config, asked = plan.config, plan.config.reducer
     if config.learners.stages is not None:
         return build_pipeline(driver, plan, feed, inline=actors.inline)
-    if why_stepwise(config, plan.averaging):
-        build = plugins.load("workflow.compat.adapters.training.factory:build_loop", "reducer")
-        trainer: ModelTrainer = build(driver, plan, actors, feed, past)
-        return trainer
     learners = LearnerGroup(
         driver,
         start=actors.learner,
@@ -53,17 +48,20 @@ def build_trainer(
         local=config.cluster.address is None,
         least=_fewest_learners(plan),
     )
-    start = actors.reducer if plan.reducer_ranks else None
-    reducers = ReducerGroup(driver, asked, start=start, carried=_carried_state(driver, plan))
+    reducers = ReducerGroup(
+        driver,
+        asked,
+        start=actors.reducer if plan.reducer_ranks else None,
+        carried=_carried_state(driver, plan),
+        division=plan.division,
+    )
     group = RankGroup(driver, config, learners, reducers)
     rule = RuleTraits.of(plan.rule)
-    # Partial sums cannot be verified, so with votes only trusted reducers exchange them.
-    partial_sums = asked.compression is not None or not isinstance(
-        plan.averaging, Cheapest | Direct
-    )
-    sums = (
-        rule.of_sums and asked.copies == 1 and not asked.use and (partial_sums or not asked.votes)
-    )
+    scheduled = not isinstance(plan.averaging, Cheapest | Direct)
+    partial_sums = scheduled or plan.compression is not None or plan.division is Division.UNDIVIDED
+    # Votes and replicas compare the individual gradients, unless the config asks for partial sums.
+    verified = asked.votes or asked.copies > 1
+    sums = rule.of_sums and not asked.use and (partial_sums or not verified)
 
     def planner(suspects: dict[str, str]) -> DataParallelPlanner:
         votes = None

@@ -9,6 +9,7 @@ from typing import Any
 
 import numpy as np
 
+from workflow.averaging.traits import Division
 from workflow.config.schema import ReducerConfig
 from workflow.digests import digest_of
 from workflow.errors import BillowError, NodeLost, PayloadLost
@@ -30,6 +31,7 @@ class ReducerGroup:
         config: The reducer section of the config.
         start: Starts a reducer, or None if the learners aggregate.
         carried: The state of aggregation.
+        division: How the reducers share the work.
     """
 
     def __init__(
@@ -39,15 +41,17 @@ class ReducerGroup:
         *,
         start: Callable[[str], tuple[ActorHandle, ActorFuture]] | None,
         carried: CarriedState,
+        division: Division = Division.ANY_CHUNK,
     ) -> None:
         self._driver, self._config, self._start, self.carried = driver, config, start, carried
+        self.division = division
         self.wanted = start is not None
         self.nodes: list[ActorHandle] = []
         self.addresses: dict[ActorHandle, str] = {}
         self.step = 0  # for the journal
         self._moved: set[str] = set()
         self._responsive: set[ActorHandle] = set()
-        self._saved: Any = None  # reference to the state of a `reducer.use` class
+        self._saved: dict[int, Any] = {}  # references to a `reducer.use` class's state, by chunk
         count = config.count * config.copies if self.wanted else 0
         for i in range(count):
             self._spawn(f"reducer-{i}" if count > 1 else "reducer")
@@ -58,6 +62,14 @@ class ReducerGroup:
         return sorted(
             self._responsive, key=lambda node: divmod(actor_index(node.name), count)[::-1]
         )
+
+    def chunk_owners(self, nodes: Sequence[ActorHandle]) -> tuple[tuple[int, ...], ...]:
+        """Return the ranks of each fixed chunk's reducers, given all actors by rank."""
+        owners: list[list[int]] = [[] for _ in range(self._config.count)]
+        for rank, node in enumerate(nodes):
+            if node.kind == "reducer":
+                owners[self._chunk_of(node)].append(rank)
+        return tuple(map(tuple, owners))
 
     def lose(self, node: ActorHandle, error: BillowError) -> None:
         if node in self.nodes:
@@ -78,7 +90,10 @@ class ReducerGroup:
         returned = node.name in self._moved
         self._moved.add(node.name)
         no_room = returned and not self._driver.host.exclude(node, whole_host=True).room
-        if no_room and len(self.nodes) > majority(self._config.copies):
+        alike = self.nodes  # the reducers that can do its work
+        if self.division is Division.FIXED_CHUNKS:
+            alike = [other for other in alike if self._chunk_of(other) == self._chunk_of(node)]
+        if no_room and len(alike) > majority(self._config.copies):
             self.exclude(node, why)
         else:
             self.lose(node, NodeLost(why))
@@ -128,28 +143,41 @@ class ReducerGroup:
         return self.carried.state() | calls
 
     def load_state(self, saved: Load) -> None:
-        states = [saved(f"reducer-{i}") or saved("reducer") for i in range(self._config.copies)]
+        count = self._config.count
+        if not self._config.use:
+            self.carried.load_state(saved, self._agreed_state(saved, chunk=0, chunks=1))
+            return
+        self.carried.load_state(saved, {})
+        for chunk in range(count):
+            state = self._agreed_state(saved, chunk=chunk, chunks=count)
+            self._saved[chunk] = self._driver.host.keep(state)
+        for node in self.nodes:
+            self._restore(node)
+
+    def _agreed_state(self, saved: Load, *, chunk: int, chunks: int) -> Mapping[str, Array]:
+        """Return the state that most replicas of a chunk saved, or an empty one."""
+        of_single_reducer = saved("reducer") if chunks == 1 else {}
+        indices = range(chunk, chunks * self._config.copies, chunks)
+        states = [saved(f"reducer-{i}") or of_single_reducer for i in indices]
         digests = [digest_of(state) for state in states]
         most, count = Counter(digests).most_common(1)[0]
-        agreed = states[digests.index(most)] if 2 * count > len(states) else {}
-        self.carried.load_state(saved, {} if self._config.use else agreed)
-        if self._config.use:
-            self._saved = self._driver.host.keep(agreed)
-            for node in self.nodes:
-                self._restore(node)
+        return states[digests.index(most)] if 2 * count > len(states) else {}
 
     # ------------------------------------------------------------ internals
+
+    def _chunk_of(self, node: ActorHandle) -> int:
+        return actor_index(node.name) % self._config.count
 
     def _spawn(self, name: str) -> None:
         assert self._start is not None
         node, call = self._start(name)
         self.nodes.append(node)
         self._driver.inbox.expect(call, partial(self._started, node), partial(self.lose, node))
-        if self._saved is not None:
+        if self._saved:
             self._restore(node)
 
     def _restore(self, node: ActorHandle) -> None:
-        call = self._driver.host.call(node, "load_state", self._saved)
+        call = self._driver.host.call(node, "load_state", self._saved[self._chunk_of(node)])
         self._driver.inbox.expect(call, lambda _: None, on_actor_lost(partial(self.lose, node)))
 
     def _started(self, node: ActorHandle, about: Mapping[str, Any]) -> None:

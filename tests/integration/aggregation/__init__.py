@@ -1,1 +1,1 @@
-"""Integration tests of `workflow.compat.adapters.training.aggregation`."""
+"""Integration tests of runs with reducers."""

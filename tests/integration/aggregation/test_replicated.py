@@ -52,6 +52,23 @@ def test_a_liar_among_sharded_replicas_is_left_out(run_small, reference_run, mor
     assert {e["step"] for e in lied_to.events("reducer/excluded")} == {0}
 
 
+@pytest.mark.parametrize(
+    ("settings", "plans"),
+    [
+        (["reducer.averaging=Ring"], ["ring", "direct"]),
+        (["reducer.averaging=Grid", "reducer.redundancy=3"], ["grid", "direct"]),
+        (["reducer.use=learners.reducers.reducer:Reducer"], ["direct"]),
+    ],
+)
+def test_an_attacker_is_found_whatever_the_replicas_run(run_small, reference_run, settings, plans):
+    common = ("learners.count=4", SHORT)
+    replicas = ("reducer.count=2", "reducer.replicas=3", liars(3))
+    attacked = run_small(*common, *replicas, *settings, inline=True)
+    assert attacked.summary["weights_digest"] == reference_run(*common).summary["weights_digest"]
+    assert set(attacked.summary["suspects"]) == {"reducer-3"}
+    assert [*dict.fromkeys(e["plan"] for e in attacked.events("reduce/group"))] == plans
+
+
 @pytest.mark.slow
 @pytest.mark.usefixtures("ray_session")
 def test_of_three_crews_one_lies_one_loses_a_reducer_and_no_bit_changes(run_small, reference_run):

@@ -1,16 +1,8 @@
-"""Several reducers make the update that one makes, bit for bit, whoever is killed or frozen."""
-
-import signal
+"""Several reducers make the update that one makes, bit for bit, even if one is killed."""
 
 import pytest
 
-from benchmarks.aggregation.averaging import COUNT, Rounds
-from workflow.averaging import Cheapest, Grid
-from workflow.compat.adapters.training.aggregation.link_probe import LinkProbe
 from workflow.errors import ConfigError
-from workflow.runtime.executor import InlineExecutor
-from workflow.runtime.ray_executor import RayExecutor
-from workflow.state.journal import Journal, read_journal
 
 SHORT = "source.producer.last_step=30"
 MESH = "{use: 'workflow.averaging:Mesh', rows: 2, columns: 2}"
@@ -78,21 +70,6 @@ def test_they_check_what_was_voted_for(run_small, reference_run):
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("ray_session")
-def test_a_killed_and_a_frozen_one_cost_no_step_and_no_bit(tmp_path):
-    """On 2 x 2; `Rounds` checks that each update is the exact mean."""
-    host = RayExecutor(address=None, object_store_mb=256, cpus={}, gpus={})
-    with Journal(tmp_path / "journal" / "run.jsonl", source="run") as journal:
-        rounds = Rounds(host, Grid(), journal=journal, values=1000)
-        strikes = [None, (3, signal.SIGKILL), None, (1, signal.SIGSTOP), None]
-        told = [rounds.take(strike=strike) for strike in strikes]
-    host.close()
-    assert all(len(one["used"]) == COUNT for one in told)
-    events = {(e["event"], e["node"]) for e in read_journal(tmp_path)}
-    assert events >= {("reducer/lost", "reducer-3"), ("reducer/late", "reducer-1")}
-
-
-@pytest.mark.slow
-@pytest.mark.usefixtures("ray_session")
 def test_in_a_run_a_killed_one_is_replaced(run_small, reference_run):
     kill = "faults=[{at_step: 5, node: reducer-1}]"
     clean = reference_run(SHORT)
@@ -118,26 +95,6 @@ def test_in_a_run_a_killed_one_is_replaced(run_small, reference_run):
 def test_what_several_reducers_cannot_do_is_refused(run_small, overrides, says):
     with pytest.raises(ConfigError, match=says):
         run_small("reducer.count=4", *overrides, inline=True)
-
-
-def test_links_between_hosts_are_measured(tmp_path):
-    """Real calls; the reducers only say that they were on two hosts."""
-    host, measured = InlineExecutor(), []
-    with Journal(tmp_path / "journal" / "run.jsonl", source="run") as journal:
-        rounds = Rounds(host, Cheapest(), journal=journal, values=10)
-        for place, node in enumerate(rounds.reducers.nodes):
-            node.host = f"host-{place // 2}"
-        LinkProbe(
-            rounds.reducers.driver,
-            rounds.reducers.nodes,
-            measured=measured.append,
-            lose=rounds.reducers.lose,
-        )
-        while not measured:
-            rounds.inbox.turn(0.1)
-    between = {(a, b) for a in range(4) for b in range(4) if a // 2 != b // 2}
-    assert measured[0].slower.keys() == between
-    assert rounds.take()["reason"] == ""
 
 
 def test_offers_to_a_rule_that_compares_them_are_not_compressed(run_small):

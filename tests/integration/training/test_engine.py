@@ -33,7 +33,7 @@ MESH = "reducer.averaging={use: 'workflow.averaging:Mesh', rows: 2, columns: 3}"
 
 @pytest.fixture(scope="module")
 def stepwise(tmp_path_factory):
-    """Run the loop of earlier releases. It compresses only on several reducers."""
+    """Run the released `TrainingLoop`. It compresses only on several reducers."""
 
     @cache
     def run(*settings):
@@ -111,6 +111,8 @@ def test_every_algorithm_runs_in_blocks(peers, shared, own, plan):
         [FOUR, COUNT, SPARSE, SHARDED, "reducer.averaging=Ring"],
         [FOUR, COUNT, NAN, "reducer.averaging=Ring"],
         [FOUR, COUNT, "reducer.replicas=3"],
+        [FOUR, COUNT, NAN, "reducer.replicas=3", "reducer.averaging=Ring"],
+        [*VOTES, "reducer.count=3", "reducer.replicas=3", MESH],
         [FOUR, USE],
         [FOUR, USE, NAN, "reducer.replicas=3"],
         [FOUR, USE, SHARDED],

@@ -6,7 +6,6 @@ tests/chaos/test_lost_machine.py.
 
 import pytest
 
-from tests.support.blocks import use_stepwise_loop
 from workflow.errors import PayloadLost
 from workflow.runtime.executor import InlineExecutor, flatten
 
@@ -41,27 +40,12 @@ class Leaky(InlineExecutor):
         return super().fetch(payload)
 
 
-class Forgetful(Leaky):
-    """Loses what a reducer had left out, too."""
-
-    def call(self, node, method, *arguments, **more):
-        before = len(self._gone)
-        called = super().call(node, method, *arguments, **more)
-        if method == "collect":
-            self._left_out = arguments[-1]
-        if len(self._gone) > before:
-            self._gone.append(self._left_out)
-        return called
-
-
 @pytest.fixture
 def leaky(run_small, monkeypatch):
     """Run the small workflow, and lose something on the way."""
 
-    def run(*overrides, method, number=4, host=Leaky):
-        monkeypatch.setattr("workflow.driver.run.InlineExecutor", host)
-        if method in ("reduce", "collect", "apply", "gradient", "vote"):
-            use_stepwise_loop(monkeypatch)
+    def run(*overrides, method, number=4):
+        monkeypatch.setattr("workflow.driver.run.InlineExecutor", Leaky)
         monkeypatch.setattr(Leaky, "method", method)
         monkeypatch.setattr(Leaky, "number", number)
         finished = run_small(SHORT, *overrides, inline=True)
@@ -73,67 +57,6 @@ def leaky(run_small, monkeypatch):
         return finished
 
     return run
-
-
-@pytest.mark.parametrize(
-    "how",
-    [
-        (),
-        ("reducer.copies=3",),
-        ("reducer.count=2",),
-        ("reducer.count=2", SPARSE),
-        ("reducer.count=2", "reducer.rule=median"),
-        ("reducer.count=2", "reducer.copies=3"),  # the first crew had it, the others had not
-        ("reducer.sends=weights",),
-        ("replay.parts=2", "reducer.redundancy=3"),
-    ],
-)
-def test_an_offer_that_is_lost_is_missing_in_one_step(leaky, how):
-    method = "collect" if "reducer.count=2" in how else "reduce"
-    run = leaky("learners.count=4", *how, method=method)
-    lost = run.events("offer/lost")
-    assert len({(e["learner"], e["step"]) for e in lost}) == 1
-    used = {e["step"]: len(e["used"]) for e in run.events("reduce/update")}
-    whole = max(used.values())
-    assert [step for step, n in used.items() if n < whole] == [lost[0]["step"]]
-
-
-def test_what_a_learner_missed_it_takes_over_from_the_others(leaky, run_small):
-    clean = run_small("learners.count=3", SHORT, inline=True, name="clean")
-    run = leaky("learners.count=3", method="apply", number=12)  # the others have it already
-    assert run.summary["weights_digest"] == clean.summary["weights_digest"]
-    assert len(run.events("learner/join")) == 4
-
-
-def test_an_update_that_nobody_got_is_as_if_there_had_been_none(leaky):
-    run = leaky("learners.count=3", method="apply", number=10)
-    assert len(run.events("update/lost")) == 1
-    assert len(run.events("learner/join")) == 3
-
-
-@pytest.mark.timeout(60)
-def test_an_update_is_made_again_without_what_was_left_out_before(leaky):
-    how = "learners.count=3", "reducer.count=2", SPARSE
-    run = leaky(*how, method="apply", number=10, host=Forgetful)
-    assert len(run.events("update/lost")) == 1
-
-
-@pytest.mark.parametrize("count", [1, 2])
-def test_of_an_update_of_several_reducers_one_copy_is_enough(leaky, run_small, count):
-    clean = run_small("learners.count=3", SHORT, inline=True, name="clean")
-    copies = ("reducer.copies=3", f"reducer.count={count}")
-    run = leaky("learners.count=3", *copies, method="apply", number=10)
-    assert run.summary["weights_digest"] == clean.summary["weights_digest"]
-    assert run.events("update/lost") == []
-    assert len(run.events("learner/join")) == 3
-
-
-@pytest.mark.parametrize("votes", [(), ("replay.parts=3", "reducer.redundancy=3")])
-def test_a_batch_that_is_lost_costs_its_part_of_one_step(leaky, votes):
-    run = leaky("learners.count=3", *votes, method="vote" if votes else "gradient")
-    used = [len(e["used"]) for e in run.events("reduce/update")]
-    assert sorted(set(used)) == [2, 3]
-    assert used.count(2) == 1
 
 
 @pytest.mark.parametrize(

@@ -65,7 +65,6 @@ NAMES: dict[str, str] = {
     "workflow.driver.checkpointer:Keeper": "Checkpointer",
     "workflow.driver.checkpointer:of_batch": "workflow.driver.snapshot:batch_to_arrays",
     "workflow.driver.estimate:Line": "EstimateRow",
-    "workflow.driver.factory:Nodes": "ActorFactory",
     "workflow.driver.recorder_main:archive_of": "archive_path",
     "workflow.driver.recorder_main:journal_of": "journal_path",
     "workflow.driver.recording:InProcesses": "SubprocessRecorders",

@@ -6,6 +6,7 @@ MODULES: dict[str, str] = {
     "learners.peers.on_device": "workflow.compat.adapters.on_device",
     "learners.liars": "learners.testing.byzantine",
     "learners.peers.learner": "workflow.compat.adapters.peer_learner",
+    "learners.reducers.averager": "workflow.compat.adapters.averager",
     "learners.reducers.checked": "learners.reducers.replica",
     "learners.reducers.peers": "learners.testing.averaging",
     "learners.reducers.spacing": "learners.reducers.pairwise",
@@ -40,6 +41,9 @@ NAMES: dict[str, str] = {
     "learners.reducers.angles:products": "gram_matrix",
     "learners.reducers.angles:whole": "symmetrise",
     "learners.reducers.bounds:widest": "max_spread",
+    "learners.reducers.compression:CompressingReducer": (
+        "workflow.compat.adapters.reducers:CompressingReducer"
+    ),
     "learners.reducers.compression:Sparse": "SparseChunk",
     "learners.reducers.compression:cut": "split_chunks",
     "learners.reducers.compression:dense": "to_dense",
@@ -48,6 +52,9 @@ NAMES: dict[str, str] = {
     "learners.reducers.mixing:length_of": "euclidean_norm",
     "learners.reducers.mixing:without_liars": "reduce_tolerance",
     "learners.reducers.nearest:by_score": "rank_by_score",
+    "learners.reducers.optimizer_shard:OptimizerShardReducer": (
+        "workflow.compat.adapters.reducers:OptimizerShardReducer"
+    ),
     "learners.reducers.optimizer_shard:SteppingReducer": "OptimizerShardReducer",
     "learners.reducers.optimizer_shard:cut": "shard_state",
     "learners.reducers.optimizer_shard:joined": "merge_shards",
@@ -61,6 +68,7 @@ NAMES: dict[str, str] = {
     "learners.reducers.reducer:sent_by": "label_by_sender",
     "learners.reducers.reducer:set_aside": "filter_gradients",
     "learners.reducers.replica:CheckedReducer": "ReplicaReducer",
+    "learners.reducers.replica:ReplicaReducer": "workflow.compat.adapters.reducers:ReplicaReducer",
     "learners.reducers.replica:with_digest": "find_by_digest",
     "learners.reducers.rules:addresses_of": "row_addresses",
     "learners.reducers.rules:check_liars": "check_byzantine_count",
@@ -124,6 +132,7 @@ NAMES: dict[str, str] = {
     "workflow.averaging.plans:seconds": "estimate_seconds",
     "workflow.averaging.plans:straight": "direct_hop",
     "workflow.averaging.strategies:quick_round": "greedy_ring_order",
+    "workflow.driver.factory:Nodes": "workflow.compat.adapters.training.factory:StepwiseFactory",
     "workflow.driver.factory:make_reducers": (
         "workflow.compat.adapters.training.factory:make_aggregator"
     ),

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import math
 import time
-from collections import Counter, deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
@@ -120,7 +120,8 @@ class DataParallelPlanner:
         nodes = [*(self._learners.members[name].node for name in names), *self.reducers.ready()]
         if (roles := self._trust.roles(nodes)) is None:
             return None
-        if not self._group.connects(nodes):
+        other_schedule = self._connector.follow_tracing(roles.traced)
+        if other_schedule or not self._group.connects(nodes):
             self._connect(nodes, first)
             return None
         timeout_s, self._early = self._choose_timeout(step_s)
@@ -270,7 +271,10 @@ class DataParallelPlanner:
         parts = sorted((actor_index(name), name) for name in vote.gradients)
         inputs = [Contribution(n, part, block.aggregators, vote.digests[n]) for part, n in parts]
         if self._connector.plan is not None:
-            ranks = {c.name: (s.rank,) for s in block.summands(inputs) for c in s.inputs}
+            ranks: dict[str, tuple[int, ...]] = defaultdict(tuple)
+            for summand in block.summands(inputs, self._connector.replicas):
+                for contribution in summand.inputs:
+                    ranks[contribution.name] += (summand.rank,)
             inputs = [one._replace(ranks=ranks[one.name]) for one in inputs]
         unverified = tuple(sorted(vote.unverified))
         block = replace(

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import logging
 import secrets
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Generator, Sequence
 from dataclasses import dataclass
 from typing import Any
 
 from workflow.averaging.blocks import GradientShape
-from workflow.averaging.plans import AllReducePlan, LinkCosts, direct
+from workflow.averaging.plans import AllReducePlan, LinkCosts, Replica, direct
 from workflow.averaging.schemes import (
     AUTO,
     COLLECTIVE,
@@ -28,10 +28,12 @@ from workflow.errors import ConfigError
 from workflow.runtime.dispatcher import DriverContext
 from workflow.runtime.executor import ActorHandle, actor_index
 from workflow.training.group import Handshake, Request
+from workflow.votes.poll import majority
 
 log = logging.getLogger(__name__)
 
 ALL_TO_ALL = 64  # aggregators up to which the default point-to-point schedule is the direct one
+FLOAT64_BYTES = 8
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -57,6 +59,7 @@ class Connector:
 
     Attributes:
         plan: The current schedule of partial sums, or None for the direct all-reduce.
+        replicas: The groups of reducers that each run such a schedule, with `reducer.replicas`.
         on_device: Whether the current group's gradients stay on the GPUs.
         collective: Whether it takes the mean with torch.distributed's all-reduce.
     """
@@ -74,12 +77,23 @@ class Connector:
         self.on_device = self.collective = False
         self._shape: GradientShape | None = None
         self.plan: AllReducePlan | None = None
+        self.replicas: Sequence[Replica] = ()
+        self._traced = False
 
     @property
     def schedule(self) -> str:
         if self.collective:
             return "collective"
         return "direct" if self.plan is None else self.plan.kind
+
+    def follow_tracing(self, traced: bool) -> bool:
+        """Note whether the next block is traced, and return whether it needs another group.
+
+        Partial sums do not show who falsified them, so replicas use the direct all-reduce then.
+        """
+        changed = traced != self._traced
+        self._traced = traced
+        return changed and self._averaging is not None and self._config.copies > 1
 
     def handshake(
         self,
@@ -96,7 +110,7 @@ class Connector:
             yield from self._check_repeatability(nodes, example)
         places = self.places(survey, range(len(nodes)))
         endpoints = yield Request("listen", [(one, survey.shape) for one in places], alike=True)
-        yield Request("connect", [(endpoints, self.plan)] * len(nodes), alike=True)
+        yield Request("connect", [(endpoints, self.plan, self.replicas)] * len(nodes), alike=True)
         self._connected.add(survey.scheme)
         learners = sum(node.kind == "learner" for node in nodes)
         devices = [one.device for one in survey.offered[:learners]]
@@ -156,7 +170,7 @@ class Connector:
     ) -> tuple[str, dict[str, str]]:
         """Set the schedule. Return the scheme, and the obstacles of the others."""
         mean = self._averaging is not None and among_learners and not self._config.votes
-        self.plan = self._schedule(cells, shape.size, many=False)
+        self._set_schedule(cells, shape.size, first_rank=len(offered) - len(cells), many=False)
         dense = self.plan is None and self._config.sends == "update"
         scheme, rejected = choose(offered, self._wanted, mean=mean, direct=dense)
         if scheme == NCCL and self._nccl_error:
@@ -164,7 +178,7 @@ class Connector:
         sums = GLOO_COLLECTIVE not in rejected
         inline_gpu = self._inline and sums and all(one.gpu for one in offered)
         if len(cells) > ALL_TO_ALL and not (scheme in COLLECTIVE or inline_gpu):
-            self.plan = self._schedule(cells, shape.size, many=True)
+            self._set_schedule(cells, shape.size, first_rank=len(offered) - len(cells), many=True)
             dense = dense and self.plan is None
             scheme, rejected = choose(offered, self._wanted, mean=mean, direct=dense)
         scheme = self._tried = IN_PROCESS if self._inline else scheme
@@ -212,11 +226,40 @@ class Connector:
                 "reducer.tolerance, for example to 1e-4."
             )
 
+    def _set_schedule(self, cells: list[int], size: int, *, first_rank: int, many: bool) -> None:
+        """Plan the sums of `size` values on the aggregators, given their indices in rank order."""
+        if self._config.copies > 1:
+            self.replicas = self._schedule_replicas(cells, size, first_rank)
+            self.plan = self.replicas[0].plan if self.replicas else None
+        else:
+            self.plan = self._schedule(cells, size, many=many)
+
     def _schedule(self, cells: list[int], size: int, *, many: bool) -> AllReducePlan | None:
-        few = isinstance(self._averaging, Cheapest) and not many
-        if self._averaging is not None and not few and len(cells) > 1:
-            how = Grid() if isinstance(self._averaging, Cheapest) else self._averaging
-            plan = how.plan(cells, size=8 * size, links=LinkCosts())
+        """Return the plan for some aggregators, or None for the direct all-reduce."""
+        averaging = self._averaging
+        if averaging is None:
+            return None
+        if many and isinstance(averaging, Cheapest):
+            averaging = Grid()
+        if len(cells) > 1 and not isinstance(averaging, Cheapest):
+            plan = averaging.plan(cells, size=FLOAT64_BYTES * size, links=LinkCosts())
             if plan.kind != "direct" and not plan.left_out:
                 return plan
         return None if self._config.compression is None else direct(cells)
+
+    def _schedule_replicas(self, indices: list[int], size: int, first_rank: int) -> list[Replica]:
+        """Return a plan for each replica's present reducers, or none for the direct all-reduce."""
+        ranks: dict[int, dict[int, int]] = defaultdict(dict)  # by replica and cell
+        for rank, index in enumerate(indices, first_rank):
+            replica, cell = divmod(index, self._config.count)
+            ranks[replica][cell] = rank
+        if self._traced or len(ranks) < majority(self._config.copies):
+            return []
+        replicas = []
+        for by_cell in ranks.values():
+            cells = sorted(by_cell)
+            plan = self._schedule(cells, size, many=False) or direct(cells)
+            replicas.append(Replica(plan, tuple(by_cell[cell] for cell in plan.members)))
+        # The first one names the schedule in the journal.
+        replicas.sort(key=lambda replica: replica.plan.kind == "direct")
+        return [] if replicas[0].plan.kind == "direct" else replicas

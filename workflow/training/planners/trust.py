@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from workflow.averaging.blocks import Block, ClaimKind, Contribution, FaultKind
-from workflow.averaging.traits import RuleTraits
+from workflow.averaging.traits import Division, RuleTraits
 from workflow.errors import QuorumError
 from workflow.runtime.dispatcher import DriverContext
 from workflow.runtime.executor import ActorHandle
@@ -34,6 +34,7 @@ class Roles(NamedTuple):
     replicas: int
     traced: bool
     disputes: tuple[tuple[int, int], ...]
+    chunk_owners: tuple[tuple[int, ...], ...] = ()
 
 
 class Trust:
@@ -95,10 +96,7 @@ class Trust:
         inside = [(a, b) for a, b in self._disputes() if a in nodes and b in nodes]
         disputes = tuple((nodes.index(a), nodes.index(b)) for a, b in inside)
         if self._reducers.wanted:
-            ranks = tuple(rank for rank, node in enumerate(nodes) if node.kind == "reducer")
-            if len(ranks) < majority(self._copies):
-                return None
-            return Roles(ranks, min(self._copies, len(ranks)), traced, ())
+            return self._roles_of_reducers(nodes, traced)
         trusted, faults = set(self._undisputed(nodes)), self._faults_among_undisputed()
         ranks = tuple(rank for rank, node in enumerate(nodes) if node in trusted)
         if len(ranks) <= faults:
@@ -107,6 +105,17 @@ class Trust:
             return Roles((*range(len(nodes)),), len(nodes), traced, ())  # each relies on itself
         replicas = 2 * faults + 1 if traced else faults + 1  # enough to outvote, or to notice
         return Roles(ranks, min(replicas, len(ranks)), traced, disputes)
+
+    def _roles_of_reducers(self, nodes: Sequence[ActorHandle], traced: bool) -> Roles | None:
+        division = self._reducers.division
+        ranks = tuple(rank for rank, node in enumerate(nodes) if node.kind == "reducer")
+        if division is Division.UNDIVIDED:
+            ranks = ranks[: self._copies]
+        owners = self._reducers.chunk_owners(nodes) if division is Division.FIXED_CHUNKS else ()
+        fewest = min(map(len, owners), default=len(ranks))
+        if fewest < majority(self._copies):
+            return None
+        return Roles(ranks, min(self._copies, len(ranks)), traced, (), owners)
 
     def finished_steps(self, counts: Sequence[int]) -> int:
         """Return how many steps an honest learner has finished, given what each reports."""

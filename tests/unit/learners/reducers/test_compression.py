@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-
 from learners.reducers.averager import Averager
+
 from learners.reducers.compression import HardThreshold, split_chunks, sum_chunks, to_dense
 from workflow.errors import ConfigError
 from workflow.types import Gradient

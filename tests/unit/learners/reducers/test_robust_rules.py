@@ -6,6 +6,7 @@ from itertools import combinations
 
 import numpy as np
 import pytest
+from learners.reducers.averager import Averager
 
 from learners.reducers import (
     AdaptiveClipping,
@@ -23,7 +24,6 @@ from learners.reducers import (
     mean,
     median,
 )
-from learners.reducers.averager import Averager
 from learners.reducers.pairwise import squared_distances
 from workflow.errors import ConfigError, DataError
 

@@ -1,5 +1,5 @@
-"""The training loop of earlier releases, in which the driver coordinates every step.
+"""The released classes with which a program assembles its own training loop.
 
-It keeps their classes importable; see workflow/compat/. Only the settings named by
-`workflow.driver.topology.why_stepwise` still run it.
+They give the same updates as before, but wait for each actor that they call. The steps are counted,
+journalled and repeated by `StepEngine`.
 """

@@ -1,4 +1,4 @@
-"""Build the reducers and the training loop of earlier releases."""
+"""Start the reducers of earlier releases, and build their aggregator."""
 
 from __future__ import annotations
 
@@ -6,29 +6,26 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from workflow import plugins
+from workflow.averaging.traits import RuleTraits
+from workflow.compat.adapters.averager import Averager
+from workflow.compat.adapters.reducers import (
+    CompressingReducer,
+    OptimizerShardReducer,
+    ReplicaReducer,
+)
 from workflow.compat.adapters.training.aggregation.base import Aggregator, SingleAggregator
 from workflow.compat.adapters.training.aggregation.replicated import (
     ReplicaGroupAggregator,
     ReplicatedAggregator,
 )
 from workflow.compat.adapters.training.aggregation.sharded import ShardedAggregator
-from workflow.compat.adapters.training.learner_group import UpdatedLearnerGroup
-from workflow.compat.adapters.training.loop import TrainingLoop
 from workflow.compat.adapters.training.sharded_optimizer import ShardedOptimizer
 from workflow.driver.factory import ActorFactory
 from workflow.driver.plan import Plan
-from workflow.driver.training import make_coordinator
 from workflow.protocols import Weighing
 from workflow.runtime.dispatcher import DriverContext
 from workflow.runtime.executor import ActorFuture, ActorHandle, actor_index
-from workflow.state.step_log import StepLog
-from workflow.training.batch_scheduler import BatchScheduler
 from workflow.training.learner_group import LearnerGroup
-
-CHECKED = "learners.reducers.replica:ReplicaReducer"
-COMPRESSING = "learners.reducers.compression:CompressingReducer"
-STEPPING = "learners.reducers.optimizer_shard:OptimizerShardReducer"
 
 
 class StepwiseFactory(ActorFactory):
@@ -46,24 +43,26 @@ class StepwiseFactory(ActorFactory):
                 "optimizer": self._plan.optimizer,
                 "threads": self._config.learners.threads,
             }
-            kind = plugins.load(STEPPING, "reducer.sends")
+            kind = OptimizerShardReducer
         return kind, arguments
 
     def _reducer(self, name: str) -> tuple[Callable[..., Any], dict[str, Any]]:
         """Return a reducer's class and constructor arguments."""
         plan, wanted = self._plan, self._config.reducer
+        kind = plan.reducer
         arguments = {"rule": plan.rule, "quorum": plan.configured_quorum}
         if wanted.count > 1:
-            sums = getattr(plan.rule, "of_sums", False)
+            kind = plan.reducer if wanted.use else Averager
+            sums = RuleTraits.of(plan.rule).of_sums
             arguments = {"rule": None if sums else plan.rule, "compression": plan.compression}
         elif plan.compression is not None:
             arguments["compression"] = plan.compression
-            return plugins.load(COMPRESSING, "reducer.compression"), arguments
+            return CompressingReducer, arguments
         if wanted.copies > 1:
             attack = plan.reducer_attacks.get(actor_index(name))
-            arguments |= {"use": plan.reducer, "attack": attack}
-            return plugins.load(CHECKED, "reducer.replicas"), arguments
-        return plan.reducer, arguments
+            arguments |= {"use": kind, "attack": attack}
+            return ReplicaReducer, arguments
+        return kind, arguments
 
 
 def make_aggregator(
@@ -87,46 +86,10 @@ def make_aggregator(
             count=wanted.count,
             averaging=plan.averaging,
             compressed=plan.compression is not None,
-            sums=getattr(plan.rule, "of_sums", False),
+            sums=RuleTraits.of(plan.rule).of_sums,
             compares=isinstance(plan.rule, Weighing),
             quorum=plan.configured_quorum,
         )
         crews = [crew(first=i * wanted.count) for i in range(wanted.copies)]
         reducers = ReplicaGroupAggregator(driver, crews) if wanted.copies > 1 else crews[0]
     return ShardedOptimizer(driver, reducers, team) if wanted.sends == "weights" else reducers
-
-
-def build_loop(
-    driver: DriverContext,
-    plan: Plan,
-    actors: ActorFactory,
-    feed: BatchScheduler,
-    past: StepLog | None,
-) -> TrainingLoop:
-    """Start the learners and reducers of a run, and return their training loop."""
-    config = plan.config
-    learners = UpdatedLearnerGroup(
-        driver,
-        start=actors.learner,
-        names=[f"learner-{i}" for i in range(config.learners.count)],
-        silent_s=config.learners.silent_s,
-        compare_weights=not config.reducer.votes,
-    )
-    start = StepwiseFactory(driver.host, plan, actors.make_reader).reducer
-    reducers = make_aggregator(plan, driver, start, learners)
-    voting = partial(make_coordinator, driver, plan, learners, reducers.compare)
-    return TrainingLoop(
-        driver,
-        feed=feed,
-        team=learners,
-        reducers=reducers,
-        quorum=plan.quorum,
-        deadline_s=config.reducer.deadline_s,
-        max_skipped=config.reducer.max_skipped,
-        stand_in=plan.stand_in,
-        past=past,
-        rotate=bool(plan.attacks) or not plan.stand_in,
-        mean=plan.mean,
-        store_bytes=config.cluster.object_store_mb * 2**20,
-        voting=voting if config.reducer.votes else None,
-    )

@@ -1,11 +1,8 @@
-"""The aggregator interface, its single-reducer implementation and shared helpers.
-
-Gradients outlive the learners and the reducer, so they can be resubmitted if the reducer dies. For
-multiple reducers, see `sharded` and `replicated`.
-"""
+"""The aggregator interface, the adapter that implements it, and the released helpers."""
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -13,11 +10,13 @@ from typing import Any, Protocol
 
 import numpy as np
 
-from workflow.errors import BillowError, PayloadLost
-from workflow.runtime.dispatcher import DriverContext, on_actor_lost
+from workflow.errors import BillowError, NodeLost, PayloadLost
+from workflow.runtime.dispatcher import STARTUP_S, DriverContext, on_actor_lost
 from workflow.runtime.executor import ActorFuture, ActorHandle, Executor, RefList, object_exists
 from workflow.training.learner_group import WeightShards as WeightShards
-from workflow.types import Array
+from workflow.types import Array, Update
+
+Start = Callable[[str], tuple[ActorHandle, ActorFuture]]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -110,55 +109,84 @@ class Aggregator(Protocol):
         ...
 
 
-class SingleAggregator(Aggregator):
-    """Sends all gradients to one reducer, so that the rule sees them together."""
+class ActorAggregator(Aggregator):
+    """Starts named reducers, waits for the update of the first, and replaces those that fail."""
 
-    def __init__(
-        self, driver: DriverContext, *, start: Callable[[str], tuple[ActorHandle, ActorFuture]]
-    ) -> None:
-        self.driver, self._start = driver, start
+    def __init__(self, driver: DriverContext, start: Start, names: Sequence[str]) -> None:
+        self.driver = driver
+        self._start = start
         self._step = 0
-        self.nodes = [start_reducer(driver, start, "reducer", self.lose)]
+        self.nodes = [start_reducer(driver, start, name, self.lose) for name in names]
 
     def reduce(self, offered: StepGradients) -> None:
         self._step = offered.step
-        call = request_reduce(self.driver, self.nodes[0], offered)
-        self.driver.inbox.expect(
-            call,
-            lambda receipt: offered.decided(receipt, call.payloads[0]),
-            partial(self._not_reduced, offered, call.node),
-            within_s=self.driver.patience_s,
-        )
+        while True:
+            offered = drop_lost_gradients(self.driver, offered, PayloadLost("its machine is gone"))
+            try:
+                metadata, update = self._aggregate(offered)
+            except NodeLost:  # the reducer has been replaced
+                continue
+            offered.decided(metadata, self.driver.host.keep(update))
+            return
 
-    def _not_reduced(self, offered: StepGradients, node: ActorHandle, error: BillowError) -> None:
-        left = drop_lost_gradients(self.driver, offered, error)
-        if left is offered:
-            self.lose(node, error)
-        self.reduce(left)
+    def _aggregate(self, offered: StepGradients) -> tuple[Mapping[str, Any], Update]:
+        call = request_reduce(self.driver, self.nodes[0], offered)
+        return wait_for(self.driver, call, self.lose), self.driver.host.fetch(call.payloads[0])
 
     def lose(self, node: ActorHandle, error: BillowError) -> None:
         if node in self.nodes:
             remove_lost_reducer(self.driver, node, error, step=self._step)
-            self.nodes[0] = start_reducer(self.driver, self._start, node.name, self.lose)
+            replacement = start_reducer(self.driver, self._start, node.name, self.lose)
+            self.nodes[self.nodes.index(node)] = replacement
 
     def watch(self) -> None:
-        """Do nothing: the dispatcher enforces the call's timeout."""
+        """Do nothing: `reduce` enforces the timeouts."""
+
+    def drop(self) -> None:
+        """Do nothing: no step is in progress outside `reduce`."""
+
+    def close(self) -> None:
+        """Kill all reducers without replacing them."""
+        while self.nodes:
+            self.driver.host.kill(self.nodes.pop())
 
     def state(self) -> dict[str, Any]:
-        return {"reducer": self.driver.host.call(self.nodes[0], "state").receipt}
+        return {node.name: self.driver.host.call(node, "state").receipt for node in self.nodes}
 
     def load_state(self, saved: Callable[[str], Mapping[str, Array]]) -> None:
-        self._load(self.driver.host.keep(saved("reducer")))
+        for node in self.nodes:
+            state = self.driver.host.keep(saved(node.name))
+            call = self.driver.host.call(node, "load_state", state)
+            self.driver.inbox.expect(call, lambda _: None, on_actor_lost(partial(self.lose, node)))
 
-    def _load(self, memory: Any) -> None:
-        node = self.nodes[0]
 
-        def again(error: BillowError) -> None:
-            self.lose(node, error)
-            self._load(memory)
+class SingleAggregator(ActorAggregator):
+    """Sends all gradients to one reducer, so that the rule sees them together."""
 
-        call = self.driver.host.call(node, "load_state", memory)
-        self.driver.inbox.expect(call, lambda _: None, on_actor_lost(again))
+    def __init__(self, driver: DriverContext, *, start: Start) -> None:
+        super().__init__(driver, start, ["reducer"])
+
+
+def wait_for(
+    driver: DriverContext, call: ActorFuture, lose: Callable[[ActorHandle, BillowError], None]
+) -> Any:
+    """Return the result of a call.
+
+    Raises:
+        NodeLost: The actor is dead or silent, and has been passed to `lose`.
+        PayloadLost: An argument of the call was lost.
+    """
+    limit_s = driver.patience_s + (STARTUP_S if call.node.host is None else 0.0)
+    until = time.monotonic() + limit_s
+    try:
+        while not driver.host.wait([call], 1.0):
+            if time.monotonic() > until:
+                raise NodeLost(f"{call.node.name}: killed after no response for {limit_s:g} s")
+        return driver.host.result(call)
+    except NodeLost as error:
+        if not isinstance(error, PayloadLost):
+            lose(call.node, error)
+        raise
 
 
 def drop_lost_gradients(
@@ -193,13 +221,14 @@ def exclude_gradients(offered: StepGradients, names: Sequence[str]) -> StepGradi
 def request_reduce(driver: DriverContext, node: ActorHandle, offered: StepGradients) -> ActorFuture:
     """Ask one reducer to aggregate all gradients."""
     names, expected = sorted(offered.payloads), offered.expected
-    told = expected, offered.unverified if isinstance(expected, Mapping) else names
+    about = offered.unverified if isinstance(expected, Mapping) else names
     return driver.host.call(
         node,
         "reduce",
         offered.step,
         RefList([offered.payloads[n] for n in names]),
-        *told,
+        expected,
+        about,
         payloads=1,
     )
 

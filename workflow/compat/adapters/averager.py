@@ -1,9 +1,7 @@
-"""The reducer actor for sharded aggregation.
+"""The released reducer actor for sharded aggregation.
 
-Each reducer sums its own gradients and chunks from other reducers, as scheduled by an all-reduce
-plan. Sums are computed and sent in float64. They are exact while a coordinate's values are within a
-factor of a million of each other, so the update is then independent of the summation order and the
-number of reducers.
+`aggregate_in_shards` calls its methods. A run whose `reducer.use` is this class, or a subclass,
+does that on one reducer.
 """
 
 from __future__ import annotations
@@ -14,14 +12,17 @@ from typing import Any, cast
 
 import numpy as np
 
-from learners.reducers import compression, median
+from learners.reducers import median
 from learners.reducers.bounds import guarantee
-from learners.reducers.compression import SparseChunk, split_chunks, to_dense
+from learners.reducers.compression import SparseChunk, add_chunks, split_chunks, to_dense
 from learners.reducers.mixing import reduce_tolerance
 from learners.reducers.pairwise import centred_gram, distances_from_gram, squared_distances
 from learners.reducers.reducer import count_unusable, filter_gradients, label_by_sender
 from learners.reducers.rules import protect_statistics, weighted_sum
 from learners.reducers.voted import distances, find_forged
+from workflow.averaging.traits import ReducerSettings, RuleTraits
+from workflow.compat.adapters.training.aggregation.base import StepGradients
+from workflow.compat.adapters.training.aggregation.sharded import Sharding, aggregate_in_shards
 from workflow.protocols import Compression, Rule, Weighing
 from workflow.types import Array, Gradient, Update
 
@@ -38,6 +39,23 @@ class Averager:
 
     def __init__(self, *, rule: Rule | None = None, compression: Compression | None = None) -> None:
         self._rule, self._compression = rule, compression
+
+    @classmethod
+    def for_run(cls, settings: ReducerSettings) -> UndividedAverager:
+        """Implement `SelfDividingReducer`."""
+        traits = RuleTraits.of(settings.rule)
+        rule = None if traits.of_sums else settings.rule
+        averagers = [
+            cls(rule=rule, compression=settings.compression) for _ in range(settings.count)
+        ]
+        sharding = Sharding(
+            averaging=settings.averaging,
+            quorum=settings.quorum,
+            compressed=settings.compression is not None,
+            sums=traits.of_sums,
+            compares=traits.weighs,
+        )
+        return UndividedAverager(averagers, sharding)
 
     def collect(
         self,
@@ -103,11 +121,7 @@ class Averager:
     def add(self, values: Sequence[Any]) -> tuple[Mapping[str, Any], Any]:
         """Sum corresponding chunks in the given order; return (metadata, sum)."""
         begin = time.perf_counter()
-        if isinstance(values[0], SparseChunk):
-            return {"busy_s": time.perf_counter() - begin}, compression.sum_chunks(values)
-        total = np.array(values[0])
-        for value in values[1:]:
-            total += value
+        total = add_chunks(values)
         return {"busy_s": time.perf_counter() - begin}, total
 
     def probe(self, size: int) -> tuple[None, Array]:
@@ -217,3 +231,34 @@ class Averager:
             rule = reduce_tolerance(self._rule, about["out"])
             receipt["guarantee"] = guarantee(rule, np.sum(apart, axis=0))
         return {**receipt, "busy_s": time.perf_counter() - begin}, update
+
+
+class UndividedAverager:
+    """A `reducer.use` instance that does the work of several `Averager`s in one process."""
+
+    def __init__(self, averagers: Sequence[Averager], sharding: Sharding) -> None:
+        self._averagers = averagers
+        self._sharding = sharding
+
+    def reduce(
+        self,
+        step: int,
+        gradients: Sequence[Gradient],
+        expected: Sequence[str] | Mapping[str, str],
+        senders: Sequence[str] = (),
+        *,
+        memory: dict[str, Any] | None = None,
+    ) -> tuple[Mapping[str, Any], Update]:
+        """Aggregate a step's gradients, which bear their senders' names."""
+        by_name = {gradient.learner: gradient for gradient in gradients}
+        offered = StepGradients(
+            step=step, payloads=by_name, expected=expected, decided=lambda *result: None
+        )
+        memory = {} if memory is None else memory
+        return aggregate_in_shards(self._averagers, offered, self._sharding, memory)
+
+    def state(self) -> Mapping[str, Array]:
+        return {}
+
+    def load_state(self, state: Mapping[str, Array]) -> None:
+        """Do nothing: the run keeps the residuals of compression."""

@@ -1,1 +1,0 @@
-"""Unit tests of `workflow.compat.adapters.training.aggregation`."""
