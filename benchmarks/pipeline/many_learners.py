@@ -53,7 +53,7 @@ class SimulatedLearner:
         self._rank, self._size = group.rank, group.size
         return ""
 
-    def connect(self, endpoints: object, plan: object) -> None:
+    def connect(self, endpoints: object, *schedule: object) -> None:
         """Do nothing: no gradient is exchanged."""
 
     def train(self, block: Block, batches: Sequence[Any], *carried: object) -> BlockReport:
