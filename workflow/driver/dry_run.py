@@ -7,8 +7,9 @@ import itertools
 import math
 import os
 from collections.abc import Generator, Iterator, Mapping, Sequence
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, replace
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -20,9 +21,9 @@ from workflow.driver.stages import describe_split
 from workflow.errors import ConfigError, DataError
 from workflow.ingest import chain as chains
 from workflow.ingest.cursor import transferred_bytes
-from workflow.ingest.tiles import tiled
+from workflow.ingest.offline import Selection, read_iterations
 from workflow.loggers.processes import check_loggers
-from workflow.protocols import Arrival
+from workflow.protocols import Producer
 from workflow.recipes import RawRows
 from workflow.streams.generator import is_generator
 from workflow.types import Array, Batch, Box, Dropped, Frame, Hosting, Sample, Update
@@ -30,6 +31,7 @@ from workflow.utils.tracebacks import describe_error
 
 VISIBLE_GPUS = "CUDA_VISIBLE_DEVICES"
 ITERATIONS = 8  # tried beyond the chain's history
+MAX_BOXES = 8  # read from each of them
 ROWS = 2  # unless batches have fewer; the fewest that batch normalisation accepts
 MAX_SOLVER_BYTES = 2**28  # iteration size times solver steps until the first sample
 MAX_RANDOM_VALUES = 2**16  # in a random sample; larger models may be too slow for a CPU
@@ -139,44 +141,53 @@ def _obstacle(plan: Plan) -> str:
 
 
 def _iterations(plan: Plan) -> Generator[Sequence[Frame | Dropped]]:
-    source, chain = plan.config.source, plan.chain
-    if plan.producer is not None:
-        for frames in plan.producer.iterations(plan.config.seed, hosting=Hosting.INLINE):
-            if plan.offers is None:
-                chains.check(chain, plan.producer.offers())
-            read = tuple(f"{r}/" for r in chains.offered_records(chain, plan.producer.offers()))
-            if source.tiles:  # a reader cuts the tiles
-                stream = streams.MemoryStream(name=source.name, series=plan.producer.series())
-                stream.put(frames)
-                if (arrival := stream.reader().poll()) is not None:
-                    yield _read(plan, arrival)
-                continue
-            yield [
-                replace(
-                    f, arrays={n: a.copy() for n, a in f.arrays.items() if f"{n}/".startswith(read)}
-                )
-                for f in frames
-            ]
-        return
+    """Return the frames of each iteration, as a run's transforms would receive them."""
+    draw = chains.draw_ranges(plan.chain, seed=plan.config.seed)
+    selection = Selection(plan.chain, plan.config.source.tiles, max_boxes=MAX_BOXES, draw=draw)
+    if plan.producer is None:
+        return _recorded(plan, selection)
+    return _produced(plan, plan.producer, selection)
+
+
+def _recorded(plan: Plan, selection: Selection) -> Generator[Sequence[Frame | Dropped]]:
+    source = plan.config.source
     assert source.contact is not None
-    reader = streams.open_reader(
-        source.stream.engine, source.contact, name=source.name, follow=False, layout=source.layout
+    iterations = read_iterations(
+        [Path(source.contact)],
+        selection,
+        name=source.name,
+        layout=source.layout,
+        engine=source.stream.engine,
     )
-    with closing(reader):
-        try:
-            while (found := reader.poll()) is not None:
-                yield _read(plan, found)
-                found.release()
-        except DataError:  # a run skips unreadable iterations
-            return
+    with closing(iterations), suppress(DataError):  # a run skips unreadable iterations
+        for iteration in iterations:
+            if iteration is None:
+                return
+            yield iteration.frames
 
 
-def _read(plan: Plan, found: Arrival) -> Sequence[Frame | Dropped]:
-    arrival, chain = tiled(found, plan.config.source.tiles), plan.chain
-    boxes = [box for box in arrival.boxes if chains.selects_box(chain, box)]
-    records = chains.offered_records(chain, arrival.offers())
-    draw = chains.draw_ranges(chain, seed=plan.config.seed)
-    return arrival.read(boxes[:ITERATIONS], records, draw)
+def _produced(
+    plan: Plan, producer: Producer, selection: Selection
+) -> Generator[Sequence[Frame | Dropped]]:
+    for frames in producer.iterations(plan.config.seed, hosting=Hosting.INLINE):
+        if plan.offers is None:
+            chains.check(plan.chain, producer.offers())
+        if not selection.tiles:
+            records = chains.offered_records(plan.chain, producer.offers())
+            yield [_copy_records(frame, records) for frame in frames]
+            continue
+        # Only a reader can cut tiles.
+        stream = streams.MemoryStream(name=plan.config.source.name, series=producer.series())
+        stream.put(frames)
+        arrival = stream.reader().poll()
+        if arrival is not None:
+            yield selection.copy(arrival).frames
+
+
+def _copy_records(frame: Frame, records: Sequence[str]) -> Frame:
+    prefixes = tuple(f"{record}/" for record in records)
+    arrays = {name: a.copy() for name, a in frame.arrays.items() if f"{name}/".startswith(prefixes)}
+    return replace(frame, arrays=arrays)
 
 
 def _first_sample(plan: Plan, sizes: Sizes) -> Sample | str:

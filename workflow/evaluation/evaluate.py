@@ -9,25 +9,21 @@ by dotted path like a plug-in.
 from __future__ import annotations
 
 import importlib.util
-import logging
-import re
-import time
+import itertools
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
 
 from workflow import plugins, ragged, streams
 from workflow.config.loader import Config, read_config
 from workflow.driver.adapters import build_chain
-from workflow.errors import ConfigError, DataError, IterationSkipped
+from workflow.errors import ConfigError, DataError
 from workflow.evaluation.checkpoint_samples import held_out_samples, replay_samples
 from workflow.evaluation.evaluate_fields import evaluate_fields, predicts_fields
 from workflow.evaluation.simulations import group_series, is_config, simulated
 from workflow.ingest import chain as chains
-from workflow.ingest.tiles import Tiles, tiled
-from workflow.ingest.transform_actor import merge_iteration
-from workflow.protocols import Arrival, Transform
+from workflow.ingest.offline import Selection, find_generations, find_recordings, read_frames
+from workflow.protocols import Transform
 from workflow.state.checkpoint import (
     best_or_all,
     inference_weights,
@@ -35,16 +31,15 @@ from workflow.state.checkpoint import (
     read_metadata,
     read_newest_valid,
 )
-from workflow.streams.copier import POLL_S
 from workflow.streams.layouts.spec import SourceLayout
-from workflow.streams.series_files import detect_engine, series_exists
-from workflow.streams.status import OVER
 from workflow.types import Dropped, Frame, Sample
 from workflow.utils.files import check_new_path, dated_path
 from workflow.utils.install import install_command
 from workflow.utils.progress import Progress
 
-JUDGEMENT = "learners.evaluation.evaluator:Evaluation"
+EVALUATION = "learners.evaluation.evaluator:Evaluation"
+TEST = "test"  # prefix of the stream names of --on
+TRAINING = "training"  # and of --trained-on
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -86,25 +81,6 @@ def find_trained_run(path: Path) -> TrainedRun:
 # ---------------------------------------------------------------- data
 
 
-def find_recordings(path: Path) -> list[list[Path]]:
-    """Return the series at a path, as [main stream, *secondary streams] per restart generation."""
-    if not (path / "journal").is_dir():
-        if not series_exists(path, detect_engine(path)):
-            raise ConfigError(
-                f"{path}: there is no such recording. Pass an archive from `billow record`, an "
-                "openPMD series, or the folder of a run that recorded its stream."
-            )
-        return [[path]]
-    there = sorted((path / "recording").glob("*.zarr"))
-    kept = [file for file in there if re.fullmatch(r"epoch-\d+", file.stem)]
-    if not kept:
-        raise ConfigError(
-            f"{path}: this run did not record its stream. Run it with source.record=true, or "
-            "generate data with `billow simulate CONFIG --out new.bp5 seed=...`."
-        )
-    return [[one, *sorted(one.parent.glob(f"{one.stem}-*.zarr"))] for one in kept]
-
-
 def find_simulations(
     paths: Sequence[Path], chain: Sequence[Transform], layout: SourceLayout | None
 ) -> list[list[Path]]:
@@ -113,90 +89,38 @@ def find_simulations(
     def records(path: Path) -> set[str] | None:
         if len(paths) == 1 or is_config(path):
             return None
-        series = [streams.describe(one, layout=layout) for one in find_recordings(path)[0]]
-        offers = {record for one in series for record in (*one.offers, *one.occasional)}
-        return set(chains.offered_records(chain, offers))
+        available: set[str] = set()
+        for series in find_recordings(path)[0]:
+            info = streams.describe(series, layout=layout)
+            available.update(info.offers, info.occasional)
+        return set(chains.offered_records(chain, available))
 
     return group_series(paths, [*map(records, paths)])
 
 
 def _read_all(
-    paths: Sequence[Path], trained: TrainedRun
+    paths: Sequence[Path], trained: TrainedRun, name: str
 ) -> Iterator[tuple[Path, Iterator[Frame | Dropped]]]:
-    """Yield the frames of each simulation, and of each restart of a recorded one."""
-    chain, source = trained.chain, trained.config.source
-    for first, *others in find_simulations(paths, chain, source.layout):
-        if is_config(first):
-            yield first, _simulate(first, trained)
-            continue
-        for one in find_recordings(first):
-            yield first, read_frames([*one, *others], chain, source.tiles, source.layout)
+    """Yield the frames of each simulation, and of each restart of a recorded one.
 
-
-def _simulate(path: Path, trained: TrainedRun) -> Iterator[Frame | Dropped]:
+    Their streams are named "<name>-0", "<name>-1" and so on, so each has its own random draws.
+    """
     chain = trained.chain
-    for arrival in simulated(path, trained.config):
-        yield from _read(arrival, chain, trained.config.source.tiles)[1]
+    source = trained.config.source
+    names = (f"{name}-{index}" for index in itertools.count())
+    for simulation in find_simulations(paths, chain, source.layout):
+        first = simulation[0]
+        if is_config(first):
+            yield first, _simulate(first, trained, next(names))
+            continue
+        for series in find_generations(simulation):
+            yield first, read_frames(series, chain, source.tiles, source.layout, name=next(names))
 
 
-def read_frames(
-    paths: Sequence[Path],
-    chain: Sequence[Transform],
-    tiles: Tiles | None = None,
-    layout: SourceLayout | None = None,
-) -> Iterator[Frame | Dropped]:
-    """Yield the frames of the first series, joined by iteration with the other series."""
-    readers = [
-        streams.open_reader(
-            detect_engine(p), p, name=p.stem, follow=False, layout=None if i else layout
-        )
-        for i, p in enumerate(paths)
-    ]
-    try:
-        unread = [set(streams.describe(path, detect_engine(path)).iterations) for path in paths[1:]]
-        ahead: list[dict[int, list[Frame | Dropped]]] = [{} for _ in unread]
-        needed = set(streams.describe(paths[0], layout=layout).iterations if unread else ())
-        while (main := _next(readers[0], chain, tiles)) is not None:
-            for reader, left, kept in zip(readers[1:], unread, ahead, strict=True):
-                while main[0] in left and (more := _next(reader, chain, tiles)):
-                    left.discard(more[0])
-                    if more[0] in needed:
-                        kept[more[0]] = more[1]
-            there = [frame for kept in ahead for frame in kept.pop(main[0], ())]
-            yield from merge_iteration(main[1], there)
-    finally:
-        for reader in readers:
-            reader.close()
-
-
-def _poll(reader: Any) -> Any:
-    try:
-        return reader.poll()
-    except IterationSkipped as e:
-        logging.getLogger(__name__).warning("Skipping an iteration: %s", e)
-        return None
-
-
-def _next(
-    reader: Any, chain: Sequence[Transform], tiles: Tiles | None
-) -> tuple[int, list[Frame | Dropped]] | None:
-    """Read the records that the chain needs from the next iteration; return None at the end."""
-    while (arrival := _poll(reader)) is None:
-        if reader.state() in OVER:
-            return None
-        time.sleep(POLL_S)
-    return _read(arrival, chain, tiles)
-
-
-def _read(
-    arrival: Arrival, chain: Sequence[Transform], tiles: Tiles | None
-) -> tuple[int, list[Frame | Dropped]]:
-    arrival = tiled(arrival, tiles)
-    records = chains.offered_records(chain, arrival.offers())
-    wanted = [box for box in arrival.boxes if chains.selects_box(chain, box)]
-    frames = arrival.read(wanted, records) if records else []
-    arrival.release()
-    return arrival.iteration, frames
+def _simulate(path: Path, trained: TrainedRun, name: str) -> Iterator[Frame | Dropped]:
+    selection = Selection(trained.chain, trained.config.source.tiles)
+    for arrival in simulated(path, trained.config, name):
+        yield from selection.copy(arrival).frames_with_data()
 
 
 def make_samples(
@@ -206,31 +130,52 @@ def make_samples(
     *,
     seeds: Sequence[int],
     augment: bool = False,
+    name: str = TEST,
 ) -> list[list[Sample]]:
-    """Transform every box into a sample, and return one list of samples per seed."""
+    """Transform every box into a sample, and return one list of samples per seed.
+
+    Args:
+        paths: The data; see `evaluate`.
+        trained: The run whose transforms are applied.
+        screen: Receives progress messages.
+        seeds: Of the transforms' random draws.
+        augment: Also apply the transforms that augment data.
+        name: The prefix of the samples' stream names.
+
+    Raises:
+        DataError: No box produces a sample.
+    """
     found: list[list[Sample]] = [[] for _ in seeds]
-    chain, dropped = trained.chain, []
-    for _, frames in _read_all(paths, trained):
-        each = [trained.stages if augment else trained.chain for _ in seeds]  # they may be stateful
+    dropped: list[Dropped] = []
+    for _, frames in _read_all(paths, trained, name):
+        # Transforms may be stateful, so each series and seed gets new ones.
+        new_chains = [trained.stages if augment else trained.chain for _ in seeds]
         for frame in frames:
-            for into, stages, seed in zip(found, each, seeds, strict=True):
-                made = frame if isinstance(frame, Dropped) else chains.run(stages, frame, seed=seed)
-                into.append(made) if isinstance(made, Sample) else dropped.append(made)
+            for samples, chain, seed in zip(found, new_chains, seeds, strict=True):
+                made = frame if isinstance(frame, Dropped) else chains.run(chain, frame, seed=seed)
+                if isinstance(made, Sample):
+                    samples.append(made)
+                else:
+                    dropped.append(made)
             screen.turn(lambda: f"reading {paths[0]}: {len(found[0])} boxes")
     if not found[0]:
-        why = f" First drop reason: {dropped[0].reason} ({dropped[0].by})." if dropped else ""
-        first = None if is_config(paths[0]) else find_recordings(paths[0])[0][0]
-        layout = trained.config.source.layout
-        offers = streams.describe(first, layout=layout).offers if first else ["others"]
-        raise DataError(
-            f"{paths[0]}: no box produced a sample. The run's transforms need "
-            f"{', '.join(chains.required_records(chain))}; the series contains "
-            f"{', '.join(offers)}.{why} If the records are spread over several series, list them "
-            "all."
-        )
+        raise _no_samples(paths[0], trained, dropped)
     if dropped:
         screen.say(f"{len(dropped) // len(seeds)} boxes dropped; first reason: {dropped[0].reason}")
     return found
+
+
+def _no_samples(path: Path, trained: TrainedRun, dropped: Sequence[Dropped]) -> DataError:
+    records: Sequence[str] = ["others"]
+    if not is_config(path):
+        series = find_recordings(path)[0][0]
+        records = streams.describe(series, layout=trained.config.source.layout).offers
+    why = f" First drop reason: {dropped[0].reason} ({dropped[0].by})." if dropped else ""
+    return DataError(
+        f"{path}: no box produced a sample. The run's transforms need "
+        f"{', '.join(chains.required_records(trained.chain))}; the series contains "
+        f"{', '.join(records)}.{why} If the records are spread over several series, list them all."
+    )
 
 
 # ---------------------------------------------------------------- the command
@@ -293,7 +238,7 @@ def evaluate(
             trained.checkpoint,
             config,
             trained.stages,
-            _read_all(data, trained) if data else None,
+            _read_all(data, trained, TEST) if data else None,
             folder=folder,
             horizon=rollout,
             plot=plot,
@@ -311,13 +256,13 @@ def evaluate(
         training: Sequence[Sample] = ()
         if trained_on:  # validation samples are augmented, so the baselines' data must be too
             (training,) = make_samples(
-                trained_on, trained, screen, seeds=[config.seed], augment=not data
+                trained_on, trained, screen, seeds=[config.seed], augment=not data, name=TRAINING
             )
         if not data:  # a recording of the run contains its validation iterations
             held_out = {sample.iteration for sample in samples}
             training = [sample for sample in training if sample.iteration not in held_out]
         normaliser = config.transforms.normaliser
-        evaluation = plugins.load(JUDGEMENT, "evaluate")(
+        evaluation = plugins.load(EVALUATION, "evaluate")(
             samples,
             model=model,
             state=inference_weights(state),

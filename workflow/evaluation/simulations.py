@@ -52,8 +52,8 @@ def group_series(paths: Sequence[Path], records: Sequence[set[str] | None]) -> l
     return groups
 
 
-def simulated(path: Path, trained: Config) -> Iterator[Iteration]:
-    """Run the producer or the ensemble of a config, and yield its outputs.
+def simulated(path: Path, trained: Config, name: str) -> Iterator[Iteration]:
+    """Run the producer or the ensemble of a config, and yield its outputs as the stream `name`.
 
     Raises:
         ConfigError: The config is invalid, or has neither.
@@ -65,9 +65,9 @@ def simulated(path: Path, trained: Config) -> Iterator[Iteration]:
     own = (source.producer, source.ensemble, config.seed)
     if own == (trained.source.producer, trained.source.ensemble, trained.seed):
         log.warning("%s repeats the simulations of the training. Give it another seed.", path)
-    warnings = StreamWarnings(path.stem)
+    warnings = StreamWarnings(path.name)
     for layout in _members(config) if source.ensemble else _one_simulation(config):
-        yield open_layout(layout, path.stem, warnings)
+        yield open_layout(layout, name, warnings)
 
 
 def _one_simulation(config: Config) -> Iterator[Layout]:

@@ -20,9 +20,10 @@ from workflow.inference import layout
 from workflow.inference.actor import PREDICTOR, BoxResult
 from workflow.inference.output import Output, check_output
 from workflow.inference.pool import ActorPool
-from workflow.inference.source import WAIT_S, IterationQueue, Source, Work, is_live
+from workflow.inference.source import WAIT_S, IterationQueue, Source, Work
 from workflow.inference.weights import RunWeights
 from workflow.ingest import chain as chains
+from workflow.ingest.offline import is_live
 from workflow.protocols import Transform
 from workflow.runtime.executor import Executor, InlineExecutor
 from workflow.streams.layouts.spec import SourceLayout
@@ -185,13 +186,14 @@ def infer(
                 results = pool.process(work.iteration.frames, skip_every)
                 output.put(layout.variables(work, results, step))
                 summary.add(work, results)
-    summary.counts.update(pool.counts, missed=source.missed)
-    summary.interrupted, summary.source_lost = stop.asked, source.lost
+    summary.counts.update(pool.counts, missed=source.report.missed)
+    summary.interrupted = stop.asked
+    summary.source_lost = source.report.lost
     if not summary.counts["boxes"] and not stop.asked:
         raise DataError(
             f"{on[0]}: no box gave a prediction. The model's transforms read "
             f"{', '.join(chains.required_records(chain))}; the source contains "
-            f"{', '.join(sorted(source.offers)) or 'nothing'}."
+            f"{', '.join(sorted(source.report.records)) or 'nothing'}."
             + "".join(f" Most frequent reason: {r}." for r, _ in summary.reasons.most_common(1))
         )
     return summary
