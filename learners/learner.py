@@ -61,13 +61,13 @@ from workflow.diagnosis import activity
 from workflow.digests import digest_of
 from workflow.errors import ConfigError, DataError
 from workflow.protocols import Attack
+from workflow.scores import EVALUATION_SAMPLES
 from workflow.state.checkpoint import inference_weights
 from workflow.types import Array, Batch, Gradient, Update
 from workflow.utils.tracebacks import describe_error
 
 log = logging.getLogger(__name__)
 
-EVALUATION_ROWS = 32  # rows evaluated at once: bounds the memory
 LARGE = 2**24  # values in a gradient, from which freeing memory is worth some time
 LAST_STEP = "optimizer/last_step"  # state key: training step of the last applied update
 SKIPPED = "optimizer/skipped"  # state key: earlier steps without an update, if there were any
@@ -488,8 +488,8 @@ class TorchLearner:
         return {term: value / rows for term, value in sums.items()}
 
     def _evaluation_parts(self, arrays: Mapping[str, Array]) -> list[tuple[int, Any]]:
-        """Return the number of rows and the model's input for each `EVALUATION_ROWS` rows."""
-        size = EVALUATION_ROWS
+        """Return the number of rows and the model's input for each `EVALUATION_SAMPLES` rows."""
+        size = EVALUATION_SAMPLES
         if ragged.is_ragged(arrays):
             rows = ragged.split(arrays)
             parts = [rows[first : first + size] for first in range(0, len(rows), size)]

@@ -10,6 +10,7 @@ import numpy as np
 
 from workflow.errors import DataError
 from workflow.types import Array
+from workflow.windows.rollout import Rollout
 from workflow.windows.steps import INPUT, TARGET
 
 log = logging.getLogger(__name__)
@@ -34,68 +35,90 @@ def roll_out(
     channels: int | None = None,
 ) -> Array:
     """Return the next `steps` frames; see `Surrogate.rollout`. The input must have `channels`."""
-    history, specs = input_frames(about), about.get("transforms", ())
-    window = next((spec for spec in specs if spec["use"] == NEXT_STEP), None)
+    history = input_frames(about)
+    window = next((spec for spec in about.get("transforms", ()) if spec["use"] == NEXT_STEP), None)
     if not history or window is None:
         raise DataError("rollout needs a model whose input is its own earlier output: NextStep.")
     if steps < 1 or state.ndim < 3 or state.shape[1] % history:
         raise DataError(
-            f"rollout needs at least one step and a state (rows, {history} x channels, *grid), got "
-            f"{steps} steps and shape {state.shape}."
+            "rollout needs at least one step and a state (samples, "
+            f"{history} x channels, *grid), got {steps} steps and shape {state.shape}."
         )
     if (given is None) == bool(window["given"]):
         raise DataError(f"rollout: `given` must hold the fields {window['given']}, and no others.")
-    (rows, _, *grid), frames = state.shape, []
-    if given is not None and (given.ndim <= len(grid) or [*given.shape[-len(grid) :]] != grid):
+    shape = (len(state), steps)
+    grid = state.shape[2:]
+    fields = [] if given is None else [_given_fields(given, shape, grid)]
+    stages = _parameter_stages(about, window, parameters, time_s, shape)
+    rollout = Rollout(state, history)
+    outputs = []
+    for step in range(steps):
+        appended = [field[:, step] for field in fields]
+        arrays = {}
+        for spec, values in stages:
+            if spec["append_to"] is None:
+                arrays[spec["name"]] = values[:, step]
+            else:
+                appended.append(np.multiply.outer(values[:, step], np.ones(grid)))
+        arrays[INPUT] = rollout.next_input(*appended)
+        if channels not in (None, arrays[INPUT].shape[1]):
+            raise DataError(
+                f"rollout: the model takes {channels} channels, but gets {arrays[INPUT].shape[1]}, "
+                f"of which the state has {state.shape[1]}. It needs {history} frame(s) of "
+                f"{window['records']}, and the given fields {window['given']}."
+            )
+        output = predict({n: a for n, a in arrays.items() if n in about["arrays"]})[TARGET]
+        if state.shape[1] != history * output.shape[1]:
+            raise DataError(
+                f"rollout: the state must have {history} x {output.shape[1]} channels, got "
+                f"{state.shape[1]}."
+            )
+        rollout.advance(output)
+        outputs.append(output)
+    return np.stack(outputs, axis=1)
+
+
+def _given_fields(given: Array, shape: tuple[int, int], grid: tuple[int, ...]) -> Array:
+    """Return the given fields as (samples, steps, channels, *grid)."""
+    if given.ndim <= len(grid) or given.shape[-len(grid) :] != grid:
         raise DataError(
-            f"rollout: `given` must have channels on the state's grid {tuple(grid)}, got shape "
+            f"rollout: `given` must have channels on the state's grid {grid}, got shape "
             f"{given.shape}."
         )
-    fields = (
-        _by_step("given", given, (rows, steps, *given.shape[-len(grid) - 1 :]))
-        if given is not None
-        else None
-    )
-    stages, unused = [], set(parameters)
-    for spec in (spec for spec in specs if spec["use"] == PARAMETERS):
+    channels = given.shape[-len(grid) - 1]
+    return _by_step("given", given, (*shape, channels, *grid))
+
+
+def _parameter_stages(
+    about: Mapping[str, Any],
+    window: Mapping[str, Any],
+    parameters: Mapping[str, Any],
+    time_s: Any,
+    shape: tuple[int, int],
+) -> list[tuple[Mapping[str, Any], Array]]:
+    """Return the spec of each `Parameters` transform, and its values (samples, steps, columns)."""
+    stages = []
+    unused = set(parameters)
+    for spec in about["transforms"]:
+        if spec["use"] != PARAMETERS:
+            continue
         names = spec["names"]
         if names is None:
             names = (about.get("source") or {}).get("parameters", sorted(parameters))
-        columns = _parameters(names, parameters, (rows, steps))
+        columns = _parameters(names, parameters, shape)
         if spec["time"]:
-            columns.append(_times(time_s, about, window, (rows, steps)))
+            columns.append(_times(time_s, about, window, shape))
         stages.append((spec, np.stack(columns, axis=-1)))
         unused -= set(names)
     if unused:
         log.warning("rollout: the model does not take the parameters %s.", sorted(unused))
-    for step in range(steps):
-        parts, vectors = [state] if fields is None else [state, fields[:, step]], {}
-        for spec, values in stages:
-            if spec["append_to"] is None:
-                vectors[spec["name"]] = values[:, step]
-            else:
-                parts.append(np.multiply.outer(values[:, step], np.ones(grid)))
-        arrays = {INPUT: np.concatenate(parts, axis=1), **vectors}
-        if channels not in (None, found := arrays[INPUT].shape[1]):
-            raise DataError(
-                f"rollout: the model takes {channels} channels, but gets {found}, of which the "
-                f"state has {state.shape[1]}. It needs {history} frame(s) of {window['records']}, "
-                f"and the given fields {window['given']}."
-            )
-        frames.append(predict({n: a for n, a in arrays.items() if n in about["arrays"]})[TARGET])
-        if state.shape[1] != history * frames[-1].shape[1]:
-            raise DataError(
-                f"rollout: the state must have {history} x {frames[-1].shape[1]} channels, got "
-                f"{state.shape[1]}."
-            )
-        state = np.concatenate([state[:, frames[-1].shape[1] :], frames[-1]], axis=1)
-    return np.stack(frames, axis=1)
+    return stages
 
 
 def _parameters(
     names: Sequence[str], given: Mapping[str, Any], shape: tuple[int, int]
 ) -> list[Array]:
-    """Return the values of each parameter, (rows, steps)."""
+    """Return the values of each parameter, (samples, steps)."""
     if missing := [name for name in names if name not in given]:
         raise DataError(f"rollout needs the parameters {missing}.")
     return [_by_step(name, np.asarray(given[name], np.float64), shape) for name in names]
@@ -104,7 +127,7 @@ def _parameters(
 def _times(
     time_s: Any, about: Mapping[str, Any], window: Mapping[str, Any], shape: tuple[int, int]
 ) -> Array:
-    """Return the time at the end of each step, (rows, steps)."""
+    """Return the time at the end of each step, (samples, steps)."""
     if time_s is None:
         raise DataError("The model takes the time, so rollout needs time_s.")
     times_s = _by_step("time_s", np.asarray(time_s, np.float64), shape)
@@ -113,14 +136,14 @@ def _times(
     if np.ndim(time_s) > 1 or not about.get("period") or window.get("tolerance", 0) is None:
         raise DataError(
             f"rollout needs time_s at the end of each step, with shape {shape}. The initial time, "
-            "a number or (rows,), is enough only for a model with a fixed time step."
+            "a number or (samples,), is enough only for a model with a fixed time step."
         )
     step_s = window["stride"] * (window.get("interval_s") or about["period"][1])
     return np.asarray(times_s + step_s * np.arange(1, shape[1] + 1))
 
 
 def _by_step(name: str, values: Array, shape: tuple[int, ...]) -> Array:
-    """Broadcast a number, or values with an axis of rows and perhaps one of steps, to `shape`."""
+    """Broadcast a number, or values with an axis of samples and perhaps of steps, to `shape`."""
     try:
         return np.broadcast_to(values[:, None] if values.ndim == len(shape) - 1 else values, shape)
     except ValueError:

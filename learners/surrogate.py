@@ -59,6 +59,7 @@ from workflow.stored import is_intact
 from workflow.types import Array
 from workflow.utils.files import check_new_path
 from workflow.utils.install import install_command
+from workflow.windows.rollout import latest_frame, masked_like
 from workflow.windows.steps import INPUT, TARGET, single_step
 
 FORMAT = "billow surrogate 1"
@@ -161,15 +162,12 @@ class Surrogate:
 
     def with_mask(self, name: str, output: Array, arrays: Mapping[str, Array]) -> Array:
         """Return the prediction of an array with NaN where its latest input frame is invalid."""
-        if not (self.masks and name == TARGET and (history := input_frames(self.about))):
+        history = input_frames(self.about)
+        if not (self.masks and name == TARGET and history):
             return output
-        end = history * output.shape[1]
-        latest = self._as_floats({INPUT: arrays[INPUT]}, [INPUT])[INPUT][
-            :, end - output.shape[1] : end
-        ]
-        return (
-            np.where(np.isnan(latest), np.nan, output) if latest.shape == output.shape else output
-        )
+        inputs = self._as_floats({INPUT: arrays[INPUT]}, [INPUT])[INPUT]
+        latest = latest_frame(inputs, history, channels=output.shape[1])
+        return masked_like(latest, output) if latest.shape == output.shape else output
 
     def dtype(self, name: str) -> Any:
         """Return the type that an array needs in the units of the samples: float32 or float64."""

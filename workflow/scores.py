@@ -1,14 +1,20 @@
-"""Scores of predicted distributions, shared by validation and `billow evaluate`."""
+"""Scores and baselines of predicted distributions, shared by validation and `billow evaluate`."""
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
+from functools import cache
+from statistics import NormalDist
 
 import numpy as np
 
 from workflow.types import Array
 
-LEVELS = 1024
+EVALUATION_SAMPLES = 32  # that a learner evaluates at once, which bounds its memory
+LEVELS = 1024  # of a quantile function
+BOX_MEAN = "box mean"  # names of the baselines that `gaussian_quantiles` computes
+ONE_GAUSSIAN = "one Gaussian"
 
 
 def quantiles(values: Array) -> Array:
@@ -32,17 +38,44 @@ def crps(draws: Array, truth: Array) -> Array:
     return np.asarray(np.abs(draws - truth).mean(axis=0) - spread)
 
 
-def scored_column(model: object) -> int:
-    """Return the column of a cloud by which a model is compared with its baselines."""
-    named = (getattr(model, name, None) for name in ("flow_column", "focus"))
-    return next((column for column in named if isinstance(column, int)), 0)
+def crps_floor(distance: float, *, halves: bool) -> float:
+    """Return the CRPS of a forecast from the true distribution.
+
+    Args:
+        distance: The mean W1 between two draws of that distribution.
+        halves: They were halves of one cloud, which are sqrt(2) further apart than whole ones.
+    """
+    return distance / 2 / (math.sqrt(2) if halves else 1)
 
 
 def split_cloud(cloud: Array, rng: np.random.Generator) -> tuple[Array, Array]:
     """Split clouds (..., n >= 2, features) into random halves, each repeated to n points."""
     count = cloud.shape[-2]
-    one, other = np.array_split(rng.permutation(count), 2)
-    return cloud[..., np.resize(one, count), :], cloud[..., np.resize(other, count), :]
+    first, second = np.array_split(rng.permutation(count), 2)
+    return cloud[..., np.resize(first, count), :], cloud[..., np.resize(second, count), :]
+
+
+def gaussian_quantiles(values: Array, levels: int) -> Array:
+    """Return the quantiles (..., levels) of the Gaussian with the moments of values (..., n).
+
+    With one level, this is the mean.
+    """
+    mean = values.mean(axis=-1, keepdims=True)
+    std = values.std(axis=-1, keepdims=True)
+    return np.asarray(mean + std * _normal_quantiles(levels))
+
+
+@cache
+def _normal_quantiles(levels: int) -> Array:
+    return np.array([NormalDist().inv_cdf((i + 0.5) / levels) for i in range(levels)])
+
+
+def nearest(candidates: Array, query: Array, *, excluded: int | None = None) -> int:
+    """Return the index of the candidate (candidates, features) closest to a query (features,)."""
+    distances = np.square(candidates - query).sum(axis=1)
+    if excluded is not None:
+        distances[excluded] = np.inf
+    return int(distances.argmin())
 
 
 def verdict(metric: str, value: float, baselines: Mapping[str, float], floor: float | None) -> str:

@@ -10,12 +10,13 @@ from collections import defaultdict
 from collections.abc import Mapping, Sequence
 
 import numpy as np
-import torch
 
 from learners.evaluation.predictors import Prediction, Predictor, Scaler
+from workflow.scores import BOX_MEAN, ONE_GAUSSIAN, gaussian_quantiles, nearest
 from workflow.types import Array, Key, Sample
 
 LEVELS = 32  # quantiles of each column of a cloud
+GAUSSIAN_POINTS = 256
 STIFF = 1e-2  # ridge penalty, relative to the mean input variance
 MOST = 4096  # approximate limit on the electrons pooled per region
 
@@ -41,14 +42,14 @@ class MomentBaseline:
     """Replace a box by its mean or, with `spread`, by one Gaussian; see `AutoencoderPredictor`."""
 
     def __init__(self, again: Sequence[Sample], cloud: str, *, spread: bool) -> None:
-        self.name = "one Gaussian" if spread else "box mean"
-        self._again, self._cloud = {sample.key: sample for sample in again}, cloud
-        points = 256 if spread else 1
-        self._normal = torch.special.ndtri((torch.arange(points) + 0.5) / points).numpy()
+        self.name = ONE_GAUSSIAN if spread else BOX_MEAN
+        self._points = GAUSSIAN_POINTS if spread else 1
+        self._again = {sample.key: sample for sample in again}
+        self._cloud = cloud
 
     def guess(self, sample: Sample, region: str) -> Prediction:
         cloud = self._again.get(sample.key, sample).arrays[self._cloud].astype(np.float64)
-        points = cloud.mean(axis=0) + cloud.std(axis=0) * self._normal[:, None]
+        points = gaussian_quantiles(cloud.T, self._points).T
         return Prediction(clouds=np.random.default_rng(0).permuted(points, axis=0)[None])
 
 
@@ -97,8 +98,8 @@ class NearestSampleBaseline:
 
     def guess(self, sample: Sample, region: str) -> Prediction:
         known = self._known
-        by_light = np.square(known.light - known.light_of(sample)).sum(axis=1).argmin()
-        by_shape = np.square(known.shape - known.shape_of(sample)).sum(axis=1).argmin()
+        by_light = nearest(known.light, known.light_of(sample))
+        by_shape = nearest(known.shape, known.shape_of(sample))
         return Prediction(
             clouds=known.samples[by_light].arrays[known.cloud][None],
             spectra={name: known.samples[by_shape].arrays[name] for name in known.spectra},
@@ -159,16 +160,16 @@ class RidgeBaseline:
 Line = tuple[Array, Array, Array]  # input mean, coefficients, target mean
 
 
-def ridge(told: Array, wanted: Array) -> Line:
-    """Fit a ridge regression from `told` (samples, a) to `wanted` (samples, b)."""
-    centre, mean = told.mean(axis=0), wanted.mean(axis=0)
-    x = told - centre
+def ridge(inputs: Array, targets: Array) -> Line:
+    """Fit a ridge regression from `inputs` (samples, a) to `targets` (samples, b)."""
+    centre, mean = inputs.mean(axis=0), targets.mean(axis=0)
+    x = inputs - centre
     square = x.T @ x
     stiff = STIFF * max(float(np.trace(square)) / len(square), np.finfo(float).tiny)
-    slopes = np.linalg.solve(square + stiff * np.eye(len(square)), x.T @ (wanted - mean))
+    slopes = np.linalg.solve(square + stiff * np.eye(len(square)), x.T @ (targets - mean))
     return centre, slopes, mean
 
 
-def apply_ridge(line: Line, told: Array) -> Array:
+def apply_ridge(line: Line, inputs: Array) -> Array:
     centre, slopes, mean = line
-    return np.asarray((told - centre) @ slopes + mean)
+    return np.asarray((inputs - centre) @ slopes + mean)

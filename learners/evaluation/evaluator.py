@@ -29,8 +29,9 @@ from learners.evaluation.predictors import (
 )
 from learners.evaluation.regions import region_sort_key, regions
 from learners.evaluation.results import COLUMNS, BoxResult, Row
+from workflow.abilities import Draws, Encodes, ModelAttributes, Reconstructs, implements
 from workflow.protocols import Normaliser
-from workflow.scores import crps, quantiles, scored_column, split_cloud, verdict
+from workflow.scores import crps, crps_floor, quantiles, split_cloud, verdict
 from workflow.types import Array, Key, Sample
 
 WINDOWS = 5  # number of simulation-time windows
@@ -252,7 +253,7 @@ class Evaluation:
         self._halved = not again
         self._hidden, again = (samples, again) if again else halves(samples, self._cloud)
         self._informed: list[Predictor] = []  # these see electrons of the box
-        if hasattr(model, "reconstruct"):
+        if implements(model, Reconstructs):
             self._informed.append(AutoencoderPredictor(self._trained, again))
             self._informed += [MomentBaseline(again, self._cloud, spread=s) for s in (False, True)]
         self._informed.append(ResamplingPredictor(again, self._cloud))
@@ -262,12 +263,12 @@ class Evaluation:
     def go(self, on_box: Callable[[int], None]) -> None:
         """Evaluate all samples, calling `on_box` with the number completed after each."""
         rng = np.random.default_rng(0)
-        judged = evaluate_predictors(self._samples, self.regions, self._predictors, self._cloud)
+        blind = evaluate_predictors(self._samples, self.regions, self._predictors, self._cloud)
         informed = evaluate_predictors(self._hidden, self.regions, self._informed, self._cloud)
-        for i, (sample, guess, rows) in enumerate(judged):
+        for i, (sample, guess, rows) in enumerate(blind):
             _, decoded, more = next(informed)
             self.rows += rows + more
-            if guess.clouds is None and hasattr(self._trained.model, "reconstruct"):
+            if guess.clouds is None and implements(self._trained.model, Reconstructs):
                 guess = dataclasses.replace(guess, clouds=decoded.clouds)
             self.seen.append(self._kept(sample, guess, rng))
             on_box(i + 1)
@@ -276,22 +277,24 @@ class Evaluation:
         truth = sample.arrays[self._cloud][:, :3]
         drawn = truth[:0] if guess.clouds is None else np.concatenate(guess.clouds[..., :3])
         drawn = drawn[np.isfinite(drawn).all(axis=1)]
+        encodes = implements(self._trained.model, Encodes)
         return BoxResult(
             sample=sample,
             region=self.regions[sample.key],
             truth=rng.choice(truth, min(SHOWN, len(truth)), replace=False),
             drawn=rng.choice(drawn, min(SHOWN, len(drawn)), replace=False),
             spectra=guess.spectra,
-            latent=self._trained.latent(sample) if hasattr(self._trained.model, "encode") else None,
+            latent=self._trained.latent(sample) if encodes else None,
         )
 
     def verdicts(self) -> list[str]:
         """Return one sentence per task of the model, which compares it with the baselines."""
-        axis = dict(enumerate(metrics.AXES)).get(scored_column(self._trained.model), "x")
+        scored_column = ModelAttributes(self._trained.model).scored_column
+        axis = dict(enumerate(metrics.AXES)).get(scored_column, "x")
         names = [*COLUMNS, f"crps_{axis}"]
         means = {who: mean(part, names) for who, part in _by_predictor(self.rows)}
         floor = means[ResamplingPredictor.name][f"w1_{axis}"]
-        best_crps = floor / 2 / (math.sqrt(2) if self._halved else 1)
+        best_crps = crps_floor(floor, halves=self._halved)
         found = []
         for title, column, predictors, least in (
             (f"Reconstruction, W1 of u_{axis}", f"w1_{axis}", self._informed[:-1], floor),
@@ -307,15 +310,15 @@ class Evaluation:
 
     def text(self) -> str:
         """Return the tables, a description of their columns and the verdicts as Markdown."""
-        said = EXPLAINED.format(draws=self._draws, nominal=metrics.nominal_coverage(self._draws))
+        legend = EXPLAINED.format(draws=self._draws, nominal=metrics.nominal_coverage(self._draws))
         parts = ["By region:", markdown(by_region(self.rows))]
         parts += ["By simulation time:", markdown(by_time(self.rows))]
-        if hasattr(self._trained.model, "draw"):
+        if implements(self._trained.model, Draws):
             names = {predictor.name for predictor in self._predictors}
             if table := by_quantity([row for row in self.rows if row["of"] in names]):
                 parts += ["By quantity:", markdown(table)]
         return (
-            "\n\n".join([*parts, (said + HALVED * self._halved).strip(), *self.verdicts()]) + "\n"
+            "\n\n".join([*parts, (legend + HALVED * self._halved).strip(), *self.verdicts()]) + "\n"
         )
 
     def write(self, folder: Path) -> None:

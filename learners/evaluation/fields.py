@@ -17,6 +17,8 @@ from learners.state.snapshots import with_weights
 from learners.surrogate import Surrogate
 from workflow.errors import DataError
 from workflow.types import Array
+from workflow.windows.rollout import Rollout, masked_like
+from workflow.windows.steps import INPUT
 
 Arrays = Mapping[str, Array]
 ROUNDING = 2.0**-22  # a relative spread of this size is rounding of float32
@@ -106,12 +108,13 @@ class LossEvaluation:
 
 
 @dataclass
-class _Rollout:
-    inputs: Arrays  # from which `prediction` was made
-    prediction: Array
-    start: Array  # the last true frame, which persistence keeps predicting
+class _Trajectory:
+    """A rollout of one sample, and where it stands."""
+
+    rollout: Rollout
+    given: Arrays  # the inputs of the last step, without the frames
+    prediction: Array  # of that step
     position: int
-    steps: int = 1
 
 
 class FieldEvaluation:
@@ -134,9 +137,12 @@ class FieldEvaluation:
         horizon: int,
         interpolate: bool = True,
     ) -> None:
-        self._predict, self._target = predict, target
-        self._history, self._horizon, self._interpolate = history, horizon, interpolate
-        self._rollouts: dict[Hashable, _Rollout] = {}
+        self._predict = predict
+        self._target = target
+        self._history = history
+        self._horizon = horizon
+        self._interpolate = interpolate
+        self._trajectories: dict[Hashable, _Trajectory] = {}
         self._errors: dict[int, list[Array]] = {}  # steps -> (model and persistence, channels)
         self._example: tuple[Array, Array] | None = None
 
@@ -159,38 +165,45 @@ class FieldEvaluation:
         if not self._history:
             self._score(1, truth, prediction)
             return
-        frames = self._history * len(truth)
-        latest = inputs["input"][frames - len(truth) : frames]
+        end = self._history * len(truth)  # of the frames in the input
+        given = {**inputs, INPUT: inputs[INPUT][end:]}
+        fresh = Rollout(inputs[INPUT][None, :end], self._history)
         if scored:
-            self._score(1, truth, prediction, latest)
-        rollout = self._rollouts.get(trajectory)
-        if rollout is None or not self._advance(rollout, inputs, position):
-            self._rollouts[trajectory] = _Rollout(inputs, prediction, latest, position)
-        elif scored:
-            self._score(rollout.steps, truth, rollout.prediction, rollout.start)
+            self._score(1, truth, prediction, fresh.start[0])
+        running = self._trajectories.get(trajectory)
+        if running is None or not self._can_reach(running, given, position):
+            fresh.advance(prediction[None])
+            self._trajectories[trajectory] = _Trajectory(fresh, given, prediction, position)
+            return
+        self._advance(running, given, position)
+        if scored:
+            self._score(running.rollout.steps, truth, running.prediction, running.rollout.start[0])
 
-    def _advance(self, rollout: _Rollout, inputs: Arrays, position: int) -> bool:
-        """Feed the model its own output up to `position`; return False if the rollout must end."""
-        steps, channels = position - rollout.position, len(rollout.prediction)
-        frames = self._history * channels
-        old, new = ({**a, "input": a["input"][frames:]} for a in (rollout.inputs, inputs))
-        if not 0 < steps <= self._horizon - rollout.steps:
+    def _can_reach(self, running: _Trajectory, given: Arrays, position: int) -> bool:
+        """Return whether a position is within the horizon, and the inputs until then are known."""
+        steps = position - running.position
+        if not 0 < steps <= self._horizon - running.rollout.steps:
             return False
-        if steps > 1 and not (self._interpolate and all(_is_uniform(new[n] - old[n]) for n in new)):
-            return False
+        if steps == 1:
+            return True
+        return self._interpolate and all(_is_uniform(given[n] - running.given[n]) for n in given)
+
+    def _advance(self, running: _Trajectory, given: Arrays, position: int) -> None:
+        """Feed the model its own output up to `position`, where its other inputs are `given`."""
+        rollout = running.rollout
+        steps = position - running.position
         for left in reversed(range(steps)):
-            given = {n: new[n] + (old[n] - new[n]) * (left / steps) for n in new} if left else new
-            latest = _masked_like(rollout.start, rollout.prediction)
-            parts = [rollout.inputs["input"][channels:frames], latest, given["input"]]
-            rollout.inputs = {**given, "input": np.concatenate(parts)}
-            if np.isfinite(rollout.prediction).all():
-                rollout.prediction = self._predict(rollout.inputs)
-        rollout.position, rollout.steps = position, rollout.steps + steps
-        return True
+            if not rollout.diverged:
+                now = _between(given, running.given, left / steps)
+                inputs = rollout.next_input(now[INPUT][None])[0]
+                running.prediction = self._predict({**now, INPUT: inputs})
+            rollout.advance(running.prediction[None])
+        running.given = given
+        running.position = position
 
     def _score(self, steps: int, truth: Array, *predictions: Array) -> None:
         for start in predictions[1:]:  # nothing is predicted where it was invalid
-            truth = _masked_like(start, truth)
+            truth = masked_like(start, truth)
         self._errors.setdefault(steps, []).append(np.stack([vrmse(p, truth) for p in predictions]))
 
     def results(self, channels: Sequence[str]) -> dict[str, Any]:
@@ -246,7 +259,7 @@ class FieldEvaluation:
         curves.set(xlabel="steps", ylabel="VRMSE")
         curves.legend()
         truth, prediction = (np.atleast_2d(array)[0] for array in self._example)
-        prediction = _masked_like(truth, prediction)
+        prediction = masked_like(truth, prediction)
         shown = {"truth": truth, "prediction": prediction, "error": prediction - truth}
         limit = float(np.nanmax(truth) - np.nanmin(truth)) / 2 or 1.0
         for axes, (title, values) in zip(panels, shown.items(), strict=True):
@@ -263,9 +276,11 @@ class FieldEvaluation:
         figure.savefig(folder / "vrmse.png")
 
 
-def _masked_like(reference: Array, array: Array) -> Array:
-    invalid = np.isnan(reference)
-    return np.where(invalid, np.nan, array) if invalid.any() else array
+def _between(first: Arrays, second: Arrays, weight: float) -> Arrays:
+    """Interpolate linearly; a weight of 0 gives exactly `first`."""
+    if not weight:
+        return first
+    return {name: first[name] + (second[name] - first[name]) * weight for name in first}
 
 
 def _is_uniform(array: Array) -> bool:

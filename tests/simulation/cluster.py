@@ -15,6 +15,7 @@ from greenlet import getcurrent, greenlet
 
 from learners.peers.transport import ExchangeFailed, ExchangeTimeout, Transport
 from workflow.errors import NodeLost, PayloadLost
+from workflow.recipes import invoke
 from workflow.runtime.executor import (
     ActorFuture,
     ActorHandle,
@@ -240,7 +241,7 @@ class SimulatedCluster:
 
     def _poll(self, node, method, arguments, wait_s):
         function, until = getattr(node.engine.instance, method), self.now + wait_s
-        while (returned := function(*arguments)) is None and self.now < until:
+        while (returned := invoke(function, arguments)) is None and self.now < until:
             self.sleep(POLL_S)
         return returned
 

@@ -18,7 +18,7 @@ from workflow.driver.context import RunContext
 from workflow.errors import CheckpointError
 from workflow.runtime.executor import ActorFuture, ActorHandle
 from workflow.state.checkpoint import BEST, checkpoint_path, read_checkpoint
-from workflow.training.validation import mean_losses
+from workflow.training.validation import EVALUATE
 from workflow.types import Array
 
 log = logging.getLogger(__name__)
@@ -67,26 +67,24 @@ class BestCheckpoint:
 
     def request(self, learner: ActorHandle) -> dict[str, ActorFuture]:
         """Ask for the losses of the "new" and the "best" weights on all validation samples."""
-        run, host = self._run, self._run.host
+        run = self._run
         if not len(run.exam.windows) or not self.is_new(run.training.steps):
             return {}
-        windows = host.keep(
-            run.exam.windows.arrays(run.feed.moments, rows=run.config.held_out.keep)
-        )
-        validate = partial(run.team.validate, learner, "evaluate_windows", kind="all samples")
+        windows = run.host.keep(run.exam.full_request(run.feed.moments))
+        validate = partial(run.team.validate, learner, EVALUATE, kind="all samples")
         calls = {"new": validate(windows)}
         if self._state is not None:
-            calls["best"] = validate(windows, host.keep(self._state))
+            calls["best"] = validate(windows, run.host.keep(self._state))
         return calls
 
     def ranked(self, step: int, calls: Mapping[str, ActorFuture]) -> Ranking | None:
         """Return the ranking after a completed `request`, without adopting it."""
-        fetch, old = self._run.host.fetch, self.ranking
+        old = self.ranking
         try:
-            results = {name: fetch(call.receipt) for name, call in calls.items()}
+            results = {name: self._run.host.fetch(call.receipt) for name, call in calls.items()}
         except Exception:  # the learner group decides whose fault it is
             return old
-        losses = {name: mean_losses(result)["total"] for name, result in results.items()}
+        losses = {name: result.mean()["total"] for name, result in results.items()}
         losses = {name: loss for name, loss in losses.items() if math.isfinite(loss)}
         if losses.get("new", math.inf) < losses.get("best", math.inf):
             return Ranking(step=step, loss=losses["new"], compared=step, stale=0)

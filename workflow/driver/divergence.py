@@ -10,7 +10,6 @@ from workflow.driver.context import RunContext
 from workflow.runtime.executor import ActorFuture, ActorHandle, Executor, gather_results
 from workflow.state.checkpoint import DIVERGED, last_good_checkpoint, read_metadata
 from workflow.state.divergence import has_diverged
-from workflow.training.validation import mean_losses
 
 LOSS = "held_out_loss"  # key of checkpoint.json
 FAILED_S = 5.0  # timeout for the validation of a run that has failed
@@ -20,8 +19,7 @@ def request_losses(run: RunContext, learner: ActorHandle) -> dict[str, ActorFutu
     """Ask for the held-out losses of the "first" and the "last" weights, if there are samples."""
     if not len(run.exam.windows) or run.team.initial_state is None:
         return {}
-    rows = run.config.held_out.evaluate_rows
-    windows = run.host.keep(run.exam.windows.arrays(run.feed.moments, rows=rows))
+    windows = run.host.keep(run.exam.periodic_request(run.feed.moments))
     return {
         "first": run.team.validate(learner, "evaluate_windows", windows, run.team.initial_state),
         "last": run.team.validate(learner, "evaluate_windows", windows),
@@ -31,7 +29,7 @@ def request_losses(run: RunContext, learner: ActorHandle) -> dict[str, ActorFutu
 def checkpoint_verdict(host: Executor, calls: Mapping[str, ActorFuture]) -> dict[str, Any]:
     """Return the checkpoint metadata for completed `request_losses`; empty if they are unknown."""
     with suppress(Exception):  # an error in the model must not cost the checkpoint
-        first, last = (mean_losses(host.fetch(calls[k].receipt)) for k in ("first", "last"))
+        first, last = (host.fetch(calls[k].receipt).mean() for k in ("first", "last"))
         if has_diverged(first["total"], last["total"]):
             return {DIVERGED: True}
         return {DIVERGED: False, LOSS: last["total"]}
@@ -65,5 +63,5 @@ def _losses_after_failure(run: RunContext) -> dict[str, dict[str, float]]:
         with suppress(Exception):  # any part of the run may be missing or broken
             calls = request_losses(run, run.team.able()[0].node) if run.training.steps else {}
             answers = gather_results(run.host, calls, within_s=FAILED_S)
-            return {name: mean_losses(answer) for name, answer in answers.items()}
+            return {name: answer.mean() for name, answer in answers.items()}
     return {}

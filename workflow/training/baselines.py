@@ -1,244 +1,191 @@
 """Compare the model with trivial baselines on held-out samples, as part of validation.
 
-A falling loss does not show that a model is useful. Each comparison asks one learner for its output
-and scores it beside predictions that need no training. Lower is better. The driver scores small
-samples, and the learner stored ones.
+A falling loss does not show that a model is useful. Each comparison runs in one learner, and scores
+the model's output beside predictions that need no training. Lower is better.
 """
 
 from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass
-from functools import partial
-from statistics import NormalDist
-from typing import Any
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import asdict, dataclass
+from typing import Any, ClassVar
 
 import numpy as np
 
-from workflow.protocols import Normaliser
+from workflow import scores
+from workflow.abilities import Draws, ModelAttributes, PredictingLearner, Reconstructs, implements
+from workflow.protocols import Imagines
 from workflow.recipes import Deferred
-from workflow.runtime.executor import ActorHandle, Executor, gather_results
-from workflow.scores import crps, quantiles, scored_column, split_cloud
+from workflow.scores import quantiles, split_cloud
 from workflow.state.journal import Journal
 from workflow.training.held_out import HeldOutWindows
-from workflow.training.learner_group import LearnerGroup
+from workflow.training.scoring import Arrays, Normalisation
 from workflow.types import Array, Sample
-from workflow.windows.steps import single_step
+from workflow.windows.rollout import latest_frame
+from workflow.windows.steps import single_step, step_shapes
 
 EVENT = "validation/baselines"
-MAX_ROWS, MAX_BYTES = 64, 2**21  # of the samples in one comparison
+MIN_SAMPLES = 3  # in one comparison
+MAX_SAMPLES = 64
+MAX_BYTES = 2**21  # of more than the minimum
 HUGE_BYTES = 2**24  # one such sample is enough
 INTERVAL_S = 1.0  # minimum time between comparisons
 DRAWS = 4  # posterior draws per sample
 
-Result = dict[str, Any]  # metric, value, baselines, floor and beaten_by
+
+@dataclass(frozen=True, kw_only=True)
+class BaselineScores:
+    """The result of a comparison. Its fields are those of the journal event.
+
+    Attributes:
+        metric: What was measured.
+        value: The model's error; infinite if its output is not finite.
+        baselines: Their errors, by name.
+        floor: The error that sampling noise alone would cause, if there is any.
+        beaten_by: The baselines that are better than the model.
+    """
+
+    metric: str
+    value: float
+    baselines: dict[str, float]
+    floor: float | None
+    beaten_by: list[str]
+
+
+def _scores(
+    metric: str, value: float, baselines: dict[str, float], floor: float | None = None
+) -> BaselineScores:
+    if not math.isfinite(value):
+        value = math.inf
+    beaten_by = [name for name, error in baselines.items() if error < value]
+    return BaselineScores(
+        metric=metric, value=value, baselines=baselines, floor=floor, beaten_by=beaten_by
+    )
 
 
 @dataclass(frozen=True)
-class Comparison:
-    """A call of a learner's method with normalised arrays, and the scoring of its answer."""
+class Comparison(Deferred):
+    """The argument of the learner's `method`, which then returns `BaselineScores`.
 
-    method: str
-    arrays: Mapping[str, Array] | Deferred
-    score: Callable[[Any], Result | None]
+    The result is None if the output does not have the expected shape.
 
+    Attributes:
+        samples: Their arrays, not normalised.
+        normalisation: That of the run.
+        history: The number of input frames. Of a sample with several steps, the last is used.
+    """
 
-@dataclass(frozen=True)
-class _InLearner(Deferred):
-    """Makes and scores a comparison where the learner is. The fields are for `make_comparison`."""
-
-    model: object
-    samples: Sequence[Sample]
-    normaliser: Normaliser | None
-    moments: Mapping[str, Array]
-    method: str
+    method: ClassVar[str]
+    samples: Sequence[Arrays]
+    normalisation: Normalisation
     history: int
 
-    def apply(self, method: Callable[[Any], Any]) -> Result | None:
-        one = make_comparison(self.model, self.samples, self.normaliser, self.moments, self.history)
-        return one.score(method(one.arrays)) if one and one.method == self.method else None
+    def _stacked(self) -> dict[str, Array]:
+        steps = [single_step(sample, self.history) for sample in self.samples]
+        return {name: np.stack([step[name] for step in steps]) for name in steps[0]}
+
+    def _normalised(self, raw: Arrays) -> dict[str, Array]:
+        return {name: self.normalisation.normalise(name, array) for name, array in raw.items()}
 
 
-class BaselineMonitor:
-    """Runs the comparisons of one run, journals them, and keeps the `latest` result."""
+@dataclass(frozen=True)
+class _CloudComparison(Comparison):
+    """Compares the distributions of one column of the array `cloud`, in physical units."""
 
-    def __init__(
-        self,
-        model: object,
-        learner: object,
-        windows: HeldOutWindows,
-        normaliser: Normaliser | None,
-        journal: Journal,
-    ) -> None:
-        self._model, self._learner, self._windows = model, learner, windows
-        self._normaliser, self._journal = normaliser, journal
-        self._due_at = 0.0  # time.monotonic()
-        self.latest: Result | None = None
+    method = "imagine"
+    cloud: str
+    column: int
 
-    def watch(
-        self, host: Executor, team: LearnerGroup, step: int, moments: Mapping[str, Array]
-    ) -> None:
-        """Start a comparison, unless the last one was recent."""
-        if time.monotonic() >= self._due_at and (one := self._comparison(moments)):
-            self._due_at = time.monotonic() + INTERVAL_S
-            team.evaluate(host.keep(one.arrays), partial(self._take, step, one), method=one.method)
+    def _quantiles(self, clouds: Array) -> Array:
+        return quantiles(clouds[..., self.column])
 
-    def conclude(
-        self, host: Executor, node: ActorHandle, step: int, moments: Mapping[str, Array]
-    ) -> None:
-        """Compare the final weights, and wait for the result."""
-        self.latest = None
-        if one := self._comparison(moments):
-            call = host.call(node, one.method, host.keep(one.arrays))
-            for answer in gather_results(host, {EVENT: call}).values():
-                self._take(step, one, answer)
-
-    def _comparison(self, moments: Mapping[str, Array]) -> Comparison | None:
-        if self._learner is None:
+    def _generated(self, output: Mapping[str, Any], count: int) -> Array | None:
+        """Return the quantiles of the learner's clouds, if there are `count` with all columns."""
+        clouds = output.get("clouds")
+        columns = self.samples[0][self.cloud].shape[-1:]
+        if clouds is None or len(clouds) != count or clouds.shape[2:] != columns:
             return None
-        model, samples, history = self._model, self._windows.samples(), self._windows.history
-        one: Comparison | None
-        if self._windows.by_reference:
-            generates = hasattr(model, "draw") or hasattr(model, "reconstruct")
-            method = "imagine" if generates and hasattr(model, "cloud") else "predict"
-            job = _InLearner(model, samples, self._normaliser, dict(moments), method, history)
-            one = Comparison(method, job, lambda result: result)
-        else:
-            one = make_comparison(model, samples, self._normaliser, moments, history)
-        return one if one and hasattr(self._learner, one.method) else None
-
-    def _take(self, step: int, comparison: Comparison, answer: Mapping[str, Any]) -> None:
-        self.latest = comparison.score(answer)
-        if self.latest:
-            self._journal.write(EVENT, step=step, **self.latest)
+        clouds = self.normalisation.denormalise(self.cloud, clouds)
+        found = self._quantiles(clouds)
+        return found if np.isfinite(clouds).all() else found * math.nan
 
 
-def make_comparison(
-    model: Any,
-    samples: Sequence[Sample],
-    normaliser: Normaliser | None,
-    moments: Mapping[str, Array],
-    history: int = 0,
-) -> Comparison | None:
-    """Return the comparison that suits a model, if any. It uses each sample's last step."""
-    cloud, target = getattr(model, "cloud", None), getattr(model, "target", None)
-    if cloud is None and target is None:
-        return None
-    held_out = _HeldOut(samples, normaliser, dict(moments), history)
-    if isinstance(cloud, str) and cloud in held_out.raw:
-        if held_out.raw[cloud].ndim != 3 or held_out.raw[cloud].shape[1] < 2:
+@dataclass(frozen=True)
+class Reconstruction(_CloudComparison):
+    """Shows the model half of each cloud, and scores it against the other half."""
+
+    def apply(self, method: Callable[[Any], Any]) -> BaselineScores | None:
+        raw = self._stacked()
+        shown, hidden = split_cloud(raw[self.cloud], np.random.default_rng(0))
+        output = method(self._normalised({**raw, self.cloud: shown}))
+        generated = self._generated(output, len(hidden))
+        if generated is None:
             return None
-        if hasattr(model, "draw"):
-            return _posterior(held_out, cloud, scored_column(model), getattr(model, "spectra", ()))
-        if hasattr(model, "reconstruct"):
-            return _reconstruction(held_out, cloud, scored_column(model))
-    if isinstance(target, str) and target in held_out.raw:
-        return _regression(held_out, getattr(model, "inputs", ()), target)
-    return None
+        seen = self._quantiles(shown)
+        truth = self._quantiles(hidden)
+
+        def distance(prediction: Array) -> float:
+            return float(np.abs(prediction - truth).mean())
+
+        baselines = {
+            scores.BOX_MEAN: distance(scores.gaussian_quantiles(seen, 1)),
+            scores.ONE_GAUSSIAN: distance(scores.gaussian_quantiles(seen, scores.LEVELS)),
+        }
+        metric = f"W1 of {self.cloud}[{self.column}]"
+        return _scores(metric, distance(generated), baselines, floor=distance(seen))
 
 
-class _HeldOut:
-    """A bounded selection of samples, stacked, and their normalisation."""
+@dataclass(frozen=True)
+class Posterior(_CloudComparison):
+    """Scores the model's draws beside another box, chosen at random or by its `spectra`."""
 
-    def __init__(
-        self,
-        samples: Sequence[Sample],
-        normaliser: Normaliser | None,
-        moments: Mapping[str, Array],
-        history: int,
-    ) -> None:
-        size = sum(array.nbytes for array in single_step(samples[0].arrays, history).values())
-        rows = min(MAX_ROWS, max(1 if size > HUGE_BYTES else 3, MAX_BYTES // max(1, size)))
-        chosen = np.sort(np.random.default_rng(0).permutation(len(samples))[:rows])
-        steps = [single_step(samples[i].arrays, history) for i in chosen]
-        self.raw = {name: np.stack([step[name] for step in steps]) for name in steps[0]}
-        self._normaliser, self._moments = normaliser, moments
-        self.history: int = getattr(normaliser, "history", 0)  # input frames of a time window
+    spectra: Sequence[str]
 
-    def normalise(self, arrays: Mapping[str, Array]) -> dict[str, Array]:
-        if self._normaliser is None:
-            return dict(arrays)
-        return {n: self._normaliser.normalise(n, a, self._moments) for n, a in arrays.items()}
-
-    def generated(self, name: str, column: int, answer: Mapping[str, Any]) -> Array | None:
-        """Return the quantiles of one column of a learner's clouds, in physical units."""
-        clouds = answer.get("clouds")
-        if clouds is None or clouds.shape[2:] != self.raw[name].shape[2:]:
+    def apply(self, method: Callable[[Any], Any]) -> BaselineScores | None:
+        raw = self._stacked()
+        arrays = self._normalised(raw)
+        count = len(self.samples)
+        output = method({name: np.concatenate([array] * DRAWS) for name, array in arrays.items()})
+        generated = self._generated(output, DRAWS * count)
+        if generated is None:
             return None
-        if self._normaliser is not None:
-            clouds = self._normaliser.denormalise(name, clouds, self._moments)
-        return quantiles(clouds[..., column]) * (1 if np.isfinite(clouds).all() else math.nan)
+        truth = self._quantiles(raw[self.cloud])
+        value = float(scores.crps(generated.reshape(DRAWS, *truth.shape), truth).mean())
+
+        # The mean over all pairs includes the zero distance of each box from itself.
+        between_boxes = float(np.abs(truth[:, None] - truth).mean()) * count / (count - 1)
+        baselines = {"random box": scores.crps_floor(between_boxes, halves=False)}
+        spectra = [arrays[name].reshape(count, -1) for name in self.spectra if name in arrays]
+        if spectra:
+            features = np.hstack(spectra)
+            closest = [scores.nearest(features, features[i], excluded=i) for i in range(count)]
+            baselines["nearest spectrum"] = float(np.abs(truth[closest] - truth).mean())
+
+        first, second = split_cloud(raw[self.cloud], np.random.default_rng(0))
+        between_halves = float(np.abs(self._quantiles(first) - self._quantiles(second)).mean())
+        floor = scores.crps_floor(between_halves, halves=True)
+        return _scores(f"CRPS of {self.cloud}[{self.column}]", value, baselines, floor)
 
 
-def _reconstruction(held_out: _HeldOut, cloud: str, column: int) -> Comparison:
-    """Show the model half of each cloud, and score it against the other half."""
-    shown, hidden = split_cloud(held_out.raw[cloud], np.random.default_rng(0))
+@dataclass(frozen=True)
+class Regression(Comparison):
+    """Scores a prediction of `target` in normalised units, in which the channels are comparable."""
 
-    def score(answer: Mapping[str, Any]) -> Result | None:
-        found = held_out.generated(cloud, column, answer)
-        if found is None or len(found) != len(hidden):
+    method = "predict"
+    inputs: Sequence[str]
+    target: str
+
+    def apply(self, method: Callable[[Any], Any]) -> BaselineScores | None:
+        raw = self._stacked()
+        arrays = self._normalised(raw)
+        truth = arrays[self.target].astype(np.float64)
+        previous = self._previous_target(raw)
+        prediction = method(arrays).get(self.target)
+        if prediction is None or prediction.shape != truth.shape:
             return None
-        seen, truth = quantiles(shown[..., column]), quantiles(hidden[..., column])
-        mean, std, levels = seen.mean(axis=1)[:, None], seen.std(axis=1)[:, None], seen.shape[1]
-        normal = np.array([NormalDist().inv_cdf((i + 0.5) / levels) for i in range(levels)])
-        value, point, gaussian, floor = (
-            float(np.abs(guess - truth).mean())
-            for guess in (found, mean, mean + std * normal, seen)
-        )
-        baselines = {"box mean": point, "one Gaussian": gaussian}
-        return _result(f"W1 of {cloud}[{column}]", value, baselines, floor)
-
-    return Comparison("imagine", held_out.normalise({**held_out.raw, cloud: shown}), score)
-
-
-def _posterior(
-    held_out: _HeldOut, cloud: str, column: int, spectra: Iterable[str]
-) -> Comparison | None:
-    """Score the model's draws beside another box, chosen at random or by its spectra."""
-    clouds = held_out.raw[cloud]
-    if len(clouds) < 2:
-        return None
-
-    def score(answer: Mapping[str, Any]) -> Result | None:
-        found = held_out.generated(cloud, column, answer)
-        if found is None or len(found) != DRAWS * len(clouds):
-            return None
-        truth = quantiles(clouds[..., column])
-        value = crps(found.reshape(DRAWS, *truth.shape), truth).mean()
-        # A forecast from the right distribution scores half the distance between two of its draws.
-        blind = np.abs(truth[:, None] - truth).mean() * len(truth) / (len(truth) - 1) / 2
-        one, other = (
-            quantiles(h[..., column]) for h in split_cloud(clouds, np.random.default_rng(0))
-        )
-        floor = np.abs(one - other).mean() / math.sqrt(2) / 2  # halves are sqrt(2) further apart
-        baselines = {"random box": float(blind)}
-        if given := [arrays[name].reshape(len(truth), -1) for name in spectra if name in arrays]:
-            inputs = np.hstack(given)
-            apart = np.array([np.square(inputs - row).sum(axis=1) for row in inputs])
-            np.fill_diagonal(apart, np.inf)
-            baselines["nearest spectrum"] = float(np.abs(truth[apart.argmin(1)] - truth).mean())
-        return _result(f"CRPS of {cloud}[{column}]", float(value), baselines, float(floor))
-
-    arrays = held_out.normalise(held_out.raw)
-    return Comparison("imagine", {n: np.concatenate([a] * DRAWS) for n, a in arrays.items()}, score)
-
-
-def _regression(held_out: _HeldOut, inputs: Sequence[str], target: str) -> Comparison:
-    """Score a prediction in normalised units, in which the channels are comparable."""
-    arrays = held_out.normalise(held_out.raw)
-    truth = arrays[target].astype(np.float64)
-
-    def score(answer: Mapping[str, Any]) -> Result | None:
-        if target not in answer or answer[target].shape != truth.shape:
-            return None
-        alike = [held_out.raw[n] for n in inputs if n != target]
-        if held_out.history and truth.ndim > 1:  # the latest of the stacked frames
-            last = held_out.history * truth.shape[1]
-            alike = [a[:, last - truth.shape[1] : last] for a in alike if a.ndim > 1]
-        alike = [a for a in alike if a.shape == truth.shape]
-        valid = ~np.isnan(truth + alike[0] if alike else truth)
+        valid = ~np.isnan(truth if previous is None else truth + previous)
         if not valid.any():
             return None
 
@@ -246,27 +193,102 @@ def _regression(held_out: _HeldOut, inputs: Sequence[str], target: str) -> Compa
             return float(np.sqrt(np.square(guess - truth).mean(where=valid)))
 
         baselines = {}
-        if alike:  # the input has moments of its own
-            baselines["persistence"] = rmse(held_out.normalise({target: alike[0]})[target])
-        axes = (0, *range(2, truth.ndim))
-        mean = truth.sum(axes, where=valid, keepdims=True) / valid.sum(axes, keepdims=True).clip(1)
+        if previous is not None:
+            baselines["persistence"] = rmse(previous)
+        axes = (0, *range(2, truth.ndim))  # all but the channels
+        cells = valid.sum(axes, keepdims=True).clip(1)
+        mean = truth.sum(axes, where=valid, keepdims=True) / cells
         if mean.size < truth.size:
             baselines["mean"] = rmse(mean)
-        return _result(f"RMSE of normalised {target}", rmse(answer[target]), baselines, None)
+        if not baselines:
+            return None
+        return _scores(f"RMSE of normalised {self.target}", rmse(prediction), baselines)
 
-    return Comparison("predict", arrays, score)
+    def _previous_target(self, raw: Arrays) -> Array | None:
+        """Return the first input, or its latest frame, that has the shape of the target.
 
-
-def _result(
-    metric: str, value: float, baselines: Mapping[str, float], floor: float | None
-) -> Result | None:
-    if not baselines:
+        It is normalised as the target, because an input has moments of its own.
+        """
+        shape = raw[self.target].shape
+        history: int = getattr(self.normalisation.normaliser, "history", 0)
+        for name in self.inputs:
+            if name == self.target or name not in raw or raw[name].ndim != len(shape):
+                continue
+            candidate = raw[name]
+            if history and len(shape) > 1:
+                candidate = latest_frame(candidate, history, channels=shape[1])
+            if candidate.shape == shape:
+                return self.normalisation.normalise(self.target, candidate)
         return None
-    value = value if math.isfinite(value) else math.inf
-    return {
-        "metric": metric,
-        "value": value,
-        "baselines": dict(baselines),
-        "floor": floor,
-        "beaten_by": [name for name, other in baselines.items() if other < value],
-    }
+
+
+def make_comparison(
+    model: object, samples: Sequence[Sample], normalisation: Normalisation, history: int = 0
+) -> Comparison | None:
+    """Return the comparison that suits a model, if any. This reads no array's values."""
+    attributes = ModelAttributes(model)
+    cloud = attributes.declared_cloud
+    target = attributes.declared_target
+    if cloud is None and target is None:
+        return None
+    shapes = step_shapes(samples[0].arrays, history)
+    chosen = _choose(samples, shapes)
+    common = (chosen, normalisation, history)
+    if cloud is not None and cloud in shapes:
+        if len(shapes[cloud]) != 2 or shapes[cloud][0] < 2:
+            return None
+        if implements(model, Draws):
+            if len(chosen) < 2:  # its baselines are other boxes
+                return None
+            return Posterior(*common, cloud, attributes.scored_column, attributes.spectra or ())
+        if implements(model, Reconstructs):
+            return Reconstruction(*common, cloud, attributes.scored_column)
+    if target is not None and target in shapes:
+        return Regression(*common, attributes.inputs or (), target)
+    return None
+
+
+def _choose(samples: Sequence[Sample], shapes: Mapping[str, tuple[int, ...]]) -> list[Arrays]:
+    """Return a selection of bounded size, which is the same on every call."""
+    first = samples[0].arrays
+    step_bytes = sum(math.prod(shapes[name]) * first[name].dtype.itemsize for name in first)
+    least = 1 if step_bytes > HUGE_BYTES else MIN_SAMPLES
+    count = min(MAX_SAMPLES, max(least, MAX_BYTES // max(1, step_bytes)))
+    chosen = np.sort(np.random.default_rng(0).permutation(len(samples))[:count])
+    return [samples[i].arrays for i in chosen]
+
+
+class BaselineMonitor:
+    """Decides when to compare a run's model with its baselines, and journals the scores.
+
+    Attributes:
+        latest: The fields of the last `BaselineScores`, for the summary.
+    """
+
+    def __init__(self, model: object, learner: object, journal: Journal) -> None:
+        self._model = model
+        self._journal = journal
+        self._supported = {
+            "predict": implements(learner, PredictingLearner),
+            "imagine": implements(learner, Imagines),
+        }
+        self._due_at = 0.0  # time.monotonic()
+        self.latest: dict[str, Any] | None = None
+
+    def due(self) -> bool:
+        """Return whether it is time for another comparison."""
+        return time.monotonic() >= self._due_at
+
+    def request(self, windows: HeldOutWindows, normalisation: Normalisation) -> Comparison | None:
+        """Return a comparison, if there is one for the model that the learner can run."""
+        comparison = make_comparison(self._model, windows.samples(), normalisation, windows.history)
+        if comparison is None or not self._supported[comparison.method]:
+            return None
+        self._due_at = time.monotonic() + INTERVAL_S
+        return comparison
+
+    def record(self, step: int, result: BaselineScores | None) -> None:
+        """Journal the result of a request."""
+        self.latest = None if result is None else asdict(result)
+        if self.latest is not None:
+            self._journal.write(EVENT, step=step, **self.latest)

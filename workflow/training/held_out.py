@@ -15,7 +15,6 @@ import json
 import logging
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
-from itertools import pairwise
 from typing import Any
 
 import numpy as np
@@ -24,14 +23,15 @@ from workflow import stored
 from workflow.errors import CheckpointError
 from workflow.protocols import Normaliser
 from workflow.ragged import SHAPES, is_ragged, join, split
-from workflow.recipes import LazyWindows, RawRows
+from workflow.recipes import RawRows
 from workflow.runtime.executor import Executor, object_exists
+from workflow.scores import EVALUATION_SAMPLES
+from workflow.training.scoring import PART, LossRequest, stack
 from workflow.types import Array, Box, Member, Sample
 
 log = logging.getLogger(__name__)
 
-PART, PART_BYTES = "|", 2**26  # many or stored samples are evaluated in parts "<window>|<index>"
-PART_ROWS = 32  # as many as a learner evaluates at once
+PART_BYTES = 2**26  # of the stored samples that a learner gathers at once
 
 
 @dataclass(frozen=True)
@@ -62,10 +62,14 @@ class HeldOutWindows:
         ragged: bool = False,
         history: int = 0,
     ) -> None:
-        self._ragged, self.history = ragged, history
-        self._limit, self._keep, self._normaliser = windows, keep, normaliser
+        self._limit = windows
+        self._keep = keep
+        self._normaliser = normaliser
+        self._ragged = ragged
+        self.history = history
         self._windows: list[HeldOutWindow] = []  # oldest first
-        self._stride, self._offered = 1, 0
+        self._stride = 1  # one in so many held-out iterations becomes a window
+        self._offered = 0  # held-out iterations so far
         self._members: dict[int, int] = {}  # running member -> steps between its kept outputs
         self._nodes_lost = 0
         self.by_reference = False  # whether samples have stored arrays, which only learners fetch
@@ -87,7 +91,7 @@ class HeldOutWindows:
             self._members[member.index] = 1
         if self._offered % self._stride == 0:
             ordered = sorted(samples, key=lambda s: s.key)
-            kept = _spread(ordered, self._keep // self._limit)
+            kept = spread(ordered, self._keep // self._limit)
             self._windows.append(HeldOutWindow(tuple(_copy_sample(sample) for sample in kept)))
         self._offered += 1
         if len(self._windows) > self._limit:
@@ -115,13 +119,16 @@ class HeldOutWindows:
         """Return the samples of all windows, oldest window first."""
         return [sample for window in self._windows for sample in window.samples]
 
-    def collect(self, host: Executor, iterations: list[list[Any]]) -> None:
+    def collect(self, executor: Executor, iterations: list[list[Any]]) -> None:
         """Fetch the samples of new held-out iterations to the driver, emptying `iterations`."""
         while iterations:
-            packs = [host.fetch(p) for p in iterations.pop(0) if object_exists(host, p)]
+            packs = [executor.fetch(p) for p in iterations.pop(0) if object_exists(executor, p)]
             self.add([s for pack in packs for s in pack if stored.is_intact(s.arrays.values())])
-        if self.by_reference and (lost := host.nodes_lost()) != self._nodes_lost:
-            self._nodes_lost = lost
+        if not self.by_reference:
+            return
+        nodes_lost = executor.nodes_lost()
+        if nodes_lost != self._nodes_lost:
+            self._nodes_lost = nodes_lost
             self._discard_lost()
 
     def _discard_lost(self) -> None:
@@ -132,30 +139,33 @@ class HeldOutWindows:
         self._windows = [HeldOutWindow(samples) for samples in left if samples]
 
     def arrays(self, moments: Mapping[str, Array], *, rows: int) -> Mapping[str, dict[str, Array]]:
-        """Return stacked, normalised arrays by window, oldest first.
+        """Return the samples of `request` in this process: normalised arrays by window."""
+        return self.request(moments, max_samples=rows).windows()
 
-        `rows` is the budget for all windows together. The same samples are selected on every call.
+    def request(self, moments: Mapping[str, Array], *, max_samples: int) -> LossRequest:
+        """Return a request for the losses on all windows, oldest first.
+
+        `max_samples` is the budget for all windows together. The same samples are selected on
+        every call.
         """
-        return self.shares(moments, rows=rows, most=1)[0]
-
-    def shares(
-        self, moments: Mapping[str, Array], *, rows: int, most: int
-    ) -> list[Mapping[str, dict[str, Array]]]:
-        """Divide `arrays` evenly into at most so many consecutive shares."""
-        parts, each = [], max(1, rows // self._limit)
+        normalisation = (self._normaliser, dict(moments))
+        per_window = max(1, max_samples // self._limit)
+        parts = {}
         for window in self._windows:
-            samples, size = _spread(window.samples, each), PART_ROWS
-            if self.by_reference:
-                sample_bytes = sum(array.nbytes for array in samples[0].arrays.values())
-                size = min(size, max(1, PART_BYTES // max(1, sample_bytes)))
-            whole = len(samples) <= size and not self.by_reference
+            samples = spread(window.samples, per_window)
+            size = self._part_size(samples[0])
+            is_whole = len(samples) <= size and not self.by_reference
             for first in range(0, len(samples), size):
-                raw = RawRows(self._raw(samples[first : first + size]), self._normaliser, moments)
-                parts.append((window.name if whole else f"{window.name}{PART}{first}", raw))
-        count = max(1, min(most, len(parts)))
-        edges = [len(parts) * i // count for i in range(count + 1)]
-        shares = [LazyWindows(dict(parts[first:end])) for first, end in pairwise(edges)]
-        return [share if self.by_reference else dict(share) for share in shares]
+                name = window.name if is_whole else f"{window.name}{PART}{first}"
+                parts[name] = RawRows(self._raw(samples[first : first + size]), *normalisation)
+        return LossRequest(parts, lazy=self.by_reference)
+
+    def _part_size(self, sample: Sample) -> int:
+        """Return how many samples like this one a learner gathers and evaluates at once."""
+        if not self.by_reference:
+            return EVALUATION_SAMPLES
+        sample_bytes = sum(array.nbytes for array in sample.arrays.values())
+        return min(EVALUATION_SAMPLES, max(1, PART_BYTES // max(1, sample_bytes)))
 
     def newest(self) -> HeldOutWindow:
         """Return the newest window."""
@@ -165,7 +175,7 @@ class HeldOutWindows:
         arrays = [sample.arrays for sample in samples]
         if self._ragged or not arrays:
             return join(arrays)
-        return {name: stored.stack([one[name] for one in arrays]) for name in arrays[0]}
+        return stack(arrays)
 
     # ------------------------------------------------------------ checkpoints
 
@@ -178,7 +188,7 @@ class HeldOutWindows:
             [names, sizes, [_sample_metadata(sample) for sample in samples]]
         ).encode()
         return {
-            **{f"data/{name}": rows for name, rows in self._raw(samples).items()},
+            **{f"data/{name}": array for name, array in self._raw(samples).items()},
             "about": np.frombuffer(about, dtype=np.uint8),
             **({"members": np.array([*self._members.items()], np.int64)} if self._members else {}),
             "counts": np.array([self._stride, self._offered], dtype=np.int64),
@@ -191,9 +201,9 @@ class HeldOutWindows:
             names, sizes, about = json.loads(np.asarray(state["about"]).tobytes())
             names += [name + SHAPES for name in names if f"data/{name}{SHAPES}" in state]
             data = {name: state[f"data/{name}"] for name in names}
-            stacked = ({name: rows[i] for name, rows in data.items()} for i in range(len(about)))
+            stacked = ({name: array[i] for name, array in data.items()} for i in range(len(about)))
             arrays = split(data) if is_ragged(data) else stacked
-            samples = [_sample(told, own) for told, own in zip(about, arrays, strict=True)]
+            samples = [_sample(fields, own) for fields, own in zip(about, arrays, strict=True)]
         except (KeyError, ValueError, TypeError, IndexError) as e:
             raise CheckpointError(
                 "The validation windows are corrupt: 'counts', 'about' and 'data' are missing or "
@@ -204,7 +214,8 @@ class HeldOutWindows:
             HeldOutWindow(tuple(samples[end - size : end]))
             for size, end in zip(sizes, ends, strict=True)
         ]
-        self._stride, self._offered = stride, offered
+        self._stride = stride
+        self._offered = offered
         self.by_reference = stored.any_stored(data)
         self._members = {int(i): int(n) for i, n in state.get("members", ())}
         self._discard_lost()
@@ -214,22 +225,7 @@ class HeldOutWindows:
             )
 
 
-def losses_by_window(told: Mapping[str, Any]) -> dict[str, float]:
-    """Return the total loss of each window from a learner's losses on `HeldOutWindows.arrays`."""
-    parts: dict[str, list[str]] = {}
-    for name in told["losses"]:
-        window, mark, index = name.rpartition(PART)
-        parts.setdefault(window if mark and index.isdecimal() else name, []).append(name)
-    losses, rows = told["losses"], told["rows"]
-    return {
-        window: losses[names[0]]["total"]
-        if len(names) == 1
-        else sum(rows[n] * losses[n]["total"] for n in names) / sum(rows[n] for n in names)
-        for window, names in parts.items()
-    }
-
-
-def _spread(samples: Sequence[Sample], most: int) -> tuple[Sample, ...]:
+def spread(samples: Sequence[Sample], most: int) -> tuple[Sample, ...]:
     """Select up to `most` evenly spaced samples."""
     if len(samples) <= most:
         return tuple(samples)

@@ -6,144 +6,153 @@ import logging
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from functools import partial
 from typing import Any
 
 import numpy as np
 
-from workflow import stored
+from workflow.abilities import ModelAttributes, PredictingLearner, Predicts, implements
 from workflow.errors import DataError
 from workflow.monitor.field_previews import EVENT, field_previews
 from workflow.monitor.thumbnails import LEARNT, MISSING, momentum_thumbnails
-from workflow.protocols import Normaliser
-from workflow.recipes import Deferred, RawRows
+from workflow.protocols import Imagines
+from workflow.recipes import Deferred
 from workflow.state.journal import Journal
 from workflow.training.held_out import HeldOutWindows
-from workflow.types import Array, Sample
+from workflow.training.scoring import Arrays, Normalisation
+from workflow.types import Array
 from workflow.windows.steps import single_step
 
 log = logging.getLogger(__name__)
 
-Arrays = Mapping[str, Array]
-Pictures = list[tuple[str, Mapping[str, Any]]]  # journal events with their fields
-
-UNSUITABLE = "unsuitable"  # instead of an event, if the output cannot be shown
 MIN_INTERVAL_S = 5.0
 INTERVAL_SHARE = 0.15  # of the time so far, so that the number of previews grows logarithmically
 
 
 def predicted_fields(chain: Sequence[Any], model: object) -> dict[str, Sequence[str]]:
     """Return the arrays that a model may predict as fields, with the records in each."""
-    if not hasattr(model, "predict"):
+    if not implements(model, Predicts):
         return {}
-    target = getattr(model, "target", None)
-    fields: dict[str, Sequence[str]] = {target: [target]} if isinstance(target, str) else {}
+    target = ModelAttributes(model).declared_target
+    fields: dict[str, Sequence[str]] = {} if target is None else {target: [target]}
     for stage in chain:
         if hasattr(stage, "channel_names"):
             fields |= dict.fromkeys(stage.makes(), stage.records)
     return fields
 
 
-class Previews:
-    """Decides when to preview, and encodes the results.
+@dataclass(frozen=True)
+class Pictures:
+    """The result of a preview.
 
     Attributes:
-        method: The learner method to call, or "" if the learner has none.
+        events: The fields of one journal event per picture.
+        problem: Why the output, or the rest of it, cannot be shown.
     """
 
-    def __init__(
-        self,
-        learner: object,
-        *,
-        fields: Mapping[str, Sequence[str]],
-        normaliser: Normaliser | None,
-        journal: Journal,
-    ) -> None:
-        self._fields, self._normaliser, self._journal = fields, normaliser, journal
-        method = "predict" if fields else "imagine"
-        self.method = method if hasattr(learner, method) else ""
-        self._began = self._due = time.monotonic()
-
-    def due(self) -> bool:
-        """Return whether it is time for another preview."""
-        return bool(self.method) and time.monotonic() >= self._due
-
-    def request(
-        self, step: int, windows: HeldOutWindows, moments: Arrays
-    ) -> tuple[Arrays | Deferred, Callable[[Any], None]]:
-        """Return the argument for `method` from the newest window, and a handler for its result."""
-        now = time.monotonic()
-        self._due = now + max(MIN_INTERVAL_S, INTERVAL_SHARE * (now - self._began))
-        window = windows.newest()
-        samples = window.samples[:1] if self._fields else window.samples
-        preview = Preview(
-            window.name, samples, self._fields, self._normaliser, dict(moments), windows.history
-        )
-        if windows.by_reference:
-            return preview, partial(self._show, step)
-        return preview.arrays(), lambda answer: self._show(step, preview.pictures(answer))
-
-    def _show(self, step: int, pictures: Pictures) -> None:
-        for event, fields in pictures:
-            if event == UNSUITABLE:
-                log.warning("The live page will not show predictions of %s", fields["why"])
-                self.method = ""
-            else:
-                self._journal.write(event, **({} if event == MISSING else {"step": step}), **fields)
+    events: Sequence[Mapping[str, Any]] = ()
+    problem: str | None = None
 
 
 @dataclass(frozen=True)
-class Preview(Deferred):
-    """The input of one preview, and the encoding of its output. Large ones run in the learner."""
+class FieldPreview(Deferred):
+    """The argument of a learner's `predict`, which then returns `Pictures` of one sample."""
 
     window: str
-    samples: Sequence[Sample]
-    fields: Mapping[str, Sequence[str]]
-    normaliser: Normaliser | None
-    moments: Arrays
-    history: int = 0
+    sample: Arrays
+    normalisation: Normalisation
+    history: int
+    fields: Mapping[str, Sequence[str]]  # see `predicted_fields`
 
     def apply(self, method: Callable[[Any], Any]) -> Pictures:
-        return self.pictures(method(self.arrays()))
-
-    def arrays(self) -> Arrays:
-        """Return the normalised rows."""
-        steps = [single_step(sample.arrays, self.history) for sample in self.samples]
-        raw = {name: stored.stack([step[name] for step in steps]) for name in steps[0]}
-        return RawRows(raw, self.normaliser, self.moments).gather()
-
-    def pictures(self, answer: Mapping[str, Any]) -> Pictures:
-        """Return the journal events for a learner's answer."""
-        return self._of_fields(answer) if self.fields else self._of_particles(answer)
-
-    def _of_fields(self, predicted: Arrays) -> Pictures:
-        raw, pictures = single_step(self.samples[0].arrays, self.history), Pictures()
-        for name in [name for name in self.fields if name in predicted and name in raw]:
+        predicted = method(self.normalisation.gather([self.sample], self.history))
+        raw = single_step(self.sample, self.history)
+        events: list[Mapping[str, Any]] = []
+        for name, records in self.fields.items():
+            if name not in predicted or name not in raw:
+                continue
             try:
-                output = self._physical(name, predicted[name])
-                truth = np.asarray(raw[name])
-                if truth.shape == output[0].shape and (invalid := np.isnan(truth)).any():
-                    shown = np.nanmean(truth, axis=tuple(range(1, truth.ndim)), keepdims=True)
-                    truth, output = (np.where(invalid, shown, a) for a in (truth, output))
-                events = field_previews(truth, output[0], records=self.fields[name])
+                output = self.normalisation.denormalise(name, predicted[name])[0]
+                truth, output = _fill_invalid_cells(np.asarray(raw[name]), output)
+                pictures = field_previews(truth, output, records=records)
             except (ValueError, DataError) as e:  # such as a mean and a variance per channel
-                return [*pictures, (UNSUITABLE, {"why": f"'{name}': {e}"})]
-            pictures += [(EVENT, {"window": self.window, **event}) for event in events]
-        return pictures
+                return Pictures(events, problem=f"'{name}': {e}")
+            events += [{"window": self.window, **picture} for picture in pictures]
+        return Pictures(events)
 
-    def _of_particles(self, told: Mapping[str, Any]) -> Pictures:
-        if "clouds" not in told:
-            return [(MISSING, {"value": "model", "why": told["way"]})]
-        name = told["array"]
+
+def _fill_invalid_cells(truth: Array, output: Array) -> tuple[Array, Array]:
+    """Give the invalid cells of both fields (channels, *grid) the true mean of their channel."""
+    invalid = np.isnan(truth)
+    if truth.shape != output.shape or not invalid.any():
+        return truth, output
+    mean = np.nanmean(truth, axis=tuple(range(1, truth.ndim)), keepdims=True)
+    return np.where(invalid, mean, truth), np.where(invalid, mean, output)
+
+
+@dataclass(frozen=True)
+class ParticlePreview(Deferred):
+    """The argument of a learner's `imagine`, which then returns `Pictures` of a whole window."""
+
+    window: str
+    samples: Sequence[Arrays]
+    normalisation: Normalisation
+    history: int
+
+    def apply(self, method: Callable[[Any], Any]) -> Pictures:
+        output = method(self.normalisation.gather(self.samples, self.history))
+        if "clouds" not in output:  # see `Imagines`
+            return Pictures(problem=output["way"])
+        name = output["array"]
         try:
-            raw = np.stack([sample.arrays[name] for sample in self.samples])
-            clouds = self._physical(name, told["clouds"])
-            pictures = momentum_thumbnails(raw, clouds, window=self.window, way=told["way"])
+            truth = np.stack([sample[name] for sample in self.samples])
+            clouds = self.normalisation.denormalise(name, output["clouds"])
+            events = momentum_thumbnails(truth, clouds, window=self.window, way=output["way"])
         except (ValueError, LookupError, ArithmeticError) as e:  # unsupported cloud layout
-            return [(MISSING, {"value": "model", "why": str(e)})]
-        return [(LEARNT, picture) for picture in pictures]
+            return Pictures(problem=str(e))
+        return Pictures(events)
 
-    def _physical(self, name: str, values: Array) -> Array:
-        if self.normaliser is None:
-            return values
-        return self.normaliser.denormalise(name, values, self.moments)
+
+class Previews:
+    """Decides when to preview, and journals the pictures.
+
+    Attributes:
+        method: The learner method to call, or "" if there are no previews.
+    """
+
+    def __init__(
+        self, learner: object, *, fields: Mapping[str, Sequence[str]], journal: Journal
+    ) -> None:
+        self._fields = fields
+        self._journal = journal
+        self._began_at = self._due_at = time.monotonic()
+        self.method = ""
+        if fields and implements(learner, PredictingLearner):
+            self.method = "predict"
+        elif not fields and implements(learner, Imagines):
+            self.method = "imagine"
+
+    def due(self) -> bool:
+        """Return whether it is time for another preview."""
+        return bool(self.method) and time.monotonic() >= self._due_at
+
+    def request(self, windows: HeldOutWindows, normalisation: Normalisation) -> Deferred:
+        """Return the argument for `method`, from the newest window."""
+        now = time.monotonic()
+        self._due_at = now + max(MIN_INTERVAL_S, INTERVAL_SHARE * (now - self._began_at))
+        window = windows.newest()
+        samples = [sample.arrays for sample in window.samples]
+        if not self._fields:
+            return ParticlePreview(window.name, samples, normalisation, windows.history)
+        return FieldPreview(window.name, samples[0], normalisation, windows.history, self._fields)
+
+    def record(self, step: int, pictures: Pictures) -> None:
+        """Journal the result of a request."""
+        for fields in pictures.events:
+            self._journal.write(EVENT if self._fields else LEARNT, step=step, **fields)
+        if pictures.problem is None:
+            return
+        if self._fields:
+            log.warning("The live page will not show predictions of %s", pictures.problem)
+            self.method = ""
+        else:
+            self._journal.write(MISSING, value="model", why=pictures.problem)

@@ -6,7 +6,8 @@ window and the backward transfer. summary.json contains the forgetting matrix.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import asdict
 from functools import partial
 from typing import Any
 
@@ -20,16 +21,33 @@ from workflow.state.forgetting import ForgettingMatrix
 from workflow.state.journal import Journal
 from workflow.training import rollouts
 from workflow.training.baselines import BaselineMonitor
-from workflow.training.held_out import HeldOutWindows, losses_by_window
+from workflow.training.held_out import HeldOutWindows
 from workflow.training.learner_group import LearnerGroup
 from workflow.training.previews import Previews
+from workflow.training.scoring import LossRequest, Normalisation, Terms, WindowLosses
 from workflow.types import Array
 
-Terms = dict[str, float]
+EVALUATE = "evaluate_windows"  # the learner method that takes a `LossRequest`
 
 
 class Validator:
-    """Holds a run's validation windows and tracks the loss on them."""
+    """Holds a run's validation windows and tracks the loss on them.
+
+    Args:
+        config: The section `validation`.
+        learner: The learner class, whose optional methods determine previews and baselines.
+        normaliser: That of the run.
+        journal: Receives the results.
+        model: The model plug-in.
+        fields: See `workflow.training.previews.predicted_fields`.
+        history: The number of input frames of a time window.
+
+    Attributes:
+        windows: The validation samples.
+        baselines: Compares the model with its baselines.
+        matrix: The loss on each window after each pass.
+        busy_s: Learner time spent on the passes.
+    """
 
     def __init__(
         self,
@@ -42,62 +60,105 @@ class Validator:
         fields: Mapping[str, Sequence[str]] | None = None,
         history: int = 0,
     ) -> None:
-        self._config, self._journal, self._normaliser = config, journal, normaliser
-        stacking = None if collates(model) else learner  # previews and baselines stack samples
-        self._previews = Previews(
-            stacking, fields=fields or {}, normaliser=normaliser, journal=journal
-        )
+        self._config = config
+        self._journal = journal
+        self._normaliser = normaliser
+        ragged = collates(model)
         self.windows = HeldOutWindows(
             windows=config.windows,
             keep=config.keep,
             normaliser=normaliser,
-            ragged=collates(model),
+            ragged=ragged,
             history=history,
         )
-        self.baselines = BaselineMonitor(model, stacking, self.windows, normaliser, journal)
+        if ragged:  # previews and baselines need samples that can be stacked
+            learner = None
+        self._previews = Previews(learner, fields=fields or {}, journal=journal)
+        self.baselines = BaselineMonitor(model, learner, journal)
         self.matrix = ForgettingMatrix()
-        self.busy_s = 0.0  # learner time spent on validation
-        self._held = self._taken = 0  # index of the last pass requested; of the last completed
+        self.busy_s = 0.0
+        self._requested = 0  # the index of the last pass, counted in intervals since step 0
+        self._completed = 0
 
     def watch(
-        self, host: Executor, team: LearnerGroup, step: int, moments: Mapping[str, Array]
+        self, executor: Executor, learners: LearnerGroup, step: int, moments: Mapping[str, Array]
     ) -> None:
         """Start a validation pass if one is due and the learners are initialised."""
-        due = step // self._config.evaluate_every
-        able = team.initial_state is not None and bool(team.in_step() or not team.loading())
-        if due > self._held and len(self.windows) and able:
-            if team.provisional is not None:
-                team.provisional.otherwise(partial(setattr, self, "_held", self._held))
-            self._held = due
-            self._share(host, team, step, moments)
-            self.baselines.watch(host, team, step, moments)
-            if self._previews.due():
-                ready, take = self._previews.request(step, self.windows, moments)
-                team.evaluate(host.keep(ready), take, method=self._previews.method)
-                if rollout := self._rollout(moments):
-                    show = partial(self._take_rollout, step)
-                    team.evaluate(host.keep(rollout), show, method="predict")
+        index = step // self._config.evaluate_every
+        # The driver calls this in every turn, so look at the learners only when a pass is due.
+        if index <= self._requested or not len(self.windows) or learners.initial_state is None:
+            return
+        nodes = learners.evaluators()
+        if not nodes:
+            return
+        if learners.provisional is not None:  # repeat the pass if the running block fails
+            learners.provisional.otherwise(partial(setattr, self, "_requested", self._requested))
+        self._requested = index
+        self._request_losses(executor, learners, nodes, step, moments)
+        self._request_extras(executor, learners, nodes[0], step, moments)
 
-    def _share(
-        self, host: Executor, learners: LearnerGroup, step: int, moments: Mapping[str, Array]
+    def _request_losses(
+        self,
+        executor: Executor,
+        learners: LearnerGroup,
+        nodes: Sequence[ActorHandle],
+        step: int,
+        moments: Mapping[str, Array],
     ) -> None:
         """Give each learner some of the samples. The result does not depend on their number."""
-        count = max(1, len(learners.in_step()))
-        shares = self.windows.shares(moments, rows=self._config.evaluate_rows, most=count)
-        results: dict[int, Mapping[str, Any]] = {}
+        requests = self.periodic_request(moments).split(len(nodes))
+        results: dict[int, WindowLosses] = {}
 
-        def take(index: int, result: Mapping[str, Any]) -> None:
+        def collect(index: int, result: WindowLosses) -> None:
             results[index] = result
-            if len(results) == len(shares):
-                self._take(step, joined([results[i] for i in range(len(shares))]))
+            if len(results) == len(requests):
+                self._record(step, WindowLosses.join([results[i] for i in sorted(results)]))
 
-        for index, share in enumerate(shares):
-            kind = f"{len(share)} windows"
-            learners.evaluate(host.keep(share), partial(take, index), by=index, kind=kind)
+        for index, request in enumerate(requests):
+            learners.validate(
+                nodes[index],
+                EVALUATE,
+                executor.keep(request),
+                kind=f"{len(request.parts)} windows",
+                take=partial(collect, index),
+            )
+
+    def _request_extras(
+        self,
+        executor: Executor,
+        learners: LearnerGroup,
+        node: ActorHandle,
+        step: int,
+        moments: Mapping[str, Array],
+    ) -> None:
+        """Ask one learner for the baselines, previews and rollout that are due."""
+        normalisation = Normalisation(self._normaliser, dict(moments))
+
+        def send(method: str, request: object, record: Callable[[int, Any], None]) -> None:
+            learners.validate(node, method, executor.keep(request), take=partial(record, step))
+
+        if self.baselines.due():
+            comparison = self.baselines.request(self.windows, normalisation)
+            if comparison is not None:
+                send(comparison.method, comparison, self.baselines.record)
+        if self._previews.due():
+            preview = self._previews.request(self.windows, normalisation)
+            send(self._previews.method, preview, self._previews.record)
+            rollout = self._rollout_request(normalisation)
+            if rollout is not None:
+                send("predict", rollout, self._record_rollout)
+
+    def periodic_request(self, moments: Mapping[str, Array]) -> LossRequest:
+        """Return a request for the losses on the samples of one pass."""
+        return self.windows.request(moments, max_samples=self._config.evaluate_rows)
+
+    def full_request(self, moments: Mapping[str, Array]) -> LossRequest:
+        """Return a request for the losses on all validation samples."""
+        return self.windows.request(moments, max_samples=self._config.keep)
 
     def conclude(
         self,
-        host: Executor,
+        executor: Executor,
         node: ActorHandle,
         step: int,
         moments: Mapping[str, Array],
@@ -106,60 +167,81 @@ class Validator:
         within_s: float = RESULT_TIMEOUT_S,
         learners: LearnerGroup | None = None,
     ) -> dict[str, Terms]:
-        """Validate once more; return the "first" and "last" weights' losses on all samples.
+        """Validate the final weights on one learner, and wait for the results.
 
-        They are missing if the learner died or took longer than `within_s`. With `learners`, they
-        are also missing after an error, on which that group then decides.
+        Args:
+            executor: That of the run.
+            node: The learner.
+            step: The number of training steps.
+            moments: The normaliser's statistics.
+            first: A reference to the state before the first step.
+            within_s: The time limit.
+            learners: If given, this group decides on the learner's errors, which are not raised.
+
+        Returns:
+            The losses of the "first" and the "last" weights on all samples, or {} if the learner
+            failed or was too slow.
         """
         if not len(self.windows):
             return {}
-        questions = host.keep(self.windows.arrays(moments, rows=self._config.evaluate_rows))
-        everything = host.keep(self.windows.arrays(moments, rows=self._config.keep))
-        call = partial(host.call if learners is None else learners.validate, node)
+        normalisation = Normalisation(self._normaliser, dict(moments))
+        all_samples = executor.keep(self.full_request(moments))
+        call = partial(executor.call if learners is None else learners.validate, node)
         calls = {
-            "exam": call("evaluate_windows", questions),
-            "first": call("evaluate_windows", everything, first),
-            "last": call("evaluate_windows", everything),
+            "pass": call(EVALUATE, executor.keep(self.periodic_request(moments))),
+            "first": call(EVALUATE, all_samples, first),
+            "last": call(EVALUATE, all_samples),
         }
         if self._previews.method:
-            ready, show = self._previews.request(step, self.windows, moments)
-            calls["preview"] = call(self._previews.method, host.keep(ready))
-        if rollout := self._rollout(moments):
-            calls["rollout"] = call("predict", host.keep(rollout))
+            preview = self._previews.request(self.windows, normalisation)
+            calls["preview"] = call(self._previews.method, executor.keep(preview))
+        rollout = self._rollout_request(normalisation)
+        if rollout is not None:
+            calls["rollout"] = call("predict", executor.keep(rollout))
         try:
-            told = gather_results(host, calls, within_s=within_s)
+            results = gather_results(executor, calls, within_s=within_s)
         except Exception:  # `validate` has registered the call, so its handler gets the error too
             if learners is None:
                 raise
             return {}
-        if not {"first", "last"} <= told.keys():
+        if "first" not in results or "last" not in results:
             return {}
-        self.baselines.conclude(host, node, step, moments)
-        if "preview" in told:
-            show(told.pop("preview"))
-        self._take_rollout(step, told.pop("rollout", None))
-        if "exam" in told:
-            self._take(step, told.pop("exam"))
-        return {name: mean_losses(answer) for name, answer in told.items()}
+        self._conclude_baselines(executor, node, step, normalisation)
+        if "preview" in results:
+            self._previews.record(step, results["preview"])
+        self._record_rollout(step, results.get("rollout"))
+        if "pass" in results:
+            self._record(step, results["pass"])
+        return {"first": results["first"].mean(), "last": results["last"].mean()}
 
-    def _rollout(self, moments: Mapping[str, Array]) -> rollouts.Rollout | None:
+    def _conclude_baselines(
+        self, executor: Executor, node: ActorHandle, step: int, normalisation: Normalisation
+    ) -> None:
+        result = None
+        comparison = self.baselines.request(self.windows, normalisation)
+        if comparison is not None:
+            call = executor.call(node, comparison.method, executor.keep(comparison))
+            result = gather_results(executor, {"scores": call}).get("scores")
+        self.baselines.record(step, result)
+
+    def _rollout_request(self, normalisation: Normalisation) -> rollouts.RolloutRequest | None:
         if self._previews.method != "predict":
             return None
-        samples, history = self.windows.samples(), self.windows.history
-        return rollouts.make_rollout(samples, self._normaliser, moments, history)
+        return rollouts.make_rollout(self.windows.samples(), normalisation, self.windows.history)
 
-    def _take_rollout(self, step: int, errors: rollouts.Errors | None) -> None:
+    def _record_rollout(self, step: int, errors: rollouts.RolloutErrors | None) -> None:
         if errors is not None:
-            self._journal.write(rollouts.EVENT, step=step, **errors)
+            self._journal.write(rollouts.EVENT, step=step, **asdict(errors))
 
-    def _take(self, step: int, told: Mapping[str, Any]) -> None:
-        terms = mean_losses(told)
+    def _record(self, step: int, losses: WindowLosses) -> None:
+        """Journal a completed pass."""
+        terms = losses.mean()
+        by_window = losses.totals_by_window()
+        self.matrix.add(step, by_window)
+        self.busy_s += losses.busy_s
+        self._completed = step // self._config.evaluate_every
         self._journal.write("learner/heldout_loss", step=step, value=terms["total"], terms=terms)
-        losses = losses_by_window(told)
-        self.matrix.add(step, losses)
-        self.busy_s += told["busy_s"]
-        self._taken = step // self._config.evaluate_every
-        self._journal.write("forgetting/loss", step=step, terms=losses, busy_s=told["busy_s"])
+        self._journal.write("forgetting/loss", step=step, terms=by_window, busy_s=losses.busy_s)
         transfer = self.matrix.backward_transfer()
         if transfer is not None:
             self._journal.write("forgetting/backward_transfer", step=step, value=transfer)
@@ -168,28 +250,11 @@ class Validator:
 
     def state(self) -> dict[str, Array]:
         """Return the windows and the forgetting matrix as arrays."""
-        held = np.array(self._taken, dtype=np.int64)
-        return self.windows.state() | self.matrix.state() | {"held": held}
+        completed = np.array(self._completed, dtype=np.int64)
+        return self.windows.state() | self.matrix.state() | {"held": completed}
 
     def load_state(self, state: Mapping[str, Array]) -> None:
         """Restore a saved state; raise CheckpointError if it is corrupt."""
-        self._held = self._taken = int(state["held"])
+        self._requested = self._completed = int(state["held"])
         self.windows.load_state(state)
         self.matrix.load_state(state)
-
-
-def joined(results: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
-    """Combine the results of `evaluate_windows` of learners that worked at the same time."""
-    return {
-        "losses": {name: terms for one in results for name, terms in one["losses"].items()},
-        "rows": {name: rows for one in results for name, rows in one["rows"].items()},
-        "busy_s": max(one["busy_s"] for one in results),
-    }
-
-
-def mean_losses(told: Mapping[str, Any]) -> Terms:
-    """Average each loss term over all windows, weighted by sample count."""
-    rows, losses = told["rows"], told["losses"]
-    total = sum(rows.values())
-    terms = next(iter(losses.values()))
-    return {t: sum(rows[w] * losses[w][t] for w in losses) / total for t in terms}

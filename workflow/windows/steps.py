@@ -46,6 +46,17 @@ def single_step(arrays: Mapping[str, Array], history: int, step: int = -1) -> Ma
     return {**others, INPUT: stored.concatenate([part for part in parts if len(part)])}
 
 
+def step_shapes(arrays: Mapping[str, Array], history: int) -> dict[str, tuple[int, ...]]:
+    """Return the shapes of the arrays of `single_step`, without fetching any stored values."""
+    steps = count_steps(arrays, history)
+    if steps == 1:
+        return {name: array.shape for name, array in arrays.items()}
+    shapes = {n: a.shape[1:] if a.shape[:1] == (steps,) else a.shape for n, a in arrays.items()}
+    frames = history * arrays[TARGET].shape[1]
+    given = (len(arrays[INPUT]) - frames) // steps
+    return shapes | {INPUT: (frames + given, *arrays[INPUT].shape[1:])}
+
+
 def channel_range(array: Array, first: int, last: int) -> Array:
     """Return `array[first:last]`, which remains stored if it consists of whole pieces."""
     cells = math.prod(array.shape[1:])

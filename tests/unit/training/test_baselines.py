@@ -9,6 +9,7 @@ import pytest
 from transforms.normalise import RunningNormaliser
 from workflow.scores import crps
 from workflow.training.baselines import make_comparison
+from workflow.training.scoring import Normalisation
 from workflow.types import Box, Sample
 
 
@@ -18,7 +19,7 @@ def compare(model, **arrays):
     samples = [Sample(stream="s", iteration=0, time_s=0.0, box=box, arrays=row) for row in rows]
     for sample in samples:
         moments = normaliser.merge(moments, normaliser.measure(sample))
-    return make_comparison(SimpleNamespace(**model), samples, normaliser, moments)
+    return make_comparison(SimpleNamespace(**model), samples, Normalisation(normaliser, moments))
 
 
 def normal(*shape, seed=0):
@@ -33,12 +34,12 @@ def test_crps_of_few_draws_is_unbiased():
 def test_copying_the_input_scores_the_floor_in_physical_units():
     beams = np.sort(5 * np.sign(normal(8, 2048, 1)), axis=1)  # the order must not matter
     found = compare({"cloud": "u", "reconstruct": True}, u=beams)
-    result = found.score({"clouds": found.arrays["u"]})
-    assert 0 < result["value"] == pytest.approx(result["floor"], rel=1e-3)
-    assert result["baselines"] == pytest.approx({"box mean": 5, "one Gaussian": 2.68}, rel=0.02)
-    assert result["beaten_by"] == []
-    assert found.score({"clouds": found.arrays["u"] * 0.2})["beaten_by"] == ["one Gaussian"]
-    assert found.score({"way": "failed"}) is None
+    result = found.apply(lambda arrays: {"clouds": arrays["u"]})
+    assert 0 < result.value == pytest.approx(result.floor, rel=1e-3)
+    assert result.baselines == pytest.approx({"box mean": 5, "one Gaussian": 2.68}, rel=0.02)
+    assert result.beaten_by == []
+    assert found.apply(lambda arrays: {"clouds": arrays["u"] * 0.2}).beaten_by == ["one Gaussian"]
+    assert found.apply(lambda arrays: {"way": "failed"}) is None
 
 
 def test_a_perfect_posterior_scores_the_floor():
@@ -46,20 +47,20 @@ def test_a_perfect_posterior_scores_the_floor():
     clouds = centres + normal(64, 256, 1)
     found = compare({"cloud": "u", "draw": True}, u=clouds)
     drawn = np.concatenate([centres] * 4) + normal(256, 256, 1, seed=2)
-    result = found.score({"clouds": (drawn - clouds.mean()) / clouds.std()})
-    assert result["value"] == pytest.approx(result["floor"], rel=0.2)
+    result = found.apply(lambda arrays: {"clouds": (drawn - clouds.mean()) / clouds.std()})
+    assert result.value == pytest.approx(result.floor, rel=0.2)
     blind = centres.std() / math.sqrt(math.pi)
-    assert result["baselines"]["random box"] == pytest.approx(blind, rel=0.1)
+    assert result.baselines["random box"] == pytest.approx(blind, rel=0.1)
 
 
 def test_persistence_is_not_helped_by_the_normalisation_of_the_input():
     model, field = {"inputs": ("input",), "target": "target"}, normal(4, 1, 8, 8)
     found = compare(model, input=field + 0.1, target=field)
-    result = found.score({"target": found.arrays["target"] + 0.5})
-    assert result["baselines"] == pytest.approx({"persistence": 0.1 / field.std(), "mean": 1})
-    assert (result["value"], result["beaten_by"]) == (pytest.approx(0.5), ["persistence"])
+    result = found.apply(lambda arrays: {"target": arrays["target"] + 0.5})
+    assert result.baselines == pytest.approx({"persistence": 0.1 / field.std(), "mean": 1})
+    assert (result.value, result.beaten_by) == (pytest.approx(0.5), ["persistence"])
     other = compare(model, input=normal(4, 2), target=field)
-    assert list(other.score(other.arrays)["baselines"]) == ["mean"]
+    assert list(other.apply(dict).baselines) == ["mean"]
 
 
 def test_a_run_reports_that_an_untrained_model_loses(run_small, capsys):
@@ -76,15 +77,19 @@ def test_persistence_uses_the_latest_frame_of_a_history(monkeypatch):
     field = normal(4, 1, 8)
     stacked = np.concatenate([field + 5, field + 0.1, 0 * field], axis=1)
     found = compare({"inputs": ("input",), "target": "target"}, input=stacked, target=field)
-    assert found.score(found.arrays)["baselines"]["persistence"] == pytest.approx(0.1 / field.std())
+    assert found.apply(dict).baselines["persistence"] == pytest.approx(0.1 / field.std())
 
 
 @pytest.mark.parametrize("bad", [math.nan, math.inf])
 def test_one_value_that_is_not_finite_loses_to_every_baseline(bad):
     found = compare({"cloud": "u", "reconstruct": True}, u=normal(2, 4096, 1))
-    found.arrays["u"][0, 0] = bad
-    result = found.score({"clouds": found.arrays["u"]})
-    assert (result["value"], result["beaten_by"]) == (math.inf, ["box mean", "one Gaussian"])
+
+    def imagine(arrays):
+        arrays["u"][0, 0] = bad
+        return {"clouds": arrays["u"]}
+
+    result = found.apply(imagine)
+    assert (result.value, result.beaten_by) == (math.inf, ["box mean", "one Gaussian"])
 
 
 def test_the_flow_column_is_compared_with_the_box_of_the_nearest_spectrum():
@@ -92,6 +97,6 @@ def test_the_flow_column_is_compared_with_the_box_of_the_nearest_spectrum():
     clouds[..., 2] = flows
     model = {"cloud": "u", "draw": True, "flow_column": 2, "spectra": {"light": 1}}
     found = compare(model, u=clouds, light=flows)
-    result = found.score({"clouds": found.arrays["u"]})
-    assert result["metric"] == "CRPS of u[2]"
-    assert result["baselines"]["nearest spectrum"] == pytest.approx((1 + 1 + 4) / 3)
+    result = found.apply(lambda arrays: {"clouds": arrays["u"]})
+    assert result.metric == "CRPS of u[2]"
+    assert result.baselines["nearest spectrum"] == pytest.approx((1 + 1 + 4) / 3)

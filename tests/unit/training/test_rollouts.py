@@ -6,6 +6,7 @@ import numpy as np
 import pytest
 
 from workflow.training.rollouts import make_rollout
+from workflow.training.scoring import Normalisation
 from workflow.types import Box, Sample
 
 STEPS = 4
@@ -22,7 +23,7 @@ def rollout(history=2, steps=STEPS, hole=False):
     }
     box = Box(index=0, offset=(0,), extent=(6,), host="", particles={})
     sample = Sample(stream="s", iteration=9, time_s=0.0, box=box, arrays=arrays)
-    return make_rollout([sample] * 20, None, {}, history)
+    return make_rollout([sample] * 20, Normalisation(None, {}), history)
 
 
 @pytest.mark.parametrize("hole", [False, True])
@@ -35,15 +36,15 @@ def test_the_error_of_each_step_accumulates(history, hole):
         return {"target": np.nan_to_num(arrays["input"][:, -2:-1]) + 1.25}
 
     errors = rollout(history, hole=hole).apply(predict)
-    assert errors["model"] == pytest.approx([0.25, 0.5, 0.75, 1.0], rel=1e-5)
-    assert errors["persistence"] == pytest.approx([1, 2, 3, 4], rel=1e-5)
+    assert errors.model == pytest.approx([0.25, 0.5, 0.75, 1.0], rel=1e-5)
+    assert errors.persistence == pytest.approx([1, 2, 3, 4], rel=1e-5)
     assert forcing == [0, 1, 2, 3]
 
 
 def test_a_diverged_rollout_stays_infinite():
     outputs = iter([0.0, np.nan])
     errors = rollout().apply(lambda a: {"target": a["target"] + next(outputs)})
-    assert errors["model"] == [0, math.inf, math.inf, math.inf]
+    assert errors.model == [0, math.inf, math.inf, math.inf]
 
 
 def test_single_steps_and_outputs_of_another_shape_have_no_rollout():

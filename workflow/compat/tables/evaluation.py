@@ -38,6 +38,7 @@ NAMES: dict[str, str] = {
     "learners.evaluation.predictors:Scale": "Scaler",
     "learners.evaluation.predictors:Trained": "ModelPredictor",
     "learners.evaluation.regions:order": "region_sort_key",
+    "learners.learner:EVALUATION_ROWS": "workflow.scores:EVALUATION_SAMPLES",
     "learners.learner:Learner": "TorchLearner",
     "workflow.driver.evaluate:Trained": "TrainedRun",
     "workflow.driver.evaluate:find": "find_trained_run",
@@ -46,7 +47,13 @@ NAMES: dict[str, str] = {
     "workflow.driver.evaluate:samples_of": "make_samples",
     "workflow.training.held_out:Window": "HeldOutWindow",
     "workflow.training.validation:Exam": "Validator",
-    "workflow.training.validation:mean": "mean_losses",
+    "workflow.training.validation:mean": "workflow.compat.adapters.evaluation:mean_losses",
 }
 
-KEYWORDS: dict[str, dict[str, str]] = {}
+KEYWORDS: dict[str, dict[str, str]] = {
+    "learners.evaluation.baselines:apply_ridge": {"told": "inputs"},
+    "learners.evaluation.baselines:ridge": {"told": "inputs", "wanted": "targets"},
+    "workflow.training.validation:Validator.conclude": {"host": "executor"},
+    "workflow.training.validation:Validator.watch": {"host": "executor", "team": "learners"},
+    "workflow.training.held_out:HeldOutWindows.collect": {"host": "executor"},
+}

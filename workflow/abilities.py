@@ -1,0 +1,138 @@
+"""What a model or learner plug-in may offer beyond its required interface. Needs no PyTorch.
+
+`learners.protocols.EvaluableModel` documents the methods of models. Networks and tensors are typed
+as `Any` here, because the driver also reads this module.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from functools import cache
+from typing import Any, Protocol, TypeGuard, TypeVar
+
+from workflow.types import Array
+
+T = TypeVar("T")
+
+DEFAULT_CLOUD = "particles"
+DEFAULT_TARGET = "target"
+
+
+def implements(plugin: object, protocol: Callable[..., T]) -> TypeGuard[T]:
+    """Return whether a plug-in, or its class, has the methods that a protocol defines.
+
+    From Python 3.12 on, `isinstance` overlooks the methods that a wrapper forwards with
+    `__getattr__`, as `StochasticSkipping` and users' plug-ins do.
+    """
+    return all(getattr(plugin, name, None) is not None for name in _methods(protocol))
+
+
+@cache
+def _methods(protocol: object) -> tuple[str, ...]:
+    return tuple(name for name in vars(protocol) if not name.startswith("_"))
+
+
+# ---------------------------------------------------------------- models
+
+
+class Predicts(Protocol):
+    """A model that predicts arrays from other arrays."""
+
+    def predict(self, network: Any, arrays: Mapping[str, Any]) -> Mapping[str, Any]: ...
+
+
+class Draws(Protocol):
+    """A model that samples particle clouds, given the other arrays."""
+
+    def draw(
+        self, network: Any, arrays: Mapping[str, Any], *, clouds: int, generator: Any
+    ) -> Any: ...
+
+
+class Reconstructs(Protocol):
+    """A model that encodes and decodes particle clouds."""
+
+    def reconstruct(self, network: Any, arrays: Mapping[str, Any]) -> Any: ...
+
+
+class Encodes(Protocol):
+    """A model that maps particle clouds to latent vectors."""
+
+    def encode(self, network: Any, arrays: Mapping[str, Any]) -> Any: ...
+
+
+class ModelAttributes:
+    """Reads a model's optional attributes, with their defaults.
+
+    Each is read only on request, because a model may use a name for something else.
+    """
+
+    def __init__(self, model: object) -> None:
+        self._model = model
+
+    @property
+    def declared_cloud(self) -> str | None:
+        """The name of its array of particle clouds, if it gives one."""
+        return self._name("cloud")
+
+    @property
+    def cloud(self) -> str:
+        return self.declared_cloud or DEFAULT_CLOUD
+
+    @property
+    def declared_target(self) -> str | None:
+        """The name of the array that it predicts, if it gives one."""
+        return self._name("target")
+
+    @property
+    def target(self) -> str:
+        return self.declared_target or DEFAULT_TARGET
+
+    @property
+    def inputs(self) -> tuple[str, ...] | None:
+        """The names of the arrays that a prediction needs, if it gives them."""
+        return self._names("inputs")
+
+    @property
+    def spectra(self) -> tuple[str, ...] | None:
+        """The names of the arrays that it predicts from a cloud, if it gives them."""
+        return self._names("spectra")
+
+    @property
+    def scored_column(self) -> int:
+        """The column of a cloud by which it is compared with its baselines."""
+        for name in ("flow_column", "focus"):
+            column = getattr(self._model, name, None)
+            if isinstance(column, int):
+                return column
+        return 0
+
+    @property
+    def init_from(self) -> str | None:
+        """The path of its pretrained weights."""
+        path = getattr(self._model, "init_from", None)
+        return str(path) if path else None
+
+    @property
+    def gradients_only(self) -> bool:
+        """Whether it promises constant buffers and uses all its parameters."""
+        return bool(getattr(self._model, "gradients_only", False))
+
+    def _name(self, attribute: str) -> str | None:
+        name = getattr(self._model, attribute, None)
+        return name if isinstance(name, str) else None
+
+    def _names(self, attribute: str) -> tuple[str, ...] | None:
+        names = getattr(self._model, attribute, None)
+        return None if names is None else tuple(names)
+
+
+# ---------------------------------------------------------------- learners
+
+
+class PredictingLearner(Protocol):
+    """A learner whose predictions can be previewed. See also `workflow.protocols.Imagines`."""
+
+    def predict(self, arrays: Mapping[str, Array]) -> Mapping[str, Array]:
+        """Return normalised predictions (samples, ...) by name, or {} if the model makes none."""
+        ...
