@@ -1,4 +1,8 @@
-"""Turn what replay sends to a learner into batches of arrays."""
+"""Turn what replay sends to a learner into batches of arrays.
+
+Small samples arrive as a finished `Batch`. Large ones arrive as a `BatchRecipe`, which lists stored
+frames for the learner to gather and normalise.
+"""
 
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -8,7 +12,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from learners.prefetch import prefetcher
+from learners.prefetch import arrays_of, prefetcher
 from workflow.ragged import is_ragged
 from workflow.recipes import BatchRecipe, RawRows
 from workflow.stored import count_non_finite
@@ -16,11 +20,17 @@ from workflow.types import Array, Batch
 
 
 class GatheredArray(np.ndarray[Any, Any]):
-    """Memory that belongs to one batch, so that a model can use it without a copy."""
+    """Memory that belongs to one batch, so that a model can use it without a copy.
+
+    Attributes:
+        restore: Gathers the values into the given array again.
+        lent: Whether a model may have changed the values.
+        finite: Whether they are known to have no invalid cells.
+    """
 
     restore: Callable[[Array], object]
     lent = False
-    finite = False  # known to have no invalid cells
+    finite = False
 
     def lend(self) -> Array:
         """Return a writable view. The values are gathered again if they were lent before."""
@@ -31,40 +41,47 @@ class GatheredArray(np.ndarray[Any, Any]):
 
 
 def gathered(items: Sequence[Any], device: torch.device | None = None) -> Iterator[Batch]:
-    """Yield the batch that each of ``items`` is or describes, in order.
+    """Yield micro-batches in order. A thread prepares the next one while the caller computes.
 
-    A thread gathers the next batch while the caller computes, and copies it to `device` if that is
-    a GPU. The allocator reuses the memory of the batches that the caller has released.
+    Args:
+        items: A `Batch` or `BatchRecipe` for each.
+        device: If this is a GPU, the thread also starts to copy the arrays there.
+
+    Yields:
+        Batches of normalised arrays (samples, ...).
 
     Raises:
         PayloadLost: A frame was lost with its machine.
     """
-    gpu = device if items and device is not None and device.type == "cuda" else None
-    if gpu is None and not any(isinstance(item, BatchRecipe) for item in items):
+    gpu = device if device is not None and device.type == "cuda" else None
+    has_recipes = any(isinstance(item, BatchRecipe) for item in items)
+    if not items or (gpu is None and not has_recipes):
         yield from items
         return
     with ThreadPoolExecutor(max_workers=1) as thread:
-        coming = [_begin(thread, items[0], gpu)]
+        # No variable refers to a yielded batch, so its memory is free once the caller releases it.
+        pending = [_submit(thread, items[0], gpu)]
         for item in items[1:]:
-            coming.append(_begin(thread, item, gpu))
-            yield coming.pop(0).result()
-        yield coming.pop().result()
+            pending.append(_submit(thread, item, gpu))
+            yield pending.pop(0).result()
+        yield pending.pop().result()
 
 
-def _begin(
+def _submit(
     thread: ThreadPoolExecutor, item: Batch | BatchRecipe, gpu: torch.device | None
 ) -> Future[Batch]:
-    arrays = item.arrays if isinstance(item, Batch) else item.rows.arrays
-    if gpu is not None and not is_ragged(arrays):  # those are collated on the CPU
+    """Allocate a batch's memory, and let the thread fill it."""
+    if gpu is not None and not is_ragged(arrays_of(item)):  # ragged ones are collated on the CPU
         return thread.submit(prefetcher(item, gpu))
     if isinstance(item, Batch):
         return thread.submit(lambda: item)
-    buffers: dict[str, Any] = item.rows.buffers(GatheredArray)  # from the main thread's heap
+    # Allocate in the calling thread, whose heap holds the memory of earlier batches.
+    buffers: dict[str, Any] = item.rows.buffers(GatheredArray)
     for name, buffer in buffers.items():
         buffer.restore = partial(_restore, item.rows, name)
         buffer.finite = not count_non_finite(item.rows.arrays[name])
     return thread.submit(item.gather, buffers)
 
 
-def _restore(rows: RawRows, name: str, buffer: Array) -> None:
-    rows.gather({name: buffer})
+def _restore(samples: RawRows, name: str, buffer: Array) -> None:
+    samples.gather({name: buffer})

@@ -12,20 +12,25 @@ from torch.utils._pytree import tree_map
 
 from learners.batches import GatheredArray
 from learners.prefetch import DeviceCopy
+from workflow.abilities import ModelAttributes
 from workflow.errors import DataError
 from workflow.types import Array
+from workflow.windows.steps import INPUT, TARGET
 
 VALID = ":valid"  # ends the name of a Boolean tensor that marks the valid cells of another
+
+Shape = tuple[int | None, ...] | None  # of one sample; None matches any size, or any shape
 
 
 def field_names(model: object) -> set[str]:
     """Return the names of a model's arrays in which NaN marks invalid cells."""
-    return {"input", "target", *getattr(model, "inputs", ()), getattr(model, "target", "target")}
+    attributes = ModelAttributes(model)
+    return {INPUT, TARGET, *(attributes.inputs or ()), attributes.target}
 
 
 def to_tensors(
     arrays: Mapping[str, Array],
-    needs: Mapping[str, tuple[int | None, ...] | None],
+    needs: Mapping[str, Shape],
     *,
     where: str,
     device: torch.device,
@@ -35,8 +40,8 @@ def to_tensors(
     """Convert the required arrays to float32 tensors on `device`.
 
     Args:
-        arrays: Arrays of shape (rows, ...).
-        needs: Required names and per-row shapes; None matches any size, or any shape.
+        arrays: Arrays of shape (samples, ...).
+        needs: The required names, and the shape of each in one sample.
         where: Prefix for error messages.
         device: Target device.
         masked: Arrays whose NaN become 0. If one has any, "<name>:valid" is added.
@@ -48,44 +53,68 @@ def to_tensors(
     tensors = {}
     counts = set()
     for name, shape in needs.items():
-        if name not in arrays:
-            raise DataError(
-                f"{where}: array '{name}' {shape or '(any shape)'} is missing; found "
-                f"{sorted(arrays)}. Add a transform that produces it."
-            )
-        array = arrays[name]
-        row = array.shape[1:]
-        fits = array.ndim > 0 and (
-            shape is None
-            or (
-                len(row) == len(shape)
-                and all(w in (None, g) for w, g in zip(shape, row, strict=True))
-            )
-        )
-        if not fits or array.shape[0] == 0 or not np.issubdtype(array.dtype, np.floating):
-            raise DataError(
-                f"{where}: '{name}' must have one or more rows of floats, each of shape {shape} "
-                f"(None: any), got {array.dtype} {array.shape}. Check the transform that produces "
-                "it."
-            )
-        counts.add(array.shape[0])
+        _check_array(arrays, name, shape, where)
+        counts.add(len(arrays[name]))
         if copies and name in copies:
-            copy = copies.pop(name)
-            tensors[name] = copy.use()
-            if name in masked and copy.has_nan:
-                missing = tensors[name].isnan()
-                tensors[name].masked_fill_(missing, 0)
-                tensors[name + VALID] = ~missing
-            continue
-        values, finite = _writable(array)
-        if name in masked and not finite and np.isnan(values.min(initial=0)):
-            invalid = np.isnan(values)
-            values[invalid] = 0
-            tensors[name + VALID] = torch.from_numpy(~invalid).to(device, non_blocking=True)
-        tensors[name] = torch.from_numpy(values).to(device, non_blocking=True)
+            tensors[name], valid = _from_copy(copies.pop(name), masked=name in masked)
+        else:
+            tensors[name], valid = _from_array(arrays[name], device, masked=name in masked)
+        if valid is not None:
+            tensors[name + VALID] = valid
     if len(counts) > 1:
-        raise DataError(f"{where}: arrays have different numbers of rows: {sorted(counts)}.")
+        raise DataError(f"{where}: arrays have different numbers of samples: {sorted(counts)}.")
     return tensors
+
+
+def _check_array(arrays: Mapping[str, Array], name: str, shape: Shape, where: str) -> None:
+    if name not in arrays:
+        raise DataError(
+            f"{where}: array '{name}' {shape or '(any shape)'} is missing; found "
+            f"{sorted(arrays)}. Add a transform that produces it."
+        )
+    array = arrays[name]
+    has_samples = array.ndim > 0 and len(array) > 0
+    is_float = np.issubdtype(array.dtype, np.floating)
+    if not (has_samples and is_float and _fits(array.shape[1:], shape)):
+        raise DataError(
+            f"{where}: '{name}' must have one or more samples of floats, each of shape {shape} "
+            f"(None: any), got {array.dtype} {array.shape}. Check the transform that produces it."
+        )
+
+
+def _fits(shape: tuple[int, ...], wanted: Shape) -> bool:
+    if wanted is None:
+        return True
+    axes = zip(wanted, shape, strict=True)
+    return len(shape) == len(wanted) and all(size in (None, found) for size, found in axes)
+
+
+def _from_copy(copy: DeviceCopy, *, masked: bool) -> tuple[Tensor, Tensor | None]:
+    """Return a tensor and, if it is `masked` and had NaN, which of its cells are valid."""
+    tensor = copy.use()
+    if not (masked and copy.has_nan):
+        return tensor, None
+    invalid = tensor.isnan()
+    tensor.masked_fill_(invalid, 0)
+    return tensor, ~invalid
+
+
+def _from_array(
+    array: Array, device: torch.device, *, masked: bool
+) -> tuple[Tensor, Tensor | None]:
+    """Like `_from_copy`, for an array in this process."""
+    values, finite = _writable(array)
+    valid = None
+    if masked and not finite and np.isnan(values.min(initial=0)):
+        invalid = np.isnan(values)
+        values[invalid] = 0
+        valid = torch.from_numpy(~invalid).to(device, non_blocking=True)
+    return torch.from_numpy(values).to(device, non_blocking=True), valid
+
+
+def without_cloud(tensors: Mapping[str, Tensor], cloud: str) -> dict[str, Tensor]:
+    """Return the tensors with zeros for the clouds, so that a model's draws cannot copy them."""
+    return {**tensors, cloud: torch.zeros_like(tensors[cloud])}
 
 
 def collated(
@@ -99,7 +128,7 @@ def collated(
     needs = model.needs()
     tensors = [{n: torch.tensor(a) for n, a in sample.items() if n in needs} for sample in samples]
     batch = model.collate(tensors)
-    if hasattr(batch, "to") and not isinstance(batch, Tensor):
+    if _moves(batch) and not isinstance(batch, Tensor):
         return batch.to(device)
     if not isinstance(batch, Mapping):
         raise DataError(

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, fields
 from functools import cache, partial
 
@@ -16,14 +16,20 @@ from workflow.types import Array, Batch
 
 @dataclass(frozen=True)
 class DeviceCopy:
-    """A float32 array that the copy stream is sending to a GPU."""
+    """A float32 array that the copy stream is sending to a GPU.
+
+    Attributes:
+        tensor: The values on the GPU, (samples, ...). Access them through `use`.
+        arrived: Marks the end of the copy.
+        has_nan: Whether any value is NaN.
+    """
 
     tensor: Tensor
     arrived: torch.cuda.Event
     has_nan: bool
 
     def use(self) -> Tensor:
-        """Return the tensor for use on the current stream. The host does not wait."""
+        """Return the tensor for use on the current stream. The CPU does not wait."""
         stream = torch.cuda.current_stream(self.tensor.device)
         stream.wait_event(self.arrived)
         self.tensor.record_stream(stream)  # or the next copy could reuse its memory too early
@@ -41,13 +47,26 @@ class PrefetchedBatch(Batch):
     copies: dict[str, DeviceCopy] = field(init=False, default_factory=dict, compare=False)
 
 
+def arrays_of(item: Batch | BatchRecipe) -> Mapping[str, Array]:
+    """Return the arrays (samples, ...) of a batch, or the raw ones of a recipe."""
+    return item.arrays if isinstance(item, Batch) else item.rows.arrays
+
+
 def prefetcher(item: Batch | BatchRecipe, device: torch.device) -> Callable[[], Batch]:
-    """Allocate pinned memory, and return a function that fills it and starts the copies."""
-    arrays = item.arrays if isinstance(item, Batch) else item.rows.arrays
+    """Allocate pinned memory for a micro-batch's floating-point arrays.
+
+    Args:
+        item: The micro-batch.
+        device: The GPU.
+
+    Returns:
+        A function for another thread. It fills that memory, starts the copies to the GPU, and
+        returns a `PrefetchedBatch` without waiting for them.
+    """
     # PyTorch reuses pinned memory once it is released and its copy has ended.
     pinned = {
         name: torch.empty(array.shape, dtype=torch.float32, pin_memory=True)
-        for name, array in arrays.items()
+        for name, array in arrays_of(item).items()
         if array.dtype in (np.float32, np.float64)
     }
     return partial(_prefetch, item, pinned, _copy_stream(device), device)
@@ -60,19 +79,25 @@ def _prefetch(
     device: torch.device,
 ) -> Batch:
     staged: dict[str, Array] = {name: tensor.numpy() for name, tensor in pinned.items()}
-    if isinstance(item, Batch):
-        gathered = item
-        for name, array in staged.items():
-            array[...] = item.arrays[name]
-    else:
-        gathered = item.gather(item.rows.buffers() | staged)
-    batch = PrefetchedBatch(**{f.name: vars(gathered)[f.name] for f in fields(Batch)})
+    filled = _fill(item, staged)
+    batch = PrefetchedBatch(**{f.name: vars(filled)[f.name] for f in fields(Batch)})
     with torch.cuda.stream(stream):
         for name, tensor in pinned.items():
-            copy, arrived = tensor.to(device, non_blocking=True), stream.record_event()
+            on_device = tensor.to(device, non_blocking=True)
+            arrived = stream.record_event()
+            # The minimum is NaN if any value is. Asking the GPU later would mean waiting for it.
             has_nan = bool(np.isnan(staged[name].min(initial=0)))
-            batch.copies[name] = DeviceCopy(copy, arrived, has_nan)
+            batch.copies[name] = DeviceCopy(on_device, arrived, has_nan)
     return batch
+
+
+def _fill(item: Batch | BatchRecipe, staged: dict[str, Array]) -> Batch:
+    """Write a micro-batch's normalised values to the `staged` arrays, and return the batch."""
+    if not isinstance(item, Batch):
+        return item.gather(item.rows.buffers() | staged)
+    for name, array in staged.items():
+        array[...] = item.arrays[name]
+    return item
 
 
 @cache

@@ -37,7 +37,7 @@ class Model(Protocol):
     """
 
     def needs(self) -> Mapping[str, tuple[int | None, ...] | None]:
-        """Return the name and per-row shape of each input array; None matches any size or shape."""
+        """Return the name and shape of each array of a sample; None matches any size or shape."""
         ...
 
     def build(self) -> torch.nn.Module:
@@ -58,10 +58,10 @@ class Model(Protocol):
 
         Args:
             network: The module returned by `build`.
-            arrays: Normalised float32 tensors of shape (rows, ...), by name.
+            arrays: Normalised float32 tensors of shape (samples, ...), by name.
             generator: Source of randomness, or None in evaluation. With None, make no random draws
-                (use the latent mean), omit terms that need them, and average the rest over rows.
-                It is a CPU generator, so draw on the CPU and move the result to the device.
+                (use the latent mean), omit terms that need them, and average the rest over the
+                samples. It is a CPU generator, so draw there and move the result to the device.
 
         Returns:
             Scalar tensors by name. The gradient is taken of "total". A single tensor is also
@@ -102,10 +102,26 @@ class Optimizer(Protocol):
         ...
 
 
+class DecaysWeights(Protocol):
+    """An optimizer plug-in that may shrink parameters even where their gradient is zero."""
+
+    @property
+    def weight_decay(self) -> float: ...
+
+
+class FollowsSteps(Protocol):
+    """An `OptimizerInstance` with a schedule of its own."""
+
+    def at(self, step: int) -> None:
+        """Prepare the update of a training step."""
+        ...
+
+
 class EvaluableModel(Protocol):
     """Optional `Model` methods that `billow evaluate` uses; arrays are as in `losses`.
 
-    A model needs at least one of `draw`, `predict` and `reconstruct`.
+    A model needs at least one of `draw`, `predict` and `reconstruct`. Billow looks for each through
+    its protocol in `workflow.abilities`.
     """
 
     @property
@@ -114,17 +130,17 @@ class EvaluableModel(Protocol):
         ...
 
     def encode(self, network: torch.nn.Module, arrays: Mapping[str, Tensor]) -> Tensor:
-        """Encode the clouds into latents (rows, latent)."""
+        """Encode the clouds into latents (samples, latent)."""
         ...
 
     def reconstruct(self, network: torch.nn.Module, arrays: Mapping[str, Tensor]) -> Tensor:
-        """Encode and decode the clouds, returning (rows, points, features)."""
+        """Encode and decode the clouds, returning (samples, points, features)."""
         ...
 
     def predict(
         self, network: torch.nn.Module, arrays: Mapping[str, Tensor]
     ) -> Mapping[str, Tensor]:
-        """Predict the other arrays (rows, ...), by name, from the clouds alone."""
+        """Predict the other arrays (samples, ...), by name, from the clouds alone."""
         ...
 
     def draw(
@@ -135,7 +151,7 @@ class EvaluableModel(Protocol):
         clouds: int,
         generator: torch.Generator,
     ) -> Tensor:
-        """Sample clouds (rows, clouds, points, features) conditioned on the other arrays."""
+        """Sample clouds (samples, clouds, points, features) conditioned on the other arrays."""
         ...
 
 

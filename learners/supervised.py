@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, Literal
@@ -19,6 +19,7 @@ from learners.networks import infer, seeded_rng
 from learners.unet import UNet
 from workflow.errors import ConfigError, DataError
 from workflow.plugins import Call
+from workflow.windows.rollout import latest_frame
 from workflow.windows.steps import INPUT, TARGET
 
 LOSS = "billow_loss"  # attribute of the network that holds the loss
@@ -34,8 +35,8 @@ class Supervised:
     Attributes:
         network: A module class, or a function that returns a module, with its arguments.
         loss: A function or class, with its arguments; the mean squared error by default. It
-            returns a mean over the rows, or named terms that include "total". The parameters of a
-            loss module are trained and saved with the network.
+            returns a mean over the samples, or named terms that include "total". The parameters of
+            a loss module are trained and saved with the network.
         inputs: Sample arrays to pass to `forward`, in order.
         target: The sample array to predict.
         collate: A function that combines a list of samples, each a dict of tensors, into a batch.
@@ -75,9 +76,8 @@ class Supervised:
             raise ConfigError(f"noise must be 0 or more, got {self.noise}.")
         if self.keep_statistics and not self.init_from:
             raise ConfigError("keep_statistics requires init_from.")
-        if self.input_frames and (
-            INPUT not in self.inputs or self.target != TARGET or self.collate
-        ):
+        has_next_step_arrays = INPUT in self.inputs and self.target == TARGET
+        if self.input_frames and (self.collate or not has_next_step_arrays):
             raise ConfigError(
                 f"unroll, noise and predict_change need the arrays '{INPUT}' and '{TARGET}' of "
                 "NextStep, and no collate."
@@ -87,13 +87,16 @@ class Supervised:
         if self.arrays is not None and (self.collate is None or not self.arrays):
             raise ConfigError("arrays must name at least one array, and requires collate.")
         for name in ("network", "loss", "collate"):  # Python callers may pass the object itself
-            if (value := getattr(self, name)) is not None:
+            value = getattr(self, name)
+            if value is not None:
                 object.__setattr__(self, name, Call.of(value, name))
 
     def needs(self) -> Mapping[str, None]:
+        """Return the names of the sample arrays, which may have any shape."""
         return dict.fromkeys(self.arrays or (*self.inputs, self.target))
 
     def build(self) -> nn.Module:
+        """Build the network, with the loss attached; raise ConfigError if it is not a module."""
         network: nn.Module = self.network()
         if not isinstance(network, nn.Module):
             raise ConfigError(
@@ -104,7 +107,8 @@ class Supervised:
         if self.predict_change and isinstance(network, UNet | GraphNetwork):
             network.adds_input = False
         loss = nn.functional.mse_loss if self.loss is None else self.loss.resolve()
-        loss = unwrap_compiled(loss) if isinstance(loss, nn.Module) else loss
+        if isinstance(loss, nn.Module):
+            loss = unwrap_compiled(loss)
         if isinstance(loss, nn.Module) and [*loss.parameters(), *loss.buffers()]:
             network = NetworkWithLoss(network, loss)
         else:
@@ -114,13 +118,20 @@ class Supervised:
         return network
 
     def predict(self, network: nn.Module, arrays: Mapping[str, Tensor]) -> dict[str, Tensor]:
-        """Return {target: the network's output (rows, ...)}."""
+        """Predict one step.
+
+        Args:
+            network: The module returned by `build`.
+            arrays: The normalised `inputs`, each of shape (samples, ...).
+
+        Returns:
+            {target: the normalised prediction (samples, ...)}.
+        """
         if not self.predict_change:
             return {self.target: self._forward(network, arrays)}
-        frames = arrays[INPUT]
-        change = self._forward(network, {**arrays, INPUT: frames.clone()})  # it may work in place
-        end = self.input_frames * change.shape[1]
-        latest = frames[:, max(0, end - change.shape[1]) : end]
+        inputs = arrays[INPUT]
+        change = self._forward(network, {**arrays, INPUT: inputs.clone()})  # it may work in place
+        latest = latest_frame(inputs, self.input_frames, channels=change.shape[1])
         self._check_shape(change, latest)
         return {self.target: latest + change_scale(network, change) * change}
 
@@ -141,96 +152,101 @@ class Supervised:
     def losses(
         self, network: nn.Module, arrays: Mapping[str, Tensor], generator: torch.Generator | None
     ) -> dict[str, Tensor]:
+        """Return the loss terms of a batch; see `learners.protocols.Model`.
+
+        Samples of several steps add the terms "first_step" and "last_step".
+        """
         if self.input_frames:
             return self._rollout_losses(network, arrays, generator)
+        # The result of `collate` need not be a mapping, and has no masks.
         valid = arrays.get(self.target + VALID) if isinstance(arrays, Mapping) else None
-        return self._terms(
-            network, self.predict(network, arrays)[self.target], arrays[self.target], valid
-        )
+        output = self.predict(network, arrays)[self.target]
+        return self._terms(network, output, arrays[self.target], valid)
 
     def _rollout_losses(
         self, network: nn.Module, arrays: Mapping[str, Tensor], generator: torch.Generator | None
     ) -> dict[str, Tensor]:
-        """Average the terms over a sample's steps; see `workflow.windows.steps` for its arrays."""
-        unrolled = arrays[TARGET].ndim > arrays[INPUT].ndim
-        by_step = {
-            n: a if unrolled else a[:, None]
-            for n, a in arrays.items()
-            if n not in (INPUT, INPUT + VALID)
-        }
-        _, steps, channels, *_ = by_step[TARGET].shape
-        end, known = self.input_frames * channels, arrays.get(INPUT + VALID)
-        frames, given = arrays[INPUT][:, :end], arrays[INPUT][:, end:].tensor_split(steps, dim=1)
+        """Average the terms over a sample's steps. `generator` is None in validation."""
+        rollout = _TrainingRollout(arrays, self.input_frames)
+        trained = range(rollout.steps)
         if generator is not None and self.noise:
-            noise = self.noise * _normal_like(frames, generator)
-            frames = frames + (noise if known is None else noise * known[:, :end])
-        known = None if known is None else known[:, end - channels : end]
-        first, terms = 0, []
+            rollout.add_noise(self.noise, generator)
         if generator is not None and self.pushforward:
-            first = int(torch.randint(steps, (), generator=generator))
-            steps = first + 1
-        for step in range(steps):
-            now = {name: array[:, step] for name, array in by_step.items()}
-            now[INPUT] = torch.cat([frames, given[step]], dim=1)
-            target, latest, valid = (
-                now[TARGET],
-                frames[:, -channels:].detach(),
-                now.get(TARGET + VALID),
-            )
-            if known is not None:
-                valid = known if valid is None else valid & known
-            scaled = generator is not None and self.predict_change
-            if scaled and not step:
+            only = int(torch.randint(rollout.steps, (), generator=generator))
+            trained = range(only, only + 1)
+        scores_change = generator is not None and self.predict_change
+        terms = []
+        for step in range(trained.stop):
+            now = rollout.arrays(step)
+            target = now[TARGET]
+            valid = rollout.valid_cells(now)
+            latest = rollout.latest_frame().detach()
+            if scores_change and step == 0:
                 update_change_scale(network, target - latest, valid)
-            if step < first:
+            if step not in trained:
                 output = infer(partial(self.predict, network, now))[TARGET].detach()
-            elif scaled:
-                output, scale = self.predict(network, now)[TARGET], change_scale(network, target)
-                changes = (output - latest) / scale, (target - latest) / scale
-                terms.append(self._terms(network, *changes, valid))
+            elif scores_change:
+                output = self.predict(network, now)[TARGET]
+                scale = change_scale(network, target)
+                predicted_change = (output - latest) / scale
+                true_change = (target - latest) / scale
+                terms.append(self._terms(network, predicted_change, true_change, valid))
             else:
                 output = self.predict(network, now)[TARGET]
                 terms.append(self._terms(network, output, target, valid))
-            if step + 1 < steps:
+            if step + 1 < trained.stop:
                 self._check_shape(output, target)
-                output = output if known is None else output * known
-                frames = (
-                    torch.cat([frames[:, channels:], output], dim=1) if end > channels else output
-                )
-        if len(terms) == 1:
-            return terms[0]
-        means = {name: torch.stack([one[name] for one in terms]).mean() for name in terms[0]}
-        return means | {"first_step": terms[0]["total"], "last_step": terms[-1]["total"]}
+                rollout.advance(output)
+        return _mean_over_steps(terms)
 
     def _terms(
         self, network: nn.Module, output: Tensor, target: Tensor, valid: Tensor | None
     ) -> dict[str, Tensor]:
-        # Torch's losses would broadcast, except over class labels. A user's loss may expect more,
-        # such as mean and variance, or less, such as the interior of a grid. The same size in
-        # another shape is a mistake.
-        of_torch = self.loss is None or self.loss.use.startswith("torch.")
-        labels = self.loss and not target.is_floating_point() and output.ndim > target.ndim
-        if (of_torch and not labels) or output.numel() == target.numel() > 0:
+        """Apply the loss. `valid` marks the cells of `target` that count; None means all."""
+        if self._needs_equal_shapes(output, target):
             self._check_shape(output, target)
-        if valid is not None and output.shape != target.shape:
-            if not (rows := valid.flatten(1).all(dim=1)).any():
-                raise DataError(
-                    f"'{self.target}' has invalid cells, which the loss can skip only if the "
-                    "output has the same shape. Fill them in a transform."
-                )
-            output, target = output[rows], target[rows]
-        elif valid is not None:
-            output = torch.where(valid, output, target)
         loss = getattr(network, LOSS)
-        if type(loss) is RelativeError and valid is not None:
-            return {"total": loss(output, target, valid)}
-        terms = loss(output, target)
-        if valid is not None and of_torch:  # a mean over the valid cells
-            return {"total": terms * (valid.numel() / valid.sum().clamp(min=1))}
-        named = dict(terms) if isinstance(terms, Mapping) else {"total": terms}
+        if valid is not None:
+            output, target = self._without_invalid_cells(output, target, valid)
+            if type(loss) is RelativeError:
+                return {"total": loss(output, target, valid)}
+            if self._has_torch_loss:  # turn its mean over all cells into one over the valid cells
+                return {"total": loss(output, target) * (valid.numel() / valid.sum().clamp(min=1))}
+        result = loss(output, target)
+        terms = dict(result) if isinstance(result, Mapping) else {"total": result}
         if not target.numel():  # the mean over empty samples is NaN, which signals divergence
-            return {name: term.nan_to_num(0) for name, term in named.items()}
-        return named
+            return {name: term.nan_to_num(0) for name, term in terms.items()}
+        return terms
+
+    @property
+    def _has_torch_loss(self) -> bool:
+        return self.loss is None or self.loss.use.startswith("torch.")
+
+    def _needs_equal_shapes(self, output: Tensor, target: Tensor) -> bool:
+        """Return whether different shapes would be a mistake.
+
+        Torch's losses would broadcast, except over class labels. A user's loss may expect more,
+        such as mean and variance, or less, such as the interior of a grid, but not the same size in
+        another shape.
+        """
+        if output.numel() == target.numel() > 0:
+            return True
+        is_label = self.loss and not target.is_floating_point() and output.ndim > target.ndim
+        return self._has_torch_loss and not is_label
+
+    def _without_invalid_cells(
+        self, output: Tensor, target: Tensor, valid: Tensor
+    ) -> tuple[Tensor, Tensor]:
+        """Give invalid cells no error or, if the shapes differ, leave out their whole samples."""
+        if output.shape == target.shape:
+            return torch.where(valid, output, target), target
+        complete = valid.flatten(1).all(dim=1)
+        if not complete.any():
+            raise DataError(
+                f"'{self.target}' has invalid cells, which the loss can skip only if the "
+                "output has the same shape. Fill them in a transform."
+            )
+        return output[complete], target[complete]
 
     def _check_shape(self, output: Tensor, target: Tensor) -> None:
         if output.shape != target.shape:
@@ -238,6 +254,71 @@ class Supervised:
                 f"learners.model.network: '{self.network.use}' returned shape "
                 f"{tuple(output.shape)}, but '{self.target}' has shape {tuple(target.shape)}."
             )
+
+
+class _TrainingRollout:
+    """The differentiable counterpart of `workflow.windows.rollout.Rollout`.
+
+    Invalid cells are 0 here, and have a mask. `workflow.windows.steps` describes the arrays.
+
+    Attributes:
+        steps: The number of steps of each sample.
+    """
+
+    def __init__(self, arrays: Mapping[str, Tensor], history: int) -> None:
+        inputs = arrays[INPUT]
+        self._by_step = {n: a for n, a in arrays.items() if n not in (INPUT, INPUT + VALID)}
+        if arrays[TARGET].ndim <= inputs.ndim:  # a sample of one step has no axis of steps
+            self._by_step = {name: array[:, None] for name, array in self._by_step.items()}
+        self.steps, self._channels = self._by_step[TARGET].shape[1:3]
+        self._history = history
+        end = history * self._channels
+        self._frames = inputs[:, :end]
+        self._given = inputs[:, end:].tensor_split(self.steps, dim=1)
+        self._valid_frames = None
+        self._valid_start = None  # of the newest true frame; its invalid cells stay invalid
+        if INPUT + VALID in arrays:
+            self._valid_frames = arrays[INPUT + VALID][:, :end]
+            self._valid_start = latest_frame(self._valid_frames, history, self._channels)
+
+    def add_noise(self, std: float, generator: torch.Generator) -> None:
+        """Perturb the valid cells of the initial frames."""
+        noise = std * _normal_like(self._frames, generator)
+        if self._valid_frames is not None:
+            noise = noise * self._valid_frames
+        self._frames = self._frames + noise
+
+    def arrays(self, step: int) -> dict[str, Tensor]:
+        """Return the arrays of one step, whose input begins with the current frames."""
+        arrays = {name: array[:, step] for name, array in self._by_step.items()}
+        arrays[INPUT] = torch.cat([self._frames, self._given[step]], dim=1)
+        return arrays
+
+    def valid_cells(self, arrays: Mapping[str, Tensor]) -> Tensor | None:
+        """Return which cells of a step's target are scored, or None for all."""
+        valid = arrays.get(TARGET + VALID)
+        if self._valid_start is None:
+            return valid
+        return self._valid_start if valid is None else valid & self._valid_start
+
+    def latest_frame(self) -> Tensor:
+        return self._frames[:, -self._channels :]
+
+    def advance(self, output: Tensor) -> None:
+        """Replace the oldest frame by an output."""
+        if self._valid_start is not None:
+            output = output * self._valid_start
+        if self._history == 1:  # saves a copy
+            self._frames = output
+        else:
+            self._frames = torch.cat([self._frames[:, self._channels :], output], dim=1)
+
+
+def _mean_over_steps(steps: Sequence[dict[str, Tensor]]) -> dict[str, Tensor]:
+    if len(steps) == 1:
+        return steps[0]
+    means = {name: torch.stack([terms[name] for terms in steps]).mean() for name in steps[0]}
+    return means | {"first_step": steps[0]["total"], "last_step": steps[-1]["total"]}
 
 
 def _normal_like(frames: Tensor, generator: torch.Generator) -> Tensor:
@@ -248,7 +329,8 @@ def _normal_like(frames: Tensor, generator: torch.Generator) -> Tensor:
     """
     if frames.is_cpu or torch.are_deterministic_algorithms_enabled():
         return torch.randn(frames.shape, generator=generator).to(frames.device, non_blocking=True)
-    with seeded_rng(int(torch.randint(2**62, (), generator=generator)), frames.device):
+    seed = int(torch.randint(2**62, (), generator=generator))
+    with seeded_rng(seed, frames.device):
         return torch.randn(frames.shape, device=frames.device)
 
 

@@ -12,8 +12,9 @@ from torch import Tensor, nn
 from torch.optim import lr_scheduler
 
 from learners.optimizers import SGD, Adam, clip_by_norm, parameter_groups
-from learners.protocols import Optimizer
+from learners.protocols import FollowsSteps, Optimizer
 from workflow import plugins
+from workflow.abilities import implements
 from workflow.errors import ConfigError
 from workflow.plugins import Call
 
@@ -78,15 +79,20 @@ class Scheduled:
 
     def build(self, parameters: Mapping[str, nn.Parameter]) -> ScheduledOptimizer:
         plugin: Any = self.optimizer
-        built = plugin.build(parameters)
+        built: Any = plugin.build(parameters)
         if type(plugin) is Adam:
-            options = {name: getattr(plugin, name) for name in ("betas", "eps", "weight_decay")}
-            built = torch.optim.AdamW(built.param_groups, **options)
+            built = torch.optim.AdamW(
+                built.param_groups,
+                betas=plugin.betas,
+                eps=plugin.eps,
+                weight_decay=plugin.weight_decay,
+            )
         elif type(plugin) is SGD:
-            options = {name: getattr(plugin, name) for name in ("momentum", "weight_decay")}
-            built = torch.optim.SGD(built.param_groups, **options)
+            built = torch.optim.SGD(
+                built.param_groups, momentum=plugin.momentum, weight_decay=plugin.weight_decay
+            )
         try:
-            if hasattr(built, "at") or has_scheduler(built):
+            if implements(built, FollowsSteps) or has_scheduler(built):
                 raise ConfigError("the optimizer already has a schedule. Remove one of the two.")
             return ScheduledOptimizer(built, _scheduler(self.schedule, built))
         except (ConfigError, TypeError, ValueError, KeyError) as e:

@@ -19,16 +19,16 @@ DEFAULT_TARGET = "target"
 
 
 def implements(plugin: object, protocol: Callable[..., T]) -> TypeGuard[T]:
-    """Return whether a plug-in, or its class, has the methods that a protocol defines.
+    """Return whether a plug-in, or its class, has a protocol's methods and properties.
 
     From Python 3.12 on, `isinstance` overlooks the methods that a wrapper forwards with
     `__getattr__`, as `StochasticSkipping` and users' plug-ins do.
     """
-    return all(getattr(plugin, name, None) is not None for name in _methods(protocol))
+    return all(getattr(plugin, name, None) is not None for name in _members(protocol))
 
 
 @cache
-def _methods(protocol: object) -> tuple[str, ...]:
+def _members(protocol: object) -> tuple[str, ...]:
     return tuple(name for name in vars(protocol) if not name.startswith("_"))
 
 

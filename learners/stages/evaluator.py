@@ -24,7 +24,7 @@ from workflow.errors import BillowError, ConfigError
 from workflow.types import Array, Batch
 from workflow.utils.tracebacks import describe_error
 
-ROWS = 2  # the fewest that batch normalisation accepts
+CHECKED_SAMPLES = 2  # the fewest that batch normalisation accepts
 
 
 class Evaluator(TorchLearner):
@@ -46,7 +46,9 @@ class Evaluator(TorchLearner):
 
     def _split(self, config: StagesConfig, batch: Batch) -> Split:
         inputs = self._tensors(batch.arrays, where="split")
-        batch = replace(batch, arrays={name: a[:ROWS] for name, a in batch.arrays.items()})
+        batch = replace(
+            batch, arrays={name: a[:CHECKED_SAMPLES] for name, a in batch.arrays.items()}
+        )
         skeleton = without_weights(self._network)  # as the stages see it, before any call
         terms, flat = self.backward(batch)
         trace = trace_model(self._model, skeleton, inputs)
@@ -77,8 +79,8 @@ class Evaluator(TorchLearner):
             stage = Stage(self._model, network, split, index, device=self.device)
             passes.append((stage, stage.forward(batch, message)))
             message = copy_message(passes[-1][1].sent)
-        for stage, one in reversed(passes):
-            message = stage.backward(one, message)
+        for stage, forward in reversed(passes):
+            message = stage.backward(forward, message)
             gradients |= {n: p.grad for n, p in stage.parameters.items() if p.grad is not None}
         return {name: as_real(g.to_dense()).reshape(-1) for name, g in gradients.items()}
 

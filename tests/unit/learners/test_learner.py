@@ -296,7 +296,7 @@ def test_evaluation_with_a_foreign_state_leaves_the_own_weights():
         ({}, "array 'particles' .* is missing"),
         ({"particles": np.zeros((2, 5, 3), np.float32)}, r"float32 \(2, 5, 3\)"),
         ({"particles": np.zeros((2, 6), np.float32)}, r"float32 \(2, 6\)"),
-        ({"particles": np.zeros((0, 5, 6), np.float32)}, "one or more rows"),
+        ({"particles": np.zeros((0, 5, 6), np.float32)}, "one or more samples"),
         ({"particles": np.zeros((2, 5, 6), np.int32)}, "int32"),
     ],
 )

@@ -38,7 +38,7 @@ class PeerLearner(TorchLearner):
             gradients=gradients,
             voting=voting,
             compression=compression,
-            optimizer=self._plugin,
+            optimizer=self._optimizer_plugin,
             threads=self._threads,
         )
         self.worker = Worker(
