@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
-from typing import ClassVar, cast
+from typing import ClassVar
 
 import torch
 from torch import Tensor, nn
@@ -46,7 +46,7 @@ class SpectrumInversion:
         reverse_mmd   MMD between latents sampled from spectra and latents of clouds
         cycle         mean squared error of a latent rebuilt from its noise and spectrum
 
-    The Artificial Scientist uses all but `posterior`, which replaces the last three with per-row
+    The Artificial Scientist uses all but `posterior`, which replaces the last three with per-sample
     maximum likelihood. Flow terms of weight 0 are not computed. The MMD terms need random draws and
     are omitted in evaluation.
 
@@ -105,8 +105,8 @@ class SpectrumInversion:
     # ------------------------------------------------------------ training
 
     def needs(self) -> Mapping[str, tuple[int | None, ...]]:
-        told = {**self.spectra, **self.hints}
-        return {**self.autoencoder.needs(), **{name: (n,) for name, n in told.items()}}
+        lengths = {**self.spectra, **self.hints}
+        return {**self.autoencoder.needs(), **{name: (n,) for name, n in lengths.items()}}
 
     def build(self) -> nn.Module:
         flow = self.flow.build(
@@ -130,26 +130,28 @@ class SpectrumInversion:
             "kl": kl_to_standard_normal(mean, variance).mean(),
         }
         weights = {"distance": 1.0, "kl": self.autoencoder.kl_weight, **self._weights()}
-        told = spectrum
+        condition = spectrum
         if self.spectrum_noise and generator is not None:
-            told = told + self.spectrum_noise * normal_like(spectrum, generator)
+            condition = condition + self.spectrum_noise * normal_like(spectrum, generator)
         if self.spectrum_slope and generator is not None:
             slopes = normal_like(spectrum.new_empty(len(spectrum), 1), generator)
-            told = told + self.spectrum_slope * slopes * self._upper_half(spectrum)
-        told = torch.cat([told, _joined(arrays, self.hints)], dim=1) if self.hints else told
-        out = network.flow.outward(latent, told)
+            condition = condition + self.spectrum_slope * slopes * self._upper_half(spectrum)
+        condition = (
+            torch.cat([condition, _joined(arrays, self.hints)], dim=1) if self.hints else condition
+        )
+        out = network.flow.outward(latent, condition)
         if weights["spectrum"]:
             terms["spectrum"] = functional.mse_loss(out.spectrum, spectrum)
         if weights["posterior"]:
             terms["posterior"] = kl_to_posterior(out, variance).mean()
         if weights["cycle"]:
-            terms["cycle"] = cycle(network.flow, latent, told, out.noise, generator)
+            terms["cycle"] = cycle(network.flow, latent, condition, out.noise, generator)
         if weights["latent_mmd"] and generator is not None:
             noise = out.noise[:, network.flow.fixed :]
             ideal = torch.cat([normal_like(noise, generator), spectrum], dim=1)
             terms["latent_mmd"] = mmd(torch.cat([noise, spectrum], dim=1), ideal)
         if weights["reverse_mmd"] and generator is not None:
-            inverted = network.flow.inward(normal_like(latent, generator), self._told(arrays))
+            inverted = network.flow.inward(normal_like(latent, generator), self._condition(arrays))
             terms["reverse_mmd"] = mmd(inverted, latent)
         total = torch.stack([weights[name] * term for name, term in terms.items()]).sum()
         return {"total": total, **terms}
@@ -161,17 +163,17 @@ class SpectrumInversion:
         return self.autoencoder.array
 
     def encode(self, network: nn.Module, arrays: Mapping[str, Tensor]) -> Tensor:
-        """Return the latent means of the clouds, (rows, latent)."""
+        """Return the latent means of the clouds, (samples, latent)."""
         assert isinstance(network, InversionNetwork)
         return self.autoencoder.encode(network.cloud, arrays)
 
     def reconstruct(self, network: nn.Module, arrays: Mapping[str, Tensor]) -> Tensor:
-        """Decode the latent means into clouds (rows, points, features)."""
+        """Decode the latent means into clouds (samples, points, features)."""
         assert isinstance(network, InversionNetwork)
         return self.autoencoder.reconstruct(network.cloud, arrays)
 
     def predict(self, network: nn.Module, arrays: Mapping[str, Tensor]) -> dict[str, Tensor]:
-        """Predict normalised spectra (rows, frequencies) from the clouds, by array name."""
+        """Predict normalised spectra (samples, frequencies) from the clouds, by array name."""
         assert isinstance(network, InversionNetwork)
         mean, _ = network.cloud.encode(arrays[self.autoencoder.array])
         parts = torch.split(network.flow.predict(mean), list(self.spectra.values()), dim=1)
@@ -185,9 +187,9 @@ class SpectrumInversion:
         clouds: int,
         generator: torch.Generator,
     ) -> Tensor:
-        """Sample normalised clouds (rows, clouds, points, features) from spectra and hints."""
+        """Sample normalised clouds (samples, clouds, points, features) from spectra and hints."""
         assert isinstance(network, InversionNetwork)
-        spectrum = self._told(arrays).repeat_interleave(clouds, dim=0)
+        spectrum = self._condition(arrays).repeat_interleave(clouds, dim=0)
         like = spectrum.new_empty(len(spectrum), self.autoencoder.latent)
         latent = network.flow.inward(normal_like(like, generator), spectrum)
         drawn_clouds = network.cloud.decode(latent)
@@ -198,7 +200,7 @@ class SpectrumInversion:
         parts = [torch.linspace(-1.0, 1.0, n).clamp(min=0.0) for n in self.spectra.values()]
         return torch.cat(parts).to(like)
 
-    def _told(self, arrays: Mapping[str, Tensor]) -> Tensor:
+    def _condition(self, arrays: Mapping[str, Tensor]) -> Tensor:
         return _joined(arrays, [*self.spectra, *self.hints])
 
 
@@ -210,14 +212,16 @@ class InversionNetwork(nn.Module):
     """The `cloud` and `flow` modules, which can have separate learning rates."""
 
     cloud: CloudNetwork
+    flow: FlowNetwork
 
     def __init__(self, cloud: CloudNetwork, flow: nn.Module) -> None:
         super().__init__()
-        self.cloud, self.flow = cloud, cast(FlowNetwork, flow)
+        self.cloud = cloud
+        self.add_module("flow", flow)
 
 
 def kl_to_posterior(out: FlowOutput, variance: Tensor) -> Tensor:
-    """Estimate KL(N(mean, variance) || p(latent | spectrum)) from one draw, as (rows,)."""
+    """Estimate KL(N(mean, variance) || p(latent | spectrum)) from one draw, as (samples,)."""
     density = out.volume - 0.5 * out.noise.square().sum(dim=1)
     return -0.5 * (1.0 + variance.log()).sum(dim=1) - density
 

@@ -155,14 +155,14 @@ class CalibratedInversion:
         return self._reflect(self.autoencoder.encode(network.cloud, {self.cloud: cloud}), sign)
 
     def reconstruct(self, network: nn.Module, arrays: Mapping[str, Tensor]) -> Tensor:
-        """Encode and decode the clouds, returning (rows, points, features)."""
+        """Encode and decode the clouds, returning (samples, points, features)."""
         assert isinstance(network, PosteriorNetwork)
         cloud, sign = self._forwards(arrays)
         decoded = self.autoencoder.reconstruct(network.cloud, {self.cloud: cloud})
         return self._reflect(decoded, sign[:, None])
 
     def predict(self, network: nn.Module, arrays: Mapping[str, Tensor]) -> dict[str, Tensor]:
-        """Predict normalised spectra (rows, frequencies) from the clouds, by array name."""
+        """Predict normalised spectra (samples, frequencies) from the clouds, by array name."""
         assert isinstance(network, PosteriorNetwork)
         cloud, sign = self._forwards(arrays)
         mean, std, _ = standardise(cloud)
@@ -178,7 +178,7 @@ class CalibratedInversion:
         clouds: int,
         generator: torch.Generator,
     ) -> Tensor:
-        """Sample normalised clouds (rows, clouds, points, features) from the spectra."""
+        """Sample normalised clouds (samples, clouds, points, features) from the spectra."""
         assert isinstance(network, PosteriorNetwork)
         spectra = self._inputs(arrays).repeat_interleave(clouds, dim=0)
         place, sign = network.ensemble.sample(spectra, generator)
@@ -188,7 +188,7 @@ class CalibratedInversion:
         return drawn.reshape(-1, clouds, *drawn.shape[1:])
 
     def _forwards(self, arrays: Mapping[str, Tensor]) -> tuple[Tensor, Tensor]:
-        """Return the clouds reflected to flow forwards, and their directions (rows, 1) as +-1."""
+        """Return the clouds reflected to flow forwards, and their directions (samples, 1), +-1."""
         cloud = _joined(arrays, [self.cloud])
         sign = torch.where(cloud[..., self.flow_column].mean(dim=1, keepdim=True) < 0, -1.0, 1.0)
         return self._reflect(cloud, sign[:, None]), sign
@@ -240,7 +240,7 @@ class Ensemble(nn.Module):
         self.zero = nn.Parameter(torch.zeros(size // 2))  # tends to 1 / FAST for a column of zeros
 
     def forward(self, spectra: Tensor, sign: Tensor) -> Tensor:
-        """Predict coordinates (folds, rows, size), given the flow directions (rows, 1) as +-1."""
+        """Predict coordinates (folds, samples, size), given flow directions (samples, 1), +-1."""
         inputs = torch.cat([spectra, sign.expand(*spectra.shape[:-1], 1)], dim=-1)
         out = self.last(functional.silu(self.first(inputs)))
         return torch.addcmul(self.offset, out, self.log_gain.exp())
@@ -254,7 +254,7 @@ class Ensemble(nn.Module):
         fold: Tensor,
         generator: torch.Generator | None,
     ) -> dict[str, Tensor]:
-        """Return the losses of spectra (rows, n), coordinates (rows, size) and folds (rows,).
+        """Return losses for spectra (samples, n), coordinates (samples, size), folds (samples,).
 
         Only the coordinates marked in `varies` are fitted.
         """
@@ -279,7 +279,7 @@ class Ensemble(nn.Module):
         }
 
     def sample(self, spectra: Tensor, generator: torch.Generator) -> tuple[Tensor, Tensor]:
-        """Draw coordinates (rows, size) and directions (rows, 1) for spectra (rows, n)."""
+        """Draw coordinates (samples, size) and directions (samples, 1) for spectra (samples, n)."""
         if not torch.compiler.is_exporting() and self.offset.any(dim=2).sum() == self.folds - 1:
             raise DataError(
                 "CalibratedInversion cannot be calibrated, because all its training samples were "
@@ -298,18 +298,18 @@ class Ensemble(nn.Module):
         return torch.where(flow, place.abs(), place), sign
 
     def _familiar(self, sign: Tensor) -> Tensor:
-        """Return whether each member has trained on these directions, (folds, rows, 1)."""
+        """Return whether each member has trained on these directions, (folds, samples, 1)."""
         return sign * FAST * self.prior > -CHANCE
 
     def _noisy(self, inputs: Tensor, share: float, generator: torch.Generator | None) -> Tensor:
-        """In training, give each member its own noise: (rows, n) -> (folds, rows, n)."""
+        """In training, give each member its own noise: (samples, n) -> (folds, samples, n)."""
         copies = inputs.expand(self.folds, -1, -1)
         if generator is None:
             return copies
         return copies + share * self.noise * normal_like(copies, generator)
 
     def _factor(self, guess: Tensor) -> Tensor:
-        """Return how the coordinates respond to two normal variables per column, (2, rows, size).
+        """Return how coordinates respond to two normal variables per column, (2, samples, size).
 
         The widths depend on how far the flow has mixed.
         """
@@ -349,7 +349,7 @@ class Ensemble(nn.Module):
 
 
 class StackedLinear(nn.Module):
-    """Independent linear layers: ([count,] rows, inputs) -> (count, rows, outputs)."""
+    """Independent linear layers: ([count,] samples, inputs) -> (count, samples, outputs)."""
 
     def __init__(self, count: int, inputs: int, outputs: int, *, bias: bool = True) -> None:
         super().__init__()
@@ -363,7 +363,7 @@ class StackedLinear(nn.Module):
 
 
 def to_coordinates(mean: Tensor, log_std: Tensor) -> Tensor:
-    """Return asinh(mean / std) and ln rms of each column, (rows, 2 * features).
+    """Return asinh(mean / std) and ln rms of each column, (samples, 2 * features).
 
     As two opposed beams mix, mean and std change together, but only the first coordinate does.
     """

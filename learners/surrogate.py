@@ -44,6 +44,7 @@ from learners.networks import (
 from learners.rollout import input_frames, roll_out
 from learners.state.snapshots import with_weights
 from workflow import plugins, ragged
+from workflow.abilities import ModelAttributes
 from workflow.compat import canonical_specs
 from workflow.digests import digest_of_weights
 from workflow.errors import CheckpointError, ConfigError, DataError
@@ -81,7 +82,7 @@ class Surrogate:
         model: The model plug-in.
         network: Its torch module, for direct use with `tensors` and `array`.
         about: The file header; `about["arrays"]` gives shapes and units.
-        examples: Validation samples as arrays of shape (rows, ...); may be empty.
+        examples: Validation samples as arrays of shape (samples, ...); may be empty.
         normaliser: The run's normaliser, or None.
         moments: The normaliser's statistics.
     """
@@ -94,7 +95,7 @@ class Surrogate:
     moments: Mapping[str, Array] = field(repr=False)
 
     def losses(self, arrays: Mapping[str, Array]) -> dict[str, float]:
-        """Return the mean loss terms of arrays (rows, ...), without random draws."""
+        """Return the mean loss terms of arrays (samples, ...), without random draws."""
         terms = self._call(partial(loss_terms, self.model), arrays)
         return {name: term.item() for name, term in terms.items()}
 
@@ -102,11 +103,11 @@ class Surrogate:
         """Predict a model's targets, such as the next fields or the spectra of particle clouds.
 
         Args:
-            arrays: Inputs of shape (rows, ...), by name. A model with `collate` takes a list of
+            arrays: Inputs of shape (samples, ...), by name. A model with `collate` takes a list of
                 samples instead, each a dict of arrays.
 
         Returns:
-            Predictions of shape (rows, ...), by name. A field is NaN in the invalid cells of the
+            Predictions of shape (samples, ...), by name. A field is NaN in the invalid cells of the
             latest input frame, and float64 if float32 would lose its signal.
 
         Raises:
@@ -128,17 +129,17 @@ class Surrogate:
         """Advance a model trained with `NextStep`, feeding it its own output.
 
         Args:
-            state: The initial frames, oldest first: (rows, history x channels, *grid).
+            state: The initial frames, oldest first: (samples, history x channels, *grid).
             steps: Number of model steps.
-            given: The fields of `NextStep.given`: (rows, channels, *grid) if they are static, or
-                (rows, steps, channels, *grid) at the end of each step.
-            parameters: The parameters that the model takes, by name: numbers, (rows,) or
-                (rows, steps).
+            given: The fields of `NextStep.given`: (samples, channels, *grid) if they are static, or
+                (samples, steps, channels, *grid) at the end of each step.
+            parameters: The parameters that the model takes, by name: numbers, (samples,) or
+                (samples, steps).
             time_s: If the model takes the time, that of the latest initial frame, or
-                (rows, steps) at the end of each step.
+                (samples, steps) at the end of each step.
 
         Returns:
-            The frame after each step, (rows, steps, channels, *grid).
+            The frame after each step, (samples, steps, channels, *grid).
 
         Raises:
             DataError: The model cannot take its own output, or an argument does not fit it.
@@ -178,7 +179,7 @@ class Surrogate:
         return dict(self._call(self._of_model("predict"), arrays))
 
     def encode(self, arrays: Mapping[str, Array]) -> Array:
-        """Encode clouds (rows, particles, features), given by name, into vectors (rows, size).
+        """Encode clouds (samples, particles, features), given by name, as vectors (samples, size).
 
         Raises:
             DataError: The model has no `encode`, or an array is missing or has the wrong shape.
@@ -186,12 +187,13 @@ class Surrogate:
         return np.asarray(self._on_clouds("encode", arrays).cpu().numpy())
 
     def reconstruct(self, arrays: Mapping[str, Array]) -> Array:
-        """Encode and decode clouds, returning (rows, points, features); see `encode`."""
-        cloud = getattr(self.model, "cloud", "particles")
+        """Encode and decode clouds, returning (samples, points, features); see `encode`."""
+        cloud = ModelAttributes(self.model).cloud
         return self.array(cloud, self._on_clouds("reconstruct", arrays))
 
     def _on_clouds(self, name: str, arrays: Mapping[str, Array]) -> Tensor:
-        method, cloud = self._of_model(name), getattr(self.model, "cloud", "particles")
+        method = self._of_model(name)
+        cloud = ModelAttributes(self.model).cloud
         if not isinstance(arrays, Mapping) or cloud not in arrays:
             raise DataError(f"surrogate: {name} needs the clouds by name: {{'{cloud}': array}}.")
         with torch.no_grad():
@@ -202,25 +204,25 @@ class Surrogate:
         """Sample particle clouds that are consistent with the given spectra.
 
         Args:
-            arrays: Spectra and hints of shape (rows, ...), by name. Particles are ignored.
-            clouds: Number of clouds per row.
+            arrays: Spectra and hints of shape (samples, ...), by name. Particles are ignored.
+            clouds: Number of clouds per sample.
             seed: Seed of the noise.
 
         Returns:
-            An array of shape (rows, clouds, particles, features).
+            An array of shape (samples, clouds, particles, features).
 
         Raises:
             DataError: The model has no `draw`, or an array is unknown or has the wrong shape.
         """
         draw = self._of_model("draw")
         generator = torch.Generator().manual_seed(seed)
-        cloud = getattr(self.model, "cloud", "particles")
+        cloud = ModelAttributes(self.model).cloud
         seen = {name: array for name, array in arrays.items() if name != cloud}
         drawn = self._call(partial(draw, clouds=clouds, generator=generator), seen)
         return self.array(cloud, drawn)
 
     def tensors(self, arrays: Mapping[str, Array]) -> dict[str, Tensor]:
-        """Normalise arrays (rows, ...) and move them to the network's device."""
+        """Normalise arrays (samples, ...) and move them to the network's device."""
         if ragged.collates(self.model):
             return self._collated(arrays)
         needs = self.model.needs()
@@ -228,7 +230,7 @@ class Surrogate:
         for name, example in self.examples.items():
             if name in ready and needs[name] is None and ready[name].ndim != example.ndim:
                 raise DataError(
-                    f"surrogate: '{name}' must have a leading axis of rows, as in "
+                    f"surrogate: '{name}' must have a leading axis of samples, as in "
                     f"{(1, *example.shape[1:])}, got {ready[name].shape}."
                 )
         ready = {name: self.normalised(name, array) for name, array in ready.items()}
@@ -238,7 +240,7 @@ class Surrogate:
         return to_tensors(ready, given, where="surrogate", device=device, masked=masked)
 
     def _collated(self, samples: Any) -> dict[str, Tensor]:
-        if isinstance(samples, Mapping) or not all(isinstance(one, Mapping) for one in samples):
+        if isinstance(samples, Mapping) or not all(isinstance(s, Mapping) for s in samples):
             raise DataError("The model has 'collate', so it takes a list of dicts of arrays.")
 
         def ready(name: str, values: Any) -> Array:
@@ -249,9 +251,9 @@ class Surrogate:
             scaled = ragged.scale("normalise", self.normaliser, name, array, self.moments)
             return scaled.astype(np.float32, copy=False)
 
-        rows = [{name: ready(name, values) for name, values in one.items()} for one in samples]
+        prepared = [{name: ready(name, a) for name, a in sample.items()} for sample in samples]
         device = next(self.network.parameters()).device
-        batch: dict[str, Tensor] = collated(self.model, rows, where="surrogate", device=device)
+        batch: dict[str, Tensor] = collated(self.model, prepared, where="surrogate", device=device)
         return batch
 
     def normalised(self, name: str, array: Array) -> Array:
@@ -503,8 +505,8 @@ def _examples(path: Path, about: Mapping[str, Any]) -> dict[str, Array]:
         return {}
     if ragged.is_ragged(held):
         return {}
-    rows = range(len(next(iter(held.values()), ())))
-    intact = [i for i in rows if is_intact(array[i] for array in held.values())]
+    indices = range(len(next(iter(held.values()), ())))
+    intact = [i for i in indices if is_intact(array[i] for array in held.values())]
     if not intact:
         return {}
     places = np.linspace(0, len(intact) - 1, min(len(intact), EXAMPLES)).round().astype(int)

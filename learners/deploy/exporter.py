@@ -31,8 +31,8 @@ from workflow.types import Array
 if TYPE_CHECKING:  # ONNX is an extra
     from learners.deploy.onnx_graph import Graph
 
-MAX_ROWS, MAX_VALUES = 1024, 2**22  # of the calibration samples, and of the held-out ones
-BATCH_ROWS, BATCH_VALUES = 32, 2**17
+MAX_SAMPLES, MAX_VALUES = 1024, 2**22  # of the calibration samples, and of the held-out ones
+BATCH_SAMPLES, BATCH_VALUES = 32, 2**17
 MAX_ONNX_BYTES = 2**31 - 2**24  # protobuf's limit, less room for the graph
 KERNEL_TOLERANCE = 0.25  # integer kernels also round activations; the table shows the effect
 NOTED_RISE = 0.02  # a larger relative rise of an error is pointed out
@@ -128,7 +128,9 @@ class Exporter:
                 raise ConfigError("An ONNX file holds at most 2 GiB. Use --format safetensors.")
             whole = [self._assemble(*self._original)] if options.skip_blocks else []
             inputs = self._with_noise(surrogate, samples)
-            self._graphs = [self._capture(one, methods, inputs) for one in (*whole, surrogate)]
+            self._graphs = [
+                self._capture(version, methods, inputs) for version in (*whole, surrogate)
+            ]
 
     def _capture(self, surrogate: files.Surrogate, methods: Sequence[str], inputs: Batch) -> Graph:
         """Capture the graph. A model trained on patches is meant for whole boxes of any size."""
@@ -183,7 +185,7 @@ class Exporter:
         else:
             file = _File(self._arrays, self._about, graph, encoded)
         made["exported"] = file
-        table = {SIZE: {name: float(len(one.content)) for name, one in made.items()}}
+        table = {SIZE: {name: float(len(version.content)) for name, version in made.items()}}
         try:
             if self._held_out or self._replayed:
                 with one_thread():
@@ -289,12 +291,12 @@ def _stack(samples: Sequence[Batch], names: Mapping[str, Any]) -> dict[str, Arra
     shapes = [tuple(sample[name].shape for name in names) for sample in samples]
     usual = Counter(shapes).most_common(1)[0][0]
     alike = [sample for sample, shape in zip(samples, shapes, strict=True) if shape == usual]
-    rows = np.clip(MAX_VALUES // sum(alike[0][name].size for name in names), 16, MAX_ROWS)
-    picked = np.random.default_rng(0).permutation(len(alike))[:rows]
+    count = np.clip(MAX_VALUES // sum(alike[0][name].size for name in names), 16, MAX_SAMPLES)
+    picked = np.random.default_rng(0).permutation(len(alike))[:count]
     return {name: np.stack([alike[i][name] for i in picked], dtype=names[name]) for name in names}
 
 
 def _batches(samples: Batch) -> list[Batch]:
-    rows = int(np.clip(BATCH_VALUES // sum(a[0].size for a in samples.values()), 2, BATCH_ROWS))
-    starts = range(0, len(next(iter(samples.values()))), rows)
-    return [{name: array[i : i + rows] for name, array in samples.items()} for i in starts]
+    count = int(np.clip(BATCH_VALUES // sum(a[0].size for a in samples.values()), 2, BATCH_SAMPLES))
+    starts = range(0, len(next(iter(samples.values()))), count)
+    return [{name: array[i : i + count] for name, array in samples.items()} for i in starts]

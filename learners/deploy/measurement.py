@@ -13,12 +13,13 @@ import numpy as np
 import torch
 
 from learners.components.distances import Sliced
-from learners.deploy.methods import NOISE, Output, call_methods
+from learners.deploy.methods import NOISE, Output, call_methods, declared_methods
 from learners.networks import infer
 from learners.surrogate import Surrogate
+from workflow.abilities import Draws, ModelAttributes, implements
 from workflow.types import Array
 
-Batch = Mapping[str, Array]  # (rows, ...) in the units of the samples
+Batch = Mapping[str, Array]  # (samples, ...), not normalised
 Runner = Callable[[Batch], dict[Output, Array]]
 TIMING_S, REPEATS = 1.0, (3, 30)  # per batch size: the time budget, and the fewest and most calls
 SIZE, LOSS, ERROR = "size [bytes]", "held-out loss in torch", "held-out error"
@@ -61,16 +62,16 @@ def compare(
     """
     table: dict[str, dict[str, float]] = defaultdict(lambda: dict.fromkeys(versions, 0.0))
     table[SIZE] = {name: version.size_bytes for name, version in versions.items()}
-    for rows in sorted({1, _rows(timed)}):
-        first = {name: array[:rows] for name, array in timed.items()}
-        table[f"latency, batch of {rows} [ms]"] = _latencies_ms(versions, first)
-    total = sum(map(_rows, held_out))
+    for size in sorted({1, _batch_size(timed)}):
+        first = {name: array[:size] for name, array in timed.items()}
+        table[f"latency, batch of {size} [ms]"] = _latencies_ms(versions, first)
+    total = sum(map(_batch_size, held_out))
     for batch in held_out:
         results = {name: version.run(batch) for name, version in versions.items()}
         original = next(iter(results.values()))
         for name, version in versions.items():
             for label, value in _errors(version.surrogate, batch, results[name], original).items():
-                table[label][name] += value * _rows(batch) / total
+                table[label][name] += value * _batch_size(batch) / total
     if DEVIATION in table:
         table[DEVIATION] = {name: square**0.5 for name, square in table[DEVIATION].items()}
     return dict(table)
@@ -91,8 +92,8 @@ def _errors(
         if name not in batch:
             continue
         true = surrogate.normalised(name, batch[name])
-        cloud = name == getattr(surrogate.model, "cloud", "particles")
-        unordered = cloud or not hasattr(surrogate.model, method)
+        cloud = name == ModelAttributes(surrogate.model).cloud
+        unordered = cloud or method not in declared_methods(surrogate.model)
         if unordered and found.ndim == 3 and found.shape[2:] == true.shape[2:]:
             distance = Sliced()(torch.tensor(found).float(), torch.tensor(true).float())
             errors[f"{ERROR}, {name} (W1)"] = float(distance.mean())
@@ -100,7 +101,7 @@ def _errors(
             errors[f"{ERROR}, {name} (MSE)"] = float(
                 np.square(found - true).mean(where=valid & ~np.isnan(true))
             )
-    if hasattr(surrogate.model, "draw") and all(method != "draw" for method, _ in results):
+    if implements(surrogate.model, Draws) and all(method != "draw" for method, _ in results):
         ((_, name), drawn), *_ = run_torch(surrogate, ["draw"], batch).items()
         pair = (torch.tensor(surrogate.normalised(name, a)).float() for a in (drawn, batch[name]))
         errors[f"{ERROR}, draws in torch (W1)"] = float(Sliced()(*pair).mean())
@@ -127,5 +128,5 @@ def _needed(surrogate: Surrogate, batch: Batch) -> Batch:
     return {name: batch[name] for name in surrogate.model.needs() if name in batch}
 
 
-def _rows(batch: Batch) -> int:
+def _batch_size(batch: Batch) -> int:
     return len(next(iter(batch.values())))

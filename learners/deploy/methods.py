@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -12,16 +12,28 @@ from torch.overrides import TorchFunctionMode
 
 from learners.networks import infer
 from learners.temporal import CloudFromHistory
+from workflow.abilities import Draws, Encodes, ModelAttributes, Predicts, Reconstructs, implements
 from workflow.errors import ConfigError
 
-METHODS = ("predict", "reconstruct", "encode", "draw")
-NOISE = "noise"  # the input (rows, n) of standard normal values that `draw` uses
+_PROTOCOLS: dict[str, Callable[..., object]] = {
+    "predict": Predicts,
+    "reconstruct": Reconstructs,
+    "encode": Encodes,
+    "draw": Draws,
+}
+METHODS = tuple(_PROTOCOLS)
+NOISE = "noise"  # the input (samples, n) of standard normal values that `draw` uses
 Output = tuple[str, str]  # a method, and the sample array whose units its result has, or ""
 
 
+def declared_methods(model: object) -> list[str]:
+    """Return the inference methods that a model defines."""
+    return [method for method, protocol in _PROTOCOLS.items() if implements(model, protocol)]
+
+
 def offered(model: Any) -> list[str]:
-    """Return the inference methods that a model has."""
-    found = [method for method in METHODS if hasattr(model, method)]
+    """Return the inference methods that an export of a model can have."""
+    found = declared_methods(model)
     return found or (["predict"] if isinstance(model, CloudFromHistory) else [])
 
 
@@ -38,28 +50,30 @@ def choose_methods(model: Any, method: str | None) -> list[str]:
 def call_methods(
     model: Any, network: nn.Module, tensors: Mapping[str, Tensor], methods: Sequence[str]
 ) -> dict[Output, Tensor]:
-    """Return the normalised results (rows, ...). `draw` gives one cloud per row."""
-    cloud, results = getattr(model, "cloud", "particles"), {}
+    """Return the normalised results (samples, ...). `draw` gives one cloud per sample."""
+    cloud = ModelAttributes(model).cloud
+    results = {}
     for method in methods:
         # Copy, because a network may change its input in place.
         arrays = {name: tensor.clone() for name, tensor in tensors.items() if name != NOISE}
         if NOISE in model.needs() and NOISE in tensors:
             arrays[NOISE] = tensors[NOISE].clone()
-        if method == "predict" and not hasattr(model, method):  # CloudFromHistory
+        if method == "predict" and not implements(model, Predicts):  # CloudFromHistory
             results[method, model.array] = network(arrays[model.history])
         elif method == "predict":
             results |= {(method, n): t for n, t in model.predict(network, arrays).items()}
         elif method == "draw":
             with _GivenNoise(None if NOISE in arrays else tensors.get(NOISE)):
                 results[method, cloud] = _draw(model, network, arrays)
+        elif method == "encode":
+            results[method, ""] = model.encode(network, arrays)
         else:
-            units = "" if method == "encode" else cloud
-            results[method, units] = getattr(model, method)(network, arrays)
+            results[method, cloud] = model.reconstruct(network, arrays)
     return results
 
 
 def noise_size(model: Any, network: nn.Module, tensors: Mapping[str, Tensor]) -> int:
-    """Return the number of random values that `draw` uses per row."""
+    """Return the number of random values that `draw` uses per sample."""
     with _GivenNoise(None) as counter:
         infer(lambda: _draw(model, network, tensors))
     return int(counter.used)

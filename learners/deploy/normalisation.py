@@ -22,7 +22,7 @@ class Scaling:
     Args:
         surrogate: A model with a normaliser.
         name: Name of the array.
-        example: Values (rows, ...) of the array, in the units of the samples.
+        example: Values (samples, ...) of the array, in the units of the samples.
 
     Raises:
         ConfigError: The normaliser is not such a map.

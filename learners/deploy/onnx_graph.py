@@ -39,17 +39,17 @@ from workflow.plugins import shorten
 from workflow.types import Array
 
 OPSET = 20
-TOLERANCE = 1e-3  # rms difference of a row from torch, relative to the normalised outputs
-CHECKED_ROWS, MAX_BOUND = 11, 1024
+TOLERANCE = 1e-3  # rms difference of a sample from torch, relative to the normalised outputs
+CHECKED_SAMPLES, MAX_BOUND = 11, 1024
 CHECKED_SIZES = (8, 15, 16, 27, 32, 50, 64, 100, 128, 256)  # of a free axis, if torch accepts them
-MAX_CHECKED_VALUES = 2**18  # of one row at those sizes
+MAX_CHECKED_VALUES = 2**18  # of one sample at those sizes
 NAMES = {"reconstruct": "reconstruction", "encode": "latent"}
 op: Any = opset18
 
 
 @dataclass(frozen=True)
 class Graph:
-    """An ONNX model, the row shapes of its inputs (None: any size) and its outputs, by name."""
+    """An ONNX model, the sample shapes of its inputs (None: any size) and its outputs, by name."""
 
     model: onnx.ModelProto
     inputs: dict[str, list[int | None]]
@@ -73,18 +73,18 @@ def capture(
     *,
     any_grid: bool = False,
 ) -> Graph:
-    """Return the checked float32 graph of some methods, for any number of rows.
+    """Return the checked float32 graph of some methods, for any number of samples.
 
-    With `any_grid`, inputs of undeclared shape are (rows, channels, *grid) with a free grid.
+    With `any_grid`, inputs of undeclared shape are (samples, channels, *grid) with a free grid.
 
     Raises:
         ConfigError: A layer cannot be exported, or the graph does not agree with torch.
     """
-    batch = {name: rows.take(range(5), axis=0, mode="wrap") for name, rows in samples.items()}
+    batch = {name: values.take(range(5), axis=0, mode="wrap") for name, values in samples.items()}
     function = _Function(surrogate, methods, batch, any_grid)
     needs, dynamic = dict(surrogate.model.needs()), torch.export.Dim
-    for name, rows in batch.items() if any_grid else ():
-        needs[name] = needs.get(name) or (*rows.shape[1:2], *[None] * (rows.ndim - 2))
+    for name, values in batch.items() if any_grid else ():
+        needs[name] = needs.get(name) or (*values.shape[1:2], *[None] * (values.ndim - 2))
     axes = tuple(
         {0: dynamic.DYNAMIC}
         | {i: dynamic.AUTO for i, size in enumerate(needs.get(name) or (), 1) if size is None}
@@ -113,10 +113,10 @@ def capture(
             for value in model.graph.input
         }
         graph = Graph(model, shapes, outputs)
-        # A branch on the number of rows leaves an upper bound, beyond which the graph may be wrong.
+        # A branch on the batch size leaves an upper bound, beyond which the graph may be wrong.
         bounds = [int(r.upper) for r in program.range_constraints.values() if r.upper <= MAX_BOUND]
-        most = max([CHECKED_ROWS, *(bound + 1 for bound in bounds)])
-        check(graph, graph.runner(), surrogate, samples, TOLERANCE, most_rows=most)
+        most = max([CHECKED_SAMPLES, *(bound + 1 for bound in bounds)])
+        check(graph, graph.runner(), surrogate, samples, TOLERANCE, max_samples=most)
     except ConfigError:
         raise
     except Exception as e:  # tracing runs the user's code, and each exporter stage has own types
@@ -131,15 +131,15 @@ def check(
     samples: Mapping[str, Array],
     tolerance: float,
     *,
-    most_rows: int = CHECKED_ROWS,
+    max_samples: int = CHECKED_SAMPLES,
 ) -> None:
     """Raise ConfigError unless `run` agrees with torch, also at sizes that were not traced."""
     methods = list(dict.fromkeys(method for method, _ in graph.outputs.values()))
     count = len(next(iter(samples.values())))
-    spread = np.linspace(0, count - 1, most_rows).astype(int)
+    spread = np.linspace(0, count - 1, max_samples).astype(int)
     units: dict[Output, float] = {}
     wrong: set[int] = set()
-    for rows, batch, optional in _batches_to_check(graph, samples, spread):
+    for indices, batch, optional in _batches_to_check(graph, samples, spread):
         try:
             expected = run_torch(surrogate, methods, batch)
         except (RuntimeError, ValueError, AssertionError):
@@ -149,7 +149,7 @@ def check(
         found = run(batch)
         for name, key in graph.outputs.items():
             a, b = expected[key], found[key]
-            errors = np.full(len(rows), np.inf)
+            errors = np.full(len(indices), np.inf)
             if a.shape == b.shape:
                 b = np.where(
                     np.isclose(a, b, rtol=2.5 * np.finfo(a.dtype).eps, atol=0, equal_nan=True)
@@ -164,10 +164,10 @@ def check(
                 a, b = (surrogate.normalised(key[1], x).astype(np.float64) for x in (a, b))
                 a[masked] = b[masked] = 0
                 unit = units.setdefault(key, max(float(np.sqrt(np.mean(a * a))), 1e-30))
-                errors = np.sqrt(np.square(a - b).reshape(len(rows), -1).mean(axis=1)) / unit
-            wrong |= set(rows[~(errors <= tolerance)])
+                errors = np.sqrt(np.square(a - b).reshape(len(indices), -1).mean(axis=1)) / unit
+            wrong |= set(indices[~(errors <= tolerance)])
             # One sample may lie on a discontinuity, such as the border of two mixture components.
-            if len(wrong) > (count >= CHECKED_ROWS):
+            if len(wrong) > (count >= CHECKED_SAMPLES):
                 raise ConfigError(
                     f"The ONNX graph of {type(surrogate.network).__name__} does not reproduce "
                     f"torch: '{name}' differs by {errors.max():.2g} of its size in a batch of "
@@ -180,16 +180,16 @@ def _batches_to_check(
 ) -> Iterator[tuple[Array, dict[str, Array], bool]]:
     """Yield sample indices, their batch, and whether the network may refuse its size."""
 
-    def resized(rows: Array, size: Callable[[int, int], int]) -> dict[str, Array]:
-        batch = {name: samples[name][rows] for name in graph.inputs}
+    def resized(indices: Array, size: Callable[[int, int], int]) -> dict[str, Array]:
+        batch = {name: samples[name][indices] for name in graph.inputs}
         for name, shape in graph.inputs.items():
             for nth, axis in enumerate(i for i, fixed in enumerate(shape, 1) if fixed is None):
                 cells = size(batch[name].shape[axis], nth)
                 batch[name] = batch[name].take(range(cells), axis, mode="wrap")
         return batch
 
-    for rows in (spread, spread[:1], spread[-1:]):
-        yield rows, resized(rows, lambda cells, _: cells), False
+    for indices in (spread, spread[:1], spread[-1:]):
+        yield indices, resized(indices, lambda cells, _: cells), False
     yield spread[[3, 7]], resized(spread[[3, 7]], lambda cells, _: 2 * cells), False
     yield spread[:3], resized(spread[:3], lambda cells, _: 2 * cells + 1), True
     shapes = graph.inputs.values()
@@ -221,7 +221,7 @@ class _Function(nn.Module):
         self.network = surrogate.network
         self._call = partial(call_methods, surrogate.model, methods=methods)
         self._classes = [type(surrogate.model), *map(type, self.network.modules())]
-        self._rows: list[Any] = []
+        self._batch_size: list[Any] = []
         run = partial(run_torch, surrogate, methods)
         results = _repeatable(run, batch, self.network)
         self.outputs, self.inputs = list(results), list(batch)
@@ -235,10 +235,10 @@ class _Function(nn.Module):
         examples = {array: result for (_, array), result in results.items() if array}
         examples |= {n: batch[n] for n in self.inputs if n != NOISE or n in surrogate.model.needs()}
         scaled = examples if surrogate.normaliser is not None else {}
-        self._scalings = {name: Scaling(surrogate, name, rows) for name, rows in scaled.items()}
+        self._scalings = {name: Scaling(surrogate, name, array) for name, array in scaled.items()}
 
     def forward(self, inputs: tuple[Tensor, ...]) -> tuple[Tensor, ...]:
-        self._rows[:] = [inputs[0].shape[0]]
+        self._batch_size[:] = [inputs[0].shape[0]]
         tensors = {
             name: self._scalings[name].normalise(x) if name in self._scalings else x
             for name, x in zip(self.inputs, inputs, strict=True)
@@ -255,16 +255,16 @@ class _Function(nn.Module):
             if name == "target" and (end := self._history * y.shape[1]):
                 y = y.masked_fill(masks["input"][:, end - y.shape[1] : end], math.nan)
             results.append(y + invalid.to(y.dtype).reshape(-1, *[1] * (y.ndim - 1)))
-        self._rows.clear()
+        self._batch_size.clear()
         return tuple(results)
 
     @contextmanager
     def tracing(self) -> Iterator[None]:
-        """Keep the number of rows symbolic, and fail in the layer that makes it a constant."""
+        """Keep the number of samples symbolic, and fail in the layer that makes it a constant."""
 
         def require_symbolic(*_: Any) -> None:
-            if self._rows and is_concrete_int(self._rows[0]):
-                raise ValueError("it works for only one batch size, as a loop over rows does")
+            if self._batch_size and is_concrete_int(self._batch_size[0]):
+                raise ValueError("it works for only one batch size, as a loop over samples does")
 
         def length(value: Any) -> Any:  # the built-in converts a symbolic size to an int
             return value.shape[0] if isinstance(value, Tensor) else len(value)

@@ -16,12 +16,14 @@ import torch
 
 from learners import surrogate
 from learners.components.distances import Sliced
+from learners.deploy.methods import declared_methods
 from learners.deploy.skipping import Blocks, StochasticSkipping, every_kth, find_blocks, skipping
 from learners.environment import deterministic_torch
 from learners.fill_values import without_fills
 from learners.temporal import CloudFromHistory
 from learners.trust import load_trusted
 from workflow import plugins, stored
+from workflow.abilities import DEFAULT_CLOUD, ModelAttributes
 from workflow.errors import CheckpointError, DataError
 from workflow.protocols import Transform
 from workflow.ragged import refuse_collating
@@ -37,7 +39,7 @@ Arrays = Mapping[str, Array]
 
 
 class Predictor:
-    """Applies a model to samples in physical units, whose arrays have no axis of rows.
+    """Applies a model to samples in physical units, whose arrays have no axis of samples.
 
     Arrays may be stored; see `workflow.stored`.
 
@@ -54,18 +56,18 @@ class Predictor:
         self._blocks: Blocks | None = None
         self.load(path)
         with _naming_the_flag():  # an ONNX export builds these on first use
-            self._model, self._needs, offered, self._cloud = self._describe()
+            self._model, self._needs, available, self._cloud = self._describe()
             _ = self._surrogate.normaliser
         refuse_collating(self._model, "billow infer")
         self._methods: list[Callable[[Arrays, int], Arrays]] = []
         if isinstance(self._model, CloudFromHistory):
             self._cloud, self._methods = self._model.array, [self._from_history]
-        elif "predict" in offered:
+        elif "predict" in available:
             self._methods = [self._predict]
-        if "draw" in offered:
+        if "draw" in available:
             self._methods.append(self._draw)
-        elif "reconstruct" in offered and not self._methods:
-            self._methods = [lambda rows, seed: {self._cloud: self._surrogate.reconstruct(rows)}]
+        elif "reconstruct" in available and not self._methods:
+            self._methods = [lambda batch, seed: {self._cloud: self._surrogate.reconstruct(batch)}]
         if not self._methods:
             name = type(self._model).__name__
             log.warning("%s has no `predict`, so only scores are written.", name)
@@ -86,12 +88,14 @@ class Predictor:
             model = self._surrogate.model
         except CheckpointError:
             outputs = dict(self.about["onnx"]["outputs"].values())  # an array name by method
-            if not (offered := outputs.keys() & {"predict", "reconstruct"}):
+            available = outputs.keys() & {"predict", "reconstruct"}
+            if not available:
                 raise
-            return None, set(self.about["arrays"]), offered, outputs.get("reconstruct", "particles")
-        offered = {name for name in ("predict", "draw", "reconstruct") if hasattr(model, name)}
+            cloud = outputs.get("reconstruct", DEFAULT_CLOUD)
+            return None, set(self.about["arrays"]), available, cloud
+        available = set(declared_methods(model))
         inner = model.model if isinstance(model, StochasticSkipping) else model
-        return inner, set(model.needs()), offered, getattr(model, "cloud", "particles")
+        return inner, set(model.needs()), available, ModelAttributes(model).cloud
 
     def load(self, path: Path) -> None:
         """Load other weights of the same model."""
@@ -110,7 +114,7 @@ class Predictor:
 
     def predict(self, arrays: Arrays, *, skip_every: int, seed: int) -> dict[str, Array]:
         """Return all that the model can compute from the given arrays, by name."""
-        run = partial(self._outputs, self._rows(arrays), seed)
+        run = partial(self._outputs, self._as_batch(arrays), seed)
         with deterministic_torch(self._threads):
             if skip_every and self._blocks is None and not self.about.get("onnx") and run():
                 self._blocks = find_blocks(self._surrogate.network, run)
@@ -124,7 +128,7 @@ class Predictor:
             if np.isfinite(output).all():
                 continue
             expected = self._surrogate.with_mask(
-                name, np.zeros((1, *output.shape)), self._rows(arrays)
+                name, np.zeros((1, *output.shape)), self._as_batch(arrays)
             )
             if not np.isfinite(output[~np.isnan(expected[0])]).all():
                 return False
@@ -154,7 +158,9 @@ class Predictor:
         with _naming_the_flag(), deterministic_torch(self._threads):
             errors = [self._error(n, outputs[n], seen(n)) for n in outputs if n in names]
             if None in errors or not errors:
-                errors = [self._surrogate.losses(self._rows(arrays))["total"]] if complete else []
+                errors = (
+                    [self._surrogate.losses(self._as_batch(arrays))["total"]] if complete else []
+                )
         if self._surrogate.normaliser is not None or self._surrogate.examples:
             scores["anomaly"] = scores["novelty"] = max(map(novelty, names))
         if errors:
@@ -163,7 +169,7 @@ class Predictor:
         return {name: math.inf if math.isnan(value) else value for name, value in scores.items()}
 
     def _error(self, name: str, output: Array, seen: Array) -> float | None:
-        """Return the distance from an observed row, or None if they cannot be compared."""
+        """Return the distance from an observed sample, or None if they cannot be compared."""
         if name == self._cloud and seen.ndim == 3 and output.shape[-1] == seen.shape[-1]:
             clouds = self._normalised(name, output.reshape(-1, *output.shape[-2:]))
             return float(Sliced()(torch.tensor(clouds), torch.tensor(seen)).mean())
@@ -186,12 +192,14 @@ class Predictor:
         variance = squares / (array.size // len(array))
         return math.sqrt(np.mean(variance / std / std + np.square((mean - centre) / std)))
 
-    def _outputs(self, rows: Arrays, seed: int) -> dict[str, Array]:
+    def _outputs(self, batch: Arrays, seed: int) -> dict[str, Array]:
         outputs: dict[str, Array] = {}
-        missing = self._needs - rows.keys()
+        missing = self._needs - batch.keys()
         for method in self._methods:
             try:
-                outputs |= {name: _only_row(array) for name, array in method(rows, seed).items()}
+                outputs |= {
+                    name: _only_sample(array) for name, array in method(batch, seed).items()
+                }
             except (ValueError, RuntimeError, AssertionError) as e:
                 if isinstance(e, DataError) and any(f"'{name}'" in str(e) for name in missing):
                     continue  # only the model knows which arrays each method needs
@@ -204,48 +212,48 @@ class Predictor:
                 raise
         return outputs
 
-    def _predict(self, rows: Arrays, seed: int) -> Arrays:
+    def _predict(self, batch: Arrays, seed: int) -> Arrays:
         if self.about.get("onnx"):
-            return self._surrogate.predict(rows)
+            return self._surrogate.predict(batch)
         outputs = {}
-        for name, output in self._surrogate.predict_normalised(rows).items():
+        for name, output in self._surrogate.predict_normalised(batch).items():
             try:
                 values = self._surrogate.array(name, output)
-                outputs[name] = self._surrogate.with_mask(name, values, rows)
+                outputs[name] = self._surrogate.with_mask(name, values, batch)
             except DataError:  # it does not have the target's shape, so it has no units
                 outputs[f"{name}_normalised"] = output.detach().cpu().numpy()
         return outputs
 
-    def _draw(self, rows: Arrays, seed: int) -> Arrays:
-        return {self._cloud: self._surrogate.draw(rows, clouds=self._draws, seed=seed)}
+    def _draw(self, batch: Arrays, seed: int) -> Arrays:
+        return {self._cloud: self._surrogate.draw(batch, clouds=self._draws, seed=seed)}
 
     @torch.no_grad()
-    def _from_history(self, rows: Arrays, seed: int) -> Arrays:
-        if self._model.history not in rows:
+    def _from_history(self, batch: Arrays, seed: int) -> Arrays:
+        if self._model.history not in batch:
             return {}
-        history = self._surrogate.tensors(rows)[self._model.history]
+        history = self._surrogate.tensors(batch)[self._model.history]
         return {self._cloud: self._surrogate.array(self._cloud, self._surrogate.network(history))}
 
-    def _rows(self, arrays: Arrays) -> dict[str, Array]:
+    def _as_batch(self, arrays: Arrays) -> dict[str, Array]:
         return {name: np.asarray(a)[None] for name, a in arrays.items() if name in self._needs}
 
-    def _normalised(self, name: str, rows: Array) -> Any:
+    def _normalised(self, name: str, batch: Array) -> Any:
         if (normaliser := self._surrogate.normaliser) is not None:
-            return normaliser.normalise(name, rows, self._surrogate.moments)
+            return normaliser.normalise(name, batch, self._surrogate.moments)
         if (examples := self._surrogate.examples.get(name)) is None:
-            return rows
+            return batch
         axes = (0, 1) if name == self._cloud else None
         mean, std = np.nanmean(examples, axes, np.float64), np.nanstd(examples, axes, np.float64)
-        return ((rows - mean) / np.where(std > 0, std, 1)).astype(np.float32)
+        return ((batch - mean) / np.where(std > 0, std, 1)).astype(np.float32)
 
 
-def _only_row(rows: Array) -> Array:
-    if rows.shape[:1] != (1,):
+def _only_sample(batch: Array) -> Array:
+    if batch.shape[:1] != (1,):
         raise DataError(
-            f"The model returned shape {rows.shape} for a batch of one row. It must keep the axis "
-            "of rows, which squeeze() without a dimension removes."
+            f"The model returned shape {batch.shape} for a batch of one sample. It must keep the "
+            "axis of samples, which squeeze() without a dimension removes."
         )
-    return rows[0, ...]
+    return batch[0, ...]
 
 
 @contextmanager

@@ -69,7 +69,7 @@ def partition(surrogate: Surrogate, batch: Batch, names: Sequence[str], count: i
     network = surrogate.network
     paths = {m: path for path, m in network.named_modules()}
     hookable = [path for m, path in paths.items() if not isinstance(m, torch.jit.ScriptModule)]
-    calls = _record(surrogate, [{name: rows[:2] for name, rows in batch.items()}], hookable)
+    calls = _record(surrogate, [{name: array[:2] for name, array in batch.items()}], hookable)
     left = {network.get_parameter(name): name for name in names}
     limit, parts = 1.25 * sum(weight.numel() for weight in left) / count, []
 

@@ -40,8 +40,8 @@ def draw_clouds(seen: Sequence[BoxResult], path: Path, title: str) -> None:
         if len(drawn):
             column[0].hist(drawn[:, 0], edges[0], density=True, histtype="step", label="drawn")
         column[0].set(title=name, xlabel="$u_x$ [$m_e c$]", yscale="log")
-        for axes, cloud, said in zip(column[1:], (truth, drawn), planes, strict=False):
-            _phase_space(axes, cloud, edges, said)
+        for axes, cloud, label in zip(column[1:], (truth, drawn), planes, strict=False):
+            _phase_space(axes, cloud, edges, label)
         if late[0].spectra:
             _spectra(column[-1], here)
     grid[0, 0].legend(fontsize=8)
@@ -109,11 +109,11 @@ def _edges(clouds: Sequence[Array]) -> list[Array]:
     return [np.linspace(low[i] - beyond[i], high[i] + beyond[i], BINS) for i in range(len(low))][:2]
 
 
-def _phase_space(axes: Any, cloud: Array, edges: list[Array], said: str) -> None:
+def _phase_space(axes: Any, cloud: Array, edges: list[Array], label: str) -> None:
     from matplotlib.colors import LogNorm
 
     axes.hist2d(cloud[:, 0], cloud[:, 1], edges, norm=LogNorm(), cmap="magma")
-    axes.set(xlabel="$u_x$", ylabel=f"$u_y$, {said}")
+    axes.set(xlabel="$u_x$", ylabel=f"$u_y$, {label}")
 
 
 def _spectra(axes: Any, seen: Sequence[BoxResult]) -> None:

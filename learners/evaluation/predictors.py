@@ -12,8 +12,10 @@ from typing import Any, Protocol
 import numpy as np
 import torch
 
+from learners.inputs import without_cloud
 from learners.networks import build_network, on_available_device
 from learners.state.snapshots import with_weights
+from workflow.abilities import Draws, ModelAttributes, Predicts, Reconstructs, implements
 from workflow.errors import ConfigError, DataError
 from workflow.protocols import Normaliser
 from workflow.types import Array, Sample
@@ -68,33 +70,42 @@ class ModelPredictor:
         seed: int,
         name: str = "model",
     ) -> None:
-        self.name, self.model, self.scale = name, (model := on_available_device(model)), scale
-        self.cloud: str = getattr(model, "cloud", "particles")
+        self.name = name
+        self.model = model = on_available_device(model)
+        self.scale = scale
+        attributes = ModelAttributes(model)
+        self.cloud = attributes.cloud
         needs = model.needs()
-        if self.cloud not in needs or not {"draw", "predict", "reconstruct"} & set(dir(model)):
+        evaluable = (
+            implements(model, Draws)
+            or implements(model, Predicts)
+            or implements(model, Reconstructs)
+        )
+        if self.cloud not in needs or not evaluable:
             raise ConfigError(
                 f"Model {type(model).__name__} cannot be evaluated: it must be trained on point "
                 "clouds and implement draw, predict or reconstruct. See EvaluableModel in "
                 "learners/protocols.py."
             )
-        self._told = tuple(name for name in needs if name != self.cloud)
-        self.spectra = tuple(getattr(model, "spectra", self._told))  # predicted arrays
+        self._others = tuple(name for name in needs if name != self.cloud)
+        self.spectra = self._others if attributes.spectra is None else attributes.spectra
         self._network = with_weights(build_network(model, seed), state).eval()
         self._device = next(self._network.parameters()).device
-        self._draws, self._generator = draws, torch.Generator().manual_seed(seed)
+        self._draws = draws
+        self._generator = torch.Generator().manual_seed(seed)
 
     def guess(self, sample: Sample, region: str) -> Prediction:
         """Sample clouds from the spectra alone, and predict spectra from the cloud alone."""
         arrays = self._tensors(sample)
         clouds, spectra = None, {}
         with torch.no_grad():
-            if hasattr(self.model, "draw"):
-                blind = arrays | {self.cloud: torch.zeros_like(arrays[self.cloud])}
+            if implements(self.model, Draws):
+                blind = without_cloud(arrays, self.cloud)
                 drawn = self.model.draw(
                     self._network, blind, clouds=self._draws, generator=self._generator
                 )
                 clouds = self._cloud(drawn[0])
-            if hasattr(self.model, "predict"):
+            if implements(self.model, Predicts):
                 predicted = self.model.predict(self._network, arrays)
                 spectra = {n: self.scale.back(n, s.cpu().numpy())[0] for n, s in predicted.items()}
         return Prediction(clouds=clouds, spectra=spectra)
@@ -114,13 +125,13 @@ class ModelPredictor:
         return self.scale.back(self.cloud, clouds.cpu().numpy())
 
     def _tensors(self, sample: Sample) -> dict[str, torch.Tensor]:
-        lacking = {self.cloud, *self._told} - set(sample.arrays)
+        lacking = {self.cloud, *self._others} - set(sample.arrays)
         if lacking:
             raise DataError(
                 f"Sample {sample.key} is missing the arrays {sorted(lacking)}; it has "
                 f"{sorted(sample.arrays)}."
             )
-        names = (self.cloud, *self._told)
+        names = (self.cloud, *self._others)
         scaled = {name: self.scale.there(name, sample.arrays[name][None]) for name in names}
         return {name: torch.tensor(array, device=self._device) for name, array in scaled.items()}
 

@@ -32,7 +32,7 @@ from workflow.utils.tracebacks import describe_error
 VISIBLE_GPUS = "CUDA_VISIBLE_DEVICES"
 ITERATIONS = 8  # tried beyond the chain's history
 MAX_BOXES = 8  # read from each of them
-ROWS = 2  # unless batches have fewer; the fewest that batch normalisation accepts
+BATCH_SIZE = 2  # unless batches have fewer; the fewest that batch normalisation accepts
 MAX_SOLVER_BYTES = 2**28  # iteration size times solver steps until the first sample
 MAX_RANDOM_VALUES = 2**16  # in a random sample; larger models may be too slow for a CPU
 
@@ -56,13 +56,19 @@ def dry_run(plan: Plan, sizes: Sizes | None = None) -> str:
         ConfigError: One of them fails. The message quotes the user's line.
     """
     check_loggers(plan.config)
-    plan, sizes = _without_warm_up(plan), sizes or Sizes()
-    sample, scope = _obstacle(plan) or _first_sample(plan, sizes), "transforms, "
+    plan = _without_warm_up(plan)
+    sizes = sizes or Sizes()
+    sample = _obstacle(plan) or _first_sample(plan, sizes)
+    scope = "transforms, "
     note = ""
     if isinstance(sample, str):
-        if (random := _random_sample(plan)) is None:
-            return f"dry run skipped: {sample}."
-        sample, scope, note = random, "", f" with random values, because {sample}"
+        reason = sample
+        random = _random_sample(plan)
+        if random is None:
+            return f"dry run skipped: {reason}."
+        sample = random
+        scope = ""
+        note = f" with random values, because {reason}"
     shapes = ", ".join(f"{name} {array.shape}" for name, array in sample.arrays.items())
     with _hidden_gpus():
         batch = _train(plan, sample, sizes)
@@ -231,10 +237,10 @@ def _raise_cause(plan: Plan, frame: Frame | Dropped) -> None:
                     return
 
 
-def _normalised(plan: Plan, sample: Sample, rows: int) -> Mapping[str, Array]:
-    arrays = {name: np.stack([array] * rows) for name, array in sample.arrays.items()}
+def _normalised(plan: Plan, sample: Sample, count: int) -> Mapping[str, Array]:
+    arrays = {name: np.stack([array] * count) for name, array in sample.arrays.items()}
     if chains.is_ragged(plan.chain):
-        arrays = ragged.join([sample.arrays] * rows)
+        arrays = ragged.join([sample.arrays] * count)
     if (normaliser := plan.normaliser) is None:
         return arrays
     with _stage("the normaliser"):
@@ -243,11 +249,12 @@ def _normalised(plan: Plan, sample: Sample, rows: int) -> Mapping[str, Array]:
 
 
 def _train(plan: Plan, sample: Sample, sizes: Sizes) -> Batch:
-    rows = min(ROWS, plan.config.replay.rows)
-    arrays, options = _normalised(plan, sample, rows), learner_options(plan.config, plan.learner)
+    count = min(BATCH_SIZE, plan.config.replay.rows)
+    arrays = _normalised(plan, sample, count)
+    options = learner_options(plan.config, plan.learner)
     if "device" in (plugins.parameters_of(plan.learner) or ()):
         options["device"] = "cpu"
-    batch = Batch(step=0, part=0, arrays=arrays, rows=(sample.key,) * rows, from_now=rows, seed=0)
+    batch = Batch(step=0, part=0, arrays=arrays, rows=(sample.key,) * count, from_now=count, seed=0)
     with _stage("the gradient"):
         learner = plan.learner(
             name="check",
@@ -266,7 +273,7 @@ def _train(plan: Plan, sample: Sample, sizes: Sizes) -> Batch:
             "or voted on. Keep state in buffers, and draw random numbers only with torch."
         )
     with _stage("the optimizer step"):
-        values = np.nan_to_num(values, posinf=0, neginf=0)  # identical rows can cause NaN
+        values = np.nan_to_num(values, posinf=0, neginf=0)  # identical samples can cause NaN
         learner.apply(Update(step=0, values=values, heard=(), missing=(), suspects={}, reason=""))
         state = learner.state()
     with _stage("validation"):

@@ -41,8 +41,8 @@ def replay_samples(checkpoint: Path) -> list[Sample]:
     found = []
     for name in sorted(name for name in arrays if name.partition("/")[2] == "keys"):
         data = _under(name.replace("/keys", "/data/"), arrays)
-        for row, (stream, iteration, index) in enumerate(json.loads(arrays[name].tobytes())):
-            sample = {array: rows[row] for array, rows in data.items()}
+        for slot, (stream, iteration, index) in enumerate(json.loads(arrays[name].tobytes())):
+            sample = {array: stacked[slot] for array, stacked in data.items()}
             if not is_intact(sample.values()):
                 continue
             found.append(

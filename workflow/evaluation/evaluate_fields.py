@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from workflow import plugins
+from workflow.abilities import ModelAttributes, Predicts, implements
 from workflow.config.loader import Config
 from workflow.driver.chain_defaults import build_model
 from workflow.errors import DataError
@@ -44,11 +45,8 @@ class _Step(NamedTuple):
 
 def predicts_fields(model: object, chain: Sequence[Transform]) -> bool:
     """Return whether a run is scored by VRMSE rather than by the point-cloud metrics."""
-    return hasattr(model, "predict") and _target(model) in chains.output_shapes(chain)
-
-
-def _target(model: object) -> str:
-    return str(getattr(model, "target", "target"))
+    target = ModelAttributes(model).target
+    return implements(model, Predicts) and target in chains.output_shapes(chain)
 
 
 def evaluate_fields(
@@ -65,7 +63,8 @@ def evaluate_fields(
     """Print and save the errors on `simulations` or, if None, on the validation samples."""
     state, moments, _ = read_checkpoint(checkpoint)
     model = build_model(config, chain)
-    target, spec = _target(model), config.transforms.normaliser
+    target = ModelAttributes(model).target
+    spec = config.transforms.normaliser
     window = plugins.load(f"{STAGES}:autoregressive_stage", "evaluate")(chain)
     history = window.history if window and target in window.makes() else 0
     adapted = for_trained_model(chain, source_facts(checkpoint))
@@ -223,12 +222,12 @@ def _place(
                 yield _Step(arrays, simulation, trajectory, position, unseen)
 
 
-def _outputs_between(one: Sample, other: Sample, windows: TimeWindows) -> int:
+def _outputs_between(earlier: Sample, later: Sample, windows: TimeWindows) -> int:
     step = windows.step
     timed = step.tolerance is not None and step.known and step.known.time_s
-    if one.member and other.member and not timed:
-        return other.member.step - one.member.step
-    return step.count(Instant(other.iteration - one.iteration, other.time_s - one.time_s))
+    if earlier.member and later.member and not timed:
+        return later.member.step - earlier.member.step
+    return step.count(Instant(later.iteration - earlier.iteration, later.time_s - earlier.time_s))
 
 
 def _reach(steps: Iterable[_Step]) -> int:

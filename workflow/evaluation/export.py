@@ -108,9 +108,8 @@ def export(place: Path, out: Path, options: ExportOptions) -> ExportReport:
     except (LookupError, TypeError, ValueError):  # a custom replay has a state of its own
         replayed = []
     history = about.get("history", 0)
-    replayed, held_out = (
-        [single_step(one, history) for one in some] for some in (replayed, held_out)
-    )
+    replayed = [single_step(sample, history) for sample in replayed]
+    held_out = [single_step(sample, history) for sample in held_out]
     return export_contents(arrays, about, out, options, replayed=replayed, held_out=held_out)
 
 
@@ -131,17 +130,17 @@ def export_contents(
     workers = 1 if options.inline else min(options.parts, len(os.sched_getaffinity(0)))
     if jobs := exporter.jobs(workers):
         size_bytes = sum(array.nbytes for array in arrays.values())
-        with closing(_executor(len(jobs), size_bytes)) as host, Progress(plain=False) as screen:
+        with closing(_executor(len(jobs), size_bytes)) as executor, Progress(plain=False) as screen:
             started = [
-                host.start(f"calibration-{i}", "calibration", exporter.worker, job)
+                executor.start(f"calibration-{i}", "calibration", exporter.worker, job)
                 for i, job in enumerate(jobs)
             ]
-            _results(host, [call for _, call in started], screen, "starting the calibration")
+            _results(executor, [call for _, call in started], screen, "starting the calibration")
             for index in range(exporter.rounds):
-                shared = host.keep(dict(encoded))
-                calls = [host.call(actor, "fit", index, shared) for actor, _ in started]
+                shared = executor.keep(dict(encoded))
+                calls = [executor.call(actor, "fit", index, shared) for actor, _ in started]
                 text = f"calibrating on {len(jobs)} core(s): round {index + 1} of {exporter.rounds}"
-                for fitted in _results(host, calls, screen, text):
+                for fitted in _results(executor, calls, screen, text):
                     encoded |= fitted
     header, table = exporter.write(out, encoded)
     return ExportReport(header, table, exporter.notes)
@@ -156,9 +155,11 @@ def _executor(workers: int, model_bytes: int) -> Executor:
     return RayExecutor(address=None, object_store_mb=store_mb, cpus={}, gpus={})
 
 
-def _results(host: Executor, calls: list[ActorFuture], screen: Progress, text: str) -> list[Any]:
+def _results(
+    executor: Executor, calls: list[ActorFuture], screen: Progress, text: str
+) -> list[Any]:
     for call in calls:
         screen.turn(lambda: text)
-        while not host.wait([call], 0.5):
+        while not executor.wait([call], 0.5):
             screen.turn(lambda: text)
-    return [host.result(call) for call in calls]
+    return [executor.result(call) for call in calls]

@@ -25,24 +25,65 @@ from workflow.windows import STACKED, Instant, OutputPeriod, TimeWindows
 PREDICTOR = "learners.deploy.predictor:Predictor"  # loaded like a plug-in
 INVALID = "it has invalid cells or outliers, and the model was trained without any"
 
-Message = tuple[Frame, Mapping[str, Change]]  # a frame without its arrays, and their changes
+
+@dataclass(frozen=True)
+class FrameChanges:
+    """What an actor receives for one box.
+
+    Attributes:
+        header: The frame without its arrays.
+        changes: How each array differs from the last one that the actor received for the box.
+    """
+
+    header: Frame
+    changes: Mapping[str, Change]
 
 
 @dataclass(kw_only=True)
 class BoxResult:
-    """The outcome for one box.
+    """What an actor returns for one box. Arrays are in physical units.
 
     Attributes:
-        values: Scores and arrays, by the name of their output variable.
+        predictions: The model's output for this iteration, by array name.
+        forecasts: Its output for `forecast_iteration`, the next one.
+        anomaly: The box's anomaly score, made from `error` and `novelty`; see docs/deployment.md.
+        member: The index of its ensemble member.
         reason: Why the box has no prediction, or "".
         skipped_blocks: Residual blocks that were not computed.
         state_bytes: Size of the earlier outputs that the model used without a transfer.
     """
 
-    values: dict[str, Any] = field(default_factory=dict)
+    predictions: Mapping[str, Array] = field(default_factory=dict)
+    forecasts: Mapping[str, Array] = field(default_factory=dict)
+    forecast_iteration: int | None = None
+    anomaly: float | None = None
+    error: float | None = None
+    novelty: float | None = None
+    member: int | None = None
     reason: str = ""
     skipped_blocks: int = 0
     state_bytes: int = 0
+
+    def has_output(self) -> bool:
+        """Return whether the box has any array or score."""
+        return bool(self.predictions or self.forecasts) or self.anomaly is not None
+
+
+@dataclass(frozen=True)
+class _Forecast:
+    """The model's output for a future sample, which becomes that sample's prediction."""
+
+    skip_every: int
+    sample: Sample
+    outputs: dict[str, Array]
+
+    def applies_to(self, sample: Sample, skip_every: int) -> bool:
+        """Return whether the model would receive the same inputs and skip the same blocks."""
+        known = self.sample.arrays
+        inputs = (sample.arrays.keys() | known.keys()) - self.outputs.keys()
+        return skip_every == self.skip_every and all(
+            _same(sample.arrays.get(name, ()), known.get(name, ())) for name in inputs
+        )
 
 
 @dataclass
@@ -50,7 +91,7 @@ class _BoxState:
     chain: Sequence[Transform]
     outputs: OutputPeriod = field(default_factory=OutputPeriod)
     codec: ChangeCodec = field(default_factory=ChangeCodec)
-    forecast: tuple[int, Sample, dict[str, Array]] | None = None  # skip_every, input, output
+    forecast: _Forecast | None = None
 
 
 class InferenceActor:
@@ -76,55 +117,66 @@ class InferenceActor:
         for state in self._boxes.values():
             state.forecast = None
 
-    def process(self, messages: Sequence[Message], skip_every: int | None) -> list[BoxResult]:
+    def process(self, messages: Sequence[FrameChanges], skip_every: int | None) -> list[BoxResult]:
         """Update the state of each box and, unless `skip_every` is None, apply the model."""
         results = []
-        for header, changes in messages:
-            if header.box.index not in self._boxes:
-                self._boxes[header.box.index] = _BoxState(copy.deepcopy(self._chain))
-            state = self._boxes[header.box.index]
-            frame = replace(header, arrays=state.codec.decode(changes))
+        for message in messages:
+            index = message.header.box.index
+            if index not in self._boxes:
+                self._boxes[index] = _BoxState(copy.deepcopy(self._chain))
+            state = self._boxes[index]
+            frame = replace(message.header, arrays=state.codec.decode(message.changes))
             results.append(self._process(state, frame, skip_every))
         return results
 
     def _process(self, state: _BoxState, frame: Frame, skip_every: int | None) -> BoxResult:
-        chain, result = applicable_stages(state.chain, frame), BoxResult()
+        chain = applicable_stages(state.chain, frame)
         state.outputs = state.outputs.after(Instant(frame.iteration, frame.time_s))
         made = prepared = _prepare(chain, frame, self._seed)
         if isinstance(prepared, Frame):
             made = chains.finish(chain, prepared, seed=self._seed)
-            if (windows := chains.time_windows(chain)) and windows.other_step:
+            windows = chains.time_windows(chain)
+            if windows and windows.other_step:
                 raise DataError(windows.step_mismatch())
         if skip_every is None:
-            return result
-        if reason := self._invalid(made, frame if isinstance(prepared, Dropped) else prepared):
-            return BoxResult(values={"anomaly": math.inf}, reason=reason)
-        sound = True
+            return BoxResult()
+        invalid = self._invalid(made, frame if isinstance(prepared, Dropped) else prepared)
+        if invalid:
+            return BoxResult(anomaly=math.inf, reason=invalid)
+
+        result = BoxResult()
         if isinstance(made, Dropped):
             result.reason = made.reason
         elif isinstance(made, Sample):
-            outputs = self._predict(state, made, skip_every)
-            result.values = {f"prediction/{name}": array for name, array in outputs.items()}
-            sound = self._predictor.is_sound(made.arrays, outputs)
-            result.values |= self._predictor.scores(made.arrays, outputs)
+            result = self._score(state, made, skip_every)
             result.state_bytes = _state_bytes(chain, made)
-            if not result.values:
+            if not result.has_output():
                 missing = chains.missing_records(state.chain, _records(frame))
                 result.reason = f"the source lacks {', '.join(missing)}"
-        if isinstance(prepared, Frame) and (future := self._next_sample(state, prepared, chain)):
-            outputs = self._predict(state, future, skip_every)
-            state.forecast = skip_every, future, outputs
-            sound &= self._predictor.is_sound(future.arrays, outputs)
-            result.values |= {f"forecast/{name}": array for name, array in outputs.items()}
+        future = self._next_sample(state, prepared, chain) if isinstance(prepared, Frame) else None
+        if future is not None:
+            result.forecasts = outputs = self._predict(state, future, skip_every)
+            state.forecast = _Forecast(skip_every, future, outputs)
             if outputs:
-                result.values["forecast_iteration"] = np.int64(future.iteration)
-        if not sound:
-            result.values["anomaly"] = math.inf
-        if result.values and frame.member:
-            result.values["member"] = np.int64(frame.member.index)
-        if result.values:
+                result.forecast_iteration = future.iteration
+            if not self._predictor.is_sound(future.arrays, outputs):
+                result.anomaly = math.inf
+        if result.has_output():
+            result.member = frame.member.index if frame.member else None
             result.skipped_blocks = len(self._predictor.skipped(skip_every))
         return result
+
+    def _score(self, state: _BoxState, sample: Sample, skip_every: int) -> BoxResult:
+        """Predict a sample, and compare the output with what was observed."""
+        outputs = self._predict(state, sample, skip_every)
+        sound = self._predictor.is_sound(sample.arrays, outputs)
+        scores = self._predictor.scores(sample.arrays, outputs)
+        return BoxResult(
+            predictions=outputs,
+            anomaly=scores.get("anomaly") if sound else math.inf,
+            error=scores.get("error"),
+            novelty=scores.get("novelty"),
+        )
 
     def _invalid(self, made: Sample | Frame | Dropped, given: Sample | Frame) -> str:
         """Return why a box's data is not finite, or has cells that the model cannot mask, or ""."""
@@ -139,12 +191,8 @@ class InferenceActor:
 
     def _predict(self, state: _BoxState, sample: Sample, skip_every: int) -> dict[str, Array]:
         """Apply the model, unless the previous forecast was made from the same inputs."""
-        if state.forecast:
-            skipped, known, outputs = state.forecast
-            inputs = (sample.arrays.keys() | known.arrays.keys()) - outputs.keys()
-            pairs = ((sample.arrays.get(n, ()), known.arrays.get(n, ())) for n in inputs)
-            if skipped == skip_every and all(_same(*pair) for pair in pairs):
-                return outputs
+        if state.forecast and state.forecast.applies_to(sample, skip_every):
+            return state.forecast.outputs
         seed = int(chains.frame_rng(self._seed, sample.key, before="draws").integers(2**62))
         return dict(self._predictor.predict(sample.arrays, skip_every=skip_every, seed=seed))
 
@@ -155,7 +203,8 @@ class InferenceActor:
         windows = chains.time_windows(chain)
         if not windows or frame.member or _needs_the_future(chain, windows):
             return None
-        if not (period := windows.step.following(state.outputs.interval)):
+        period = windows.step.following(state.outputs.interval)
+        if not period:
             return None
         future = replace(
             frame, iteration=frame.iteration + period.iteration, time_s=frame.time_s + period.time_s
@@ -224,16 +273,16 @@ def _parameters_stage() -> Any:
     return plugins.load("transforms.fields:Parameters", "infer")
 
 
-def _same(one: Any, other: Any) -> bool:
+def _same(first: Any, second: Any) -> bool:
     """Like `np.array_equal` with `equal_nan`, which is ten times slower."""
-    if np.shape(one) != np.shape(other):
+    if np.shape(first) != np.shape(second):
         return False
-    if stored.is_stored(one) and stored.is_stored(other) and one.starts == other.starts:
-        pairs = zip(one.pieces, other.pieces, strict=True)
+    if stored.is_stored(first) and stored.is_stored(second) and first.starts == second.starts:
+        pairs = zip(first.pieces, second.pieces, strict=True)
         return all(a.id == b.id or _same(*stored.fetch([a, b]).values()) for a, b in pairs)
-    one, other = np.asarray(one), np.asarray(other)
-    equal = one == other
-    return bool(equal.all() or (equal | (np.isnan(one) & np.isnan(other))).all())
+    first, second = np.asarray(first), np.asarray(second)
+    equal = first == second
+    return bool(equal.all() or (equal | (np.isnan(first) & np.isnan(second))).all())
 
 
 def _records(frame: Frame) -> set[str]:

@@ -34,12 +34,27 @@ def variables(work: Work, results: Sequence[BoxResult], weights_step: int) -> di
         "box_offset": [box.offset for box in boxes],
         "box_extent": [box.extent for box in boxes],
     }
-    names = dict.fromkeys([*SCORES, *(name for result in results for name in result.values)])
+    by_box = [_box_variables(result) for result in results]
+    names = dict.fromkeys([*SCORES, *(name for own in by_box for name in own)])
     return {
         "time": np.array(work.iteration.time_s, np.float64),
         **{name: np.array(value, np.int64) for name, value in integers.items()},
-        **{name: _stack([result.values.get(name) for result in results]) for name in names},
+        **{name: _stack([own.get(name) for own in by_box]) for name in names},
     }
+
+
+def _box_variables(result: BoxResult) -> dict[str, Array | float]:
+    """Return the values that one box has, by the name of their variable."""
+    values: dict[str, Array | float | None] = {
+        "anomaly": result.anomaly,
+        "error": result.error,
+        "novelty": result.novelty,
+        **{f"prediction/{name}": array for name, array in result.predictions.items()},
+        **{f"forecast/{name}": array for name, array in result.forecasts.items()},
+        "forecast_iteration": result.forecast_iteration,
+        "member": result.member,
+    }
+    return {name: value for name, value in values.items() if value is not None}
 
 
 def _stack(rows: Sequence[Any]) -> Array:

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from workflow.errors import NodeLost
-from workflow.inference.actor import BoxResult, InferenceActor, Message
+from workflow.inference.actor import BoxResult, FrameChanges, InferenceActor
 from workflow.inference.changes import ChangeCodec
 from workflow.runtime.executor import ActorFuture, ActorHandle, Executor
 from workflow.types import Dropped, Frame
@@ -57,11 +57,11 @@ class ActorPool:
             for f in frames
         ]
 
-    def _encode(self, index: int, frame: Frame) -> Message:
+    def _encode(self, index: int, frame: Frame) -> FrameChanges:
         changes = self._codecs[index][frame.box.index].encode(frame.arrays)
         self.counts["frame_bytes"] += sum(array.nbytes for array in frame.arrays.values())
         self.counts["sent_bytes"] += sum(change.nbytes for change in changes.values())
-        return replace(frame, arrays={}), changes
+        return FrameChanges(replace(frame, arrays={}), changes)
 
     def _call_all(self, method: str, arguments: Callable[[int], tuple[Any, ...]]) -> list[Any]:
         def call(index: int) -> ActorFuture:

@@ -79,12 +79,13 @@ class Summary:
 
     def add(self, work: Work, results: Sequence[BoxResult]) -> None:
         """Count one step of the output."""
-        number, skipping = work.iteration.number, any(r.skipped_blocks for r in results)
+        number = work.iteration.number
+        skipping = any(r.skipped_blocks for r in results)
         self.counts.update(iterations=1, dropped=len(work.dropped), skipping=int(skipping))
         for box, result in zip(work.iteration.boxes, results, strict=True):
-            self.counts.update(boxes=int(bool(result.values)), state_bytes=result.state_bytes)
-            if "anomaly" in result.values:
-                scored = result.values["anomaly"], number, box.index
+            self.counts.update(boxes=int(result.has_output()), state_bytes=result.state_bytes)
+            if result.anomaly is not None:
+                scored = result.anomaly, number, box.index
                 self.worst = max(self.worst or scored, scored)
             if reason := result.reason:
                 new = reason not in self.reasons and len(self.reasons) < REASONS
@@ -149,7 +150,8 @@ def infer(
             "draws": settings.draws,
         }
         predictor = plugins.load(PREDICTOR, "infer")(**arguments)
-        chain, about = predictor.chain(), predictor.about
+        chain = predictor.chain()
+        about = predictor.about
         del predictor
         if "tiles" not in about:
             log.warning("%s lacks the run's tiles and output period. Export it again.", model)
@@ -158,7 +160,8 @@ def infer(
         executor = stack.enter_context(closing(_executor(settings.actors)))
         pool = ActorPool(executor, settings.actors or 1, **arguments)
         stop = stack.enter_context(stop_requests())
-        step, span = about["step"], _state_span(chain)
+        step = about["step"]
+        span = _state_span(chain)
         screen.say(f"{model}: training step {step}, on {on[0]}, to {out}")
         if out.suffix == ".sst" and settings.readers:
             screen.say(f"{out}: the first step waits for {settings.readers} reader(s)")

@@ -51,6 +51,7 @@ NAMES: dict[str, str] = {
 }
 
 KEYWORDS: dict[str, dict[str, str]] = {
+    "learners.deploy.onnx_graph:check": {"most_rows": "max_samples"},
     "learners.evaluation.baselines:apply_ridge": {"told": "inputs"},
     "learners.evaluation.baselines:ridge": {"told": "inputs", "wanted": "targets"},
     "workflow.training.validation:Validator.conclude": {"host": "executor"},
