@@ -293,18 +293,13 @@ class LearnerGroup:
             if member.behind is None:
                 self._rejoin(member)
 
-    def evaluate(
-        self,
-        windows: Any,
-        take: Callable[[Any], None],
-        *,
-        method: str = "evaluate_windows",
-        by: int = 0,
-        kind: str = "",
-    ) -> None:
-        """Evaluate the referenced windows on `able()[by]`, and pass the result to `take`."""
-        for member in self.able()[by : by + 1]:
-            self.validate(member.node, method, windows, kind=kind, take=take)
+    def evaluators(self) -> list[ActorHandle]:
+        """Return the learners that can `validate` now: those in sync, or else a late one."""
+        able = self.able()
+        in_sync = [member.node for member in able if member.behind is None]
+        if in_sync or self.loading():
+            return in_sync
+        return [member.node for member in able[:1]]
 
     def validate(
         self,

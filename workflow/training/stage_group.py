@@ -103,9 +103,9 @@ class EvaluatorGroup(LearnerGroup):
         self._saved = (self.steps, self._resumed or self.initial_state)
         self._stages.start_from(self._saved[1], keep_extras=True)
 
-    def evaluate(self, *arguments: Any, **options: Any) -> None:
+    def evaluators(self) -> list[ActorHandle]:
         self._refresh()
-        super().evaluate(*arguments, **options)
+        return super().evaluators()
 
     def source(self, but: LearnerMember | None = None) -> LearnerMember | None:
         self._refresh()

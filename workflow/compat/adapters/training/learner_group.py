@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any
 
 from workflow.compat.adapters.training.aggregation.base import UpdateBroadcast, wait_for
@@ -24,6 +25,13 @@ class UpdatedLearnerGroup(LearnerGroup):
     ) -> None:
         super().__init__(driver, start=start, names=names, silent_s=silent_s, **options)
         self._context = driver
+
+    def evaluate(
+        self, windows: Any, take: Callable[[Any], None], *, method: str = "evaluate_windows"
+    ) -> None:
+        """Evaluate the referenced windows on one learner, and pass the result to `take`."""
+        for node in self.evaluators()[:1]:
+            self.validate(node, method, windows, take=take)
 
     def apply(self, update: Any) -> None:
         """Have the learners apply a reference, `ReplicatedUpdate` or `WeightShards`, and wait."""
