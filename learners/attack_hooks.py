@@ -10,7 +10,7 @@ import numpy as np
 from torch import nn
 
 from learners.state.snapshots import copy_weights, with_weights
-from workflow.abilities import implements
+from workflow.model_abilities import supports
 from workflow.protocols import Attack
 from workflow.types import Array
 
@@ -37,8 +37,8 @@ class AttackHooks:
     def __init__(self, attack: Attack, *, seed: int, learner: str) -> None:
         self._attack = attack
         self._entropy = [seed, zlib.crc32(learner.encode())]
-        self._data = attack if implements(attack, AltersData) else None
-        self._weights = attack if implements(attack, AltersWeights) else None
+        self._data = attack if supports(attack, AltersData) else None
+        self._weights = attack if supports(attack, AltersWeights) else None
         self.forges = bool(getattr(attack, "forges", False))
 
     def arrays(self, arrays: Mapping[str, Array]) -> Mapping[str, Array]:

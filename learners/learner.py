@@ -37,11 +37,11 @@ from learners.state.layout import FlatLayout
 from learners.state.restrictions import refusal
 from learners.state.snapshots import WEIGHTS
 from learners.validation import ValidatingReplica
-from workflow.abilities import implements
 from workflow.averaging.blocks import GradientShape
 from workflow.diagnosis import activity
 from workflow.digests import digest_of
 from workflow.errors import ConfigError, DataError
+from workflow.model_abilities import supports
 from workflow.protocols import Attack
 from workflow.types import Array, Batch, Gradient, Update
 from workflow.utils.tracebacks import describe_error
@@ -283,7 +283,7 @@ class TorchLearner(ValidatingReplica):
 
     def _decays_weights(self) -> bool:
         plugin = self._optimizer_plugin
-        if implements(plugin, DecaysWeights) and plugin.weight_decay:
+        if supports(plugin, DecaysWeights) and plugin.weight_decay:
             return True
         return any(group.get("weight_decay") for group in self._optimizer.groups)
 

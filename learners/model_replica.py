@@ -31,9 +31,9 @@ from learners.state.snapshots import (
     with_weights,
 )
 from workflow import ragged
-from workflow.abilities import ModelAttributes
 from workflow.digests import digest_of
 from workflow.errors import ConfigError
+from workflow.model_abilities import ModelAttributes
 from workflow.types import Array
 
 LAST_STEP = "optimizer/last_step"  # state key: training step of the last applied update

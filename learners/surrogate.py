@@ -44,10 +44,10 @@ from learners.networks import (
 from learners.rollout import input_frames, roll_out
 from learners.state.snapshots import with_weights
 from workflow import plugins, ragged
-from workflow.abilities import ModelAttributes
 from workflow.compat import canonical_specs
 from workflow.digests import digest_of_weights
 from workflow.errors import CheckpointError, ConfigError, DataError
+from workflow.model_abilities import ModelAttributes
 from workflow.state.checkpoint import (
     best_or_all,
     inference_weights,
@@ -57,6 +57,7 @@ from workflow.state.checkpoint import (
 )
 from workflow.state.source_facts import source_facts
 from workflow.stored import is_intact
+from workflow.transform_abilities import DescribesUnits, supports
 from workflow.types import Array
 from workflow.utils.files import check_new_path
 from workflow.utils.install import install_command
@@ -476,9 +477,10 @@ def _build_header(
     kept = canonical_specs(facts["kept"])
     model = plugins.build(kept["learners.model"], "learners.model")
     chain = [plugins.build(spec, "transforms.chain") for spec in kept["transforms.chain"]]
-    units = {
-        name: text for stage in chain for name, text in getattr(stage, "units", dict)().items()
-    }
+    units: dict[str, str] = {}
+    for stage in chain:
+        if supports(stage, DescribesUnits):
+            units.update(stage.units())
     window = plugins.load("transforms.fields:autoregressive_stage", "export")(chain)
     return {
         **({"history": window.history} if window else {}),

@@ -14,8 +14,8 @@ from torch.optim import lr_scheduler
 from learners.optimizers import SGD, Adam, clip_by_norm, parameter_groups
 from learners.protocols import FollowsSteps, Optimizer
 from workflow import plugins
-from workflow.abilities import implements
 from workflow.errors import ConfigError
+from workflow.model_abilities import supports
 from workflow.plugins import Call
 
 UNSUPPORTED = {
@@ -92,7 +92,7 @@ class Scheduled:
                 built.param_groups, momentum=plugin.momentum, weight_decay=plugin.weight_decay
             )
         try:
-            if implements(built, FollowsSteps) or has_scheduler(built):
+            if supports(built, FollowsSteps) or has_scheduler(built):
                 raise ConfigError("the optimizer already has a schedule. Remove one of the two.")
             return ScheduledOptimizer(built, _scheduler(self.schedule, built))
         except (ConfigError, TypeError, ValueError, KeyError) as e:

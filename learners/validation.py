@@ -18,7 +18,7 @@ from learners.networks import eval_mode, infer, loss_terms, seeded_rng
 from learners.state.buffers import Buffers
 from learners.state.snapshots import with_weights
 from workflow import ragged
-from workflow.abilities import Draws, ModelAttributes, Predicts, Reconstructs, implements
+from workflow.model_abilities import Draws, ModelAttributes, Predicts, Reconstructs, supports
 from workflow.scores import EVALUATION_SAMPLES
 from workflow.state.checkpoint import inference_weights
 from workflow.types import Array
@@ -100,7 +100,7 @@ class ValidatingReplica(ModelReplica):
         """
         model = self._model
         needs = model.needs()
-        if not implements(model, Predicts):
+        if not supports(model, Predicts):
             return {}
         self.prepare(arrays)
         inputs = ModelAttributes(model).inputs
@@ -126,12 +126,12 @@ class ValidatingReplica(ModelReplica):
         model = self._model
         cloud = ModelAttributes(model).cloud
         with self._evaluating(self._network), torch.no_grad():
-            if implements(model, Draws):
+            if supports(model, Draws):
                 generator = torch.Generator().manual_seed(0)
                 blind = without_cloud(tensors, cloud)
                 clouds = model.draw(self._network, blind, clouds=1, generator=generator)[:, 0]
                 way = "from radiation alone"
-            elif implements(model, Reconstructs):
+            elif supports(model, Reconstructs):
                 clouds = model.reconstruct(self._network, tensors)
                 way = "from latents"
             else:

@@ -16,7 +16,7 @@ from learners.components.distances import Sliced
 from learners.deploy.methods import NOISE, Output, call_methods, declared_methods
 from learners.networks import infer
 from learners.surrogate import Surrogate
-from workflow.abilities import Draws, ModelAttributes, implements
+from workflow.model_abilities import Draws, ModelAttributes, supports
 from workflow.types import Array
 
 Batch = Mapping[str, Array]  # (samples, ...), not normalised
@@ -101,7 +101,7 @@ def _errors(
             errors[f"{ERROR}, {name} (MSE)"] = float(
                 np.square(found - true).mean(where=valid & ~np.isnan(true))
             )
-    if implements(surrogate.model, Draws) and all(method != "draw" for method, _ in results):
+    if supports(surrogate.model, Draws) and all(method != "draw" for method, _ in results):
         ((_, name), drawn), *_ = run_torch(surrogate, ["draw"], batch).items()
         pair = (torch.tensor(surrogate.normalised(name, a)).float() for a in (drawn, batch[name]))
         errors[f"{ERROR}, draws in torch (W1)"] = float(Sliced()(*pair).mean())

@@ -12,8 +12,15 @@ from torch.overrides import TorchFunctionMode
 
 from learners.networks import infer
 from learners.temporal import CloudFromHistory
-from workflow.abilities import Draws, Encodes, ModelAttributes, Predicts, Reconstructs, implements
 from workflow.errors import ConfigError
+from workflow.model_abilities import (
+    Draws,
+    Encodes,
+    ModelAttributes,
+    Predicts,
+    Reconstructs,
+    supports,
+)
 
 _PROTOCOLS: dict[str, Callable[..., object]] = {
     "predict": Predicts,
@@ -28,7 +35,7 @@ Output = tuple[str, str]  # a method, and the sample array whose units its resul
 
 def declared_methods(model: object) -> list[str]:
     """Return the inference methods that a model defines."""
-    return [method for method, protocol in _PROTOCOLS.items() if implements(model, protocol)]
+    return [method for method, protocol in _PROTOCOLS.items() if supports(model, protocol)]
 
 
 def offered(model: Any) -> list[str]:
@@ -58,7 +65,7 @@ def call_methods(
         arrays = {name: tensor.clone() for name, tensor in tensors.items() if name != NOISE}
         if NOISE in model.needs() and NOISE in tensors:
             arrays[NOISE] = tensors[NOISE].clone()
-        if method == "predict" and not implements(model, Predicts):  # CloudFromHistory
+        if method == "predict" and not supports(model, Predicts):  # CloudFromHistory
             results[method, model.array] = network(arrays[model.history])
         elif method == "predict":
             results |= {(method, n): t for n, t in model.predict(network, arrays).items()}

@@ -23,11 +23,12 @@ from learners.fill_values import without_fills
 from learners.temporal import CloudFromHistory
 from learners.trust import load_trusted
 from workflow import plugins, stored
-from workflow.abilities import DEFAULT_CLOUD, ModelAttributes
 from workflow.errors import CheckpointError, DataError
+from workflow.model_abilities import DEFAULT_CLOUD, ModelAttributes
 from workflow.protocols import Transform
 from workflow.ragged import refuse_collating
 from workflow.recipes import by_channel
+from workflow.transform_abilities import Unrolls, augments, supports
 from workflow.types import Array
 
 log = logging.getLogger(__name__)
@@ -109,8 +110,8 @@ class Predictor:
         specs = self.about["transforms"]
         with _naming_the_flag(), guard:
             stages = [plugins.build(spec, f"{self._path}: transforms") for spec in specs]
-        stages = [stage.one_step() if hasattr(stage, "one_step") else stage for stage in stages]
-        return tuple(stage for stage in stages if not getattr(stage, "augments", False))
+        stages = [stage.one_step() if supports(stage, Unrolls) else stage for stage in stages]
+        return tuple(stage for stage in stages if not augments(stage))
 
     def predict(self, arrays: Arrays, *, skip_every: int, seed: int) -> dict[str, Array]:
         """Return all that the model can compute from the given arrays, by name."""

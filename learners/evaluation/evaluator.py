@@ -29,7 +29,7 @@ from learners.evaluation.predictors import (
 )
 from learners.evaluation.regions import region_sort_key, regions
 from learners.evaluation.results import COLUMNS, BoxResult, Row
-from workflow.abilities import Draws, Encodes, ModelAttributes, Reconstructs, implements
+from workflow.model_abilities import Draws, Encodes, ModelAttributes, Reconstructs, supports
 from workflow.protocols import Normaliser
 from workflow.scores import crps, crps_floor, quantiles, split_cloud, verdict
 from workflow.types import Array, Key, Sample
@@ -253,7 +253,7 @@ class Evaluation:
         self._halved = not again
         self._hidden, again = (samples, again) if again else halves(samples, self._cloud)
         self._informed: list[Predictor] = []  # these see electrons of the box
-        if implements(model, Reconstructs):
+        if supports(model, Reconstructs):
             self._informed.append(AutoencoderPredictor(self._trained, again))
             self._informed += [MomentBaseline(again, self._cloud, spread=s) for s in (False, True)]
         self._informed.append(ResamplingPredictor(again, self._cloud))
@@ -268,7 +268,7 @@ class Evaluation:
         for i, (sample, guess, rows) in enumerate(blind):
             _, decoded, more = next(informed)
             self.rows += rows + more
-            if guess.clouds is None and implements(self._trained.model, Reconstructs):
+            if guess.clouds is None and supports(self._trained.model, Reconstructs):
                 guess = dataclasses.replace(guess, clouds=decoded.clouds)
             self.seen.append(self._kept(sample, guess, rng))
             on_box(i + 1)
@@ -277,7 +277,7 @@ class Evaluation:
         truth = sample.arrays[self._cloud][:, :3]
         drawn = truth[:0] if guess.clouds is None else np.concatenate(guess.clouds[..., :3])
         drawn = drawn[np.isfinite(drawn).all(axis=1)]
-        encodes = implements(self._trained.model, Encodes)
+        encodes = supports(self._trained.model, Encodes)
         return BoxResult(
             sample=sample,
             region=self.regions[sample.key],
@@ -313,7 +313,7 @@ class Evaluation:
         legend = EXPLAINED.format(draws=self._draws, nominal=metrics.nominal_coverage(self._draws))
         parts = ["By region:", markdown(by_region(self.rows))]
         parts += ["By simulation time:", markdown(by_time(self.rows))]
-        if implements(self._trained.model, Draws):
+        if supports(self._trained.model, Draws):
             names = {predictor.name for predictor in self._predictors}
             if table := by_quantity([row for row in self.rows if row["of"] in names]):
                 parts += ["By quantity:", markdown(table)]

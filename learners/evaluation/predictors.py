@@ -15,8 +15,8 @@ import torch
 from learners.inputs import without_cloud
 from learners.networks import build_network, on_available_device
 from learners.state.snapshots import with_weights
-from workflow.abilities import Draws, ModelAttributes, Predicts, Reconstructs, implements
 from workflow.errors import ConfigError, DataError
+from workflow.model_abilities import Draws, ModelAttributes, Predicts, Reconstructs, supports
 from workflow.protocols import Normaliser
 from workflow.types import Array, Sample
 
@@ -77,9 +77,7 @@ class ModelPredictor:
         self.cloud = attributes.cloud
         needs = model.needs()
         evaluable = (
-            implements(model, Draws)
-            or implements(model, Predicts)
-            or implements(model, Reconstructs)
+            supports(model, Draws) or supports(model, Predicts) or supports(model, Reconstructs)
         )
         if self.cloud not in needs or not evaluable:
             raise ConfigError(
@@ -99,13 +97,13 @@ class ModelPredictor:
         arrays = self._tensors(sample)
         clouds, spectra = None, {}
         with torch.no_grad():
-            if implements(self.model, Draws):
+            if supports(self.model, Draws):
                 blind = without_cloud(arrays, self.cloud)
                 drawn = self.model.draw(
                     self._network, blind, clouds=self._draws, generator=self._generator
                 )
                 clouds = self._cloud(drawn[0])
-            if implements(self.model, Predicts):
+            if supports(self.model, Predicts):
                 predicted = self.model.predict(self._network, arrays)
                 spectra = {n: self.scale.back(n, s.cpu().numpy())[0] for n, s in predicted.items()}
         return Prediction(clouds=clouds, spectra=spectra)

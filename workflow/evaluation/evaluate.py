@@ -32,6 +32,7 @@ from workflow.state.checkpoint import (
     read_newest_valid,
 )
 from workflow.streams.layouts.spec import SourceLayout
+from workflow.transform_abilities import augments
 from workflow.types import Dropped, Frame, Sample
 from workflow.utils.files import check_new_path, dated_path
 from workflow.utils.install import install_command
@@ -61,7 +62,7 @@ class TrainedRun:
     @property
     def chain(self) -> tuple[Transform, ...]:
         """The transforms, without data augmentation."""
-        return tuple(stage for stage in self.stages if not getattr(stage, "augments", False))
+        return tuple(stage for stage in self.stages if not augments(stage))
 
 
 def find_trained_run(path: Path) -> TrainedRun:

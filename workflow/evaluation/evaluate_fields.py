@@ -10,13 +10,13 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from workflow import plugins
-from workflow.abilities import ModelAttributes, Predicts, implements
 from workflow.config.loader import Config
 from workflow.driver.chain_defaults import build_model
 from workflow.errors import DataError
 from workflow.evaluation.checkpoint_samples import stored_held_out_samples
 from workflow.ingest import chain as chains
 from workflow.ingest.trained_chain import for_trained_model, may_augment
+from workflow.model_abilities import ModelAttributes, Predicts, supports
 from workflow.protocols import Transform
 from workflow.state.checkpoint import inference_weights, read_checkpoint
 from workflow.state.source_facts import source_facts
@@ -46,7 +46,7 @@ class _Step(NamedTuple):
 def predicts_fields(model: object, chain: Sequence[Transform]) -> bool:
     """Return whether a run is scored by VRMSE rather than by the point-cloud metrics."""
     target = ModelAttributes(model).target
-    return implements(model, Predicts) and target in chains.output_shapes(chain)
+    return supports(model, Predicts) and target in chains.output_shapes(chain)
 
 
 def evaluate_fields(

@@ -19,6 +19,7 @@ from workflow.ingest import chain as chains
 from workflow.ingest.trained_chain import for_trained_model
 from workflow.protocols import Transform
 from workflow.streams.tuning import keep_freed_memory
+from workflow.transform_abilities import species_of, taken_arrays
 from workflow.types import Array, Dropped, Frame, Sample
 from workflow.windows import STACKED, Instant, OutputPeriod, TimeWindows
 
@@ -223,8 +224,8 @@ def applicable_stages(chain: Sequence[Transform], frame: Frame) -> list[Transfor
     """
     kept, present = [], _records(frame)
     for stage in chain:
-        takes = set(getattr(stage, "takes", dict)())
-        species = getattr(stage, "species", None)
+        takes = set(taken_arrays(stage))
+        species = species_of(stage)
         if stage.makes():
             absent = bool(chains.missing_records([stage], present) or takes - present)
         else:

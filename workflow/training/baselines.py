@@ -15,13 +15,20 @@ from typing import Any, ClassVar
 import numpy as np
 
 from workflow import scores
-from workflow.abilities import Draws, ModelAttributes, PredictingLearner, Reconstructs, implements
+from workflow.model_abilities import (
+    Draws,
+    ModelAttributes,
+    PredictingLearner,
+    Reconstructs,
+    supports,
+)
 from workflow.protocols import Imagines
 from workflow.recipes import Deferred
 from workflow.scores import quantiles, split_cloud
 from workflow.state.journal import Journal
 from workflow.training.held_out import HeldOutWindows
 from workflow.training.scoring import Arrays, Normalisation
+from workflow.transform_abilities import SharesScale
 from workflow.types import Array, Sample
 from workflow.windows.rollout import latest_frame
 from workflow.windows.steps import single_step, step_shapes
@@ -210,7 +217,8 @@ class Regression(Comparison):
         It is normalised as the target, because an input has moments of its own.
         """
         shape = raw[self.target].shape
-        history: int = getattr(self.normalisation.normaliser, "history", 0)
+        normaliser = self.normalisation.normaliser
+        history = normaliser.history if supports(normaliser, SharesScale) else 0
         for name in self.inputs:
             if name == self.target or name not in raw or raw[name].ndim != len(shape):
                 continue
@@ -237,11 +245,11 @@ def make_comparison(
     if cloud is not None and cloud in shapes:
         if len(shapes[cloud]) != 2 or shapes[cloud][0] < 2:
             return None
-        if implements(model, Draws):
+        if supports(model, Draws):
             if len(chosen) < 2:  # its baselines are other boxes
                 return None
             return Posterior(*common, cloud, attributes.scored_column, attributes.spectra or ())
-        if implements(model, Reconstructs):
+        if supports(model, Reconstructs):
             return Reconstruction(*common, cloud, attributes.scored_column)
     if target is not None and target in shapes:
         return Regression(*common, attributes.inputs or (), target)
@@ -269,8 +277,8 @@ class BaselineMonitor:
         self._model = model
         self._journal = journal
         self._supported = {
-            "predict": implements(learner, PredictingLearner),
-            "imagine": implements(learner, Imagines),
+            "predict": supports(learner, PredictingLearner),
+            "imagine": supports(learner, Imagines),
         }
         self._due_at = 0.0  # time.monotonic()
         self.latest: dict[str, Any] | None = None

@@ -10,8 +10,8 @@ from typing import Any
 
 import numpy as np
 
-from workflow.abilities import ModelAttributes, PredictingLearner, Predicts, implements
 from workflow.errors import DataError
+from workflow.model_abilities import ModelAttributes, PredictingLearner, Predicts, supports
 from workflow.monitor.field_previews import EVENT, field_previews
 from workflow.monitor.thumbnails import LEARNT, MISSING, momentum_thumbnails
 from workflow.protocols import Imagines
@@ -30,7 +30,7 @@ INTERVAL_SHARE = 0.15  # of the time so far, so that the number of previews grow
 
 def predicted_fields(chain: Sequence[Any], model: object) -> dict[str, Sequence[str]]:
     """Return the arrays that a model may predict as fields, with the records in each."""
-    if not implements(model, Predicts):
+    if not supports(model, Predicts):
         return {}
     target = ModelAttributes(model).declared_target
     fields: dict[str, Sequence[str]] = {} if target is None else {target: [target]}
@@ -126,9 +126,9 @@ class Previews:
         self._journal = journal
         self._began_at = self._due_at = time.monotonic()
         self.method = ""
-        if fields and implements(learner, PredictingLearner):
+        if fields and supports(learner, PredictingLearner):
             self.method = "predict"
-        elif not fields and implements(learner, Imagines):
+        elif not fields and supports(learner, Imagines):
             self.method = "imagine"
 
     def due(self) -> bool:

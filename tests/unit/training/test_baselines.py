@@ -12,6 +12,8 @@ from workflow.training.baselines import make_comparison
 from workflow.training.scoring import Normalisation
 from workflow.types import Box, Sample
 
+METHOD = object  # any callable: a comparison calls only the learner
+
 
 def compare(model, **arrays):
     box, normaliser, moments = Box(index=0, offset=(0,), extent=(1,)), RunningNormaliser(), {}
@@ -33,7 +35,7 @@ def test_crps_of_few_draws_is_unbiased():
 
 def test_copying_the_input_scores_the_floor_in_physical_units():
     beams = np.sort(5 * np.sign(normal(8, 2048, 1)), axis=1)  # the order must not matter
-    found = compare({"cloud": "u", "reconstruct": True}, u=beams)
+    found = compare({"cloud": "u", "reconstruct": METHOD}, u=beams)
     result = found.apply(lambda arrays: {"clouds": arrays["u"]})
     assert 0 < result.value == pytest.approx(result.floor, rel=1e-3)
     assert result.baselines == pytest.approx({"box mean": 5, "one Gaussian": 2.68}, rel=0.02)
@@ -45,7 +47,7 @@ def test_copying_the_input_scores_the_floor_in_physical_units():
 def test_a_perfect_posterior_scores_the_floor():
     centres = normal(64, 1, 1, seed=1)
     clouds = centres + normal(64, 256, 1)
-    found = compare({"cloud": "u", "draw": True}, u=clouds)
+    found = compare({"cloud": "u", "draw": METHOD}, u=clouds)
     drawn = np.concatenate([centres] * 4) + normal(256, 256, 1, seed=2)
     result = found.apply(lambda arrays: {"clouds": (drawn - clouds.mean()) / clouds.std()})
     assert result.value == pytest.approx(result.floor, rel=0.2)
@@ -82,7 +84,7 @@ def test_persistence_uses_the_latest_frame_of_a_history(monkeypatch):
 
 @pytest.mark.parametrize("bad", [math.nan, math.inf])
 def test_one_value_that_is_not_finite_loses_to_every_baseline(bad):
-    found = compare({"cloud": "u", "reconstruct": True}, u=normal(2, 4096, 1))
+    found = compare({"cloud": "u", "reconstruct": METHOD}, u=normal(2, 4096, 1))
 
     def imagine(arrays):
         arrays["u"][0, 0] = bad
@@ -95,7 +97,7 @@ def test_one_value_that_is_not_finite_loses_to_every_baseline(bad):
 def test_the_flow_column_is_compared_with_the_box_of_the_nearest_spectrum():
     flows, clouds = np.array([[0.0], [1.0], [5.0]]), np.zeros((3, 8, 3))
     clouds[..., 2] = flows
-    model = {"cloud": "u", "draw": True, "flow_column": 2, "spectra": {"light": 1}}
+    model = {"cloud": "u", "draw": METHOD, "flow_column": 2, "spectra": {"light": 1}}
     found = compare(model, u=clouds, light=flows)
     result = found.apply(lambda arrays: {"clouds": arrays["u"]})
     assert result.metric == "CRPS of u[2]"

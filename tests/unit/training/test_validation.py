@@ -5,8 +5,8 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from workflow.abilities import Draws, Predicts, implements
 from workflow.config.schema import HeldOutConfig
+from workflow.model_abilities import Draws, Predicts, supports
 from workflow.recipes import Deferred, invoke
 from workflow.runtime.executor import InlineExecutor
 from workflow.training.validation import Validator
@@ -100,5 +100,5 @@ def test_a_wrapper_has_the_abilities_that_it_forwards():
         def __getattr__(self, name):
             return getattr(Learner(), name)
 
-    assert implements(Wrapper(), Predicts)
-    assert not implements(Wrapper(), Draws)
+    assert supports(Wrapper(), Predicts)
+    assert not supports(Wrapper(), Draws)

@@ -1,35 +1,19 @@
 """What a model or learner plug-in may offer beyond its required interface. Needs no PyTorch.
 
-`learners.protocols.EvaluableModel` documents the methods of models. Networks and tensors are typed
-as `Any` here, because the driver also reads this module.
+Test for an ability with `supports`. `learners.protocols.EvaluableModel` documents the methods of
+models. Networks and tensors are typed as `Any` here, because the driver also reads this module.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from functools import cache
-from typing import Any, Protocol, TypeGuard, TypeVar
+from collections.abc import Mapping
+from typing import Any, Protocol
 
+from workflow.transform_abilities import supports as supports
 from workflow.types import Array
-
-T = TypeVar("T")
 
 DEFAULT_CLOUD = "particles"
 DEFAULT_TARGET = "target"
-
-
-def implements(plugin: object, protocol: Callable[..., T]) -> TypeGuard[T]:
-    """Return whether a plug-in, or its class, has a protocol's methods and properties.
-
-    From Python 3.12 on, `isinstance` overlooks the methods that a wrapper forwards with
-    `__getattr__`, as `StochasticSkipping` and users' plug-ins do.
-    """
-    return all(getattr(plugin, name, None) is not None for name in _members(protocol))
-
-
-@cache
-def _members(protocol: object) -> tuple[str, ...]:
-    return tuple(name for name in vars(protocol) if not name.startswith("_"))
 
 
 # ---------------------------------------------------------------- models
