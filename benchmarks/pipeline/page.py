@@ -15,6 +15,7 @@ from __future__ import annotations
 import argparse
 import json
 import os
+import shutil
 import subprocess
 import sys
 import tempfile
@@ -26,7 +27,7 @@ from typing import Any
 import numpy as np
 
 from benchmarks.common.rows import row, show
-from workflow.page.cache import NAME
+from workflow.monitor import snapshot_folder
 from workflow.state.journal import FOLDER
 
 BLOCK = 10_000
@@ -51,7 +52,7 @@ def run(
         size = written(home, events)
         ways = ["without cache", "with cache"][int(kept) :]
         if not kept:
-            (home / NAME).unlink(missing_ok=True)
+            shutil.rmtree(home / snapshot_folder.FOLDER, ignore_errors=True)
         rows = []
         for what in ways:
             first_s, opened_s, busy_s, peak = opened(home, events)
@@ -104,8 +105,6 @@ def opened(folder: Path, events: int) -> tuple[float, float, float, float]:
         taken_s = time.perf_counter() - began
         ticks = Path(f"/proc/{server.pid}/stat").read_text().rpartition(")")[2].split()[11:13]
         busy_s = sum(map(int, ticks)) / os.sysconf("SC_CLK_TCK")
-        while not (folder / NAME).exists() and events >= 1_000_000:  # being kept
-            time.sleep(0.1)
         status = Path(f"/proc/{server.pid}/status").read_text()
         server.terminate()
     return first_s, taken_s, busy_s, int(status.partition("VmHWM:")[2].split()[0]) / 1024

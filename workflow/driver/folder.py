@@ -8,7 +8,8 @@ recording/      an archive for each restart of the stream, if source.record is s
 telemetry/      counters of all hosts, and the diagnosis
 tensorboard/    export of the journal, if the extra is installed
 stream/ logs/   the streams' contact files, and process output
-page.url        address of the live page; page.state caches the page's data
+snapshots/      caches of a long journal's overview and charts
+page.url        address of the live page
 summary.json    results of the run
 """
 

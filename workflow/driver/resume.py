@@ -32,7 +32,7 @@ from workflow.driver.shard_io import ShardIO
 from workflow.ensemble.checks import design_settings
 from workflow.errors import CheckpointError, ConfigError
 from workflow.ingest import chain as chains
-from workflow.monitor import overview_reader, tensorboard
+from workflow.monitor import snapshot_folder, tensorboard
 from workflow.protocols import Normaliser
 from workflow.recipes import BatchRecipe, RawRows
 from workflow.runtime.executor import Executor
@@ -198,7 +198,7 @@ def copy_run(saved: LoadedCheckpoint, folder: Path) -> None:
     if (step := best_step(saved.path)) is not None and step != saved.facts["step"]:
         with suppress(FileNotFoundError, FileExistsError):
             shutil.copytree(checkpoint_path(saved.home, step), checkpoint_path(folder, step))
-    for name in (overview_reader.FOLDER, tensorboard.FOLDER):  # slow to rebuild from a long journal
+    for name in (snapshot_folder.FOLDER, tensorboard.FOLDER):  # slow to rebuild from a long journal
         if (saved.home / name).is_dir() and not (saved.home / name).is_symlink():
             with suppress(OSError):  # the original may be running
                 shutil.copytree(saved.home / name, folder / name, symlinks=True)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 
-from workflow.monitor.envelope import Envelope
+from workflow.monitor.curve import BoundedCurve
 from workflow.monitor.run_stats import RunStats, numbers, sanitise, step_of
 from workflow.state.journal import Event, number
 
@@ -28,7 +28,7 @@ class RunOverview:
 
     def __init__(self) -> None:
         self.tally = RunStats()
-        self.curves: dict[str, dict[str, Envelope]] = {}
+        self.curves: dict[str, dict[str, BoundedCurve]] = {}
         self.pictures: dict[str, dict[str, Event]] = {}
         self.faults: list[tuple[float, str]] = []
         self._first_notes: list[str] = []
@@ -57,11 +57,12 @@ class RunOverview:
     def _add(self, event: Event, name: object, x: float | None, y: float | None) -> None:
         if x is None or y is None or name is None:
             return
-        curves, name = self.curves.setdefault(event["event"], {}), sanitise(name, 60)
+        curves = self.curves.setdefault(event["event"], {})
+        name = sanitise(name, 60)
         if name in curves:
             curves[name].add(x, y)
         elif len(curves) < CURVES:
-            curves.setdefault(name, Envelope()).add(x, y)
+            curves.setdefault(name, BoundedCurve()).add(x, y)
 
     def _loss(self, event: Event) -> None:
         self._add(event, event.get("learner"), step_of(event), number(event.get("value")))

@@ -1,71 +1,77 @@
 """Keep a run's overview up to date, starting from a snapshot instead of the journal's first line.
 
-Every reader saves a snapshot in `snapshots/` after each EVERY_BYTES of journal. A rollback makes
-the newest ones useless, so older ones are kept too, at distances that grow geometrically.
+Every reader saves snapshots as it goes. The page's reader also keeps its charts in some of them.
 """
 
 from __future__ import annotations
 
 import logging
 from collections.abc import Iterator, Mapping
-from contextlib import suppress
-from itertools import pairwise
 from pathlib import Path
 
-from workflow.monitor import curve, envelope, overview, remaining, run_stats
-from workflow.monitor.overview import RunOverview
-from workflow.monitor.snapshots import SnapshotFormat
+from workflow.monitor.snapshot_folder import Charts, Snapshot, SnapshotFolder
+from workflow.monitor.snapshots import SectionFormat
 from workflow.monitor.terminal import LiveView
-from workflow.state import forgetting, ledger
 from workflow.state.journal import Event
 from workflow.state.journal_reader import JournalTail
 
 log = logging.getLogger(__name__)
 
-FOLDER = "snapshots"  # in the run folder
-PREFIX = "overview-"  # followed by the bytes of journal that the snapshot covers
-EVERY_BYTES = 2**22
-CLASSES = (
-    curve.Curve,
-    envelope.Envelope,
-    forgetting.ForgettingMatrix,
-    forgetting.ForgettingRow,
-    ledger.ByteCounts,
-    overview.RunOverview,
-    remaining.TimeRemaining,
-    run_stats.DigestTracker,
-    run_stats.EnsembleProgress,
-    run_stats.RunStats,
-)
-FORMAT = SnapshotFormat(RunOverview, CLASSES)
+EVERY_BYTES = 2**22  # of journal between snapshots
+CHARTS_EVERY_BYTES = 2**25  # between those with charts, or the size of the last one if larger
 
 
 class OverviewReader:
-    """Follows a run's journal. After a rollback, its overview omits the undone events.
+    """Follows a run's journal. After a rollback, its state is replaced by one without those events.
 
     Args:
         folder: The run folder.
         known: Bytes of each journal file, by name, whose events `each` does not report as new.
+        charts: The format of the page's state, if that is to be kept up to date as well.
 
     Attributes:
         overview: The state after the events read so far.
-        view: Its counters as text.
+        charts: The page's state after those events, or None.
+        view: The overview's counters as text.
         skipped_bytes: The part of the journal that `limit_backlog` has omitted.
     """
 
-    def __init__(self, folder: Path, *, known: Mapping[str, int] | None = None) -> None:
-        self._folder, self._known = Path(folder), dict(known or {})
-        self.overview, self.view = RunOverview(), LiveView(folder)
-        self.skipped_bytes = 0
+    def __init__(
+        self,
+        folder: Path,
+        *,
+        known: Mapping[str, int] | None = None,
+        charts: SectionFormat[Charts] | None = None,
+    ) -> None:
+        self._folder = Path(folder)
+        self._known = dict(known or {})
+        self._snapshots = SnapshotFolder(self._folder, charts)
         self._tail = JournalTail(folder)
         self._loaded = False
-        self._saved_bytes = 0
-        self._unusable: set[Path] = set()
+        self._next_save = 0  # bytes of journal after which a snapshot is due
+        self._charts_saved = 0  # bytes of journal that the last snapshot with charts covers
+        self._charts_bytes = 0  # the size of that snapshot
+        self.overview, self.charts = self._snapshots.empty()
+        self.view = LiveView(folder)
+        self.skipped_bytes = 0
 
     @property
     def broken(self) -> int:
         """The number of unreadable journal lines."""
         return self._tail.broken
+
+    def read_bytes(self) -> int:
+        """Return the bytes of journal that the state covers."""
+        return self._tail.size()
+
+    def unread_bytes(self) -> int:
+        """Return the bytes of journal that remain to be read."""
+        return self._tail.unread()
+
+    def load(self) -> None:
+        """Move to the newest usable snapshot, unless reading has begun."""
+        if not self._loaded:
+            self._reload()
 
     def read(self) -> list[str]:
         """Read to the end of the journal, and return the lines of new notable events."""
@@ -74,18 +80,18 @@ class OverviewReader:
     def each(self) -> Iterator[tuple[Event, str | None, bool]]:
         """Read events; yield each with its line to display, if any, and whether it is new."""
         while True:
-            if not self._loaded:
-                self._load()
-            tail, take = self._tail, self.overview.take
+            self.load()
+            tail = self._tail
+            take = (self.charts or self.overview).take
             for event in tail.each():
-                yield event, take(event), not tail.is_before(self._known)
+                yield event, take(event), not (self._known and tail.is_before(self._known))
                 if self.skipped_bytes:
-                    continue
+                    continue  # an incomplete state must not be saved
                 if tail.outdated:
                     self._loaded = False
                     break
-                if tail.size() - self._saved_bytes > EVERY_BYTES:
-                    self._save()
+                if tail.size() > self._next_save:
+                    self._save_when_due()
             else:
                 return
 
@@ -95,61 +101,56 @@ class OverviewReader:
         An iterator from `each` must then be discarded.
         """
         if not self._loaded:
-            self._load()
+            self._reload()
         elif self._tail.unread() > most_bytes:
-            self._load()
+            self._reload()
             if self._tail.unread() <= most_bytes:
                 return True
-        if (unread := self._tail.unread()) <= most_bytes:
+        unread = self._tail.unread()
+        if unread <= most_bytes:
             return False
         self.skipped_bytes = unread
         self._tail.skip()
         return True
 
-    def _load(self) -> None:
+    def save_charts(self) -> None:
+        """Save a snapshot with the charts now, unless the last one is current."""
+        if self._tail.size() > self._charts_saved and not self._tail.outdated:
+            self._charts_saved = self._tail.size()
+            self._charts_bytes = self._save(Snapshot(self.overview, self.charts))
+
+    def _reload(self) -> None:
         for name, offset in self._tail.offsets().items():
             self._known[name] = max(offset, self._known.get(name, 0))
-        self._tail, found = JournalTail(self._folder), None
-        for _, file in self._snapshots():
-            if file not in self._unusable:
-                if (found := FORMAT.load(file, self._folder, self._tail)) is not None:
-                    break
-                self._unusable.add(file)
-        self.overview = found or RunOverview()
+        self._tail = JournalTail(self._folder)
+        self.overview, self.charts = self._snapshots.load(self._tail) or self._snapshots.empty()
         self.view.tally = self.overview.tally
-        self._loaded, self._saved_bytes, self.skipped_bytes = True, self._tail.size(), 0
+        self.skipped_bytes = 0
+        self._charts_saved = self._tail.size()
+        self._next_save = self._tail.size() + EVERY_BYTES
+        self._loaded = True
 
-    def _snapshots(self) -> list[tuple[int, Path]]:
-        """List (bytes covered, file), newest first."""
-        files = (self._folder / FOLDER).glob(f"{PREFIX}*")
-        sizes = ((file.name.removeprefix(PREFIX), file) for file in files)
-        return sorted(((int(n), file) for n, file in sizes if n.isdecimal()), reverse=True)
+    def _save_when_due(self) -> None:
+        self._next_save = self._tail.size() + EVERY_BYTES
+        if self.charts is None:
+            self._save(Snapshot(self.overview))
+        elif self._tail.size() - self._charts_saved >= max(CHARTS_EVERY_BYTES, self._charts_bytes):
+            self.save_charts()
+        elif self._tail.unread() < CHARTS_EVERY_BYTES:  # or charts will soon supersede it
+            self._save(Snapshot(self.overview))
 
-    def _save(self) -> None:
-        self._saved_bytes, place = self._tail.size(), self._folder / FOLDER
-        if place.is_symlink():  # an untrusted folder may link to anywhere
-            return
+    def _save(self, snapshot: Snapshot) -> int:
+        """Save a snapshot if possible, and return its size in bytes."""
         try:
-            place.mkdir(exist_ok=True)
-            while self._unusable:
-                self._unusable.pop().unlink(missing_ok=True)
-            FORMAT.save(place / f"{PREFIX}{self._saved_bytes}", self.overview, self._tail)
+            return self._snapshots.save(snapshot, self._tail)
         except OSError as e:  # a read-only folder or a full disk
-            log.debug("%s: cannot save a snapshot: %s", place, e)
-            return
-        found = self._snapshots()
-        newest = newer = found[0][0] if found else 0
-        for (size, file), (older, _) in pairwise(found[1:]):
-            if newer - older > newest - newer:  # without it, the gap would exceed its distance
-                newer = size
-                continue
-            with suppress(OSError):
-                file.unlink()
+            log.debug("%s: cannot save a snapshot: %s", self._folder, e)
+            return 0
 
 
-def read_overview(folder: Path) -> OverviewReader:
+def read_overview(folder: Path, *, charts: SectionFormat[Charts] | None = None) -> OverviewReader:
     """Return a reader that has reached the end of a run's journal."""
-    reader = OverviewReader(folder)
+    reader = OverviewReader(folder, charts=charts)
     for _ in reader.each():
         pass
     return reader

@@ -223,7 +223,7 @@ def _cell(loss: float | None, low: float, high: float) -> str:
 
 
 def _lines(overview: RunOverview, event: str) -> list[svg.Line]:
-    points = {name: curve.points() for name, curve in overview.curves.get(event, {}).items()}
+    points = {name: curve.sorted_points() for name, curve in overview.curves.get(event, {}).items()}
     return [svg.Line(name=name, x=x, y=y) for name, (x, y) in points.items()]
 
 

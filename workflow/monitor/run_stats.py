@@ -11,7 +11,7 @@ from functools import lru_cache
 from typing import Any
 
 from workflow.averaging.schemes import describe_hardware
-from workflow.monitor.curve import Curve
+from workflow.monitor.curve import BoundedCurve
 from workflow.monitor.remaining import TimeRemaining
 from workflow.monitor.step_loss import Terms, micro_batch_of, step_loss
 from workflow.state.bottleneck import describe_bottleneck
@@ -105,8 +105,8 @@ class RunStats:
         self.steps = 0  # training steps taken; they are numbered from 0
         self.skipped = self.late = self.restarts = 0
         self.wait_s: float | None = None
-        self.loss = Curve()  # mean over the learners of a step
-        self.held_out = Curve()
+        self.loss = BoundedCurve()  # mean over the learners of a step
+        self.held_out = BoundedCurve()
         self.baselines: dict[str, str] = {}  # metric -> the latest comparison in words
         self.beaten: dict[str, bool] = {}  # metric -> whether a baseline is at least as good
         self.ensemble = EnsembleProgress()
@@ -315,13 +315,13 @@ class RunStats:
     def _close_loss(self) -> None:
         """Append the finished step's mean loss to the curve."""
         if self._losses:
-            self.loss.add(step_loss(self._losses.values())["total"])
+            self.loss.append(step_loss(self._losses.values())["total"])
         self._losses = {}
 
     def _held_out_loss(self, event: Event) -> None:
         value = number(event.get("value"))
         if value is not None:
-            self.held_out.add(value)
+            self.held_out.append(value)
 
     def _baselines(self, event: Event) -> None:
         metric, value = sanitise(event.get("metric"), 60), number(event.get("value"))

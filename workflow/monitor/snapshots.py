@@ -1,149 +1,172 @@
-"""Save what a reader has made of a journal, so that the next one need not start from the top.
+"""Encode what a reader has made of a journal, so that the next one need not start from the top.
 
-A snapshot holds the reader's state and the journal offsets that it covers. It is only a cache: one
-that is damaged, from another Billow version or undone by a rollback is ignored. Run folders are
-untrusted, so only plain values, arrays and the listed classes are restored.
+A snapshot file has up to three parts, so that a reader without charts can stop after the second:
+
+    header     a line of JSON: the format's version, and the journal offsets that are covered
+    overview   a section: a line of JSON, followed by the bytes of its arrays
+    charts     another section, if the page wrote the snapshot
+
+A snapshot is only a cache: one that is damaged, from another Billow version or undone by a rollback
+is ignored. Run folders are untrusted, so only plain values, arrays and listed classes are restored.
 """
 
 from __future__ import annotations
 
 import json
-import logging
-import os
 import sys
 import time
 import zlib
 from array import array
 from collections import Counter, deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
-from typing import Any, BinaryIO, Generic, Protocol, TypeVar
+from typing import Any, BinaryIO, Generic, TypeVar
 
 import numpy as np
 
-from workflow.state.journal import Event
 from workflow.state.journal_reader import JournalTail
 from workflow.state.rollback_marks import RollbackMarks
 from workflow.types import Array
 
-log = logging.getLogger(__name__)
-
+VERSION = 2  # of the file's layout; each section also has a checksum of its classes
 SEQUENCES: dict[str, Callable[[list[Any]], Any]] = {"list": list, "tuple": tuple, "set": set}
 
-
-class ReaderState(Protocol):
-    """What a reader has made of a journal."""
-
-    def withdraw(self, event: Event) -> None:
-        """Subtract an event of an iteration that a resumed run reads again."""
+State = TypeVar("State", covariant=True)
 
 
-State = TypeVar("State", bound=ReaderState)
+class OtherVersion(Exception):
+    """The snapshot was written by another version of Billow."""
 
 
-class SnapshotFormat(Generic[State]):
-    """Saves and loads objects of type `root`, whose parts are instances of `classes`."""
+def write_header(file: BinaryIO, tail: JournalTail) -> None:
+    """Begin a snapshot of the events that `tail` has returned."""
+    _write_line(file, {"version": VERSION, "places": tail.places()})
+
+
+def read_header(file: BinaryIO) -> Mapping[str, Any]:
+    """Return the position for `JournalTail.go_on`, or raise OtherVersion."""
+    header = json.loads(file.readline())
+    if header.get("version") != VERSION:
+        raise OtherVersion
+    return dict(header["places"])
+
+
+class SectionFormat(Generic[State]):
+    """Writes and reads an object of type `root`, whose parts are instances of `classes`."""
 
     def __init__(self, root: type[State], classes: Sequence[type]) -> None:
-        self._root = root
-        self._classes = {kind.__name__: kind for kind in classes}
+        self.root = root
+        self._classes = {kind.__name__: kind for kind in (root, *classes)}
 
-    def save(self, file: Path, state: State, tail: JournalTail) -> int:
-        """Write a snapshot atomically and return its size in bytes. Raise OSError on failure."""
-        arrays: list[Array] = []
-        head = {
-            "code": self._code,
-            "places": tail.places(),
-            "known": self._plain(state, arrays),
-            "arrays": [(values.dtype.str, len(values)) for values in arrays],
-        }
-        torn = file.with_name(f".{file.name}.{os.getpid()}")
-        try:
-            with torn.open("xb") as out:
-                out.write(json.dumps(head).encode("ascii") + b"\n")
-                for values in arrays:
-                    values.tofile(out)
-                size = out.tell()
-            torn.replace(file)
-        finally:
-            torn.unlink(missing_ok=True)
-        return size
+    def write(self, file: BinaryIO, state: object, shared: Sequence[object] = ()) -> None:
+        """Append a section. Objects in `shared` are stored elsewhere, and only referred to."""
+        encoder = _Encoder(self._classes, shared)
+        encoded = encoder.encode(state)
+        arrays = [(values.dtype.str, len(values)) for values in encoder.arrays]
+        _write_line(file, {"code": self._code, "state": encoded, "arrays": arrays})
+        for values in encoder.arrays:
+            values.tofile(file)
 
-    def load(self, file: Path, folder: Path, tail: JournalTail) -> State | None:
-        """Return the saved state and advance a new `tail` past it, or None if it is unusable."""
-        try:
-            with file.open("rb") as data:
-                head = json.loads(data.readline())
-                if head["code"] != self._code:
-                    return None
-                arrays = [_array(data, np.dtype(kind), int(n)) for kind, n in head["arrays"]]
-            state = self._restored(head["known"], arrays, folder)
-            if isinstance(state, self._root) and tail.go_on(head["places"], state.withdraw):
-                return state
-        except FileNotFoundError:
-            return None
-        except Exception as e:  # an untrusted file may contain anything
-            log.warning("Ignoring the cache %s: %s", file, e)
-        return None
+    def read(self, file: BinaryIO, folder: Path, shared: Sequence[object] = ()) -> State:
+        """Read the next section.
+
+        Args:
+            file: The snapshot.
+            folder: The run folder, which replaces all paths.
+            shared: The restored versions of the objects that `write` was given.
+
+        Raises:
+            OtherVersion: The classes have changed. Damage can raise any other exception.
+        """
+        head = json.loads(file.readline())
+        if head["code"] != self._code:
+            raise OtherVersion
+        arrays = [_read_array(file, np.dtype(kind), int(n)) for kind, n in head["arrays"]]
+        state = _Decoder(self._classes, shared, arrays, folder).decode(head["state"])
+        if not isinstance(state, self.root):
+            raise ValueError(f"it holds no {self.root.__name__}")
+        return state
 
     @cached_property
     def _code(self) -> int:
-        """The format version: a checksum of the classes' source, and of the notes' time zone."""
-        kinds = [*self._classes.values(), SnapshotFormat, JournalTail, RollbackMarks]
+        """A checksum of the classes' source, and of the notes' time zone."""
+        kinds = [*self._classes.values(), SectionFormat, JournalTail, RollbackMarks]
         files = sorted({str(sys.modules[kind.__module__].__file__) for kind in kinds})
         source = b"".join(Path(file).read_bytes() for file in files)
         return zlib.crc32(source + repr((time.tzname, time.timezone)).encode())
 
-    def _plain(self, value: Any, arrays: list[Array]) -> Any:
-        """Encode a value for JSON. Objects become [kind, ...]; arrays are appended to `arrays`."""
+
+class _Encoder:
+    """Encodes values for JSON. Objects become [kind, ...], and arrays are collected separately."""
+
+    def __init__(self, classes: Mapping[str, type], shared: Sequence[object]) -> None:
+        self._classes = classes
+        self._shared = {id(item): index for index, item in enumerate(shared)}
+        self.arrays: list[Array] = []
+
+    def encode(self, value: Any) -> Any:
         if value is None or isinstance(value, bool | int | float | str):
             return value
+        if id(value) in self._shared:
+            return ["shared", self._shared[id(value)]]
         if isinstance(value, np.ndarray | array):
-            arrays.append(np.asarray(value))
-            return ["doubles" if isinstance(value, array) else "array", len(arrays) - 1]
+            self.arrays.append(np.asarray(value))
+            return ["doubles" if isinstance(value, array) else "array", len(self.arrays) - 1]
         if isinstance(value, Path):
             return ["folder"]
         if isinstance(value, dict):
-            pairs = [[self._plain(k, arrays), self._plain(v, arrays)] for k, v in value.items()]
+            pairs = [[self.encode(key), self.encode(item)] for key, item in value.items()]
             return ["Counter" if isinstance(value, Counter) else "dict", *pairs]
         if isinstance(value, deque):
-            return ["deque", value.maxlen, *(self._plain(item, arrays) for item in value)]
+            return ["deque", value.maxlen, *map(self.encode, value)]
         kind = type(value).__name__
         if kind in SEQUENCES:
-            return [kind, *(self._plain(item, arrays) for item in value)]
+            return [kind, *map(self.encode, value)]
         if self._classes.get(kind) is not type(value):
             raise TypeError(f"The state contains a {type(value)}, which cannot be cached.")
-        return [kind, {name: self._plain(item, arrays) for name, item in vars(value).items()}]
+        return [kind, {name: self.encode(item) for name, item in vars(value).items()}]
 
-    def _restored(self, plain: Any, arrays: Sequence[Array], folder: Path) -> Any:
-        """Decode a value encoded by `_plain`."""
-        if not isinstance(plain, list):
-            return plain
-        kind, *rest = plain
 
-        def inner(item: Any) -> Any:
-            return self._restored(item, arrays, folder)
+@dataclass(frozen=True)
+class _Decoder:
+    """Reverses `_Encoder`."""
 
+    classes: Mapping[str, type]
+    shared: Sequence[object]
+    arrays: Sequence[Array]
+    folder: Path
+
+    def decode(self, encoded: Any) -> Any:
+        if not isinstance(encoded, list):
+            return encoded
+        kind, *rest = encoded
+        if kind == "shared":
+            return self.shared[rest[0]]
         if kind == "array":
-            return arrays[rest[0]]
+            return self.arrays[rest[0]]
         if kind == "doubles":
-            return array("d", arrays[rest[0]].tobytes())
+            return array("d", self.arrays[rest[0]].tobytes())
         if kind == "folder":
-            return folder
-        if kind in self._classes:
-            made: object = object.__new__(self._classes[kind])
-            vars(made).update({name: inner(item) for name, item in rest[0].items()})
-            return made
+            return self.folder
+        if kind in self.classes:
+            instance: object = object.__new__(self.classes[kind])
+            vars(instance).update({name: self.decode(item) for name, item in rest[0].items()})
+            return instance
         if kind in ("dict", "Counter"):
-            pairs = {inner(key): inner(value) for key, value in rest}
+            pairs = {self.decode(key): self.decode(value) for key, value in rest}
             return Counter(pairs) if kind == "Counter" else pairs
         if kind == "deque":
-            return deque(map(inner, rest[1:]), maxlen=rest[0])
-        return SEQUENCES[kind]([*map(inner, rest)])
+            return deque(map(self.decode, rest[1:]), maxlen=rest[0])
+        return SEQUENCES[kind]([*map(self.decode, rest)])
 
 
-def _array(file: BinaryIO, kind: np.dtype[Any], count: int) -> Array:
+def _write_line(file: BinaryIO, fields: Mapping[str, Any]) -> None:
+    file.write(json.dumps(fields).encode("ascii") + b"\n")
+
+
+def _read_array(file: BinaryIO, kind: np.dtype[Any], count: int) -> Array:
     values: Array = np.fromfile(file, kind, count)
     if kind.kind not in "fi" or len(values) != count:
         raise ValueError("an array is truncated or has an invalid type")

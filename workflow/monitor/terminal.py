@@ -32,7 +32,7 @@ class LiveView:
 
     def __init__(self, folder: Path) -> None:
         self._folder = Path(folder)
-        self._pulse = LivenessMonitor(folder)
+        self._liveness = LivenessMonitor(folder)
         self.tally = RunStats()
 
     def feed(self, event: Event) -> str | None:
@@ -45,7 +45,7 @@ class LiveView:
 
     def state(self, now: float) -> RunStatus:
         """Return the run's status at Unix time `now`."""
-        return self._pulse.state(now)
+        return self._liveness.state(now)
 
     def one_line(self) -> str:
         """Return the run's progress as one plain line."""
@@ -80,8 +80,8 @@ class LiveView:
         curves = {"loss": self.tally.loss, "held-out loss": self.tally.held_out}
         for label, text in self.rows():
             table.add_row(Text(label), Text(text, style=colour if label == "state" else ""))
-            if label in curves and len(curves[label].points) > 1:
-                table.add_row(Text(""), Sparkline(curves[label].points, "cyan"))
+            if label in curves and len(curves[label]) > 1:
+                table.add_row(Text(""), Sparkline(curves[label].values, "cyan"))
         notes = [Text(note, style="dim", overflow="fold") for note in self.tally.notes]
         return Group(table, *notes)
 

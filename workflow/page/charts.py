@@ -14,14 +14,15 @@ from typing import Any, Literal
 import numpy as np
 
 from workflow.monitor.csv_files import format_cell
+from workflow.monitor.curve import BoundedCurve
 from workflow.monitor.run_stats import numbers, sanitise
 from workflow.monitor.step_loss import Terms, micro_batch_of, step_loss
 from workflow.monitor.thumbnails import decode_thumbnail, parse_axis
-from workflow.page.series import KEPT, DownsampledSeries
 from workflow.state.journal import Event, number
 
 CURVES = 16  # per chart; more would be indistinguishable
-FEWER = 2**17  # points kept per curve, except for losses
+LOSS_POINTS = 2**22  # stored per loss curve: 64 MiB
+OTHER_POINTS = 2**17  # stored per other curve
 SPANS = 2000  # total bars in a timeline chart
 WIDEST = 4000  # pixels
 ALL = 2**40  # a width in pixels that disables downsampling
@@ -57,7 +58,7 @@ class Chart:
 
     def __init__(self, about: ChartInfo) -> None:
         self.about = about
-        self.curves: dict[str, DownsampledSeries] = {}
+        self.curves: dict[str, BoundedCurve] = {}
         self.lines: dict[str, tuple[list[float], list[float]]] = {}  # overlays, not downsampled
         self.left_out: set[str] = set()
         self.changed = 0
@@ -71,16 +72,19 @@ class Chart:
 
     def add(self, curve: str, x: float, y: float) -> None:
         """Append a point. Curves beyond the first `CURVES` are counted but not stored."""
-        if curve not in self.curves:
+        series = self.curves.get(curve)
+        if series is None:
             if len(self.curves) >= CURVES:
                 if len(self.left_out) < 1000:
                     self.left_out.add(curve)
                 return
-            losses = self.about.name.startswith(LOSSES)
-            self.curves[curve] = DownsampledSeries(KEPT if losses else FEWER)
-        if self.about.x == "iteration" and x <= self.curves[curve].newest:
-            return  # an iteration recomputed after a resume or restart
-        self.curves[curve].add(x, y)
+            limit = LOSS_POINTS if self.about.name.startswith(LOSSES) else OTHER_POINTS
+            series = self.curves[curve] = BoundedCurve(limit)
+        if x <= series.newest:
+            if self.about.x == "iteration":
+                return  # an iteration recomputed after a resume or restart
+            x = series.newest  # drawing needs non-decreasing x
+        series.add(x, y)
 
     def drawn(self, low: float, high: float, *, width: int, mean: int) -> Told:
         """Return the data that the browser draws for x from `low` to `high`."""
@@ -91,7 +95,7 @@ class Chart:
             if width <= WIDEST:
                 y = [float(f"{value:.6g}") for value in y]  # enough precision for a screen
             x, y = self._with_gaps(x, y)
-            facts = {"not_finite": series.not_finite, "latest": series.latest}
+            facts = {"not_finite": series.not_finite, "latest": series.last}
             curves.append({"name": name, "x": x, "y": y, **facts})
         for name, (x, y) in self.lines.items():
             curves.append({"name": name, "x": x, "y": y, "not_finite": 0, "line": True})

@@ -10,10 +10,8 @@ from typing import Any
 
 from workflow.errors import ConfigError
 from workflow.monitor.thumbnails import decode_thumbnail
-from workflow.page import cache
 from workflow.page.charts import UNITS_OF_X, WIDEST, Chart, Told
-from workflow.page.state import PageState
-from workflow.state.journal_reader import tail
+from workflow.page.reader import read_page
 from workflow.utils.install import install_command
 
 COLOURS = ("#0067b0", "#c24e00", "#00835c", "#a8408a", "#7a6a00", "#2f8fc4", "#6b4fc8", "#5b6472")
@@ -23,14 +21,11 @@ def write_png(folder: Path, out: Path) -> list[Path]:
     """Write each non-empty chart to `out` in the light theme, and return the paths."""
     if importlib.util.find_spec("matplotlib") is None:
         raise ConfigError(f"--png: matplotlib is not installed. Run: {install_command('plot')}")
-    follower = tail(folder)
-    known = cache.load(folder, follower) or PageState(folder)
-    for event in follower.each():
-        known.take(event)
+    page = read_page(folder)
     out.mkdir(parents=True, exist_ok=True)
     return [
         _write(told, out / f"{name.replace('/', '-').replace(' ', '_')}.png")
-        for name, chart in known.charts.items()
+        for name, chart in page.charts.items()
         if (told := _drawn(chart))["curves"] or "picture" in told
     ]
 

@@ -6,83 +6,170 @@ import logging
 import math
 import threading
 import time
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from itertools import islice
 from pathlib import Path
 
-from workflow.page import cache
+from workflow.monitor.curve import BoundedCurve
+from workflow.monitor.overview_reader import CHARTS_EVERY_BYTES, OverviewReader, read_overview
+from workflow.monitor.snapshots import SectionFormat
+from workflow.monitor.terminal import LiveView
+from workflow.page import charts, plasma
 from workflow.page.charts import WIDEST, Told
 from workflow.page.state import PageState
-from workflow.state.journal_reader import sample_events, tail
+from workflow.state import liveness
+from workflow.state.journal_reader import sample_events
 
 log = logging.getLogger(__name__)
 
-AT_ONCE = 2000  # events processed per lock acquisition
-KEEP_BYTES = 2**25  # save the cache once the journal has grown by this much and by its size
+BATCH = 2000  # events processed per lock acquisition
 EVERY_S = 0.5  # polling interval
-BYTES_OF_EVENT = 220  # approximate
-LOOKED_AT = ("learning/", "fields/", "forgetting/", "physics/", "reducer/")  # work on a sample
 IDLE_S = 30.0  # pause reading after this long without a request
+PREVIEW_BYTES = 2**27  # a preview is shown while a longer backlog is read
+PREVIEWED = ("learning/", "fields/", "forgetting/", "physics/", "reducer/")  # work on a sample
+CHARTS_FORMAT = SectionFormat(
+    PageState,
+    (
+        BoundedCurve,
+        LiveView,
+        charts.Chart,
+        charts.ChartInfo,
+        charts.EventChart,
+        charts.HistogramChart,
+        charts.ImageChart,
+        charts.ProfileChart,
+        charts.Slope,
+        charts.StepMeans,
+        charts.TimelineChart,
+        liveness.HeartbeatRecord,
+        liveness.LivenessMonitor,
+        plasma.ReplayAges,
+    ),
+)
 
 Query = Mapping[str, str]
+
+
+def read_page(folder: Path) -> PageState:
+    """Return the page's state at the end of a run's journal."""
+    return _page_of(read_overview(folder, charts=CHARTS_FORMAT))
 
 
 class PageReader:
     """Follows the journal while requests arrive, and answers from the events read so far.
 
-    With `keeps_up`, it also reads and caches large backlogs when there are no requests.
+    Args:
+        folder: The run folder.
+        keeps_up: Also read a long journal without requests, to keep its snapshots current.
+
+    Attributes:
+        asked_at: The monotonic time of the latest request.
     """
 
     def __init__(self, folder: Path, *, keeps_up: bool = False) -> None:
-        self._folder, self._keeps_up = folder, keeps_up
-        self._lock = threading.Lock()
-        self._asked = threading.Event()
-        self._begin()
-        self._over = False
-        self._cache_bytes = 0
+        self.asked_at: float | None = None
+        self._folder = folder
+        self._keeps_up = keeps_up
+        self._reader = OverviewReader(folder, charts=CHARTS_FORMAT)
+        self._lock = threading.Lock()  # of the reader and its state
+        self._preview: PageState | None = None  # shown while catching up
+        self._preview_lock = threading.Lock()
+        self._catching_up = True  # until the end of the journal is reached
+        self._generation = time.time()  # browsers reload when it changes
         self._thread: threading.Thread | None = None
-        self._ends = False  # stop after the current read
-        self.asked_at: float | None = None  # monotonic
-
-    def _begin(self) -> None:
-        """Reset the state. Browsers reload when `life` changes."""
-        self._picture, self._tail = PageState(self._folder), tail(self._folder)
-        self._life = time.time()
-        self._tried = False  # whether loading the cache was attempted
-        self._kept_size = 0  # journal bytes covered by the cache
-        self._first = True  # the journal was not read to its end yet
-        self._look: PageState | None = None  # preview shown during the first read
+        self._asked = threading.Event()
+        self._finishing = False  # end the thread after the current read
+        self._stopped = False  # end it after the current batch
 
     def start(self) -> None:
+        """Start following the journal."""
         self._thread = threading.Thread(target=self._follow, name="journal", daemon=True)
         self._thread.start()
 
     def stop(self) -> None:
-        self._over = True
+        """Stop following the journal, without waiting."""
+        self._stopped = True
         self._asked.set()
+
+    def finish(self) -> None:
+        """Stop following and, if the journal is long, save a snapshot of all of it."""
+        self._finishing = True
+        self._asked.set()
+        if self._thread is not None:
+            self._thread.join()
+        if self._journal_is_long():
+            self._read()
+            with self._lock:
+                self._reader.save_charts()
+
+    # ------------------------------------------------------------ queries
 
     def news(self, query: Query) -> Told:
         """Return `PageState.news`, with `reading` set until the journal has been read once."""
         since = int(_number(query, "since", 0))
-        self._ask()
-        with self._lock:
-            if self._look is not None:
-                return self._first_look(self._look)
-            news = self._picture.news(since, time.time())
-            progress = f"reading the journal: {self._picture.events} events so far"
-            told = {"reading": self._first, "life": self._life}
-            return {**news, **told, "progress": progress if self._first else ""}
+        with self._shown() as page:
+            if page is not self._reader.charts:
+                return self._preview_news(page)
+            progress = f"reading the journal: {page.events} events so far"
+            return {
+                **page.news(since, time.time()),
+                "reading": self._catching_up,
+                "life": self._generation,
+                "progress": progress if self._catching_up else "",
+            }
 
-    def _first_look(self, look: PageState) -> Told:
-        """Return a preview from sampled events, omitting totals that need the full journal."""
-        size = self._tail.size() + self._tail.unread()
-        done = min(99, 100 * self._picture.events * BYTES_OF_EVENT // max(1, size))
-        news = look.news(0, time.time())
-        charts = {name: n for name, n in news["charts"].items() if name.startswith(LOOKED_AT)}
+    def versions(self) -> tuple[dict[str, int], bool]:
+        """Return a number per chart that changes with it, and whether the first read continues."""
+        with self._shown() as page:
+            return {name: chart.changed for name, chart in page.charts.items()}, self._catching_up
+
+    def chart(self, query: Query) -> Told:
+        """Return a chart's curves. Raise KeyError for an unknown name."""
+        low = _number(query, "from", -math.inf)
+        high = _number(query, "to", math.inf)
+        width = int(_number(query, "width", 800))
+        mean = int(_number(query, "mean", 1))
+        if not (1 <= width <= WIDEST and mean >= 1 and low <= high):
+            raise ValueError(
+                f"Invalid query: use 1 <= width <= {WIDEST}, mean >= 1 and from <= to."
+            )
+        with self._shown() as page:
+            return page.charts[query["name"]].drawn(low, high, width=width, mean=mean)
+
+    def table(self, query: Query) -> str:
+        """Return a chart's points as CSV, never a preview's. Raise KeyError for an unknown name."""
+        low = _number(query, "from", -math.inf)
+        high = _number(query, "to", math.inf)
+        self._note_request()
+        with self._lock:
+            return _page_of(self._reader).charts[query["name"]].table(low, high)
+
+    def _note_request(self) -> None:
+        self.asked_at = time.monotonic()
+        self._asked.set()
+
+    @contextmanager
+    def _shown(self) -> Iterator[PageState]:
+        """Note a request and lock the state that answers it. A preview never waits for reading."""
+        self._note_request()
+        preview = self._preview
+        if preview is not None:
+            with self._preview_lock:
+                yield preview
+        else:
+            with self._lock:
+                yield _page_of(self._reader)
+
+    def _preview_news(self, preview: PageState) -> Told:
+        """Return the news of sampled events, omitting totals that need the full journal."""
+        percent = min(99, 100 * self._reader.read_bytes() // max(1, self._journal_bytes()))
+        news = preview.news(0, time.time())
+        versions = {name: n for name, n in news["charts"].items() if name.startswith(PREVIEWED)}
         return {
             **news,
             "events": 0,
-            "charts": charts,
+            "charts": versions,
             "words": {},
             "reasons": [],
             "notes": [],
@@ -90,108 +177,66 @@ class PageReader:
             "faults": [],
             "ensemble": None,
             "reading": True,
-            "life": self._life - 1.0,
-            "progress": f"showing a preview while reading the journal: {done} %",
+            "life": self._generation - 1.0,
+            "progress": f"showing a preview while reading the journal: {percent} %",
         }
 
-    def versions(self) -> tuple[dict[str, int], bool]:
-        """Return a number per chart that changes with it, and whether the first read continues."""
-        self._ask()
-        with self._lock:
-            charts = (self._look or self._picture).charts
-            return {name: chart.changed for name, chart in charts.items()}, self._first
+    # ------------------------------------------------------------ reading
 
-    def chart(self, query: Query) -> Told:
-        """Return a chart's curves. Raise KeyError for an unknown name."""
-        low, high = _number(query, "from", -math.inf), _number(query, "to", math.inf)
-        width, mean = int(_number(query, "width", 800)), int(_number(query, "mean", 1))
-        if not (1 <= width <= WIDEST and mean >= 1 and low <= high):
-            raise ValueError(
-                f"Invalid query: use 1 <= width <= {WIDEST}, mean >= 1 and from <= to."
-            )
-        self._ask()
-        with self._lock:
-            charts = (self._look or self._picture).charts
-            return charts[query["name"]].drawn(low, high, width=width, mean=mean)
+    def _journal_bytes(self) -> int:
+        return self._reader.read_bytes() + self._reader.unread_bytes()
 
-    def table(self, query: Query) -> str:
-        """Return a chart's points as CSV. Raise KeyError for an unknown name."""
-        low, high = _number(query, "from", -math.inf), _number(query, "to", math.inf)
-        self._ask()
-        with self._lock:
-            return self._picture.charts[query["name"]].table(low, high)
-
-    def _ask(self) -> None:
-        self.asked_at = time.monotonic()
-        self._asked.set()
+    def _journal_is_long(self) -> bool:
+        return self._journal_bytes() > CHARTS_EVERY_BYTES
 
     def _follow(self) -> None:
-        while not (self._over or self._ends):
-            asked = self._asked.wait(IDLE_S if self._keeps_up else None)
-            if asked and time.monotonic() - (self.asked_at or 0.0) > IDLE_S:
-                self._asked.clear()
-                continue
+        while not (self._stopped or self._finishing):
+            self._asked.clear()
+            watched = self.asked_at is not None and time.monotonic() - self.asked_at <= IDLE_S
             try:
-                if asked or self._tail.unread() > KEEP_BYTES:
+                if watched or (self._keeps_up and self._journal_is_long()):
                     self._read()
             except OSError as e:  # a folder that is being moved or removed
                 log.warning("%s: cannot be read now: %s", self._folder, e)
-            time.sleep(EVERY_S)
-
-    def finish(self) -> None:
-        """Stop following and, if the journal is long, cache all of it."""
-        self._ends = True
-        self._asked.set()
-        if self._thread is not None:
-            self._thread.join()
-        if self._tail.size() + self._tail.unread() > KEEP_BYTES:
-            self._read()
-            if self._tail.size() > self._kept_size:
-                self._keep()
+            if watched:
+                time.sleep(EVERY_S)
+            elif not (self._stopped or self._finishing):  # their signal may have been cleared
+                self._asked.wait(IDLE_S if self._keeps_up else None)
 
     def _read(self) -> None:
-        if not self._tried:
-            self._tried = True
-            with self._lock:
-                self._picture = cache.load(self._folder, self._tail) or self._picture
-                self._kept_size = self._tail.size()
-            if self._tail.unread() > 4 * KEEP_BYTES:
-                self._glance()
-        self._read_new()
-
-    def _glance(self) -> None:
-        """Build a preview to show while the full journal is read."""
-        look = PageState(self._folder)
-        for event in sample_events(self._folder):
-            look.take(event)
+        """Read to the end of the journal, in batches between which requests are answered."""
         with self._lock:
-            self._look = look
-
-    def _keep(self) -> None:
-        """Save the cache so that the next viewer need not read the full journal."""
-        self._kept_size = self._tail.size()
-        with self._lock:
-            try:
-                self._cache_bytes = cache.save(self._folder, self._picture, self._tail)
-            except OSError as e:  # a read-only folder or a full disk
-                log.debug("%s: cannot save the page cache: %s", self._folder, e)
-
-    def _read_new(self) -> None:
-        events = self._tail.each()
-        while some := list(islice(events, AT_ONCE)):
+            self._reader.load()
+        self._preview_long_backlog()
+        events = self._reader.each()
+        while not self._stopped:
             with self._lock:
-                if self._tail.outdated:
-                    self._begin()  # a rollback invalidates some events already read
+                page = self._reader.charts
+                count = sum(1 for _ in islice(events, BATCH))
+                rolled_back = self._reader.charts is not page
+                if rolled_back:
+                    self._generation = time.time()
+                    self._catching_up = True
+                if count < BATCH:
+                    self._catching_up = False
+                    self._preview = None
                     return
-                for event in some:
-                    self._picture.take(event)
-            if self._tail.size() - self._kept_size > max(KEEP_BYTES, self._cache_bytes):
-                self._keep()
+            if rolled_back:
+                self._preview_long_backlog()
             time.sleep(0.0005)  # let request threads acquire the lock
-            if self._over:
-                return
-        with self._lock:
-            self._first, self._look = False, None
+
+    def _preview_long_backlog(self) -> None:
+        """Build a preview from sampled events, if catching up will take long."""
+        if self._catching_up and self._reader.unread_bytes() > PREVIEW_BYTES:
+            preview = PageState(self._folder)
+            for event in sample_events(self._folder):
+                preview.take(event)
+            self._preview = preview
+
+
+def _page_of(reader: OverviewReader) -> PageState:
+    assert isinstance(reader.charts, PageState)
+    return reader.charts
 
 
 def _number(query: Query, name: str, default: float) -> float:

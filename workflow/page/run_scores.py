@@ -46,7 +46,7 @@ class ScoreReader:
         else:
             self._overview.read()
             overview = self._overview.overview
-            curves = (curve.points() for curve in overview.curves.get(HELD_OUT, {}).values())
+            curves = [c.sorted_points() for c in overview.curves.get(HELD_OUT, {}).values()]
             points = [(float(y), int(x)) for xs, ys in curves for x, y in zip(xs, ys, strict=True)]
             last = overview.tally.held_out.last
         best, best_step = min((p for p in points if math.isfinite(p[0])), default=(None, None))

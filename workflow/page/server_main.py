@@ -2,12 +2,11 @@
 
 The run opens the socket, so the URL is known immediately. The subprocess reads nothing until a
 browser connects or the journal grows long, and exits once the run has ended and no viewers remain.
-For a long run without a page, it only maintains the caches; see `workflow.monitor.snapshots`.
+For a long run without a page, it only keeps the snapshots current.
 """
 
 from __future__ import annotations
 
-import itertools
 import logging
 import os
 import socket
@@ -15,14 +14,10 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable
-from contextlib import suppress
 from pathlib import Path
 
-from workflow.monitor.overview_reader import read_overview
-from workflow.page.reader import KEEP_BYTES, PageReader
+from workflow.page.reader import PageReader
 from workflow.page.server import HERE, PageServer, listen, read_assets
-from workflow.state.journal_reader import journal_sizes
 from workflow.state.liveness import SUMMARY
 from workflow.utils.processes import PYTHON, python_environment
 
@@ -30,8 +25,7 @@ log = logging.getLogger(__name__)
 
 URL = "page.url"  # exists in the run folder while the page is served
 LOG = "logs/page.log"
-LOOKED_S = 90.0  # viewer timeout; background tabs poll once a minute
-OVERVIEW_S = 30  # interval between updates of the overview's snapshots
+VIEWER_TIMEOUT_S = 90.0  # background tabs poll once a minute
 NO_PAGE = -1  # in place of a socket
 
 
@@ -69,7 +63,7 @@ def _report_exit(process: subprocess.Popen[bytes], folder: Path) -> None:
 
 
 def start_cache_updater(folder: Path) -> None:
-    """Start a process that maintains the page cache, unless a page server already does."""
+    """Start a process that keeps the snapshots current, unless a page server already does."""
     if not (folder / URL).exists():
         try:
             _process(folder, NO_PAGE)
@@ -95,8 +89,7 @@ def serve(listening: socket.socket, folder: Path, run: int) -> None:
     """Serve until the parent process `run` has exited and no viewers remain."""
     with PageServer(listening, folder, keeps_up=True) as server:
         threading.Thread(target=server.serve_forever, daemon=True).start()
-        _keep_overview(folder, lambda: os.getppid() == run)
-        while _has_viewers(server):
+        while os.getppid() == run or _has_viewers(server):
             time.sleep(1.0)
         server.shutdown()
         server.reader.finish()
@@ -106,29 +99,17 @@ def serve(listening: socket.socket, folder: Path, run: int) -> None:
 
 
 def update_cache(folder: Path, run: int) -> None:
-    """Maintain the caches until the run ends or its process, the parent `run`, exits."""
+    """Keep the snapshots current until the run ends or its process, the parent `run`, exits."""
     reader = PageReader(folder, keeps_up=True)
     reader.start()
-    _keep_overview(folder, lambda: os.getppid() == run and not (folder / SUMMARY).exists())
-    reader.finish()
-
-
-def _keep_overview(folder: Path, running: Callable[[], bool]) -> None:
-    """Save snapshots of a long run's overview, unless its console has, until the run ends."""
-    for second in itertools.count():
-        over = not running()
-        if over or second % OVERVIEW_S == 0:
-            with suppress(OSError):  # a folder that is being moved or removed
-                if sum(journal_sizes(folder).values()) > KEEP_BYTES:
-                    read_overview(folder)
-        if over:
-            return
+    while os.getppid() == run and not (folder / SUMMARY).exists():
         time.sleep(1.0)
+    reader.finish()
 
 
 def _has_viewers(server: PageServer) -> bool:
     asked = server.reader.asked_at
-    return asked is not None and time.monotonic() - asked < LOOKED_S
+    return asked is not None and time.monotonic() - asked < VIEWER_TIMEOUT_S
 
 
 if __name__ == "__main__":

@@ -12,6 +12,7 @@ from typing import Any
 
 from workflow.diagnosis.report import stored_diagnosis
 from workflow.errors import DataError
+from workflow.monitor.overview import RunOverview
 from workflow.monitor.run_stats import as_int, numbers, one_line, sanitise, step_of
 from workflow.monitor.terminal import LiveView
 from workflow.page import fields, plasma
@@ -61,7 +62,12 @@ ENDS = {  # labels of the box outcomes in the ledger of summary.json
 
 
 class PageState:
-    """One run's page data. Feed it events in time order; malformed values are tolerated."""
+    """One run's page data. Feed it events in time order; malformed values are tolerated.
+
+    Attributes:
+        overview: The counters that the page shares with the terminal. It receives every event.
+        charts: By name, which has the form "panel/chart".
+    """
 
     def __init__(self, folder: Path) -> None:
         self.folder = Path(folder).resolve()
@@ -70,7 +76,9 @@ class PageState:
         self.charts: dict[str, Chart] = {}
         for about in ABOUT:
             self.charts[about.name] = SPECIAL.get(about.name, Chart)(about)
+        self.overview = RunOverview()
         self._view = LiveView(self.folder)
+        self._view.tally = self.overview.tally
         self._notes: deque[Told] = deque(maxlen=NOTES)
         self._reasons: Counter[tuple[str, str, str]] = Counter()
         self._held_out = 0  # boxes
@@ -87,23 +95,26 @@ class PageState:
         self._gone: set[str] = set()  # lost actors that have not rejoined
         self._faults: Counter[tuple[str, str]] = Counter()  # learner faults detected by voting
 
-    def take(self, event: Event) -> None:
-        """Process one event."""
+    def take(self, event: Event) -> str | None:
+        """Process an event, and return a line to display if it is notable."""
         self.events += 1
-        t, name = float(event["t"]), event["event"]
-        accused = len(self._view.tally.suspects)  # suspects are never removed
-        note = self._view.feed(event)
+        t = float(event["t"])
+        name = event["event"]
+        suspects = self.overview.tally.suspects
+        earlier_suspects = len(suspects)  # suspects are never removed
+        note = self.overview.take(event)
         if note is not None:
             self._note(t, self._lane(event), note.partition(" ")[2])  # the browser adds the time
         elif name == "reduce/update":
-            for who, why in islice(self._view.tally.suspects.items(), accused, None):
+            for who, why in islice(suspects.items(), earlier_suspects, None):
                 self._note(t, "verdicts", f"{who} is suspected: {why}")
         if name in _TAKE:
             _TAKE[name](self, event, t)
+        return note
 
     def withdraw(self, event: Event) -> None:
         """Subtract an event of an iteration that a resumed run reads again; its points remain."""
-        self._view.tally.withdraw(event)
+        self.overview.withdraw(event)
         if event["event"] == "stream/iteration":
             self._received -= 1
             if event.get("held_out") is True:
@@ -128,7 +139,8 @@ class PageState:
 
     def news(self, since: int, now: float) -> Told:
         """Return the run's status at Unix time `now` and the notes after event `since`."""
-        state, tally = self._view.state(now), self._view.tally
+        state = self._view.state(now)
+        tally = self.overview.tally
         words: dict[str, list[list[str]]] = {}
         for label, text in self._view.rows():
             panel, meaning = MEANINGS.get(label, ("run", ""))
@@ -162,7 +174,7 @@ class PageState:
 
     def _alerts(self, summary: dict[str, Any] | None) -> list[str]:
         """Return the labels of the rows that report a problem."""
-        tally = self._view.tally
+        tally = self.overview.tally
         problems = {
             "baselines": any(tally.beaten.values()),
             "weights": tally.digests.differ is not None,
@@ -172,7 +184,7 @@ class PageState:
 
     def _under_way(self) -> Told:
         """Return a provisional ledger of the boxes produced so far."""
-        tally = self._view.tally
+        tally = self.overview.tally
         parts = {
             "made into samples": tally.samples,
             "held out for validation": self._held_out,
@@ -194,7 +206,7 @@ class PageState:
 
     def _ensemble(self) -> Told | None:
         """Return the number of members in each state, and the latest ones that are not done."""
-        progress = self._view.tally.ensemble
+        progress = self.overview.tally.ensemble
         if not progress.total:
             return None
         waiting = progress.total - sum(progress.counts.values())
@@ -228,7 +240,7 @@ class PageState:
 
     def _forgetting(self) -> list[list[Any]]:
         """Return each window's name, its loss when it ended, and its current loss."""
-        matrix = self._view.tally.forgetting
+        matrix = self.overview.tally.forgetting
         if not matrix.rows:
             return []
         now = matrix.rows[-1].losses
@@ -354,7 +366,7 @@ class PageState:
 
     def _baselines(self, event: Event, t: float) -> None:
         step, metric = step_of(event), sanitise(event.get("metric"), 60)
-        if step is None or metric not in self._view.tally.baselines:
+        if step is None or metric not in self.overview.tally.baselines:
             return
         about = baseline_chart_info(metric)
         self.charts.setdefault(about.name, Chart(about))
@@ -377,14 +389,14 @@ class PageState:
             chart.caption += f", not finite from horizon {min(diverged):.0f}"
 
     def _checkpoint(self, event: Event, t: float) -> None:
-        loss, best = self.charts["learning/total"], self._view.tally.best
+        loss, best = self.charts["learning/total"], self.overview.tally.best
         loss.best, loss.changed = as_int(best.get("step")), self.events
 
     def _field(self, event: Event, t: float) -> None:
         self._changed(fields.add_field(self.charts, event))
 
     def _member(self, event: Event, t: float) -> None:
-        for state, count in self._view.tally.ensemble.counts.items():
+        for state, count in self.overview.tally.ensemble.counts.items():
             self._add("ensemble/members", state, t, count)
 
     def _bottleneck(self, event: Event, t: float) -> None:
@@ -410,7 +422,7 @@ class PageState:
         return lanes
 
     def _comes(self, event: Event, t: float) -> None:
-        self._most_learners = max(self._most_learners, len(self._view.tally.learners))
+        self._most_learners = max(self._most_learners, len(self.overview.tally.learners))
         self._lanes.come(sanitise(event.get("learner") or "?", 40), t)
         self._alive(event, t)
 

@@ -14,10 +14,11 @@ import pytest
 from tests.support.pages import page
 from tests.support.runs import run_in
 from workflow.cli.app import main
-from workflow.page import cache, server_main
+from workflow.monitor.overview_reader import OverviewReader
+from workflow.page import server_main
+from workflow.page.reader import CHARTS_FORMAT
 from workflow.page.server import FILES
 from workflow.state.journal import Journal
-from workflow.state.journal_reader import tail
 
 FEW = "source.producer.last_step=14"  # three iterations
 MARKUP = "<img src=x onerror=alert(1)>"
@@ -277,8 +278,9 @@ def test_a_long_run_without_a_page_has_one_read_along_for_whoever_opens_it_later
         "server_main.start_cache_updater(pathlib.Path(sys.argv[1]))"
     )
     subprocess.run([sys.executable, "-c", live, str(tmp_path)], check=True)
-    while not (tmp_path / cache.NAME).exists():  # the run is gone: its reader keeps all, and ends
+    size = (tmp_path / "journal" / "run.jsonl").stat().st_size
+    while not (tmp_path / f"snapshots/charts-{size}").exists():  # saved when the run is gone
         time.sleep(0.1)
-    follower = tail(tmp_path)
-    assert cache.load(tmp_path, follower).events == 70
-    assert list(follower.each()) == []
+    reader = OverviewReader(tmp_path, charts=CHARTS_FORMAT)
+    assert list(reader.each()) == []
+    assert reader.charts.events == 70

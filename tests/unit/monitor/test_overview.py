@@ -9,15 +9,15 @@ import pytest
 
 from workflow.cli import console
 from workflow.monitor import overview_reader, run_data
-from workflow.monitor.envelope import BUCKETS, Envelope
+from workflow.monitor.curve import POINTS, BoundedCurve
 from workflow.monitor.overview import RunOverview
 from workflow.monitor.overview_reader import OverviewReader, read_overview
 from workflow.monitor.report_html import render_report
-from workflow.page import cache
+from workflow.page.reader import CHARTS_FORMAT, PageReader, read_page
 from workflow.page.state import PageState
 from workflow.state.checkpoint import write_checkpoint
 from workflow.state.journal import Journal, read_journal
-from workflow.state.journal_reader import events_reversed, tail
+from workflow.state.journal_reader import events_reversed
 
 EVERY_BYTES = 4000
 AHEAD = 30  # iterations that are read before training reaches them
@@ -33,6 +33,7 @@ SUMMARY = r"""{
 @pytest.fixture(autouse=True)
 def _frequent_snapshots(monkeypatch):
     monkeypatch.setattr(overview_reader, "EVERY_BYTES", EVERY_BYTES)
+    monkeypatch.setattr(overview_reader, "CHARTS_EVERY_BYTES", 8 * EVERY_BYTES)
     monkeypatch.setattr(console, "EVERY_BYTES", EVERY_BYTES)
 
 
@@ -67,11 +68,11 @@ def resume(journal, step, since):
 
 def facts(overview):
     tally = overview.tally
-    counts = tally.steps, tally.seen, tally.samples, tally.dropped, tally.bytes, tally.loss.points
+    counts = tally.steps, tally.seen, tally.samples, tally.dropped, tally.bytes, tally.loss.values
     return (
         counts,
         overview.notes(),
-        np.array(overview.curves["learner/loss"]["a"].points()).tolist(),
+        np.array(overview.curves["learner/loss"]["a"].sorted_points()).tolist(),
     )
 
 
@@ -82,9 +83,10 @@ def from_the_start(folder):
     return overview
 
 
+@pytest.mark.parametrize("charts", [None, CHARTS_FORMAT])
 @pytest.mark.parametrize("seed", range(3))
-def test_snapshots_survive_any_sequence_of_rollbacks(tmp_path, journal, seed):
-    rng, step, follower = random.Random(seed), 0, OverviewReader(tmp_path)
+def test_snapshots_survive_any_sequence_of_rollbacks(tmp_path, journal, seed, charts):
+    rng, step, follower = random.Random(seed), 0, OverviewReader(tmp_path, charts=charts)
     for _ in range(6):
         train(journal, range(step, step := step + rng.randrange(1, 40)))
         since, lost = journal.size(), rng.randrange(1, 40)
@@ -114,22 +116,64 @@ def test_a_resumed_long_run_is_read_from_near_its_checkpoint(tmp_path, journal):
 
 
 def test_the_page_goes_on_from_an_earlier_snapshot_after_a_resume(tmp_path, journal):
-    page, follower = PageState(tmp_path), tail(tmp_path)
+    reader = OverviewReader(tmp_path, charts=CHARTS_FORMAT)
     for steps in (range(50), range(50, 60)):
         since = journal.size()
         train(journal, steps)
-        for event in follower.each():
-            page.take(event)
-        cache.save(tmp_path, page, follower)
+        reader.read()
+        reader.save_charts()
     resume(journal, 50, since)
-    follower, whole = tail(tmp_path), PageState(tmp_path)
-    page = cache.load(tmp_path, follower)
-    assert follower.size() == since
-    for state, events in ((page, follower.each()), (whole, read_journal(tmp_path))):
-        for event in events:
-            state.take(event)
+    reader = OverviewReader(tmp_path, charts=CHARTS_FORMAT)
+    reader.load()
+    assert reader.read_bytes() == since
+    reader.read()
+    page, whole = reader.charts, PageState(tmp_path)
+    for event in read_journal(tmp_path):
+        whole.take(event)
     for part in ("ledger", "reasons", "words"):
         assert page.news(0, 0.0)[part] == whole.news(0, 0.0)[part]
+
+
+def test_one_snapshot_serves_the_page_and_readers_that_skip_its_charts(tmp_path, journal):
+    train(journal, range(600))
+    read_page(tmp_path)
+    assert [*tmp_path.glob("snapshots/overview-*")]
+    reader = OverviewReader(tmp_path, charts=CHARTS_FORMAT)
+    reader.read()
+    reader.save_charts()
+    assert len([*tmp_path.glob("snapshots/charts-*")]) == 3
+    newest = tmp_path / f"snapshots/charts-{journal.size()}"
+    newest.write_bytes(newest.read_bytes()[:-8])  # damages only the charts
+    reader = OverviewReader(tmp_path)
+    assert not [*reader.each()]
+    assert facts(reader.overview) == facts(from_the_start(tmp_path))
+    assert len(read_page(tmp_path).charts["learning/total"].curves["training"]) == 600
+
+
+def test_snapshots_of_the_first_version_are_ignored_and_replaced(tmp_path, journal, caplog):
+    train(journal, range(100))
+    old = tmp_path / "snapshots" / "overview-5000"
+    old.parent.mkdir()
+    old.write_text('{"code": 1, "places": {}, "known": ["RunOverview", {}], "arrays": []}\n')
+    assert read_overview(tmp_path).overview.tally.steps == 100
+    assert not old.exists()
+    assert not caplog.records
+
+
+def test_the_page_shows_a_preview_and_reloads_after_a_rollback(tmp_path, journal, monkeypatch):
+    monkeypatch.setattr("workflow.page.reader.PREVIEW_BYTES", 0)
+    train(journal, range(20))
+    reader = PageReader(tmp_path)
+    reader._preview_long_backlog()
+    assert "preview" in reader.news({})["progress"]
+    assert reader.chart({"name": "learning/total"})["curves"]
+    reader._read()
+    before = reader.news({})
+    assert not before["reading"]
+    journal.write("run/repeat", step=10)
+    reader._read()
+    assert reader.news({})["life"] != before["life"]
+    assert reader.chart({"name": "learning/total"})["curves"][0]["x"] == [*range(10)]
 
 
 def test_a_report_reads_no_tables_and_later_tables_are_those_of_the_snapshot(
@@ -170,16 +214,21 @@ def test_events_are_found_from_the_end(journal):
     assert b'"step":500' in journal.path.read_bytes()[found[499][0] :].partition(b"\n")[0]
 
 
-def test_an_envelope_is_even_and_keeps_spikes():
-    envelope, values = Envelope(), np.random.default_rng(0).random(20 * BUCKETS)
-    values[[5, 30_000]] = 9.0, -9.0
-    for x, y in enumerate(values.tolist()):
-        envelope.add(x, y)
-    x, y = envelope.points()
-    assert len(x) <= 2 * BUCKETS
-    assert np.diff(x).max() < 64
-    assert {5, 30_000} <= set(x)
-    np.testing.assert_array_equal(y, values[x.astype(int)])
+@pytest.mark.parametrize("count", [POINTS, POINTS + 1, 10 * POINTS + 3])
+def test_a_curve_keeps_the_extremes_of_equal_sections(count):
+    curve, values = BoundedCurve(), np.random.default_rng(0).random(count)
+    for value in values.tolist():
+        curve.append(value)
+    section = 2 ** max(1, int(np.ceil(np.log2(2 * count / POINTS))))
+    expected = set()
+    for begin in range(0, count, section):
+        some = values[begin : begin + section]
+        expected |= {begin + some.argmin(), begin + some.argmax()}
+    x, y = curve.sorted_points()
+    assert len(x) <= POINTS
+    assert x.tolist() == sorted(expected)
+    assert y.tolist() == values[sorted(expected)].tolist() == list(curve.values)
+    assert (curve.first, curve.last) == (values[0], values[-1])
 
 
 def test_a_failed_run_prints_its_error_in_lines_and_names_its_weights(tmp_path, capsys):

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import io
 import json
-import math
 import os
 import random
 import re
@@ -16,7 +15,7 @@ import time
 import pytest
 from rich.console import Console
 
-from workflow.monitor.curve import BLOCKS, PLAIN, Curve, sparkline
+from workflow.monitor.curve import BLOCKS, PLAIN, sparkline
 from workflow.monitor.run_stats import DigestTracker, sanitise
 from workflow.monitor.watch import LiveView, watch
 from workflow.state.journal import Journal
@@ -94,7 +93,7 @@ def test_a_run_is_counted_from_its_events(tmp_path):
     assert tally.restarts == 1
     assert tally.learners == {"learner-0", "learner-1"}
     assert tally.suspects == {"learner-1": "far from the others"}
-    assert tally.loss.points == pytest.approx((4.1, 3.6, 3.1, 2.6, 2.1)), "means over learners"
+    assert tally.loss.values == pytest.approx((4.1, 3.6, 3.1, 2.6, 2.1)), "means over learners"
     assert tally.held_out.last == 1.25
     assert tally.stream_state == "producer lost"
 
@@ -232,7 +231,7 @@ def test_a_diverged_loss_is_shown_and_does_not_spoil_the_curve(tmp_path):
     ]
     view = view_of(tmp_path, events)
     assert "3 -> nan" in "\n".join(view.lines())
-    assert view.tally.held_out.points == (3.0, 2.0)
+    assert view.tally.held_out.values == (3.0, 2.0)
 
 
 # ---------------------------------------------------------------- the state, and following
@@ -321,17 +320,6 @@ def test_a_sparkline_rises_and_falls_with_its_values():
     assert sparkline([5, 5, 5], 10) == BLOCKS[0] * 3
     assert sparkline([], 10) == ""
     assert len(sparkline(list(range(1000)), 40)) == 40
-
-
-def test_a_long_curve_keeps_its_shape_in_bounded_memory():
-    values = [math.exp(-i / 3000) for i in range(64 * 128)]
-    curve = Curve(points=64)
-    for value in values:
-        curve.add(value)
-    assert len(curve.points) == 64
-    assert (curve.first, curve.last) == (values[0], values[-1])
-    means = [sum(values[i : i + 128]) / 128 for i in range(0, len(values), 128)]
-    assert curve.points == pytest.approx(means, rel=1e-12)
 
 
 def test_a_terminal_that_knows_only_ascii_gets_an_ascii_curve(tmp_path):

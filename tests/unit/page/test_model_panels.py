@@ -8,8 +8,9 @@ import pytest
 
 from workflow.cli.app import main
 from workflow.monitor.field_previews import PANELS, field_previews
+from workflow.monitor.snapshot_folder import Snapshot, SnapshotFolder
 from workflow.monitor.thumbnails import decode_thumbnail
-from workflow.page import cache
+from workflow.page.reader import CHARTS_FORMAT
 from workflow.page.state import PageState
 from workflow.state.journal import encode
 from workflow.state.journal_reader import tail
@@ -64,8 +65,9 @@ def test_a_volume_shows_its_middle_planes(page):
 
 def test_a_line_shows_curves_and_survives_the_cache(page, tmp_path):
     preview(page, np.array([1.0, 2, 3]), np.array([1.5, np.nan, 2]), name="=u")
-    cache.save(tmp_path, page, tail(tmp_path))
-    error = drawn(cache.load(tmp_path, tail(tmp_path)), "fields/=u error")
+    snapshots = SnapshotFolder(tmp_path, CHARTS_FORMAT)
+    snapshots.save(Snapshot(page.overview, page), tail(tmp_path))
+    error = drawn(snapshots.load(tail(tmp_path)).charts, "fields/=u error")
     assert (error["curves"][0]["x"], error["curves"][0]["y"]) == ([0, 2], [0.5, -1])
     assert "NOT FINITE" in error["caption"]
     assert ",=u" not in page.charts["fields/=u error"].table(0, 9)

@@ -7,13 +7,15 @@ import math
 import numpy as np
 import pytest
 
+from workflow.monitor.curve import BoundedCurve
+from workflow.monitor.overview_reader import OverviewReader
 from workflow.monitor.thumbnails import encode_thumbnail
-from workflow.page import cache, state
+from workflow.page import state
 from workflow.page.charts import CURVES, Chart, ChartInfo, Slope, TimelineChart
-from workflow.page.series import DownsampledSeries
+from workflow.page.reader import CHARTS_FORMAT, read_page
 from workflow.page.state import PageState
 from workflow.state.journal import Journal, encode
-from workflow.state.journal_reader import sample_events, tail
+from workflow.state.journal_reader import sample_events
 
 ABOUT = ChartInfo(name="learning/x", title="x", unit="m", meaning="", nothing="")
 
@@ -23,7 +25,7 @@ def event(kind, **fields):
 
 
 def series(y, x=None):
-    made = DownsampledSeries()
+    made = BoundedCurve(2**22)
     for at, value in zip(itertools.count() if x is None else x, y, strict=False):
         made.add(at, value)
     return made
@@ -44,7 +46,7 @@ def test_thinning_keeps_every_spike_and_few_points():
 
 
 def test_past_its_limit_a_series_keeps_its_spikes_in_bounded_memory():
-    made = DownsampledSeries(kept=256)
+    made = BoundedCurve(limit=256)
     for step in range(10_000):
         made.add(step, {5000: 9.0, 123: -9.0}.get(step, 1.0))
     x, y = made.thinned(width=1000)
@@ -62,7 +64,7 @@ def test_a_burst_does_not_take_the_pixels_of_what_is_sparse():
 
 def test_a_range_comes_with_its_neighbours_so_that_lines_reach_the_edges():
     assert series(range(10)).thinned(3.5, 5.5, width=100) == ([3, 4, 5, 6], [3, 4, 5, 6])
-    assert DownsampledSeries().thinned(0, 1, width=10) == ([], [])
+    assert BoundedCurve().thinned(0, 1, width=10) == ([], [])
 
 
 def test_a_zoom_into_many_points_shows_them_all():
@@ -254,25 +256,23 @@ def a_journal(folder, steps):
             journal.write("reduce/update", step=step, heard=["a"], missing=[], norms={"a": 1.0})
 
 
-def known_of(folder):
-    """What the page knows after the whole journal."""
-    known, follower = PageState(folder), tail(folder)
-    for line in follower.each():
-        known.take(line)
-    return known, follower
+def save_snapshot(folder):
+    """Save the page's state after the whole journal, and return the file."""
+    reader = OverviewReader(folder, charts=CHARTS_FORMAT)
+    reader.read()
+    reader.save_charts()
+    return folder / "snapshots" / f"charts-{reader.read_bytes()}"
 
 
 def test_a_page_goes_on_from_what_was_kept_as_if_it_had_read_all(tmp_path):
     a_journal(tmp_path, range(100))
-    cache.save(tmp_path, *known_of(tmp_path))
+    snapshot = save_snapshot(tmp_path)
     a_journal(tmp_path, range(100, 110))
-    follower = tail(tmp_path)
-    known = cache.load(tmp_path, follower)
-    new = list(follower.each())
-    assert len(new) == 40
-    for line in new:
-        known.take(line)
-    whole, _ = known_of(tmp_path)
+    reader = OverviewReader(tmp_path, charts=CHARTS_FORMAT)
+    assert len([*reader.each()]) == 40
+    known = reader.charts
+    snapshot.unlink()
+    whole = read_page(tmp_path)
     assert known.news(0, 1000.0) == whole.news(0, 1000.0)
     for name, chart in whole.charts.items():
         assert everywhere(known.charts[name]) == everywhere(chart)
@@ -281,8 +281,8 @@ def test_a_page_goes_on_from_what_was_kept_as_if_it_had_read_all(tmp_path):
 @pytest.mark.parametrize("how", ["resumed", "another run", "torn", "nonsense", "older", "huge"])
 def test_what_was_kept_and_does_not_fit_is_not_used(tmp_path, how):
     a_journal(tmp_path, range(100))
-    cache.save(tmp_path, *known_of(tmp_path))
-    file, lines = tmp_path / cache.NAME, tmp_path / "journal" / "run.jsonl"
+    snapshot = save_snapshot(tmp_path)
+    file, lines = snapshot, tmp_path / "journal" / "run.jsonl"
     if how == "resumed":
         with Journal(lines, "run") as journal:
             journal.write("run/resume", since=500, after=0, stream="khi")
@@ -294,15 +294,15 @@ def test_what_was_kept_and_does_not_fit_is_not_used(tmp_path, how):
     elif how == "nonsense":
         file.write_bytes(file.read_bytes().replace(b'["RunStats"', b'["nobody"'))
     elif how == "huge":
-        head, _, rest = file.read_bytes().partition(b"\n")
-        told = json.loads(head)
-        told["arrays"][0][1] = 1e30
-        file.write_bytes(json.dumps(told).encode() + b"\n" + rest)
+        header, section, rest = file.read_bytes().split(b"\n", 2)
+        fields = json.loads(section)
+        fields["arrays"][0][1] = 1e30
+        file.write_bytes(b"\n".join([header, json.dumps(fields).encode(), rest]))
     else:
         file.write_bytes(file.read_bytes().replace(b'"code": ', b'"code": 1'))
-    follower = tail(tmp_path)
-    assert cache.load(tmp_path, follower) is None
-    assert follower.size() == 0
+    reader = OverviewReader(tmp_path, charts=CHARTS_FORMAT)
+    reader.load()
+    assert reader.read_bytes() == reader.charts.events == 0
 
 
 def test_a_first_look_at_a_long_journal_has_its_beginning_and_its_end(tmp_path):

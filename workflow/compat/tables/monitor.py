@@ -14,8 +14,10 @@ MODULES: dict[str, str] = {
     "workflow.metrics": "workflow.monitor.prometheus",
     "workflow.mirror": "workflow.monitor.tensorboard",
     "workflow.page.beside": "workflow.page.server_main",
+    "workflow.page.cache": "workflow.compat.adapters.monitor",
     "workflow.page.kept": "workflow.page.cache",
     "workflow.page.picture": "workflow.page.state",
+    "workflow.page.series": "workflow.compat.adapters.monitor",
     "workflow.page.words": "workflow.page.labels",
     "workflow.pictures": "workflow.monitor.thumbnails",
     "workflow.png_files": "workflow.page.png_files",
@@ -42,6 +44,7 @@ NAMES: dict[str, str] = {
     "workflow.cli.simulate:Screen": "SimulationDisplay",
     "workflow.cli.simulate:places": "output_paths",
     "workflow.monitor.csv_files:cell": "format_cell",
+    "workflow.monitor.curve:Curve": "workflow.compat.adapters.monitor:Curve",
     "workflow.monitor.curve:Spark": "Sparkline",
     "workflow.monitor.prometheus:Endpoint": "MetricsEndpoint",
     "workflow.monitor.prometheus:text_of": "format_metrics",
@@ -93,4 +96,6 @@ NAMES: dict[str, str] = {
     "workflow:load_run": "workflow.monitor.run_data:load_run",
 }
 
-KEYWORDS: dict[str, dict[str, str]] = {}
+KEYWORDS: dict[str, dict[str, str]] = {
+    "workflow.monitor.curve:BoundedCurve": {"latest": "last", "points": "values"},
+}
