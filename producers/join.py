@@ -26,7 +26,7 @@ from workflow.utils.tcp import Connection, MessageKind
 log = logging.getLogger(__name__)
 
 RETRY_S = 0.2
-Say = Callable[[str], None]
+ProgressCallback = Callable[[str], None]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -51,14 +51,14 @@ class HostAssignment:
         return f"host {self.host} (ranks {own.start} to {own.stop - 1}, numbered locally from 0)"
 
 
-def join(address: str, *, token: str, wait_s: float, say: Say) -> None:
+def join(address: str, *, token: str, wait_s: float, progress: ProgressCallback) -> None:
     """Join a producer and run the assigned ranks until the simulation ends.
 
     Args:
         address: The producer's HOST:PORT.
         token: Shared secret of the run.
         wait_s: How long to retry connecting [s].
-        say: Called with each progress message.
+        progress: Called with each progress message.
 
     Raises:
         ConfigError: The address is invalid or the producer refused this host.
@@ -73,7 +73,7 @@ def join(address: str, *, token: str, wait_s: float, say: Say) -> None:
         line.send(
             MessageKind.JOIN, json.dumps(rendezvous.host_info(listener.getsockname()[1])).encode()
         )
-        say(f"joined {address}; waiting for the run to start")
+        progress(f"joined {address}; waiting for the run to start")
         kind, payload = line.receive(
             MessageKind.SETUP, MessageKind.REFUSED, MessageKind.FAILED, limit=1 << 24
         )
@@ -84,8 +84,8 @@ def join(address: str, *, token: str, wait_s: float, say: Say) -> None:
             listener.close()
             own = part.ranks
             name = type(part.setup).__name__
-            say(f"host {part.host} of {name}: ranks {own.start} to {own.stop - 1}")
-            say(f"run finished: {_compute(part)}")
+            progress(f"host {part.host} of {name}: ranks {own.start} to {own.stop - 1}")
+            progress(f"run finished: {_compute(part)}")
         except BaseException as e:
             with contextlib.suppress(StreamError):
                 line.send(
@@ -207,14 +207,14 @@ def _await_final_message(line: Connection, error: BillowError | None) -> bool:
         tcp.wait_forever if error is None else tcp.timeout_after(hosts.GOODBYE_S, "timed out")
     )
     try:
-        kind, said = line.receive(MessageKind.BYE, MessageKind.FAILED, idle=patience)
+        kind, reason = line.receive(MessageKind.BYE, MessageKind.FAILED, idle=patience)
     except StreamTimeout:
         assert error is not None
         raise error from None
     except StreamError as e:
         raise NodeLost(f"the producer {rendezvous.GONE}") from e
     if kind is MessageKind.FAILED:
-        raise NodeLost(tcp.decode_text(said))
+        raise NodeLost(tcp.decode_text(reason))
     return error is not None
 
 

@@ -149,14 +149,14 @@ class Observer:
         """Return (label, text) pairs for the printed summary."""
         if not self.rows:
             return []
-        said = []
+        facts = []
         if self.omega_pe:
             words = f"{self.omega_pe:.4g} rad/s, from the mean density of {self._plasma}"
-            said.append(("omega_pe", words))
-        said.append(("energy drift", self._drift()))
-        said.append(("growth of B_z", self._growth_words()))
+            facts.append(("omega_pe", words))
+        facts.append(("energy drift", self._drift()))
+        facts.append(("growth of B_z", self._growth_words()))
         gone = ((what, why) for what, why in self._missing.items() if what != "growth")
-        return said + [(what, f"not available: {why}") for what, why in gone]
+        return facts + [(what, f"not available: {why}") for what, why in gone]
 
     def _drift(self) -> str:
         energies = self.energies()

@@ -175,7 +175,7 @@ class Simulation(Outputs):
         inline = self._hosting is Hosting.INLINE
         far = setup.hosts > 1 and not inline
         # Gather the hosts first, so that they all compile concurrently.
-        team = rendezvous.gather_hosts(setup, self._seed) if far else None
+        group = rendezvous.gather_hosts(setup, self._seed) if far else None
         warm_up(plasma, setup.far_field())  # compile once, before the ranks fork
         slabs, self._slots = allocate_state(
             setup, pic.private_zeros if inline else ranks.shared_zeros
@@ -185,8 +185,8 @@ class Simulation(Outputs):
         room = max(cells.shape[1] for (slot, *_) in self._slots for cells in slot.cells)
         self._weighting = np.full(room, setup.system.weighting, np.float32)
         life = functools.partial(rank_program, setup, self._seed, slabs, self._slots)
-        if team is not None:
-            return hosts.MultiHostRanks(life, setup, team, slabs, self._slots)
+        if group is not None:
+            return hosts.MultiHostRanks(life, setup, group, slabs, self._slots)
         return ranks.start(life, setup.ranks, hosting=self._hosting, name=type(setup).__name__)
 
     def _frame(self, rank: int, iteration: int, slot: int) -> Frame:

@@ -30,7 +30,7 @@ WAVES = 8  # number of modes along x to report
 HISTORY = 512  # measurements kept for the growth fit; thinned by half when exceeded
 POSITION = ("position", "positionOffset", "weighting")
 
-Told = tuple[str, dict[str, Any]]  # journal event name and fields
+JournalEntry = tuple[str, dict[str, Any]]  # journal event name and fields
 
 
 class PlasmaSurvey:
@@ -52,7 +52,7 @@ class PlasmaSurvey:
         self._series: Series | None = None  # while omega_pe is not known
         self._omega_pe = 0.0  # [rad/s] of the species at its mean density, when first seen
         self._missing: dict[str, str] = {}  # unavailable quantity -> reason
-        self._told: set[tuple[str, str]] = set()
+        self._reported: set[tuple[str, str]] = set()
         self._seen: list[tuple[int, float, Array]] = []  # iteration, time [s], waves (...,) [T]
 
     def look(self, arrival: Arrival) -> Sequence[Frame]:
@@ -60,8 +60,8 @@ class PlasmaSurvey:
         began = time.monotonic()
         if began < self._next_at:
             return ()
-        offers = arrival.offers()
-        fields = [name for name in ("E", "B") if name in offers]
+        available = arrival.offers()
+        fields = [name for name in ("E", "B") if name in available]
         boxes = _within(arrival, 4 * 3 * len(fields))
         self._whole = len(boxes) == len(arrival.boxes)
         self._pictured = began >= self._pictures_at and self._whole
@@ -69,7 +69,7 @@ class PlasmaSurvey:
         records = fields + [f"{self._kind}/{record}" for record in POSITION if self._kind]
         weigh = bool(self._kind) and not self._omega_pe
         if weigh:
-            records += [r for r in (f"{self._kind}/charge", f"{self._kind}/mass") if r in offers]
+            records += [r for r in (f"{self._kind}/charge", f"{self._kind}/mass") if r in available]
         try:
             got = arrival.read(boxes, records) if records else []
             self._series = getattr(arrival, "series", lambda: None)() if weigh else None
@@ -97,7 +97,7 @@ class PlasmaSurvey:
         self._read_s = time.monotonic() - began
         return self._frames
 
-    def told(self) -> list[Told]:
+    def events(self) -> list[JournalEntry]:
         """Analyse the frames from the last `look`, if any, and return journal events."""
         frames, self._frames = self._frames, []
         began, events = time.monotonic(), []
@@ -107,8 +107,8 @@ class PlasmaSurvey:
                 events = [(name, {**about, **fields}) for name, fields in self._measured(frames)]
             except Exception as e:  # a failed preview must not stop training
                 self._missing["fields"] = str(e)
-        new = [item for item in self._missing.items() if item not in self._told]
-        self._told.update(new)
+        new = [item for item in self._missing.items() if item not in self._reported]
+        self._reported.update(new)
         events += [(MISSING, {"value": what, "why": why}) for what, why in new]
         if frames:
             now = time.monotonic()
@@ -121,9 +121,11 @@ class PlasmaSurvey:
 
     def _kind_of(self, arrival: Arrival) -> str:
         """Return the species to plot, or "" if positions are missing or too large to read."""
-        offers = arrival.offers()
-        there = [name.removesuffix("/positionOffset") for name in offers if "/positionO" in name]
-        kinds = [k for k in (*self._species, *there) if all(f"{k}/{r}" in offers for r in POSITION)]
+        available = arrival.offers()
+        there = [name.removesuffix("/positionOffset") for name in available if "/positionO" in name]
+        kinds = [
+            k for k in (*self._species, *there) if all(f"{k}/{r}" in available for r in POSITION)
+        ]
         size = 28 * sum(box.particles or 0 for box in arrival.boxes)
         if not kinds:
             self._missing["density"] = "the stream has no particle positions"
@@ -136,8 +138,8 @@ class PlasmaSurvey:
 
     # ------------------------------------------------------------ measuring
 
-    def _measured(self, frames: Sequence[Frame]) -> list[Told]:
-        events: list[Told] = []
+    def _measured(self, frames: Sequence[Frame]) -> list[JournalEntry]:
+        events: list[JournalEntry] = []
         energy = diagnostics.energy_density(frames)
         if energy:
             parts = {"electric": "E", "magnetic": "B"}
@@ -162,7 +164,7 @@ class PlasmaSurvey:
             events += self._dense(frames)
         return events
 
-    def _dense(self, frames: Sequence[Frame]) -> list[Told]:
+    def _dense(self, frames: Sequence[Frame]) -> list[JournalEntry]:
         try:
             density, (ny, nx) = relative_density(frames, self._kind)
         except DataError as e:
@@ -190,10 +192,10 @@ class PlasmaSurvey:
         self._seen.append((frame.iteration, frame.time_s, found))
         if len(self._seen) > HISTORY:
             self._seen = self._seen[::2]
-        told: dict[str, Any] = {"waves_T": found[1 : WAVES + 1].tolist()}
+        result: dict[str, Any] = {"waves_T": found[1 : WAVES + 1].tolist()}
         steps, times, waves = (np.array(column) for column in zip(*self._seen, strict=True))
         if len(times) < diagnostics.POINTS or len(found) < 2:
-            return told
+            return result
         mode = diagnostics.dominant_mode(waves)
         growth = diagnostics.fit_growth(times, waves[:, mode], mode)
         if growth is not None:
@@ -201,7 +203,7 @@ class PlasmaSurvey:
             inside = slice(first, last + 1)
             risen = growth.rate * (times[inside] - times[first])
             start = float(np.mean(np.log(waves[inside, mode]) - risen))
-            told["growth"] = {
+            result["growth"] = {
                 "omega_pe": self._omega_pe or None,
                 "mode": mode,
                 "rate_per_s": growth.rate,
@@ -209,7 +211,7 @@ class PlasmaSurvey:
                 "steps": [int(steps[first]), int(steps[last])],
                 "line_T": [math.exp(start), math.exp(start + growth.efoldings)],
             }
-        return told
+        return result
 
 
 def relative_density(frames: Sequence[Frame], species: str) -> tuple[Array, tuple[int, int]]:

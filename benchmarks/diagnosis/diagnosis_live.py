@@ -30,7 +30,9 @@ UNSEEN = ("learners.model.use=learners.mixture:CloudMixture", "replay.batch_size
 
 def healthy(folder: Path, minutes: float) -> Rows:
     config, hosts = workload("direct", *UNSEEN)
-    run_drill(config, DrillOptions(hosts=hosts, episodes=0, minutes=minutes), out=folder, say=print)
+    run_drill(
+        config, DrillOptions(hosts=hosts, episodes=0, minutes=minutes), out=folder, progress=print
+    )
     result, reports = diagnose(folder), defaultdict(list)
     for snapshot in TelemetryReader(folder).read():
         for report in snapshot["reports"]:
@@ -45,7 +47,9 @@ def healthy(folder: Path, minutes: float) -> Rows:
 
 def random_faults(folder: Path, minutes: float) -> Rows:
     config, hosts = workload("votes", *UNSEEN)
-    run_drill(config, DrillOptions(hosts=hosts, seed=SEED, minutes=minutes), out=folder, say=print)
+    run_drill(
+        config, DrillOptions(hosts=hosts, seed=SEED, minutes=minutes), out=folder, progress=print
+    )
     result = score(folder, diagnose(folder))
     prompt = sum(f["detected"] and f["detected_after_s"] <= 5 for f in result["faults"])
     counts = ("injected", "detected", "classified", "ledger_closed", "weights_agree", "frames_lost")

@@ -78,7 +78,7 @@ def record(folder: Path) -> None:
         if not (folder / name).exists():
             config, hosts = workload(kind)
             options = DrillOptions(hosts=hosts, seed=seed, episodes=episodes, together=together)
-            run_drill(config, options, out=folder / name, say=print)
+            run_drill(config, options, out=folder / name, progress=print)
     recordings = [read_drill(folder / name) for name in RECORDINGS]
     save_table(recordings, TABLE)
     save_classifier(train(recordings), DATA / "default.npz")

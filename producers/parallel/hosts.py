@@ -67,10 +67,10 @@ class ConnectionMonitor:
             if watched is not None:
                 poll.register(watched, select.POLLIN)
         while True:
-            heard = [fd for fd, _ in poll.poll()]
-            if self._wake in heard:
+            ready = [fd for fd, _ in poll.poll()]
+            if self._wake in ready:
                 return
-            if self._listener is not None and self._listener.fileno() in heard:
+            if self._listener is not None and self._listener.fileno() in ready:
                 self._refuse(self._listener)
                 continue
             self.alarm.set()
@@ -98,32 +98,32 @@ class MultiHostRanks:
         self,
         program: Program,
         setup: SimulationSettings,
-        team: HostGroup,
+        group: HostGroup,
         slabs: Slabs,
         slots: Sequence[Sequence[OutputSlot]],
     ) -> None:
-        self._name, self._team, self._slots = type(setup).__name__, team, slots
+        self._name, self._group, self._slots = type(setup).__name__, group, slots
         self._shares = [
             host_ranks(host, setup.hosts, setup.ranks) for host in range(1, setup.hosts)
         ]  # ranks of each joined host
         self._lost = ""
         own, threads = host_ranks(0, setup.hosts, setup.ranks), setup.threads
         edges = halo.slab_boundaries(
-            slabs, range(own.stop * threads), below=team.below, above=team.above
+            slabs, range(own.stop * threads), below=group.below, above=group.above
         )
         program = halo.with_halo_exchange(
-            program, own, threads, edges, (*team.wires, team.listener)
+            program, own, threads, edges, (*group.wires, group.listener)
         )
         try:
             self._local = ProcessRanks(program, len(own), name=self._name)
         except BaseException:
-            _end(os.getpid(), None, None, team, [])
+            _end(os.getpid(), None, None, group, [])
             raise
-        lines = [host.line for host in team.joined]
-        self._watch = ConnectionMonitor(lines, (team.below, team.above), team.listener)
+        lines = [host.line for host in group.joined]
+        self._watch = ConnectionMonitor(lines, (group.below, group.above), group.listener)
         self._farewell = [(MessageKind.BYE, "")]  # only the last entry is sent
         self._end = weakref.finalize(
-            self, _end, os.getpid(), self._local, self._watch, team, self._farewell
+            self, _end, os.getpid(), self._local, self._watch, group, self._farewell
         )
         self.pids = self._local.pids
 
@@ -139,7 +139,7 @@ class MultiHostRanks:
             if slot is None:
                 self.close()
                 return None
-            for wire_, ranks in zip(self._team.outputs, self._shares, strict=True):
+            for wire_, ranks in zip(self._group.outputs, self._shares, strict=True):
                 for rank in ranks:
                     halo.receive_output(wire_, self._slots[rank][slot], self._look)
         except (NodeLost, StreamError, DataError) as e:
@@ -185,11 +185,11 @@ class MultiHostRanks:
 
     def _who(self, error: str) -> str:
         """Describe the failed host, preferring one that did not merely lose its neighbour."""
-        listening = {host.line: host.name for host in self._team.joined}
+        listening = {host.line: host.name for host in self._group.joined}
         end = time.monotonic() + REASON_S
         found = error
         while listening and time.monotonic() < end:
-            for line in [heard for heard in listening if heard.readable(0.01)]:
+            for line in [candidate for candidate in listening if candidate.readable(0.01)]:
                 name = listening.pop(line)
                 found = f"{name} {disconnect_reason(line)}"
                 if halo.CUT_OFF not in found:
@@ -201,7 +201,7 @@ def _end(
     owner: int,
     local: ProcessRanks | None,
     watch: ConnectionMonitor | None,
-    team: HostGroup,
+    group: HostGroup,
     farewell: list[tuple[MessageKind, str]],
 ) -> None:
     """Notify the hosts, stop local ranks and close all sockets. Does nothing in a fork."""
@@ -209,7 +209,7 @@ def _end(
         return
     if watch is not None:
         watch.stop()
-    for host in team.joined:
+    for host in group.joined:
         with contextlib.suppress(StreamError):
             for kind, why in farewell[-1:]:
                 host.line.send(
@@ -219,6 +219,6 @@ def _end(
                 )
     if local is not None:
         local.close()
-    team.listener.close()
-    for wire_ in team.wires:
+    group.listener.close()
+    for wire_ in group.wires:
         wire_.close()

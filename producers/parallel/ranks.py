@@ -43,7 +43,7 @@ log = logging.getLogger(__name__)
 
 SLOTS = 2  # output buffers of each rank
 PARENT_CHECK_S = 0.2
-BEREFT = 3  # exit code of a rank that stopped because its neighbour did
+PEER_LOST_STATUS = 3  # exit code of a rank that stopped because its neighbour did
 REASON_S = 1.0  # how long to look for the rank that ended first
 _NO_RESERVE = 0x4000 if os.uname().sysname == "Linux" else 0  # MAP_NORESERVE: commit when touched
 
@@ -141,7 +141,7 @@ class ProcessRanks:
             port = _Port(
                 parent=os.getpid(),
                 to=(down[rank][1], up[rank][1]),
-                heard=(up[below][0], down[above][0]),
+                incoming=(up[below][0], down[above][0]),
                 grants=grants[rank][0],
                 report=reports[rank][1],
                 others=between,
@@ -181,7 +181,7 @@ class ProcessRanks:
         while waiting:
             self._watch({r: self._reports[r] for r in waiting}, timeout=None)
             for rank in [r for r in waiting if self._reports[r].poll()]:
-                self._hear(rank)
+                self._receive_report(rank)
                 waiting.discard(rank)
         if self._ended:
             self.close()
@@ -189,15 +189,15 @@ class ProcessRanks:
         self._shown += 1
         return (self._shown - 1) % SLOTS
 
-    def _hear(self, rank: int) -> None:
+    def _receive_report(self, rank: int) -> None:
         try:
-            said = self._reports[rank].recv_bytes()
+            message = self._reports[rank].recv_bytes()
         except EOFError:
-            said = b""
-        if said == b"end":
+            message = b""
+        if message == b"end":
             self._ended.add(rank)
-        elif said != b"show":
-            self._lose(rank, said.decode(errors="replace"))
+        elif message != b"show":
+            self._lose(rank, message.decode(errors="replace"))
 
     def _grant(self) -> None:
         for grant in self._grants:
@@ -252,9 +252,9 @@ class ProcessRanks:
         """Return the rank whose failure stopped `rank`, or `rank` itself."""
         self._processes[rank].join(REASON_S)
         end = time.monotonic() + REASON_S
-        while self._processes[rank].exitcode == BEREFT and time.monotonic() < end:
+        while self._processes[rank].exitcode == PEER_LOST_STATUS and time.monotonic() < end:
             for other, process in enumerate(self._processes):
-                if process.exitcode not in (None, 0, BEREFT):
+                if process.exitcode not in (None, 0, PEER_LOST_STATUS):
                     return other
             time.sleep(1e-3)
         return rank
@@ -264,11 +264,11 @@ class ProcessRanks:
         report = self._reports[rank]
         while report.poll():
             try:
-                said = report.recv_bytes()
+                message = report.recv_bytes()
             except EOFError:
                 break
-            if said not in (b"show", b"end"):
-                return said.decode(errors="replace")
+            if message not in (b"show", b"end"):
+                return message.decode(errors="replace")
         return ""
 
     def close(self) -> None:
@@ -304,14 +304,14 @@ class _Port:
         *,
         parent: int,
         to: tuple[int, int],
-        heard: tuple[int, int],
+        incoming: tuple[int, int],
         grants: int,
         report: connection.Connection[bytes, bytes],
         others: Collection[int],
     ) -> None:
         self._parent, self._to, self._grants, self._report = parent, to, grants, report
-        self._heard = heard
-        self._others = set(others) - {*to, *heard}
+        self._incoming = incoming
+        self._others = set(others) - {*to, *incoming}
         self._claims = 0
 
     def live(self, program: Program, rank: int) -> None:
@@ -321,30 +321,30 @@ class _Port:
         for end in self._others:  # so that a pipe closes when its owner exits
             os.close(end)
         try:
-            for asked in program(rank):
-                self._answer(asked)
+            for request in program(rank):
+                self._handle(request)
             self._report.send_bytes(b"end")
             while os.getppid() == self._parent:  # the parent stops all ranks together,
                 time.sleep(PARENT_CHECK_S)  # because neighbours may still be running
         except _Orphaned:
             os._exit(1)
         except _PeerLost:
-            os._exit(BEREFT)
+            os._exit(PEER_LOST_STATUS)
         except Exception as e:  # report every error to the parent
             kind = "" if isinstance(e, BillowError) else f"{type(e).__name__}: "
             self._report.send_bytes(f"{kind}{e}"[:2000].encode() or b"?")
             os._exit(1)
 
-    def _answer(self, asked: Signal) -> None:
-        if asked is Signal.MEET:
+    def _handle(self, request: Signal) -> None:
+        if request is Signal.MEET:
             for pipe in self._to:
                 try:
                     os.write(pipe, b"t")
                 except BrokenPipeError:
                     raise _PeerLost from None
-            for pipe in self._heard:
+            for pipe in self._incoming:
                 self._read(pipe)
-        elif asked is Signal.CLAIM:
+        elif request is Signal.CLAIM:
             self._claims += 1
             if self._claims > SLOTS:
                 self._read(self._grants)
@@ -354,8 +354,8 @@ class _Port:
     def _read(self, pipe: int) -> None:
         """Read one byte; raise if the parent or a neighbour exits first."""
         poll = select.poll()
-        for heard in self._heard:
-            poll.register(heard, 0)  # report hang-ups only
+        for incoming in self._incoming:
+            poll.register(incoming, 0)  # report hang-ups only
         poll.register(pipe, select.POLLIN)
         while True:
             events = dict(poll.poll(1000 * PARENT_CHECK_S))

@@ -116,10 +116,10 @@ def gather_hosts(setup: SimulationSettings, seed: int) -> HostGroup:
                     else f"{_bracket(above.line.there)}:{above.port}",
                 },
             )
-        team = _connect(joined, listener, secret, undo)
+        group = _connect(joined, listener, secret, undo)
         undo.pop_all()
     log.info("%s: %d hosts are connected", type(setup).__name__, setup.hosts)
-    return team
+    return group
 
 
 def _wait_for_hosts(
@@ -271,7 +271,7 @@ def group_full_message(hosts: int) -> str:
 def disconnect_reason(line: Connection) -> str:
     """Describe why a control connection became readable, as text to follow the host's name."""
     try:
-        _, said = line.receive(MessageKind.FAILED, idle=tcp.timeout_after(REASON_S, "timed out"))
+        _, reason = line.receive(MessageKind.FAILED, idle=tcp.timeout_after(REASON_S, "timed out"))
     except StreamError:
         return GONE
-    return f"failed: {tcp.decode_text(said)}"
+    return f"failed: {tcp.decode_text(reason)}"

@@ -62,7 +62,7 @@ def test_a_drill_outlasts_a_short_stream(tmp_path, monkeypatch):
     monkeypatch.setattr("workflow.drill.session.QUIET_S", 1)
     short = ("learners.count=1", "source.producer.last_step=4", "source.producer.pace_s=0")
     options = DrillOptions(types=["crash"], duration_s=1, seed=1)
-    folder = run_drill(workload("direct", *short)[0], options, out=tmp_path / "run", say=print)
+    folder = run_drill(workload("direct", *short)[0], options, out=tmp_path / "run", progress=print)
     result = score(folder, billow.diagnose(folder))
     assert (result["status"], result["classified"], result["ledger_closed"]) == ("stopped", 1, True)
 

@@ -435,7 +435,7 @@ def _join(options: argparse.Namespace) -> int:
         options.address,
         token=token,
         wait_s=options.wait,
-        say=lambda text: print(f"billow join: {text}", flush=True),
+        progress=lambda text: print(f"billow join: {text}", flush=True),
     )
     return DONE
 

@@ -23,11 +23,11 @@ def explain(devices: Sequence[Capabilities], interfaces: Sequence[str]) -> list[
         devices: A learner on each GPU of the machine, or one on its CPU.
         interfaces: Its network interfaces other than loopback.
     """
-    here, gpus = devices[0], sum(bool(one.gpu) for one in devices)
+    here, gpus = devices[0], sum(bool(device.gpu) for device in devices)
     apart = [here, replace(here, machine="other", gpu=here.gpu and "other")]
     cases = {"on this host": [here, devices[-1]], "between hosts like this": apart}
     if len(interfaces) > 1:
-        listed = [replace(one, addresses=tuple(interfaces)) for one in apart]
+        listed = [replace(device, addresses=tuple(interfaces)) for device in apart]
         cases[f"with cluster.interfaces=[{', '.join(interfaces)}]"] = listed
     lines = [
         f"GPUs: {gpus}; NCCL: {'yes' if here.nccl else 'no'}; "

@@ -146,9 +146,9 @@ def print_summary(summary: Mapping[str, Any], folder: Path) -> None:
         **{fate: text for fate in ("dropped", "lost") if (text := _reasons(ledger, fate))},
         "data": str(ByteCounts(**summary["bytes"])),
         **{
-            f"with {name}": f"{told['matched']} of its {told['iterations']} iterations matched, "
-            f"{told['state'] or 'running'}"
-            for name, told in summary["partners"].items()
+            f"with {name}": f"{join['matched']} of its {join['iterations']} iterations matched, "
+            f"{join['state'] or 'running'}"
+            for name, join in summary["partners"].items()
         },
         "weights": _weights(summary, folder),
         **_only_weights(summary.get("checkpoint")),

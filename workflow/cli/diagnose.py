@@ -85,19 +85,28 @@ def _diagnose(options: argparse.Namespace) -> int:
 
 def diagnosis_lines(result: Diagnosis) -> Iterator[str]:
     yield result.headline()
-    for one in result.incidents:
-        began = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(one.start))
-        lasted = f", for {one.end - one.start:.0f} s" if one.end - one.start > 1 else ""
-        where = f" on {one.host}" if one.host and not one.culprit.startswith(one.host) else ""
-        meaning = f" ({KINDS[one.type].meaning})" if one.type in KINDS else ""
+    for incident in result.incidents:
+        began = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(incident.start))
+        lasted = (
+            f", for {incident.end - incident.start:.0f} s"
+            if incident.end - incident.start > 1
+            else ""
+        )
+        where = (
+            f" on {incident.host}"
+            if incident.host and not incident.culprit.startswith(incident.host)
+            else ""
+        )
+        meaning = f" ({KINDS[incident.type].meaning})" if incident.type in KINDS else ""
+        duration = ", ongoing" if incident.ongoing else lasted
         yield ""
-        yield f"{one.culprit}{where}: {one.type}{meaning}"
-        yield f"  when        {began}, step {one.step}{', ongoing' if one.ongoing else lasted}"
-        yield f"  confidence  {one.confidence:.0%}"
-        yield f"  evidence    {'; '.join(one.evidence)}"
-        yield f"  what to do  {one.advice}"
-        if one.action:
-            yield f"  action      {one.action}"
+        yield f"{incident.culprit}{where}: {incident.type}{meaning}"
+        yield f"  when        {began}, step {incident.step}{duration}"
+        yield f"  confidence  {incident.confidence:.0%}"
+        yield f"  evidence    {'; '.join(incident.evidence)}"
+        yield f"  what to do  {incident.advice}"
+        if incident.action:
+            yield f"  action      {incident.action}"
     if result.missing and result.incidents:
         yield ""
     for source, hosts in result.missing.items():
@@ -113,7 +122,7 @@ def _train(options: argparse.Namespace) -> int:
     check_new_path(options.train, "--train").parent.mkdir(parents=True, exist_ok=True)
     own, shipped = [read_drill(folder) for folder in options.folders], load_table()
     save_classifier(train([*shipped, *own], options.backend or "forest"), options.train)
-    yours, ours = (sum(len(one.faults) for one in some) for some in (own, shipped))
+    yours, ours = (sum(len(recording.faults) for recording in some) for some in (own, shipped))
     print(f"{options.train}: trained on {yours} faults of yours and the {ours} shipped ones")
     return 0
 
@@ -132,7 +141,7 @@ def _drill(options: argparse.Namespace) -> int:
     _check_writable(options.json)
     config = read_config(options.config, options.overrides)
     with handling(signal.default_int_handler):
-        folder = run_drill(config, asked, out=options.out, say=lambda t: print(t, flush=True))
+        folder = run_drill(config, asked, out=options.out, progress=lambda t: print(t, flush=True))
     result = score(folder, diagnose(folder))
     write_json(folder / SCORE, result)
     _output(score_lines(result), result, options.json)
@@ -152,24 +161,25 @@ def score_lines(result: Mapping[str, Any]) -> Iterator[str]:
     row = "{:14} {:14} {:14} {:>7} {:>10} {:>9} {:>11}".format
     yield ""
     yield row("fault", "target", "diagnosis", "after", "step rate", "recovery", "boxes lost")
-    for one in result["faults"]:
+    for fault in result["faults"]:
         yield row(
-            one["type"],
-            one["target"],
-            one["diagnosed_as"] or "not detected",
-            shown(one["detected_after_s"]),
-            shown(one["relative_step_rate"], "{:.0%}"),
-            shown(one["recovered_after_s"]),
-            one["frames_lost"],
+            fault["type"],
+            fault["target"],
+            fault["diagnosed_as"] or "not detected",
+            shown(fault["detected_after_s"]),
+            shown(fault["relative_step_rate"], "{:.0%}"),
+            shown(fault["recovered_after_s"]),
+            fault["frames_lost"],
         )
     yield ""
     yield "Detected {detected} of {injected} faults, {classified} with the right type.".format(
         **result
     )
-    for one in result["skipped"]:
-        yield f"Not injected: {one['type']}, because {one['skipped']}."
-    for one in result["other_incidents"]:
-        yield f"Reported but not injected: {one['type']} of {one['culprit']} at step {one['step']}."
+    for fault in result["skipped"]:
+        yield f"Not injected: {fault['type']}, because {fault['skipped']}."
+    for incident in result["other_incidents"]:
+        what = f"{incident['type']} of {incident['culprit']}"
+        yield f"Reported but not injected: {what} at step {incident['step']}."
     weights = {True: "equal", False: "DIFFERENT", None: "unavailable"}[result["weights_agree"]]
     yield (
         f"The ledger is {'closed' if result['ledger_closed'] else 'OPEN'} and the weights are "

@@ -146,8 +146,8 @@ def _ray() -> str:
         findings = [*check_devices(host, host.cluster_nodes(), None)]
     finally:
         host.close()
-    text = INDENT.join([*lines, *(f"{one.check}: {one.text}" for one in findings)])
-    if not all(one.passed for one in findings):
+    text = INDENT.join([*lines, *(f"{finding.check}: {finding.text}" for finding in findings)])
+    if not all(finding.passed for finding in findings):
         raise OSError(text)
     return text
 

@@ -67,5 +67,5 @@ def _metrics(options: argparse.Namespace) -> int:
     from workflow.state.journal_reader import require_journal_files
 
     require_journal_files(options.folder)  # raises if this is not a run folder
-    print(MetricsEndpoint(options.folder).answer(), end="")
+    print(MetricsEndpoint(options.folder).render(), end="")
     return 0

@@ -144,7 +144,9 @@ def simulate(config: Config, where: OutputPaths, *, plain: bool) -> bool:
     try:
         whole = _run(config, producer, observer, where, screen)
     except BillowError:
-        screen.say(f"failed after {len(observer.rows)} outputs; their energies: {where.energies}")
+        screen.print_line(
+            f"failed after {len(observer.rows)} outputs; their energies: {where.energies}"
+        )
         raise
     screen.results(observer, time.monotonic() - began, whole=whole)
     if where.picture is not None and observer.rows:
@@ -190,7 +192,7 @@ def _writer(
     def open_one(path: Path) -> Writer:
         if where.series is not None:
             return streams.open_writer("bp5", path, producer.series(), encoding=stream.encoding)
-        screen.say(f"waiting for a reader of {path} ({stream.engine})")
+        screen.print_line(f"waiting for a reader of {path} ({stream.engine})")
         with exit_on_signal():
             return streams.open_writer(
                 stream.engine,
@@ -245,16 +247,16 @@ class SimulationDisplay:
         self._bar = Progress(
             TextColumn("[bold]{task.description}"),
             BarColumn(),
-            TextColumn("{task.fields[said]}"),
+            TextColumn("{task.fields[status]}"),
             TimeElapsedColumn(),
             TimeRemainingColumn(),
             console=self._console,
         )
-        self._task = self._bar.add_task(name, total=self._total, said="")
+        self._task = self._bar.add_task(name, total=self._total, status="")
         first = f"first output: iteration {outputs[0]}" if outputs else ""
-        self.say(f"{name}: loading or compiling the producer; {first}".rstrip("; "))
+        self.print_line(f"{name}: loading or compiling the producer; {first}".rstrip("; "))
 
-    def say(self, text: str) -> None:
+    def print_line(self, text: str) -> None:
         self._console.print(escape(text), soft_wrap=True, highlight=False)
         sys.stdout.flush()
 
@@ -272,23 +274,25 @@ class SimulationDisplay:
         self._done += 1
         of = "" if self._total is None else f" of {self._total}"
         fields = sum(v for k, v in row.items() if k[:1] in "EB" and k[2:] == "_J")
-        said = f"iteration {frames[0].iteration} ({self._done}{of})"
-        said += f", field energy {fields:.3g} J" if "Ex_J" in row else ""
+        status = f"iteration {frames[0].iteration} ({self._done}{of})"
+        status += f", field energy {fields:.3g} J" if "Ex_J" in row else ""
         if not self._plain:
-            self._bar.update(self._task, completed=self._done, said=said)
+            self._bar.update(self._task, completed=self._done, status=status)
         elif time.monotonic() - self._last >= LINE_S or self._done == self._total:
             self._last = time.monotonic()
-            self.say(said)
+            self.print_line(status)
 
     def results(self, observer: Any, wall_s: float, *, whole: bool) -> None:
         """Print the energies, energy drift and growth rate."""
         rows = observer.rows
         how = "ended" if whole else "interrupted"
         if not rows:
-            self.say(f"{how} before the first output")
+            self.print_line(f"{how} before the first output")
             return
         first, last = int(rows[0]["iteration"]), int(rows[-1]["iteration"])
-        self.say(f"{how} after {len(rows)} outputs, iterations {first} to {last}, {wall_s:.1f} s")
+        self.print_line(
+            f"{how} after {len(rows)} outputs, iterations {first} to {last}, {wall_s:.1f} s"
+        )
         table = Table(box=None, pad_edge=False)
         table.add_column("energy [J]")
         for heading in (f"iteration {first}", "largest", f"iteration {last}"):
@@ -307,4 +311,4 @@ class SimulationDisplay:
         """Print the paths of the files that were written."""
         for name, path in vars(where).items():
             if path is not None and path.exists():
-                self.say(f"{name}: {path}")
+                self.print_line(f"{name}: {path}")

@@ -87,7 +87,7 @@ class Agent:
         self._connections: Connections | None = None
         self._processes: dict[str, ProcessCounters] = {}
         self._peers: dict[str, str] = {}  # names by address
-        self._heard_at = self._reported_at = time.monotonic()
+        self._received_at = self._reported_at = time.monotonic()
         self._cpu_s, self._version = time.process_time(), 0
         self._shards: Channel | None = None
         if rocknet is not None:
@@ -99,7 +99,7 @@ class Agent:
     def run(self) -> None:
         """Report until the collector says stop or is gone."""
         jitter = random.Random()  # so that the samples do not lock on to a periodic fault
-        while self._obey():
+        while self._follow_instructions():
             lags_s = []
             for tick in range(TICKS):
                 pause_s, began = jitter.uniform(0.8, 1.2) * INTERVAL_S / TICKS, time.monotonic()
@@ -115,10 +115,10 @@ class Agent:
                     process.note_state()
             self._channel.send(self._report() | {"lags_s": lags_s}, self._collector)
 
-    def _obey(self) -> bool:
+    def _follow_instructions(self) -> bool:
         """Apply the collector's messages, and return whether to continue."""
         for message, _ in self._channel.receive():
-            self._heard_at = time.monotonic()
+            self._received_at = time.monotonic()
             if message.get("stop"):
                 return False
             if "processes" not in message:
@@ -131,7 +131,7 @@ class Agent:
                     self._processes.pop(name).close()
             for name in message["processes"].keys() - self._processes.keys():
                 self._processes[name] = ProcessCounters(message["processes"][name])
-        return self._parent is not None or time.monotonic() - self._heard_at < ORPHANED_S
+        return self._parent is not None or time.monotonic() - self._received_at < ORPHANED_S
 
     def _report(self) -> dict[str, Any]:
         now, cpu_s = time.monotonic(), time.process_time()
@@ -146,14 +146,16 @@ class Agent:
             "tcp": self._tcp(),
             "probes": {name: prober.sample() for name, prober in self._probers.items()},
             "processes": {name: process.sample() for name, process in self._processes.items()},
-            "missing": self._counters.missing | self._unheard(),
+            "missing": self._counters.missing | self._missing_probes(),
         }
         self._reported_at, self._cpu_s = now, cpu_s
         return report
 
-    def _unheard(self) -> dict[str, str]:
+    def _missing_probes(self) -> dict[str, str]:
         why = "none has arrived; check the link and the firewall"
-        return {f"probes from {peer}": why for p in self._probers.values() for peer in p.unheard()}
+        return {
+            f"probes from {peer}": why for p in self._probers.values() for peer in p.silent_peers()
+        }
 
     def _tcp(self) -> Mapping[str, Any]:
         if self._peers and "tcp" not in self._counters.missing:

@@ -62,7 +62,7 @@ class Collector:
         self._channel = Channel(address, self.secret)
         self.endpoint = self._channel.endpoint
         self.actors: dict[str, tuple[str, int]] = {}  # host and process id
-        self.heard_at: dict[str, float] = {}  # by host
+        self.received_at: dict[str, float] = {}  # by host
         self._events: deque[tuple[str, Mapping[str, Any]]] = deque(maxlen=100_000)
         self._endpoints: dict[str, dict[str, list[Any]]] = {}  # of probes, by host and interface
         self._agents: dict[str, tuple[tuple[str, int], int]] = {}  # address, version of its orders
@@ -82,7 +82,7 @@ class Collector:
             self._endpoints[host] = report.pop("endpoints")
             self._agents[host] = sender, report.pop("version")
             self._shards[host] = report.pop("shards", None)
-            self.heard_at[host] = time.monotonic()
+            self.received_at[host] = time.monotonic()
             reports.append(report)
         events = [self._events.popleft() for _ in range(len(self._events))]
         facts = {fact[:2]: fact for event in events for fact in self._facts(*event)}
@@ -100,8 +100,10 @@ class Collector:
     def shard_servers(self) -> list[tuple[str, int]]:
         """Return the endpoints of the agents that serve RockNet and have just reported."""
         since = time.monotonic() - 3 * INTERVAL_S
-        heard = (self._shards[host] for host in sorted(self._agents) if self.heard_at[host] > since)
-        return [(endpoint[0], endpoint[1]) for endpoint in heard if endpoint]
+        reporting = (
+            self._shards[host] for host in sorted(self._agents) if self.received_at[host] > since
+        )
+        return [(endpoint[0], endpoint[1]) for endpoint in reporting if endpoint]
 
     def _facts(self, event: str, fields: Mapping[str, Any]) -> list[tuple[str, str, str]]:
         """Update the list of actors, and return observations as (actor, what, details)."""

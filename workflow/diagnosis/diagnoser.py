@@ -69,7 +69,7 @@ class Diagnoser:
                 del self._suspicions[key]
                 if suspicion.incident:
                     suspicion.incident.ongoing = False
-        self._recent.frozen = any(one.incident for one in self._suspicions.values())
+        self._recent.frozen = any(suspicion.incident for suspicion in self._suspicions.values())
         if snapshot["last"]:
             self._reset()
 
@@ -106,15 +106,18 @@ class Diagnoser:
         kind, now = verdict.type, snapshot["t"]
         family = "" if kind in (*NETWORK, "hang", "cpu_slow") else kind
         new = _Suspicion(since=now - INTERVAL_S, step=snapshot["step"])
-        one = self._suspicions.setdefault((family, *verdict.nodes), new)
-        one.absent, one.confirmations = 0, one.confirmations + (verdict.confidence >= CONFIDENT)
-        one.weights[kind] += verdict.confidence**2
-        if verdict.confidence >= one.best.get(kind, verdict).confidence:
-            one.best[kind] = verdict
-        if one.incident is None and (verdict.observed or one.confirmations >= CONFIRMATIONS):
-            one.incident = self._open(verdict, one, snapshot)
-        if incident := one.incident:
-            best = one.best[max(one.weights, key=one.weights.__getitem__)]
+        suspicion = self._suspicions.setdefault((family, *verdict.nodes), new)
+        suspicion.absent = 0
+        suspicion.confirmations += verdict.confidence >= CONFIDENT
+        suspicion.weights[kind] += verdict.confidence**2
+        if verdict.confidence >= suspicion.best.get(kind, verdict).confidence:
+            suspicion.best[kind] = verdict
+        if suspicion.incident is None and (
+            verdict.observed or suspicion.confirmations >= CONFIRMATIONS
+        ):
+            suspicion.incident = self._open(verdict, suspicion, snapshot)
+        if incident := suspicion.incident:
+            best = suspicion.best[max(suspicion.weights, key=suspicion.weights.__getitem__)]
             incident.type, incident.advice, incident.end = best.type, KINDS[best.type].advice, now
             incident.confidence = round(best.confidence, 2)
             incident.evidence, incident.ranking = best.evidence, dict(best.ranking)

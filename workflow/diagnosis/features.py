@@ -55,7 +55,7 @@ class Featurizer:
         self.homes: dict[str, str] = {}
         self.without_agent: set[str] = set()
         self._recent: deque[Snapshot] = deque(maxlen=SNAPSHOTS)
-        self._heard_at: Values = {}
+        self._received_at: Values = {}
         self._history: dict[str, deque[float]] = defaultdict(lambda: deque(maxlen=USUAL))
         self._gradients: dict[str, tuple[int, float, deque[tuple[float, float]]]] = {}
         self._stages: dict[str, int] = {}
@@ -92,7 +92,7 @@ class Featurizer:
         self.facts = {key: fact for key, fact in self.facts.items() if now - fact[0] < FACT_S}
         self.facts |= {(name, what): (now, why) for name, what, why in snapshot["facts"]}
         for report in snapshot["reports"]:
-            self._heard_at[report["host"]] = now
+            self._received_at[report["host"]] = now
             for name, process in report["processes"].items():
                 self._note_gradients(name, process, now)
             for peer, probe in (item for nic in report["probes"].values() for item in nic.items()):
@@ -130,7 +130,7 @@ class Featurizer:
         for host, interfaces in snapshot["hosts"].items():
             nics = [report.get("nic", {}) for report in self.reports[host]]
             protocols = [report.get("protocols", {}) for report in self.reports[host]]
-            silent_s = snapshot["t"] - self._heard_at.get(host, snapshot["t"])
+            silent_s = snapshot["t"] - self._received_at.get(host, snapshot["t"])
             for name in interfaces:
                 errors = total(protocols, "checksum_errors") + total(nics, f"{name}/rx_errors")
                 nodes[nic_name(host, name)] = {
@@ -233,19 +233,19 @@ def _levels(rows: Sequence[Values], features: Mapping[str, Feature]) -> Array:
 
 
 def _probe_features(samples: Samples, returning: Samples) -> Values:
-    lost, heard = total(samples, "lost"), [s for s in samples if "delay_s" in s]
-    large = [s["large_delay_s"] - s["delay_s"] for s in heard if "large_delay_s" in s]
+    lost, delivered = total(samples, "lost"), [s for s in samples if "delay_s" in s]
+    large = [s["large_delay_s"] - s["delay_s"] for s in delivered if "large_delay_s" in s]
     values = {
         "probe_loss": (loss := lost / max(1, lost + total(samples, "received"))),
         "silence": min(FACT_S, max(s["silence_s"] for s in samples)),
-        "large_loss": (len(heard) - len(large)) / max(len(heard), SNAPSHOTS - 1) - loss,
+        "large_loss": (len(delivered) - len(large)) / max(len(delivered), SNAPSHOTS - 1) - loss,
     }
-    if heard:
-        values["queue_delay"] = 1e3 * median_low(s["queue_s"] for s in heard)
+    if delivered:
+        values["queue_delay"] = 1e3 * median_low(s["queue_s"] for s in delivered)
     if large:
         values["frame_delay"] = 1e3 * median_low(large)
-    if heard and (back := [s["delay_s"] for s in returning if "delay_s" in s]):
-        values["delay"] = 1e3 * (median(s["delay_s"] for s in heard) + median(back))
+    if delivered and (back := [s["delay_s"] for s in returning if "delay_s" in s]):
+        values["delay"] = 1e3 * (median(s["delay_s"] for s in delivered) + median(back))
     return values
 
 

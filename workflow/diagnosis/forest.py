@@ -20,7 +20,7 @@ from workflow.utils.install import install_command
 TREES, MAX_DEPTH = 50, 40
 
 
-def grow(rows: Array, labels: Array, *, seed: int) -> Any:
+def grow(samples: Array, labels: Array, *, seed: int) -> Any:
     """Return a fitted scikit-learn classifier. Rows with a negative label are ignored."""
     try:
         from sklearn.ensemble import ExtraTreesClassifier
@@ -29,7 +29,7 @@ def grow(rows: Array, labels: Array, *, seed: int) -> Any:
     trees = ExtraTreesClassifier(
         TREES, max_depth=MAX_DEPTH, min_samples_leaf=2, max_features=0.4, random_state=seed
     )
-    return trees.fit(np.asfortranarray(rows[labels >= 0]), labels[labels >= 0])
+    return trees.fit(np.asfortranarray(samples[labels >= 0]), labels[labels >= 0])
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -45,15 +45,15 @@ class Forest:
     @classmethod
     def fit(cls, windows: Sequence[Window], labels: Sequence[Array], *, seed: int = 0) -> Forest:
         """Train on windows, given the index into CLASSES of each node, or -1 to ignore it."""
-        rows, classes, rng = [], [], np.random.default_rng(seed)
+        samples, classes, rng = [], [], np.random.default_rng(seed)
         for window, label in zip(windows, labels, strict=True):
             own = window.pairs[:, 0]
             affected = window.profiles[:, 1:].max(axis=1) >= 1.25
             chance = np.where(label > 0, 0.6, np.where(affected, 0.1, 0.02))  # most rows are alike
             kept = rng.random(len(own)) < chance[own]
-            rows.append(window.pair_features()[kept])
+            samples.append(window.pair_features()[kept])
             classes.append(label[own][kept])
-        return cls.from_sklearn(grow(np.vstack(rows), np.concatenate(classes), seed=seed))
+        return cls.from_sklearn(grow(np.vstack(samples), np.concatenate(classes), seed=seed))
 
     @classmethod
     def from_sklearn(cls, fitted: Any) -> Forest:
@@ -74,11 +74,11 @@ class Forest:
             shares=shares * leaves[:, None],
         )
 
-    def predict(self, rows: Array) -> Array:
+    def predict(self, samples: Array) -> Array:
         """Return the probabilities (rows, CLASSES)."""
-        at, index = np.tile(self.roots, (len(rows), 1)), np.arange(len(rows))[:, None]
+        at, index = np.tile(self.roots, (len(samples), 1)), np.arange(len(samples))[:, None]
         for _ in range(MAX_DEPTH):
-            right = rows[index, self.features[at]] > self.thresholds[at]
+            right = samples[index, self.features[at]] > self.thresholds[at]
             at = self.children[at, right.view(np.int8)]
         sums = self.shares[at].sum(axis=1, dtype=np.float64)
         return np.asarray(sums / sums.sum(axis=1, keepdims=True))

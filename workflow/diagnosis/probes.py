@@ -27,7 +27,7 @@ class _Peer:
     name: str
     added_at: float = field(default_factory=time.monotonic)
     number: int = 0  # of the last small probe that arrived
-    heard_at: float = 0.0
+    received_at: float = 0.0
     lost: int = 0
     silence_s: float = 0.0
     delays_s: list[float] = field(default_factory=list)
@@ -65,7 +65,7 @@ class Prober:
                 continue  # the peer counts it as lost
 
     def sample(self) -> dict[str, Counters]:
-        """Return what arrived since the previous call, from each peer that was ever heard."""
+        """Return what arrived since the previous call, from each peer that ever sent a probe."""
         self._receive()
         found, now = {}, time.time()
         for peer in (peer for peer in self._peers.values() if peer.number):
@@ -73,7 +73,7 @@ class Prober:
             values = {
                 "received": len(delays),
                 "lost": peer.lost,
-                "silence_s": round(max(peer.silence_s, now - peer.heard_at), 3),
+                "silence_s": round(max(peer.silence_s, now - peer.received_at), 3),
             }
             if delays:
                 values["delay_s"] = round(min(delays), 6)
@@ -84,7 +84,7 @@ class Prober:
             peer.lost, peer.silence_s, peer.delays_s, peer.large_delays_s = 0, 0.0, [], []
         return found
 
-    def unheard(self) -> list[str]:
+    def silent_peers(self) -> list[str]:
         """Return the peers from which no probe has ever arrived."""
         due = time.monotonic() - PATIENCE_S
         return [p.name for p in self._peers.values() if not p.number and p.added_at < due]
@@ -106,8 +106,8 @@ class Prober:
             elif number > peer.number:
                 if peer.number:
                     peer.lost += number - peer.number - 1
-                    peer.silence_s = max(peer.silence_s, at - peer.heard_at)
-                peer.number, peer.heard_at = number, at
+                    peer.silence_s = max(peer.silence_s, at - peer.received_at)
+                peer.number, peer.received_at = number, at
                 peer.delays_s.append(at - sent_at)
 
     def close(self) -> None:

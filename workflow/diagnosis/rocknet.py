@@ -64,11 +64,11 @@ class RockNet:
         )
         shards = [(s, s.features(series), np.zeros_like(s.weights)) for s in whole.shards(agents)]
         for _ in range(EPOCHS):
-            for rows in np.array_split(rng.permutation(len(series)), 1 + len(series) // BATCH):
-                logits = np.sum([shard.logits(own[rows]) for shard, own, _ in shards], axis=0)
-                error = (softmax(logits) - targets[rows]) / len(rows)
+            for batch in np.array_split(rng.permutation(len(series)), 1 + len(series) // BATCH):
+                logits = np.sum([shard.logits(own[batch]) for shard, own, _ in shards], axis=0)
+                error = (softmax(logits) - targets[batch]) / len(batch)
                 for shard, own, squares in shards:
-                    gradient = np.tensordot(own[rows], error, (0, 0))
+                    gradient = np.tensordot(own[batch], error, (0, 0))
                     squares += gradient**2
                     shard.weights[:] -= RATE * gradient / np.sqrt(squares + 1e-4)
         return whole

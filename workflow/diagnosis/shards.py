@@ -21,8 +21,8 @@ from workflow.diagnosis.window import Window
 from workflow.types import Array
 
 AGENTS = 8  # that share the kernels; each receives the whole series
-ROWS = 32  # nodes per datagram
-ANSWER_S = 0.2
+NODES_PER_REQUEST = 32  # nodes per datagram
+REPLY_TIMEOUT_S = 0.2
 
 Endpoint = tuple[str, int]
 
@@ -74,23 +74,23 @@ class AgentRockNet:
         if not agents:
             return self.model.states(window)
         parts: dict[int, tuple[int, slice]] = {}  # shard and nodes, by request
-        for first in range(0, len(series), ROWS):
-            rows = slice(first, first + ROWS)
-            request = {"series": encode_array(series[rows]), "shards": len(agents)}
+        for first in range(0, len(series), NODES_PER_REQUEST):
+            nodes = slice(first, first + NODES_PER_REQUEST)
+            request = {"series": encode_array(series[nodes]), "shards": len(agents)}
             for index, agent in enumerate(agents):
-                parts[number := next(self._ids)] = index, rows
+                parts[number := next(self._ids)] = index, nodes
                 self._channel.send(request | {"id": number, "shard": index}, agent)
-        answers, until = dict[int, Array](), time.monotonic() + ANSWER_S
-        while len(answers) < len(parts) and (left_s := until - time.monotonic()) > 0:
-            for answer, _ in self._channel.receive(wait_s=left_s):
-                if answer["id"] in parts:
-                    answers[answer["id"]] = decode_array(answer["logits"])
+        replies, until = dict[int, Array](), time.monotonic() + REPLY_TIMEOUT_S
+        while len(replies) < len(parts) and (left_s := until - time.monotonic()) > 0:
+            for reply, _ in self._channel.receive(wait_s=left_s):
+                if reply["id"] in parts:
+                    replies[reply["id"]] = decode_array(reply["logits"])
         shards = self.model.shards(len(agents))
         logits = np.zeros((len(series), self.model.weights.shape[-1]))
-        for number, (index, rows) in parts.items():
-            if number not in answers:
-                answers[number] = shards[index].logits(shards[index].features(series[rows]))
-            logits[rows] += answers[number]
+        for number, (index, nodes) in parts.items():
+            if number not in replies:
+                replies[number] = shards[index].logits(shards[index].features(series[nodes]))
+            logits[nodes] += replies[number]
         return np.asarray(softmax(logits)[window.pairs[:, 0]])
 
     def close(self) -> None:

@@ -82,7 +82,7 @@ def choose(config: Config, options: DrillOptions) -> tuple[int, list[str], list[
             else "they need exact voting (reducer.redundancy=3) and no learners.attacks",
         ),
     ]
-    for what, kinds, reason in (one for one in obstacles if one[2]):
+    for what, kinds, reason in (obstacle for obstacle in obstacles if obstacle[2]):
         if set(options.types or ()) & set(kinds) or (options.hosts or 1) > hosts:
             raise ConfigError(f"{what} are not possible: {reason}.")
         notes += [] if options.types else [f"{what} are left out: {reason}."]
@@ -91,7 +91,7 @@ def choose(config: Config, options: DrillOptions) -> tuple[int, list[str], list[
 
 
 def run_drill(
-    config: Config, options: DrillOptions, *, out: Path | None, say: Callable[[str], None]
+    config: Config, options: DrillOptions, *, out: Path | None, progress: Callable[[str], None]
 ) -> Path:
     """Run a drill and return its run folder. KeyboardInterrupt ends it early, with a record."""
     hosts, types, notes = choose(config, options)
@@ -103,7 +103,7 @@ def run_drill(
     inside = options.episodes != 0 and set(types) & {"hang", "cpu_slow", "byz_flip"}
     config, hooked = _with_hooks(config, folder) if inside else (config, [])
     for line in (*notes, f"Starting the run in {folder}"):
-        say(line)
+        progress(line)
     record = {"format": FORMAT, "seed": options.seed, "hosts": hosts, "notes": notes}
     count = len(types) if options.episodes is None and not options.minutes else options.episodes
     done: list[dict[str, Any]] = []
@@ -118,7 +118,7 @@ def run_drill(
             for episode in islice(draw_episodes(faults, options.together), count):
                 if time.time() > end or not rig.running():
                     break
-                say(" and ".join(f"{fault.type} on {fault.target}" for fault in episode))
+                progress(" and ".join(f"{fault.type} on {fault.target}" for fault in episode))
                 done += _episode(rig, episode, options.duration_s)
             rig.wait(end - time.time() if options.minutes else 0)
             if not rig.running():

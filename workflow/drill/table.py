@@ -85,16 +85,20 @@ def _switch_levels(samples: Sequence[Any], window: Window) -> Array:
 
 def train(recordings: Sequence[Recording], backend: str = "forest") -> Forest | RockNet:
     """Train a classifier on all windows of the recordings."""
-    windows = [window for one in recordings for window in one.windows]
+    windows = [window for recording in recordings for window in recording.windows]
     return BACKENDS[backend].fit(windows, [r.labels(w) for r in recordings for w in r.windows])
 
 
 def save_table(recordings: Sequence[Recording], file: Path) -> None:
     """Write recordings to a NumPy archive, with one byte per level."""
-    windows = [window for one in recordings for window in one.windows]
+    windows = [window for recording in recordings for window in recording.windows]
     index = [
-        (one.name, one.faults, [(w.t, w.names, len(w.pairs)) for w in one.windows])
-        for one in recordings
+        (
+            recording.name,
+            recording.faults,
+            [(w.t, w.names, len(w.pairs)) for w in recording.windows],
+        )
+        for recording in recordings
     ]
 
     def columns(levels: Sequence[Array]) -> Array:
@@ -104,7 +108,7 @@ def save_table(recordings: Sequence[Recording], file: Path) -> None:
         file,
         about=np.frombuffer(json.dumps(LAYOUT | {"recordings": index}).encode(), np.uint8),
         nodes=columns([w.nodes for w in windows]),
-        switch=columns([levels for one in recordings for levels in one.switch]),
+        switch=columns([levels for recording in recordings for levels in recording.switch]),
         edges=columns([w.edges for w in windows]),
         pairs=np.vstack([w.pairs for w in windows]).astype(np.uint16),
     )

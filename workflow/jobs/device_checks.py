@@ -80,8 +80,8 @@ def _all_reduces(
     except ConfigError as e:
         yield Finding("cluster", "all-reduce", False, str(e))
         return
-    for one in [scheme, GLOO_COLLECTIVE] if scheme == NCCL else [scheme]:
-        specs = group_specs(offered, one, timeout_s=CONNECT_S, secret=secrets.token_bytes(32))
+    for tested in [scheme, GLOO_COLLECTIVE] if scheme == NCCL else [scheme]:
+        specs = group_specs(offered, tested, timeout_s=CONNECT_S, secret=secrets.token_bytes(32))
         calls = [executor.call(r, "listen", spec) for r, spec in zip(ranks, specs, strict=True)]
         results = results_of(executor, calls)
         if all(passed for passed, _ in results):
@@ -90,9 +90,9 @@ def _all_reduces(
                 executor, [executor.call(r, "all_reduce", endpoints) for r in ranks]
             )
         if errors := [why for passed, why in results if not passed]:
-            yield Finding("cluster", "all-reduce", False, f"{one} between {among}: {errors[0]}")
+            yield Finding("cluster", "all-reduce", False, f"{tested} between {among}: {errors[0]}")
             continue
         size, took_s = 4 * VALUES, max(took_s for _, took_s in results)
-        text = f"{one} between {among}: {size // 2**20} MiB at {size / took_s / 1e9:.3g} GB/s"
+        text = f"{tested} between {among}: {size // 2**20} MiB at {size / took_s / 1e9:.3g} GB/s"
         yield Finding("cluster", "all-reduce", True, text)
         return

@@ -37,7 +37,7 @@ def launch(
     nodes: list[str], slots: int, count: int, options: str, words: Sequence[str]
 ) -> NoReturn:
     """Wait for a free slot on a working node, and become the srun that holds it."""
-    said = False
+    logged = False
     while nodes:
         for slot, node in itertools.product(range(slots), [*nodes]):
             if node not in nodes or (lock := _lock(node, slot)) is None:
@@ -48,9 +48,9 @@ def launch(
                 _become([*_srun(node), *shlex.split(options), *place, *words], {})
             lock.close()
             nodes.remove(node)
-        if nodes and not said:
+        if nodes and not logged:
             sys.stderr.write(f"Waiting for a free slot on {', '.join(nodes)}.\n")
-            said = True
+            logged = True
         time.sleep(POLL_S)
     sys.exit("All of the simulation's nodes have failed.")
 

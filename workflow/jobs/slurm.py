@@ -87,12 +87,12 @@ def submit(script: str, folder: Path) -> SlurmJob:
     names = re.findall(r"^#SBATCH --([\w-]+)", script, re.M)
     unset = frozenset(OVERRIDING.get(n, f"SBATCH_{n.upper().replace('-', '_')}") for n in names)
     try:
-        answer = command("sbatch", "--parsable", str(folder / SCRIPT), unset=unset)
+        output = command("sbatch", "--parsable", str(folder / SCRIPT), unset=unset)
     except ConfigError as e:
         raise ConfigError(f"The job was not submitted. {e}") from e
-    found = re.search(r"^(\d+)(?:;(\S+))?$", answer, re.M)
+    found = re.search(r"^(\d+)(?:;(\S+))?$", output, re.M)
     if not found:
-        raise ConfigError(f"sbatch returned no job ID: {answer!r}")
+        raise ConfigError(f"sbatch returned no job ID: {output!r}")
     write_manifest(folder, scheduler="slurm", id=found[1], cluster=found[2] or "")
     return SlurmJob(found[1], folder, cluster=found[2] or "")
 

@@ -66,7 +66,7 @@ class _Snapshot:
 class MetricsEndpoint:
     """Serves scrapes of one run, reading the journal incrementally.
 
-    `answer()` returns a response body of type `CONTENT_TYPE` and is thread-safe.
+    `render()` returns a response body of type `CONTENT_TYPE` and is thread-safe.
     """
 
     def __init__(self, folder: Path) -> None:
@@ -74,7 +74,7 @@ class MetricsEndpoint:
         self._lock = threading.Lock()
         self._reader = OverviewReader(self._folder)
 
-    def answer(self) -> str:
+    def render(self) -> str:
         with self._lock:
             self._reader.read()
             view, run = self._reader.view, self._folder.resolve().name

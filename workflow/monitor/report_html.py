@@ -89,7 +89,7 @@ def render_outcome(run: RunData, view: LiveView, broken: int = 0) -> str:
     """Summarise the outcome of the run in a paragraph; `broken` counts unreadable lines."""
     tally = view.tally
     lasted = (tally.last_t or 0.0) - (tally.first_t or 0.0)
-    told = [
+    sentences = [
         f"This run {STATES[run.state]}.",
         f"In {lasted:.0f} s it received {tally.seen:,} simulation boxes, created {tally.samples:,} "
         f"samples, and took {tally.steps:,} training steps.",
@@ -98,16 +98,16 @@ def render_outcome(run: RunData, view: LiveView, broken: int = 0) -> str:
     if first is None or last is None:  # no summary: use the journal
         first, last = tally.held_out.first, tally.held_out.last
     if first is not None and last is not None:
-        told.append(f"Its held-out loss went from {first:.4g} to {last:.4g}.")
+        sentences.append(f"Its held-out loss went from {first:.4g} to {last:.4g}.")
     if message := describe_divergence(run.summary):
-        told.append(f"It {sanitise(message)}.")
+        sentences.append(f"It {sanitise(message)}.")
     if tally.restarts:
-        told.append(f"{tally.restarts} of its processes were lost and replaced.")
+        sentences.append(f"{tally.restarts} of its processes were lost and replaced.")
     if tally.suspects:
-        told.append(f"Suspected Byzantine learners: {', '.join(sorted(tally.suspects))}.")
+        sentences.append(f"Suspected Byzantine learners: {', '.join(sorted(tally.suspects))}.")
     if broken:
-        told.append(f"{broken} lines of its journal could not be read.")
-    return " ".join(told)
+        sentences.append(f"{broken} lines of its journal could not be read.")
+    return " ".join(sentences)
 
 
 def render_curves(run: RunData) -> Iterator[str]:
@@ -170,10 +170,10 @@ def _picture(title: str, event: Mapping[str, Any]) -> str:
 
 def render_ledger(summary: Mapping[str, Any]) -> str:
     """Render the outcomes of all boxes from the summary."""
-    told = summary.get("ledger")
-    if not isinstance(told, dict):
+    ledger = summary.get("ledger")
+    if not isinstance(ledger, dict):
         return "<p>The ledger is closed when a run ends; this one has not written its summary.</p>"
-    produced = number(told.get("produced")) or 0.0
+    produced = number(ledger.get("produced")) or 0.0
     closed = (
         "The ledger balances"
         if summary.get("ledger_closed") is True
@@ -181,12 +181,12 @@ def render_ledger(summary: Mapping[str, Any]) -> str:
     )
     rows = []
     for fate in BoxOutcome:
-        boxes = number(told.get(fate.value)) or 0.0
+        boxes = number(ledger.get(fate.value)) or 0.0
         width = 20 * min(1.0, boxes / produced) if produced else 0.0
         bar = f'<span class="bar" style="width:{width:.2f}rem"></span>'
         name = fate.value.replace("_", " ")
         rows.append(f'<tr><th>{name}</th><td class="n">{boxes:,.0f}</td><td>{bar}</td></tr>')
-    reasons = told.get("reasons")
+    reasons = ledger.get("reasons")
     why = reasons.items() if isinstance(reasons, dict) else ()
     return (
         f"<p>{closed}: {produced:,.0f} boxes were produced, with these outcomes.</p>"
@@ -194,22 +194,22 @@ def render_ledger(summary: Mapping[str, Any]) -> str:
     )
 
 
-def render_matrix(told: Mapping[str, Any]) -> str:
+def render_matrix(matrix: Mapping[str, Any]) -> str:
     """Render the forgetting matrix: steps as rows, windows as columns, shaded by loss."""
-    windows, rows = told["windows"], told["losses"]
+    windows, rows = matrix["windows"], matrix["losses"]
     if len(windows) < 2:
         return "<p>Not measured: this requires two held-out windows of simulation time.</p>"
     known = [loss for row in rows for loss in row if loss is not None and math.isfinite(loss)]
     low, high = min(known, default=0.0), max(known, default=1.0)
     lines = []
-    for step, row in zip(told["steps"], rows, strict=True):
+    for step, row in zip(matrix["steps"], rows, strict=True):
         cells = "".join(_cell(loss, low, high) for loss in row)
         lines.append(f"<tr><th>step {step}</th>{cells}</tr>")
     heads = "".join(f"<th>{escape(sanitise(window, 40))}</th>" for window in windows)
     return (
         "<p>Loss on each window of simulation time (columns, oldest first), as last measured when "
         "each window ended (rows). Backward transfer "
-        f"{told['backward_transfer']:+.3g}: below zero, earlier windows were forgotten.</p>"
+        f"{matrix['backward_transfer']:+.3g}: below zero, earlier windows were forgotten.</p>"
         f'<div class="wide"><table><tr><th></th>{heads}</tr>{"".join(lines)}</table></div>'
     )
 

@@ -123,7 +123,7 @@ class RunStats:
         self.notes: deque[str] = deque(maxlen=NOTES)
         self._epoch: int | None = None  # the producer's restart generation
         self._made: dict[int | None, int] = {}  # generation -> number of iterations produced
-        self._in_this_life = 0  # iterations since the producer last started
+        self._since_producer_start = 0  # iterations since the producer last started
         self._losses: dict[str, list[Terms]] = {}  # by micro-batch, at step `_loss_step`
         self._loss_step: int | None = None
 
@@ -238,15 +238,15 @@ class RunStats:
     def _stream_bytes(self, event: Event) -> None:
         terms = event.get("terms")
         known = {f.name for f in fields(ByteCounts)}
-        said = terms.items() if isinstance(terms, dict) else ()
-        self.bytes += ByteCounts(**{name: as_int(n) or 0 for name, n in said if name in known})
+        items = terms.items() if isinstance(terms, dict) else ()
+        self.bytes += ByteCounts(**{name: as_int(n) or 0 for name, n in items if name in known})
 
     def _producer_iteration(self, event: Event) -> None:
         """Count produced boxes, except those recomputed after a resume."""
-        self._in_this_life += 1
-        if self._in_this_life > self._made.get(self._epoch, 0):
+        self._since_producer_start += 1
+        if self._since_producer_start > self._made.get(self._epoch, 0):
             self.produced += _count(event)
-            self._made[self._epoch] = self._in_this_life
+            self._made[self._epoch] = self._since_producer_start
 
     def _producer_load(self, event: Event) -> None:
         if self.stream_state == NOT_OPEN:
@@ -254,7 +254,7 @@ class RunStats:
 
     def _producer_start(self, event: Event) -> None:
         self.producer, self._epoch = "running", as_int(event.get("epoch"))
-        self._in_this_life = 0
+        self._since_producer_start = 0
         if self.stream_state == COMPILING:
             self.stream_state = NOT_OPEN
 
@@ -290,12 +290,14 @@ class RunStats:
     def _physics_fields(self, event: Event) -> None:
         """Record the growth rate of the dominant mode, once it is available."""
         growth = event.get("growth")
-        told = growth if isinstance(growth, dict) else {}
-        rate, mode = number(told.get("rate_per_s")), as_int(told.get("mode"))
-        times = number(told.get("efoldings"))
+        if not isinstance(growth, dict):
+            return
+        rate = number(growth.get("rate_per_s"))
+        mode = as_int(growth.get("mode"))
+        times = number(growth.get("efoldings"))
         if rate is not None and mode is not None and times is not None:
             grown = f"wave {mode} of B_z along x grew by {times:.1f} e-foldings"
-            self.plasma = f"{grown}, at {format_growth_rate(told)}"
+            self.plasma = f"{grown}, at {format_growth_rate(growth)}"
 
     def _replay_fill(self, event: Event) -> None:
         part, now = as_int(event.get("part", 0)), as_int(event.get("now", 0))
@@ -405,8 +407,8 @@ def format_growth_rate(growth: Mapping[str, Any]) -> str:
 def numbers(terms: object) -> dict[str, float]:
     """Return an event's numeric terms, keyed by sanitised name."""
     found = {}
-    for name, said in terms.items() if isinstance(terms, dict) else ():
-        value = said if type(said) is float else number(said)
+    for name, raw in terms.items() if isinstance(terms, dict) else ():
+        value = raw if type(raw) is float else number(raw)
         if value is not None:
             found[sanitise(name, 60)] = value
     return found
@@ -474,26 +476,28 @@ _TAKE: dict[str, Callable[[RunStats, Event], None]] = {
     "checkpoint/written": RunStats._checkpoint,
 }
 
-_QUIET = {"frame/lost", "frame/dropped"}  # only counted: too frequent to list
-_LOUD = {
+_ONLY_COUNTED = {"frame/lost", "frame/dropped"}  # too frequent to list
+_NOTABLE = {
     "run/state", "run/end", "stream/state", "reduce/skipped", "fault/inject", "fault/missed",
     "checkpoint/written", "checkpoint/refused", "learner/doubted", "learner/late",
     "learner/rewound", "reducer/excluded", "vote/excluded", "cluster/small", "learner/diverged",
     "reduce/group", "ensemble/queued", "learner/faulty", "learner/excluded", "learner/aside",
 }  # fmt: skip
-_LOUD_VERBS = {"lost", "join", "start", "restart", "resume", "end", "torn", "broken"}
+_NOTABLE_VERBS = {"lost", "join", "start", "restart", "resume", "end", "torn", "broken"}
 
 
 @lru_cache(maxsize=1024)
 def _notable(name: str) -> bool:
-    return name not in _QUIET and (name in _LOUD or name.rpartition("/")[2] in _LOUD_VERBS)
+    return name not in _ONLY_COUNTED and (
+        name in _NOTABLE or name.rpartition("/")[2] in _NOTABLE_VERBS
+    )
 
 
 def _note(event: Event, first_t: float) -> str:
     """Format an event's time, name, actor and reason as one line."""
     clock = _clock(event["t"], with_day=event["t"] - first_t > DAY_S)
-    said = [event[field] for field in NOTED if event.get(field) not in (None, "")]
-    words = [clock, sanitise(event["event"], 60), *(sanitise(word, 80) for word in said)]
+    details = [event[field] for field in NOTED if event.get(field) not in (None, "")]
+    words = [clock, sanitise(event["event"], 60), *(sanitise(word, 80) for word in details)]
     step, why = step_of(event), _reason(event)
     if event["event"] == "reduce/group" and isinstance(devices := event.get("devices"), list):
         why = sanitise(describe_hardware(str(event.get("scheme")), [*map(str, devices)]), 300)

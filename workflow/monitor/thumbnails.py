@@ -69,9 +69,9 @@ def decode_thumbnail(event: Mapping[str, Any]) -> Array | None:
         return None
 
 
-def parse_axis(said: object) -> Axis:
+def parse_axis(field: object) -> Axis:
     """Return an axis's label and limits, with defaults for malformed values."""
-    label, low, high = said if isinstance(said, list) and len(said) == 3 else ("", 0.0, 1.0)
+    label, low, high = field if isinstance(field, list) and len(field) == 3 else ("", 0.0, 1.0)
     first, last = number(low) or 0.0, number(high) or 0.0
     return sanitise(label, 40), first, last if last > first else first + 1.0
 

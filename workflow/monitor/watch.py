@@ -73,12 +73,12 @@ def _lines(
     if follow and not view.state(time.time()).over:  # otherwise printed with the final state
         for note in view.tally.notes:
             _print_line(console, note)
-    shown, said_at = "", time.monotonic()
+    shown, printed_at = "", time.monotonic()
     while follow and not view.state(time.time()).over:
         line = view.one_line()
-        if line != shown and (not shown or time.monotonic() - said_at >= line_s):
+        if line != shown and (not shown or time.monotonic() - printed_at >= line_s):
             _print_line(console, line)
-            shown, said_at = line, time.monotonic()
+            shown, printed_at = line, time.monotonic()
         time.sleep(refresh_s)
         for note in follower.read():
             _print_line(console, note)

@@ -31,7 +31,7 @@ RATE_OVER = 10  # events that a rate is averaged over
 LOSSES = ("learning/", "forgetting/", "rollout/")
 LEARNING_RATE = "learning/learning rate"
 
-Told = dict[str, Any]
+JsonObject = dict[str, Any]  # as it is sent to the browser
 UNITS_OF_X = {
     "time": "unix time [s]", "step": "training step", "iteration": "iteration",
     "age": "age [iterations]", "cell": "cell", "horizon": "horizon [model steps]",
@@ -86,7 +86,7 @@ class Chart:
             x = series.newest  # drawing needs non-decreasing x
         series.add(x, y)
 
-    def drawn(self, low: float, high: float, *, width: int, mean: int) -> Told:
+    def drawn(self, low: float, high: float, *, width: int, mean: int) -> JsonObject:
         """Return the data that the browser draws for x from `low` to `high`."""
         curves = []
         for name, series in self.curves.items():
@@ -119,7 +119,7 @@ class Chart:
         return to_csv(self.about, self.drawn(low, high, width=ALL, mean=1))
 
 
-def spans_decades(chart: str, curves: Sequence[Told]) -> bool:
+def spans_decades(chart: str, curves: Sequence[JsonObject]) -> bool:
     """Return whether a chart shows losses that are all positive and span more than a decade."""
     if not chart.startswith(LOSSES) or chart == LEARNING_RATE:
         return False
@@ -127,12 +127,12 @@ def spans_decades(chart: str, curves: Sequence[Told]) -> bool:
     return bool(values) and 0 < 10 * min(values) < max(values)
 
 
-def to_csv(about: ChartInfo, told: Told) -> str:
+def to_csv(about: ChartInfo, data: JsonObject) -> str:
     """Format chart data as CSV, with one row per curve point or image pixel."""
     text = io.StringIO()
     lines = csv.writer(text)
-    if "picture" in told:
-        picture = told["picture"]
+    if "picture" in data:
+        picture = data["picture"]
         (across, left, right), (up, bottom, top) = picture["x"], picture["y"]
         lines.writerow(map(format_cell, [about.x, across, up, _heading(about, picture["unit"])]))
         values = decode_thumbnail(picture)
@@ -144,7 +144,7 @@ def to_csv(about: ChartInfo, told: Told) -> str:
             lines.writerow([picture["at"], f"{x:.6g}", f"{y:.6g}", f"{value:.6g}"])
         return text.getvalue()
     lines.writerow(["curve", UNITS_OF_X[about.x], format_cell(_heading(about, about.unit))])
-    for curve in told["curves"]:
+    for curve in data["curves"]:
         points = zip(curve["x"], curve["y"], strict=True)
         lines.writerows([format_cell(curve["name"]), x, y] for x, y in points if y is not None)
     return text.getvalue()
@@ -178,7 +178,7 @@ class TimelineChart(Chart):
         for who in self._spans:
             self.go(who, t)
 
-    def drawn(self, low: float, high: float, *, width: int, mean: int) -> Told:
+    def drawn(self, low: float, high: float, *, width: int, mean: int) -> JsonObject:
         curves = []
         for lane, (who, spans) in enumerate(sorted(self._spans.items(), reverse=True)):
             x: list[float | None] = []
@@ -203,17 +203,17 @@ class EventChart(Chart):
     def interrupt(self, x: float) -> None:
         """Do nothing, since marks are not connected by lines."""
 
-    def drawn(self, low: float, high: float, *, width: int, mean: int) -> Told:
-        told = super().drawn(low, high, width=width, mean=1)
-        for lane, curve in enumerate(told["curves"]):
+    def drawn(self, low: float, high: float, *, width: int, mean: int) -> JsonObject:
+        data = super().drawn(low, high, width=width, mean=1)
+        for lane, curve in enumerate(data["curves"]):
             curve["y"] = [lane] * len(curve["x"])
-        return {**told, "lanes": list(self.curves), "marks": True}
+        return {**data, "lanes": list(self.curves), "marks": True}
 
 
 class HistogramChart(Chart):
     """Current histograms, stored in `lines` with one bar per x."""
 
-    def drawn(self, low: float, high: float, *, width: int, mean: int) -> Told:
+    def drawn(self, low: float, high: float, *, width: int, mean: int) -> JsonObject:
         return {**super().drawn(low, high, width=width, mean=1), "bars": True}
 
 
@@ -222,10 +222,10 @@ class ProfileChart(Chart):
 
     caption = ""
 
-    def drawn(self, low: float, high: float, *, width: int, mean: int) -> Told:
-        told = super().drawn(low, high, width=width, mean=1)
-        curves = [{**curve, "line": False} for curve in told["curves"]]
-        return {**told, "curves": curves, "caption": self.caption}
+    def drawn(self, low: float, high: float, *, width: int, mean: int) -> JsonObject:
+        data = super().drawn(low, high, width=width, mean=1)
+        curves = [{**curve, "line": False} for curve in data["curves"]]
+        return {**data, "curves": curves, "caption": self.caption}
 
 
 class ImageChart(Chart):
@@ -233,9 +233,9 @@ class ImageChart(Chart):
 
     def __init__(self, about: ChartInfo) -> None:
         super().__init__(about)
-        self._kept: deque[Told] = deque()
+        self._kept: deque[JsonObject] = deque()
 
-    def put(self, x: float, picture: Told) -> None:
+    def put(self, x: float, picture: JsonObject) -> None:
         """Store an image. When full, evict the one whose neighbours are closest together."""
         if self._kept and x < self._kept[-1]["at"]:
             self._kept.clear()  # a new process started over
@@ -245,10 +245,10 @@ class ImageChart(Chart):
             apart = [after - before for before, after in zip(at, at[2:], strict=False)]
             del self._kept[1 + apart.index(min(apart))]
 
-    def drawn(self, low: float, high: float, *, width: int, mean: int) -> Told:
+    def drawn(self, low: float, high: float, *, width: int, mean: int) -> JsonObject:
         shown = [kept for kept in self._kept if kept["at"] <= high] or [*self._kept][:1]
-        told = {**vars(self.about), "curves": [], "left_out": 0}
-        return {**told, "picture": shown[-1]} if shown else told
+        data = {**vars(self.about), "curves": [], "left_out": 0}
+        return {**data, "picture": shown[-1]} if shown else data
 
 
 class Slope:
@@ -283,7 +283,7 @@ class StepMeans:
         return step_loss(reports.values())
 
 
-def parse_image(event: Any) -> Told | None:
+def parse_image(event: Any) -> JsonObject | None:
     """Return a thumbnail in the form that `ImageChart` stores, or None if it is malformed."""
     pixels = decode_thumbnail(event)
     if pixels is None:

@@ -14,13 +14,13 @@ from contextlib import suppress
 from pathlib import Path
 
 from workflow.monitor.csv_files import format_cell
-from workflow.page.charts import Told, spans_decades
+from workflow.page.charts import JsonObject, spans_decades
 from workflow.page.reader import PageReader, Query
 from workflow.page.run_table import RunTable
 
 OVERLAID = ("learning/", "rollout/")  # charts that are compared
 SELECTED = 5  # runs that are overlaid at first
-ANSWER_S = 0.5  # after this long, the remaining rows are left to the next request
+TABLE_TIMEOUT_S = 0.5  # after this long, the remaining rows are left to the next request
 
 
 class RunComparison:
@@ -49,16 +49,16 @@ class RunComparison:
         """Finish reading the first run; see `PageReader.finish`."""
         self._readers[0].finish()
 
-    def news(self, query: Query) -> Told:
+    def news(self, query: Query) -> JsonObject:
         """Return the news of one run, by default the first."""
-        return self._one(query).news(query)
+        return self._named_reader(query).news(query)
 
-    def runs(self, query: Query) -> Told:
+    def runs(self, query: Query) -> JsonObject:
         """Return the table, empty for a single run, and a version of each overlaid chart."""
         if len(self._folders) == 1:
             return {"keys": [], "rows": []}
         with self._table_lock:
-            table = self._table.read(within_s=ANSWER_S)
+            table = self._table.read(within_s=TABLE_TIMEOUT_S)
         selected = self._selected(query)
         reading = any(row["state"] == "reading" for row in table["rows"])
         charts = {"learning/total": 0}
@@ -70,10 +70,10 @@ class RunComparison:
                     charts[name] = charts.get(name, 0) + version
         return {**table, "selected": selected, "charts": charts, "reading": reading}
 
-    def chart(self, query: Query) -> Told:
+    def chart(self, query: Query) -> JsonObject:
         """Return a chart's curves. Raise KeyError for an unknown name."""
         if not self._overlays(query):
-            return self._one(query).chart(query)
+            return self._named_reader(query).chart(query)
         charts = {}
         for run in self._selected(query):
             with suppress(KeyError):  # its loss has no such term
@@ -100,7 +100,7 @@ class RunComparison:
     def table(self, query: Query) -> str:
         """Return a chart as CSV. Raise KeyError for an unknown name."""
         if not self._overlays(query):
-            return self._one(query).table(query)
+            return self._named_reader(query).table(query)
         text = io.StringIO(newline="")
         for run in self._selected(query):
             with suppress(KeyError):  # its loss has no such term
@@ -114,7 +114,7 @@ class RunComparison:
     def _overlays(self, query: Query) -> bool:
         return len(self._folders) > 1 and "run" not in query and query["name"].startswith(OVERLAID)
 
-    def _one(self, query: Query) -> PageReader:
+    def _named_reader(self, query: Query) -> PageReader:
         return self._reader(self._index(query.get("run", "0")))
 
     def _selected(self, query: Query) -> list[int]:
@@ -136,7 +136,7 @@ class RunComparison:
             return self._readers[run]
 
 
-def _main_curve(chart: Told) -> str:
+def _main_curve(chart: JsonObject) -> str:
     """Return the name of the curve that stands out among those of one run."""
     names: list[str] = [curve["name"] for curve in chart["curves"]]
     return "held out" if "held out" in names else names[0]

@@ -17,7 +17,7 @@ const LOGARITHMIC = /^(learning|forgetting|rollout)\/|^reducer\/norms$/;
 const drawn = new Map(); // name of a chart -> what is on the screen
 const ranges = { time: null, step: null, iteration: null }; // zoom ranges; null shows the whole run
 const only = new URLSearchParams(location.search).get("run"); // one of several runs
-let comparing = only === null ? null : false; // null until the server has told
+let comparing = only === null ? null : false; // null until the server has replied
 let inapplicable = []; // sections
 let life = 0;
 let since = 0; // number of events received
@@ -62,9 +62,9 @@ function whose() {
 }
 
 async function ask(path, values) {
-  const answer = await fetch(`${path}?${new URLSearchParams({ ...values, ...whose() })}`, { signal: AbortSignal.timeout(PATIENCE) });
-  if (!answer.ok) throw new Error(`${path}: ${answer.status}`);
-  return answer.json();
+  const response = await fetch(`${path}?${new URLSearchParams({ ...values, ...whose() })}`, { signal: AbortSignal.timeout(PATIENCE) });
+  if (!response.ok) throw new Error(`${path}: ${response.status}`);
+  return response.json();
 }
 
 // ---------------------------------------------------------------- polling
@@ -132,7 +132,7 @@ function show(news) {
   byId("folder").textContent = `Run folder: ${news.folder}`;
   if (news.times[0] !== null) times = [news.times[0], Math.max(news.times[1], news.times[0] + 1)];
   for (const list of document.querySelectorAll("section > dl")) {
-    say(list, news.words[list.parentNode.id] ?? []);
+    showStatus(list, news.words[list.parentNode.id] ?? []);
   }
   for (const term of document.querySelectorAll("dt")) term.nextElementSibling.classList.toggle("alert", news.alerts.includes(term.textContent));
   if (news.config && byId("config").textContent !== news.config) {
@@ -156,7 +156,7 @@ function show(news) {
 }
 
 // Reuse unchanged nodes to preserve the selection, focus and screen reader position.
-function say(list, words) {
+function showStatus(list, words) {
   const terms = [...list.querySelectorAll("dt")];
   if (terms.map((term) => term.textContent).join() !== words.map(([label]) => label).join()) {
     return list.replaceChildren(...words.flatMap(([label, text, meaning]) => {
@@ -167,8 +167,8 @@ function say(list, words) {
     }));
   }
   return words.forEach(([, text], i) => {
-    const said = terms[i].nextElementSibling;
-    if (said.textContent !== text) said.textContent = text;
+    const definition = terms[i].nextElementSibling;
+    if (definition.textContent !== text) definition.textContent = text;
   });
 }
 
@@ -206,9 +206,9 @@ function showDiagnosis(diagnosis, over) {
 }
 
 function showLedger(ledger, over) {
-  const told = JSON.stringify([ledger, over]);
-  if (byId("ledger").dataset.told === told) return;
-  byId("ledger").dataset.told = told;
+  const shown = JSON.stringify([ledger, over]);
+  if (byId("ledger").dataset.shown === shown) return;
+  byId("ledger").dataset.shown = shown;
   const end = { true: "closed: every box is accounted for", false: "NOT closed: some boxes are not accounted for" };
   const title = make("h3", `Ledger: ${ledger.made} boxes produced; ${end[ledger.closed] ?? (over ? "left open when the run was lost" : "open until the run ends")}`);
   title.title = "The outcome of every box of every iteration. A box is the subdomain of one simulation rank.";
@@ -217,9 +217,9 @@ function showLedger(ledger, over) {
 
 function fill(panel, caption, heads, rows, nothing) {
   const place = document.querySelector(`#${panel} > .table`);
-  const told = JSON.stringify(rows);
-  if (place.dataset.told === told) return;
-  place.dataset.told = told;
+  const shown = JSON.stringify(rows);
+  if (place.dataset.shown === shown) return;
+  place.dataset.shown = shown;
   if (!rows.length) return place.replaceChildren(...(nothing ? [make("p", nothing, "note")] : []));
   const table = make("table", "", "data");
   table.append(make("caption", caption));
@@ -286,58 +286,58 @@ async function update(name, changed) {
   chart.asked = asked;
 }
 
-function draw(chart, told, width) {
-  const points = told.curves.reduce((sum, curve) => sum + curve.x.length, 0);
-  const odd = told.curves.reduce((sum, curve) => sum + curve.not_finite, 0);
-  const positive = told.curves.reduce((sum, { y }) => sum + y.filter((v) => v > 0).length, 0);
+function draw(chart, payload, width) {
+  const points = payload.curves.reduce((sum, curve) => sum + curve.x.length, 0);
+  const odd = payload.curves.reduce((sum, curve) => sum + curve.not_finite, 0);
+  const positive = payload.curves.reduce((sum, { y }) => sum + y.filter((v) => v > 0).length, 0);
   const scale = byId("scale").value;
-  const log = positive > 0 && Boolean(told.log || (scale === "auto" ? told.decades : scale === "log" && LOGARITHMIC.test(chart.name)));
+  const log = positive > 0 && Boolean(payload.log || (scale === "auto" ? payload.decades : scale === "log" && LOGARITHMIC.test(chart.name)));
   const below = log ? points - positive : 0;
-  chart.x = told.x;
-  if (odd) told.nothing = "No value so far was a finite number.";
-  Object.assign(chart, { best: told.best, bars: told.bars, lanes: told.lanes, latest: told.curves.map((curve) => curve.latest) });
-  chart.figure.hidden = !(points || odd || told.picture || chart.name === LOSS);
-  chart.figure.classList.toggle("image", Boolean(told.picture));
-  chart.omitted = chart.figure.hidden && told.omitted ? `“${told.title}” is not shown: ${told.nothing}` : "";
-  chart.figure.dataset.points = told.picture ? told.picture.pixels[0] * told.picture.pixels[1] : points;
+  chart.x = payload.x;
+  if (odd) payload.nothing = "No value so far was a finite number.";
+  Object.assign(chart, { best: payload.best, bars: payload.bars, lanes: payload.lanes, latest: payload.curves.map((curve) => curve.latest) });
+  chart.figure.hidden = !(points || odd || payload.picture || chart.name === LOSS);
+  chart.figure.classList.toggle("image", Boolean(payload.picture));
+  chart.omitted = chart.figure.hidden && payload.omitted ? `“${payload.title}” is not shown: ${payload.nothing}` : "";
+  chart.figure.dataset.points = payload.picture ? payload.picture.pixels[0] * payload.picture.pixels[1] : points;
   chart.figure.dataset.scale = log ? "log" : "linear";
-  chart.title.textContent = told.title;
-  chart.meaning.textContent = told.meaning;
-  chart.note.textContent = [told.caption, told.unit && `[${told.unit}]`, odd && `${odd} values were not finite`,
-    told.left_out && `${told.left_out} more are not drawn`, below && `${below} points at or below 0 are hidden on the log scale`].filter(Boolean).join(", ");
-  chart.figure.setAttribute("aria-label", inWords(told));
-  if (told.picture) {
-    const { at, what } = told.picture;
-    chart.note.textContent = [what, `${NAMES[told.x]}${at}`].filter(Boolean).join(", ");
-    return chart.plot.replaceChildren(paint(told, width));
+  chart.title.textContent = payload.title;
+  chart.meaning.textContent = payload.meaning;
+  chart.note.textContent = [payload.caption, payload.unit && `[${payload.unit}]`, odd && `${odd} values were not finite`,
+    payload.left_out && `${payload.left_out} more are not drawn`, below && `${below} points at or below 0 are hidden on the log scale`].filter(Boolean).join(", ");
+  chart.figure.setAttribute("aria-label", inWords(payload));
+  if (payload.picture) {
+    const { at, what } = payload.picture;
+    chart.note.textContent = [what, `${NAMES[payload.x]}${at}`].filter(Boolean).join(", ");
+    return chart.plot.replaceChildren(paint(payload, width));
   }
   if (!points) {
     chart.uplot?.destroy();
     chart.uplot = null;
-    chart.plot.replaceChildren(make("p", told.nothing, "nothing"));
+    chart.plot.replaceChildren(make("p", payload.nothing, "nothing"));
     return;
   }
-  const data = uPlot.join(told.curves.map(({ x, y }) => [x, log ? y.map((v) => (v > 0 ? v : undefined)) : y]));
-  const shape = JSON.stringify([told.curves.map((curve) => [curve.name, told.bars ? curve.x.length : curve.x.length === 1]), log, width, slots, colour("--ink")]);
+  const data = uPlot.join(payload.curves.map(({ x, y }) => [x, log ? y.map((v) => (v > 0 ? v : undefined)) : y]));
+  const shape = JSON.stringify([payload.curves.map((curve) => [curve.name, payload.bars ? curve.x.length : curve.x.length === 1]), log, width, slots, colour("--ink")]);
   if (chart.uplot && chart.shape === shape) {
     chart.uplot.setData(data);
   } else {
     chart.uplot?.destroy();
     chart.plot.replaceChildren();
-    chart.uplot = new uPlot(options(chart, told, width, log), data, chart.plot);
+    chart.uplot = new uPlot(options(chart, payload, width, log), data, chart.plot);
     chart.shape = shape;
   }
   chart.uplot.setLegend({ idx: chart.uplot.cursor.idx });
 }
 
-function inWords(told) {
-  if (told.picture) {
-    const { what, unit, low, high, at } = told.picture;
-    return `${told.title}${what && `, ${what}`}, ${NAMES[told.x]}${at}, from ${short(low)} to ${short(high)} ${unit}`;
+function inWords(payload) {
+  if (payload.picture) {
+    const { what, unit, low, high, at } = payload.picture;
+    return `${payload.title}${what && `, ${what}`}, ${NAMES[payload.x]}${at}, from ${short(low)} to ${short(high)} ${unit}`;
   }
-  const curves = told.lanes ? told.lanes : told.curves.filter((curve) => curve.y.length).map((curve) =>
+  const curves = payload.lanes ? payload.lanes : payload.curves.filter((curve) => curve.y.length).map((curve) =>
     `${curve.name} from ${short(curve.y[0])} to ${short(curve.y.at(-1))}`);
-  return `${told.title}${told.unit && `, ${told.unit}`}: ${curves.join("; ") || told.nothing}`;
+  return `${payload.title}${payload.unit && `, ${payload.unit}`}: ${curves.join("; ") || payload.nothing}`;
 }
 
 // Return the tick spacing in pixels. Times with a date need more space.
@@ -362,44 +362,44 @@ function logTicks(plot, _, low, high) {
   return ticks.filter((tick) => tick <= high);
 }
 
-function options(chart, told, width, log) {
-  const { lanes, marks } = told;
+function options(chart, payload, width, log) {
+  const { lanes, marks } = payload;
   const axis = { stroke: colour("--soft"), grid: { stroke: colour("--line"), width: 1 }, ticks: { stroke: colour("--line"), width: 1 } };
   const upright = lanes
     ? { size: 90, splits: () => lanes.map((_, i) => i), values: () => lanes.map((lane) => lane.length > 12 ? `${lane.slice(0, 11)}…` : lane) }
-    : { size: 58, values: (_, splits) => splits.map((at) => told.counts && !Number.isInteger(at) ? "" : short(at)) };
+    : { size: 58, values: (_, splits) => splits.map((at) => payload.counts && !Number.isInteger(at) ? "" : short(at)) };
   // uPlot hides an axis unless one of `incrs` fits, and its own end at 1e32.
   if (log) Object.assign(upright, { splits: logTicks, filter: (_, ticks) => ticks, incrs: (_, __, ___, high) => [Math.max(5, high)] });
-  const series = told.curves.map((curve, place) => {
+  const series = payload.curves.map((curve, place) => {
     const i = "run" in curve ? Math.max(0, slots.indexOf(curve.run))
       : Number(/^[a-z]+-(\d+)$/.exec(curve.name)?.[1] ?? place); // learner-3 is the same colour everywhere
     const stroke = colour(`--c${i % 8}`) + (curve.minor ? FAINT : "");
-    const value = (plot, v) => (told.counts ? exact : short)(plot.cursor.left >= 0 ? v : chart.latest[place]);
+    const value = (plot, v) => (payload.counts ? exact : short)(plot.cursor.left >= 0 ? v : chart.latest[place]);
     const line = { label: curve.name, stroke, width: lanes ? 8 : 1.5, dash: i < 8 ? undefined : [6, 3], value };
     if ("run" in curve) line.width = curve.minor ? 1 : 2.5;
-    if (told.counts) line.paths = uPlot.paths.stepped({ align: 1 });
-    if (curve.line && !told.bars) Object.assign(line, { stroke: colour("--ink"), width: 2, dash: [3, 4] });
+    if (payload.counts) line.paths = uPlot.paths.stepped({ align: 1 });
+    if (curve.line && !payload.bars) Object.assign(line, { stroke: colour("--ink"), width: 2, dash: [3, 4] });
     if (marks) Object.assign(line, { paths: () => null, points: { show: true, space: 0, size: 8, fill: stroke } });
-    else if (told.bars) Object.assign(line, { paths: uPlot.paths.bars(beside(place, told.curves.length)), fill: stroke, points: { show: false } });
+    else if (payload.bars) Object.assign(line, { paths: uPlot.paths.bars(beside(place, payload.curves.length)), fill: stroke, points: { show: false } });
     else line.points = lanes ? { show: false } : { fill: colour("--panel"), show: curve.x.length === 1 || undefined };
     return line;
   });
   return {
     width,
     height: lanes ? 50 + LANE * Math.max(2, lanes.length) : chart.name === LOSS ? LOSS_HEIGHT : HEIGHT,
-    padding: [null, ["iteration", "horizon"].includes(told.x) ? 44 : 26, null, null], // for half of the last label
+    padding: [null, ["iteration", "horizon"].includes(payload.x) ? 44 : 26, null, null], // for half of the last label
     legend: { show: !lanes },
-    cursor: { sync: { key: told.x }, points: { width: 2, size: 8 }, hover: { prox: 10 }, drag: { x: true, y: false, setScale: false } },
+    cursor: { sync: { key: payload.x }, points: { width: 2, size: 8 }, hover: { prox: 10 }, drag: { x: true, y: false, setScale: false } },
     scales: {
-      x: { time: told.x === "time", range: (_, low, high) => told.bars ? beyond(told, low, high) : span(told.x, low, high) },
-      y: lanes ? { range: [-0.6, lanes.length - 0.4] } : told.bars || told.counts ? { range: (_, low, high) => [0, 1.05 * high || 1] } : log ? { distr: 3, range: decades } : {},
+      x: { time: payload.x === "time", range: (_, low, high) => payload.bars ? beyond(payload, low, high) : span(payload.x, low, high) },
+      y: lanes ? { range: [-0.6, lanes.length - 0.4] } : payload.bars || payload.counts ? { range: (_, low, high) => [0, 1.05 * high || 1] } : log ? { distr: 3, range: decades } : {},
     },
-    axes: [{ ...axis, size: 32, space: apart(told.x), values: (_, splits, __, ___, step) => splits.map((at) => told.x === "time"
-      ? clock(at, step < 60) : Number.isInteger(at) ? `${NAMES[told.x]}${at}` : "") }, { ...axis, ...upright }],
-    series: [{ label: told.x, value: (_, at) => at == null ? (chart.latest.some((v) => v != null) ? "latest" : "") : told.x === "time" ? clock(at) : exact(at) }, ...series],
+    axes: [{ ...axis, size: 32, space: apart(payload.x), values: (_, splits, __, ___, step) => splits.map((at) => payload.x === "time"
+      ? clock(at, step < 60) : Number.isInteger(at) ? `${NAMES[payload.x]}${at}` : "") }, { ...axis, ...upright }],
+    series: [{ label: payload.x, value: (_, at) => at == null ? (chart.latest.some((v) => v != null) ? "latest" : "") : payload.x === "time" ? clock(at) : exact(at) }, ...series],
     hooks: { draw: [(plot) => markBest(plot, chart.best)], setSelect: [(plot) => {
       const { left, width: wide } = plot.select;
-      if (wide > 3) zoom(told.x, [plot.posToVal(left, "x"), plot.posToVal(left + wide, "x")]);
+      if (wide > 3) zoom(payload.x, [plot.posToVal(left, "x"), plot.posToVal(left + wide, "x")]);
       if (wide) plot.setSelect({ left: 0, top: 0, width: 0, height: 0 }, false);
     }] },
   };
@@ -426,8 +426,8 @@ function beside(place, kinds) {
 }
 
 // Pad the range by half a bar on each side.
-function beyond(told, low, high) {
-  const room = (high - low || 1) / (2 * Math.max(1, ...told.curves.map((curve) => curve.x.length)));
+function beyond(payload, low, high) {
+  const room = (high - low || 1) / (2 * Math.max(1, ...payload.curves.map((curve) => curve.x.length)));
   return [low - room, high + room];
 }
 

@@ -42,8 +42,8 @@ function bitmap(picture, table) {
   return canvas;
 }
 
-function paint(told, width) {
-  const { picture } = told;
+function paint(payload, width) {
+  const { picture } = payload;
   const ratio = devicePixelRatio || 1;
   const canvas = Object.assign(document.createElement("canvas"), { width: width * ratio, height: TALL * ratio });
   canvas.style.width = `${width}px`;

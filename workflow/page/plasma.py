@@ -124,8 +124,8 @@ class ReplayAges:
         return shares
 
 
-def _pair(said: object) -> list[float]:
+def _pair(field: object) -> list[float]:
     """Parse a list of two numbers; return [] for anything else."""
-    found = [number(value) for value in said] if isinstance(said, list) else []
+    found = [number(value) for value in field] if isinstance(field, list) else []
     known = [value for value in found if value is not None]
     return known if len(known) == len(found) == 2 else []

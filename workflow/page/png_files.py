@@ -10,7 +10,7 @@ from typing import Any
 
 from workflow.errors import ConfigError
 from workflow.monitor.thumbnails import decode_thumbnail
-from workflow.page.charts import UNITS_OF_X, WIDEST, Chart, Told
+from workflow.page.charts import UNITS_OF_X, WIDEST, Chart, JsonObject
 from workflow.page.reader import read_page
 from workflow.utils.install import install_command
 
@@ -24,62 +24,62 @@ def write_png(folder: Path, out: Path) -> list[Path]:
     page = read_page(folder)
     out.mkdir(parents=True, exist_ok=True)
     return [
-        _write(told, out / f"{name.replace('/', '-').replace(' ', '_')}.png")
+        _write(data, out / f"{name.replace('/', '-').replace(' ', '_')}.png")
         for name, chart in page.charts.items()
-        if (told := _drawn(chart))["curves"] or "picture" in told
+        if (data := _drawn(chart))["curves"] or "picture" in data
     ]
 
 
-def _drawn(chart: Chart) -> Told:
+def _drawn(chart: Chart) -> JsonObject:
     return chart.drawn(-math.inf, math.inf, width=WIDEST, mean=1)
 
 
-def _write(told: Told, path: Path) -> Path:
+def _write(data: JsonObject, path: Path) -> Path:
     from matplotlib.backends.backend_agg import FigureCanvasAgg
     from matplotlib.figure import Figure
 
     figure = Figure(figsize=(6.4, 4.0), layout="constrained")
     axes = figure.add_subplot()
-    if "picture" in told:
-        _picture(figure, axes, told["picture"])
+    if "picture" in data:
+        _picture(figure, axes, data["picture"])
     else:
-        _curves(axes, told)
-    axes.set_title(told["title"], parse_math=False)
+        _curves(axes, data)
+    axes.set_title(data["title"], parse_math=False)
     figure.set_canvas(FigureCanvasAgg(figure))
     figure.savefig(path, dpi=150)
     return path
 
 
-def _curves(axes: Any, told: Told) -> None:
+def _curves(axes: Any, data: JsonObject) -> None:
     wide = 0.0
-    for i, curve in enumerate(told["curves"]):
+    for i, curve in enumerate(data["curves"]):
         x: list[Any] = curve["x"]
         y = [math.nan if value is None else value for value in curve["y"]]
-        if told["x"] == "time":
+        if data["x"] == "time":
             x = [datetime.fromtimestamp(t) for t in x]
         style = {"color": COLOURS[i % len(COLOURS)], "label": curve["name"].lstrip("_")}
-        if told.get("bars"):
+        if data.get("bars"):
             wide = wide or (0.8 * abs(x[1] - x[0]) if len(x) > 1 else 1.0)
             axes.bar(x, y, width=wide, **style)
-        elif told.get("marks"):
+        elif data.get("marks"):
             axes.plot(x, y, "o", **style)
         else:
             dashed = {"linestyle": "--", "color": "black"} if curve.get("line") else {}
-            style["drawstyle"] = "steps-post" if told["counts"] else "default"
-            axes.plot(x, y, **{"linewidth": 6 if told.get("lanes") else 1.3, **style, **dashed})
-    if told.get("lanes"):
-        axes.set_yticks(range(len(told["lanes"])), told["lanes"], parse_math=False)
+            style["drawstyle"] = "steps-post" if data["counts"] else "default"
+            axes.plot(x, y, **{"linewidth": 6 if data.get("lanes") else 1.3, **style, **dashed})
+    if data.get("lanes"):
+        axes.set_yticks(range(len(data["lanes"])), data["lanes"], parse_math=False)
     else:
-        axes.set_ylabel(told["unit"].removesuffix(", logarithmic"))
+        axes.set_ylabel(data["unit"].removesuffix(", logarithmic"))
         for text in axes.legend(fontsize=8, ncols=2).get_texts():
             text.set_parse_math(False)
-    if told["log"] or told.get("decades"):
+    if data["log"] or data.get("decades"):
         axes.set_yscale("log")
-    axes.set_xlabel("" if told["x"] == "time" else UNITS_OF_X[told["x"]])
+    axes.set_xlabel("" if data["x"] == "time" else UNITS_OF_X[data["x"]])
     axes.grid(alpha=0.3)
 
 
-def _picture(figure: Any, axes: Any, picture: Told) -> None:
+def _picture(figure: Any, axes: Any, picture: JsonObject) -> None:
     values = decode_thumbnail(picture)
     assert values is not None
     (across, left, right), (up, bottom, top) = picture["x"], picture["y"]

@@ -16,7 +16,7 @@ from workflow.monitor.overview_reader import CHARTS_EVERY_BYTES, OverviewReader,
 from workflow.monitor.snapshots import SectionFormat
 from workflow.monitor.terminal import LiveView
 from workflow.page import charts, plasma
-from workflow.page.charts import WIDEST, Told
+from workflow.page.charts import WIDEST, JsonObject
 from workflow.page.state import PageState
 from workflow.state import liveness
 from workflow.state.journal_reader import sample_events
@@ -105,7 +105,7 @@ class PageReader:
 
     # ------------------------------------------------------------ queries
 
-    def news(self, query: Query) -> Told:
+    def news(self, query: Query) -> JsonObject:
         """Return `PageState.news`, with `reading` set until the journal has been read once."""
         since = int(_number(query, "since", 0))
         with self._shown() as page:
@@ -124,7 +124,7 @@ class PageReader:
         with self._shown() as page:
             return {name: chart.changed for name, chart in page.charts.items()}, self._catching_up
 
-    def chart(self, query: Query) -> Told:
+    def chart(self, query: Query) -> JsonObject:
         """Return a chart's curves. Raise KeyError for an unknown name."""
         low = _number(query, "from", -math.inf)
         high = _number(query, "to", math.inf)
@@ -161,7 +161,7 @@ class PageReader:
             with self._lock:
                 yield _page_of(self._reader)
 
-    def _preview_news(self, preview: PageState) -> Told:
+    def _preview_news(self, preview: PageState) -> JsonObject:
         """Return the news of sampled events, omitting totals that need the full journal."""
         percent = min(99, 100 * self._reader.read_bytes() // max(1, self._journal_bytes()))
         news = preview.news(0, time.time())

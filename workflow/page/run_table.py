@@ -10,7 +10,7 @@ from pathlib import Path
 
 from workflow.errors import ConfigError
 from workflow.monitor.run_stats import one_line, sanitise
-from workflow.page.charts import Told
+from workflow.page.charts import JsonObject
 from workflow.page.config_keys import differing_keys, read_keys
 from workflow.page.run_folders import is_run, short_names
 from workflow.page.run_scores import RunScores, ScoreReader
@@ -76,7 +76,7 @@ class RunTable:
         self._readers = [RowReader(folder) for folder in folders]
         self._next = 0
 
-    def read(self, *, within_s: float = math.inf) -> Told:
+    def read(self, *, within_s: float = math.inf) -> JsonObject:
         """Update rows in turn for up to `within_s`, and return the "keys" and all "rows"."""
         until = time.monotonic() + within_s
         for _ in self._readers:
@@ -84,24 +84,24 @@ class RunTable:
             self._next = (self._next + 1) % len(self._readers)
             if time.monotonic() >= until:
                 break
-        keys = differing_keys([one.row.config for one in self._readers if one.row.config])
+        keys = differing_keys([reader.row.config for reader in self._readers if reader.row.config])
         rows = [
             {
                 "name": name,
-                "folder": sanitise(one.folder, 1000),
-                "state": one.row.state,
-                "why": one.row.why,
-                "problem": one.row.problem,
-                **vars(one.row.scores or RunScores()),
-                **({} if one.row.scores else {"steps": None}),
-                "values": [sanitise(one.row.config.get(key, "")) for key in keys],
+                "folder": sanitise(reader.folder, 1000),
+                "state": reader.row.state,
+                "why": reader.row.why,
+                "problem": reader.row.problem,
+                **vars(reader.row.scores or RunScores()),
+                **({} if reader.row.scores else {"steps": None}),
+                "values": [sanitise(reader.row.config.get(key, "")) for key in keys],
             }
-            for name, one in zip(self.names, self._readers, strict=True)
+            for name, reader in zip(self.names, self._readers, strict=True)
         ]
         return {"keys": [sanitise(key) for key in keys], "rows": rows}
 
 
-def table_lines(table: Told) -> Iterator[str]:
+def table_lines(table: JsonObject) -> Iterator[str]:
     """Format the result of `RunTable.read` as plain text."""
     lines = [list(HEADINGS)]
     for row in table["rows"]:

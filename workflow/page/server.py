@@ -109,7 +109,7 @@ class RequestHandler(BaseHTTPRequestHandler):
             return
         parts = urlsplit(path)
         try:
-            query = {key: said[-1] for key, said in parse_qs(parts.query).items()}
+            query = {key: values[-1] for key, values in parse_qs(parts.query).items()}
             if parts.path in self.server.files:
                 self._send(*self.server.files[parts.path])
             elif parts.path == "/news":
@@ -121,7 +121,7 @@ class RequestHandler(BaseHTTPRequestHandler):
             elif parts.path == "/csv":
                 self._send(self.server.reader.table(query).encode(), "text/csv; charset=utf-8")
             elif parts.path == "/metrics":
-                self._send(self.server.metrics.answer().encode(), CONTENT_TYPE)
+                self._send(self.server.metrics.render().encode(), CONTENT_TYPE)
             else:
                 raise KeyError(parts.path)
         except KeyError:

@@ -21,11 +21,11 @@ from workflow.page.charts import (
     EventChart,
     HistogramChart,
     ImageChart,
+    JsonObject,
     ProfileChart,
     Slope,
     StepMeans,
     TimelineChart,
-    Told,
     degrees,
     losses,
 )
@@ -79,7 +79,7 @@ class PageState:
         self.overview = RunOverview()
         self._view = LiveView(self.folder)
         self._view.tally = self.overview.tally
-        self._notes: deque[Told] = deque(maxlen=NOTES)
+        self._notes: deque[JsonObject] = deque(maxlen=NOTES)
         self._reasons: Counter[tuple[str, str, str]] = Counter()
         self._held_out = 0  # boxes
         self._unread: deque[int] = deque(maxlen=UNREAD)
@@ -137,7 +137,7 @@ class PageState:
             return "restarts"
         return event_lane(name)
 
-    def news(self, since: int, now: float) -> Told:
+    def news(self, since: int, now: float) -> JsonObject:
         """Return the run's status at Unix time `now` and the notes after event `since`."""
         state = self._view.state(now)
         tally = self.overview.tally
@@ -159,7 +159,7 @@ class PageState:
             "alerts": self._alerts(summary),
             "remaining": tally.remaining.words() if state.state == "running" else "",
             "hidden": ["reducer"] if self._most_learners == 1 and not tally.suspects else [],
-            "ledger": self._settled(summary) if summary else self._under_way(),
+            "ledger": self._final_ledger(summary) if summary else self._provisional_ledger(),
             "reasons": [[*reason, n] for reason, n in self._reasons.most_common()],
             "faults": [[*fault, n] for fault, n in self._faults.most_common()],
             "forgetting": self._forgetting(),
@@ -182,7 +182,7 @@ class PageState:
         }
         return [label for label, found in problems.items() if found]
 
-    def _under_way(self) -> Told:
+    def _provisional_ledger(self) -> JsonObject:
         """Return a provisional ledger of the boxes produced so far."""
         tally = self.overview.tally
         parts = {
@@ -196,7 +196,7 @@ class PageState:
         return {"made": made, "parts": list(parts.items()), "closed": None}
 
     @staticmethod
-    def _settled(summary: dict[str, Any]) -> Told:
+    def _final_ledger(summary: dict[str, Any]) -> JsonObject:
         """Return the final ledger from the summary."""
         ledger = summary.get("ledger")
         counts = {name: as_int(count) or 0 for name, count in numbers(ledger).items()}
@@ -204,7 +204,7 @@ class PageState:
         closed = summary.get("ledger_closed") is True
         return {"made": counts.get("produced", 0), "parts": parts, "closed": closed}
 
-    def _ensemble(self) -> Told | None:
+    def _ensemble(self) -> JsonObject | None:
         """Return the number of members in each state, and the latest ones that are not done."""
         progress = self.overview.tally.ensemble
         if not progress.total:
@@ -216,7 +216,7 @@ class PageState:
             "members": [[str(member), *row] for member, row in latest],
         }
 
-    def _diagnosis(self) -> Told | None:
+    def _diagnosis(self) -> JsonObject | None:
         """Return the run's own verdicts, newest first."""
         try:
             found = stored_diagnosis(self.folder)
@@ -263,11 +263,11 @@ class PageState:
         for chart in self.charts.values():
             chart.interrupt(t)
 
-    def _alive(self, event: Event, t: float) -> None:
+    def _extend_timeline(self, event: Event, t: float) -> None:
         if t > self._lanes.now:
             self._lanes.now, self._lanes.changed = t, self.events
 
-    def _produced(self, event: Event, t: float) -> None:
+    def _iteration_produced(self, event: Event, t: float) -> None:
         step = step_of(event)
         if step is not None and step > self._newest:
             self._unread.append(step)
@@ -286,7 +286,7 @@ class PageState:
         if epoch != self._epoch:  # a resumed run keeps its position in the same generation
             self._epoch, self._newest = epoch, -1
 
-    def _arrived(self, event: Event, t: float) -> None:
+    def _iteration_received(self, event: Event, t: float) -> None:
         step, boxes = step_of(event), number(event.get("value"))
         self._received += 1
         self._newest = self._newest if step is None else step
@@ -311,18 +311,18 @@ class PageState:
         count = number(event.get("value", 1))
         return (what, "others", "other reasons") if full else reason, int(_number_or_zero(count))
 
-    def _filled(self, event: Event, t: float) -> None:
+    def _replay_fill(self, event: Event, t: float) -> None:
         part = int(_number_or_zero(number(event.get("part"))))
         for curve, value in (("reservoir", event.get("value")), ("now-buffer", event.get("now"))):
             self._fill[curve][part] = _number_or_zero(number(value))
             self._add("replay/fill", curve, t, sum(self._fill[curve].values()))
 
-    def _came(self, event: Event, t: float) -> None:
+    def _sample_inserted(self, event: Event, t: float) -> None:
         step = step_of(event)
         if step is not None:
             self._ages.came(step)
 
-    def _aged(self, event: Event, t: float) -> None:
+    def _replay_ages(self, event: Event, t: float) -> None:
         self._changed(self._ages.take(self.charts, event, t))
 
     def _changed(self, charts: Iterable[str]) -> None:
@@ -421,14 +421,14 @@ class PageState:
         assert isinstance(lanes, TimelineChart)
         return lanes
 
-    def _comes(self, event: Event, t: float) -> None:
+    def _learner_joined(self, event: Event, t: float) -> None:
         self._most_learners = max(self._most_learners, len(self.overview.tally.learners))
         self._lanes.come(sanitise(event.get("learner") or "?", 40), t)
-        self._alive(event, t)
+        self._extend_timeline(event, t)
 
-    def _goes(self, event: Event, t: float) -> None:
+    def _learner_left(self, event: Event, t: float) -> None:
         self._lanes.go(sanitise(event.get("learner") or "?", 40), t)
-        self._alive(event, t)
+        self._extend_timeline(event, t)
 
     def _updated(self, event: Event, t: float) -> None:
         self._close_step()
@@ -437,22 +437,22 @@ class PageState:
             return
         self._add("learners/rate", "training steps", t, self._slope("steps", t, step))
         for curve in ("heard", "missing"):
-            said = event.get(curve)
-            self._add("reducer/heard", curve, step, len(said) if isinstance(said, list) else None)
+            names = event.get(curve)
+            self._add("reducer/heard", curve, step, len(names) if isinstance(names, list) else None)
         for who, norm in numbers(event.get("norms")).items():
             self._add("reducer/norms", who, step, norm)
         self._add("reducer/norms", "the update", step, number(event.get("norm")))
         for who, angle in degrees(numbers(event.get("cosines"))).items():
             self._add("reducer/angles", who, step, angle)
 
-    def _served(self, event: Event, t: float) -> None:
+    def _dataset_step(self, event: Event, t: float) -> None:
         if step_of(event) == 0:
             loss = self.charts["learning/total"]
             why = "This run feeds your own training loop, so Billow does not see the loss."
             loss.about, loss.changed = replace(loss.about, nothing=why), self.events
         self._updated(event, t)
 
-    def _voted(self, event: Event, t: float) -> None:
+    def _vote_fault(self, event: Event, t: float) -> None:
         """Count rejected votes by learner and reason."""
         self._add("events/times", "verdicts", t, 0.0)
         faults = event.get("faults")
@@ -475,27 +475,27 @@ def _of_plasma(
     take: Callable[[plasma.Charts, Event], Iterable[str]],
 ) -> Callable[[PageState, Event, float], None]:
     """Wrap a plasma chart update as an event handler."""
-    return lambda picture, event, t: picture._changed(take(picture.charts, event))
+    return lambda page, event, t: page._changed(take(page.charts, event))
 
 
 _TAKE: dict[str, Callable[[PageState, Event, float], None]] = {
     "run/start": PageState._run_start,
-    "run/heartbeat": PageState._alive,
-    "run/end": PageState._alive,
+    "run/heartbeat": PageState._extend_timeline,
+    "run/end": PageState._extend_timeline,
     "run/bottleneck": PageState._bottleneck,
     "producer/start": PageState._producer_starts,
-    "producer/iteration": PageState._produced,
-    "stream/iteration": PageState._arrived,
+    "producer/iteration": PageState._iteration_produced,
+    "stream/iteration": PageState._iteration_received,
     "stream/gap": PageState._not_used,
     "frame/dropped": PageState._not_used,
     "frame/lost": PageState._not_used,
-    "replay/fill": PageState._filled,
-    "replay/ages": PageState._aged,
+    "replay/fill": PageState._replay_fill,
+    "replay/ages": PageState._replay_ages,
     "physics/fields": _of_plasma(plasma.add_fields),
     "physics/picture": _of_plasma(plasma.add_image),
     "learner/picture": _of_plasma(plasma.add_image),
     "physics/missing": _of_plasma(plasma.note_missing),
-    "sample/insert": PageState._came,
+    "sample/insert": PageState._sample_inserted,
     "learner/loss": PageState._loss,
     "learner/heldout_loss": PageState._held_out_loss,
     "learner/lr": PageState._learning_rate,
@@ -505,11 +505,11 @@ _TAKE: dict[str, Callable[[PageState, Event, float], None]] = {
     "checkpoint/written": PageState._checkpoint,
     "ensemble/member": PageState._member,
     "memory/resident_bytes": PageState._memory,
-    "dataset/step": PageState._served,
+    "dataset/step": PageState._dataset_step,
     "forgetting/loss": PageState._windows,
-    "learner/join": PageState._comes,
-    "learner/leave": PageState._goes,
-    "learner/lost": PageState._goes,
+    "learner/join": PageState._learner_joined,
+    "learner/leave": PageState._learner_left,
+    "learner/lost": PageState._learner_left,
     "reduce/update": PageState._updated,
-    "vote/fault": PageState._voted,
+    "vote/fault": PageState._vote_fault,
 }

@@ -115,7 +115,7 @@ def _survey(source: Inventory) -> tuple[dict[str, int], dict[str, int], tuple[in
             if not channels:
                 channels, grid = _main_meshes(iteration)
             iteration.release()
-    outputs = {name: sum(name in offers for _, offers in offered) for name in channels}
+    outputs = {name: sum(name in records for _, records in offered) for name in channels}
     most = max(outputs.values(), default=0)
     static = {name: n for name, n in channels.items() if outputs[name] == 1 < most - 1}
     channels = {name: n for name, n in channels.items() if outputs[name] == most}
@@ -123,7 +123,7 @@ def _survey(source: Inventory) -> tuple[dict[str, int], dict[str, int], tuple[in
         channels,
         static,
         grid,
-        [number for number, offers in offered if channels.keys() <= offers],
+        [number for number, records in offered if channels.keys() <= records],
     )
 
 
@@ -137,7 +137,8 @@ def _main_meshes(iteration: Iteration) -> tuple[dict[str, int], tuple[int, ...]]
     corner, channels = make_tiles(domain, tiles)[:1], {}
     for name in sorted(component.split("/")[0] for component, _ in found):
         lattices = map(iteration.meshes.lattice, iteration.contents.records[name])
-        if not REFINED.search(name) and all(one and one.shape == grid for one in lattices):
+        on_grid = (lattice and lattice.shape == grid for lattice in lattices)
+        if not REFINED.search(name) and all(on_grid):
             (frame,) = iteration.read(corner, [name])
             if hasattr(frame, "arrays"):
                 channels[name] = len(stack(frame, [name]))

@@ -335,8 +335,8 @@ def _examine(wire: Connection, token: str) -> None:
     patience = timeout_after(HANDSHAKE_S, f"{wire.peer} did not authenticate in time")
     mine = secrets.token_bytes(_CHALLENGE)
     wire.send(MessageKind.HELLO, mine, idle=patience)
-    _, answer = wire.receive(MessageKind.ANSWER, limit=2 * _CHALLENGE, idle=patience)
-    theirs, proof = bytes(answer[:_CHALLENGE]), bytes(answer[_CHALLENGE:])
+    _, response = wire.receive(MessageKind.ANSWER, limit=2 * _CHALLENGE, idle=patience)
+    theirs, proof = bytes(response[:_CHALLENGE]), bytes(response[_CHALLENGE:])
     if not hmac.compare_digest(proof, _proof(token, b"caller", mine, theirs)):
         refuse(wire, "the token is wrong. Use the one that the producer printed.")
         raise ConfigError(f"{wire.peer} was refused: its token is wrong")

@@ -19,7 +19,7 @@ from workflow.diagnosis.window import EDGE, NODE, Window
 
 @pytest.mark.slow
 def test_agents_compute_the_features_and_return_logits(monkeypatch):
-    rng, nodes = np.random.default_rng(0), shards.ROWS + 8
+    rng, nodes = np.random.default_rng(0), shards.NODES_PER_REQUEST + 8
     pairs = np.array([pair for i in range(1, nodes) for pair in ((i - 1, i), (i, i - 1))])
     window = Window(
         t=0,
@@ -49,7 +49,7 @@ def test_agents_compute_the_features_and_return_logits(monkeypatch):
         channel = Channel("127.0.0.1", collector.secret)
         remote = stack.enter_context(closing(shards.AgentRockNet(model, channel, lambda: servers)))
         with monkeypatch.context() as patient:
-            patient.setattr(shards, "ANSWER_S", 60.0)
+            patient.setattr(shards, "REPLY_TIMEOUT_S", 60.0)
             np.testing.assert_allclose(remote.states(window), expected, atol=1e-12)
         assert here == []
         agent.send_signal(signal.SIGSTOP)

@@ -104,7 +104,7 @@ def test_no_spreadsheet_runs_what_a_run_said(evil_run, tmp_path):
 
 
 def test_every_metric_is_documented_and_can_be_parsed(evil_run):
-    text = MetricsEndpoint(evil_run).answer()
+    text = MetricsEndpoint(evil_run).render()
     families = {family.name: family for family in text_string_to_metric_families(text)}
     names = {sample.name for family in families.values() for sample in family.samples}
     assert names <= set(METRICS)
@@ -131,7 +131,7 @@ def test_a_scrape_has_what_came_since_the_last(tmp_path):
         for steps in (1, 2, 3):
             journal.write("reduce/update", step=steps - 1)
             assert f'billow_training_steps_total{{run="{tmp_path.name}"}} {steps}.0\n' in (
-                endpoint.answer()
+                endpoint.render()
             )
 
 
@@ -140,10 +140,10 @@ def test_scrapes_count_once_what_a_resumed_run_does_again(tmp_path):
         endpoint = MetricsEndpoint(tmp_path)
         since = journal.size()
         journal.write("sample/insert", value=50)
-        assert f'billow_samples_total{{run="{tmp_path.name}"}} 50.0\n' in endpoint.answer()
+        assert f'billow_samples_total{{run="{tmp_path.name}"}} 50.0\n' in endpoint.render()
         journal.write("run/resume", since=since, after=0, stream="khi")
         journal.write("sample/insert", value=70)
-        assert f'billow_samples_total{{run="{tmp_path.name}"}} 70.0\n' in endpoint.answer()
+        assert f'billow_samples_total{{run="{tmp_path.name}"}} 70.0\n' in endpoint.render()
 
 
 def test_a_long_curve_keeps_its_peaks():

@@ -49,7 +49,7 @@ def events_of(arrays, iterations=range(0, 200, 10)):
         arrival = reader.poll()
         looks.look(arrival)
         arrival.release()
-        found += looks.undelivered()
+        found += looks.events()
     return found
 
 
@@ -150,4 +150,4 @@ def test_a_stream_that_cannot_be_looked_at_is_still_learnt_from():
 
     looks = PlasmaSurvey()
     looks.look(Odd())
-    assert [name for name, _ in looks.undelivered() if name != "physics/missing"] == []
+    assert [name for name, _ in looks.events() if name != "physics/missing"] == []

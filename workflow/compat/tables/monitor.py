@@ -98,4 +98,9 @@ NAMES: dict[str, str] = {
 
 KEYWORDS: dict[str, dict[str, str]] = {
     "workflow.monitor.curve:BoundedCurve": {"latest": "last", "points": "values"},
+    "workflow.cli.simulate:SimulationDisplay": {"say": "print_line"},
+    "workflow.monitor.prometheus:MetricsEndpoint": {"answer": "render"},
+    "workflow.monitor.report_html:render_matrix": {"told": "matrix"},
+    "workflow.monitor.thumbnails:parse_axis": {"said": "field"},
+    "workflow.page.charts:to_csv": {"told": "data"},
 }

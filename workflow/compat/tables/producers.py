@@ -103,4 +103,8 @@ NAMES: dict[str, str] = {
     "producers.units:offered": "particle_records",
 }
 
-KEYWORDS: dict[str, dict[str, str]] = {}
+KEYWORDS: dict[str, dict[str, str]] = {
+    "producers.join:join": {"say": "progress"},
+    "producers.parallel.hosts:MultiHostRanks": {"team": "group"},
+    "producers.survey:PlasmaSurvey": {"told": "events"},
+}

@@ -33,10 +33,10 @@ def named_roles(entry: Entry, arrays: Mapping[str, Entry]) -> list[str]:
     for i, dimension in enumerate(entry.info.dimensions):
         name = entry.info.scales[i] if entry.info.scales else ""
         if scale := arrays.get(name):
-            said = scale.attributes
-            axis = str(said.get("axis", said.get("cartesian_axis"))).lower()
-            axis = "z" if "positive" in said else axis
-            roles[i] = axis if axis in AXES else CF_UNITS.get(str(said.get("units")), "")
+            attributes = scale.attributes
+            axis = str(attributes.get("axis", attributes.get("cartesian_axis"))).lower()
+            axis = "z" if "positive" in attributes else axis
+            roles[i] = axis if axis in AXES else CF_UNITS.get(str(attributes.get("units")), "")
             roles[i] = roles[i] or ("time" if is_time(name, scale) else "")
         roles[i] = roles[i] or role_of_name(dimension)
         if not roles[i] and scale and scale.info.dtype.kind == "f":

@@ -28,9 +28,9 @@ NO_PARAMETERS = BOOKKEEPING, SIZES, STEP, TIME
 
 def is_time(name: str, entry: Entry) -> bool:
     """Return whether the name or the CF attributes of an array say that it holds times."""
-    said = entry.attributes
-    by_cf = str(said.get("axis")) == "T" or str(said.get("standard_name")) == "time"
-    if by_cf or " since " in str(said.get("units")):
+    attributes = entry.attributes
+    by_cf = str(attributes.get("axis")) == "T" or str(attributes.get("standard_name")) == "time"
+    if by_cf or " since " in str(attributes.get("units")):
         return True
     key = base_name(name)
     return _names_time(key, entry.values) or (key == "T" and entry.info.dimensions == (key,))
@@ -77,7 +77,9 @@ def time_vectors(survey: Survey) -> dict[str, str]:
 
 def _is_schedule(survey: Survey, vector: str) -> bool:
     """Return whether each listing repeats the times of all outputs, and has one as its own."""
-    copies = [one.arrays[vector].values for one in survey.listings if vector in one.arrays]
+    copies = [
+        listing.arrays[vector].values for listing in survey.listings if vector in listing.arrays
+    ]
     if len(copies) < 2 or not all(np.array_equal(copy, copies[0]) for copy in copies):
         return False
     names = (n for n in [*survey.arrays, *survey.attributes] if TIME.fullmatch(base_name(n)))
@@ -128,11 +130,13 @@ def time_scalars(survey: Survey) -> dict[str, str]:
 def _scalars(survey: Survey, name: str) -> list[float]:
     """Return a scalar's value in each listing. Dates become seconds since the first reference."""
     values, first = [], 0.0
-    for one in survey.listings:
-        said = one.arrays[name].attributes if name in one.arrays else {}
-        if (value := one.number(name)) is not None:
-            first = first or reference_s(said)
-            values.append(value * unit_s(said) + (reference_s(said) - first) if first else value)
+    for listing in survey.listings:
+        attributes = listing.arrays[name].attributes if name in listing.arrays else {}
+        if (value := listing.number(name)) is not None:
+            first = first or reference_s(attributes)
+            if first:
+                value = value * unit_s(attributes) + (reference_s(attributes) - first)
+            values.append(value)
     return values
 
 
@@ -172,8 +176,12 @@ def meaning_of_numbers(survey: Survey, axes: list[str] | None) -> str:
 
 def are_trajectories(survey: Survey, time: str) -> bool | None:
     """Return whether the files of a series start at the same time; None if that is unknown."""
-    starts = [one.arrays[time].values.flat[0] for one in survey.listings if time in one.arrays]
-    units = {str(one.arrays[time].attributes.get("units")) for one in survey.listings if starts}
+    starts = [
+        listing.arrays[time].values.flat[0] for listing in survey.listings if time in listing.arrays
+    ]
+    units = {
+        str(listing.arrays[time].attributes.get("units")) for listing in survey.listings if starts
+    }
     if len(starts) < 2:
         return None if len(survey.listings) > 1 else False
     return len(set(starts)) == 1 and len(units) == 1
@@ -184,7 +192,7 @@ def add_parameters(survey: Survey, draft: Draft, *, separate: bool) -> None:
     clock = {draft.keys.get("step"), draft.keys.get("time")}
     own = [n for n in survey.attributes if n.rpartition("/")[0] not in survey.arrays]
     for name in [*survey.arrays, *own]:
-        values = {v for one in survey.listings if (v := one.number(name)) is not None}
+        values = {v for listing in survey.listings if (v := listing.number(name)) is not None}
         key = base_name(name)
         if name in clock or not values or any(p.fullmatch(key) for p in NO_PARAMETERS):
             continue

@@ -51,14 +51,14 @@ def _vtx(survey: Survey) -> Draft | None:
         raise DataError(f"{survey.path}: its attribute vtk.xml is not valid XML: {e}.") from e
 
     def named(section: str) -> list[str]:
-        found = (one.get("Name", "") for one in root.iterfind(f".//{section}/DataArray"))
+        found = (element.get("Name", "") for element in root.iterfind(f".//{section}/DataArray"))
         return [name for name in found if name in arrays]
 
     if not named("Points"):
         raise DataError(f"{survey.path}: it lacks the points that its attribute vtk.xml names.")
     draft = Draft(reasons=dict.fromkeys(named("CellData"), "values of cells, not of nodes"))
-    for one in root.iterfind(".//DataArray[@Name='TIME']"):
-        if (time := (one.text or "").strip()) in arrays:
+    for element in root.iterfind(".//DataArray[@Name='TIME']"):
+        if (time := (element.text or "").strip()) in arrays:
             draft.keys["time"] = time
     mesh, records = draft.section("points", "mesh"), draft.section("points", "mesh", "records")
     declare(records, named("Points")[0], ["point", "component"], "position", static=True)
@@ -85,9 +85,9 @@ def _xdmf(survey: Survey) -> Draft | None:
     nodes, dimensions = arrays[geometry].shape
     with suppress(OSError, UnicodeError):
         xml = survey.path.with_suffix(".xdmf").read_text()
-    said = re.search(r'TopologyType="([A-Za-z]+)', xml)
+    topology = re.search(r'TopologyType="([A-Za-z]+)', xml)
     shape = cell_shape(arrays[cells].shape[1], dimensions)
-    shape = said[1].lower() if said and said[1].lower() in SIDES else shape
+    shape = topology[1].lower() if topology and topology[1].lower() in SIDES else shape
     draft = Draft(placeholder="time")
     records = draft.section("points", "mesh", "records")
     declare(records, geometry, ["point", "component"], "position", static=True)

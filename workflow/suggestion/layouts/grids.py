@@ -133,16 +133,16 @@ def _like(
                 rest = iter(order)
                 roles = ["component" if i in places else next(rest) for i in range(len(named))]
                 if all(
-                    _fits(role, said, n, lengths, slack)
-                    for role, said, n in zip(roles, named, entry.shape, strict=True)
+                    _fits(role, declared, n, lengths, slack)
+                    for role, declared, n in zip(roles, named, entry.shape, strict=True)
                 ):
                     yield roles
 
 
-def _fits(role: str, said: str, n: int, lengths: Mapping[str, int], slack: int) -> bool:
+def _fits(role: str, declared: str, n: int, lengths: Mapping[str, int], slack: int) -> bool:
     if role == "component":
-        return n == 1 or (n <= MOST and said in ("", role))
-    if said not in ("", role) and not (said == SPACE and role in AXES):
+        return n == 1 or (n <= MOST and declared in ("", role))
+    if declared not in ("", role) and not (declared == SPACE and role in AXES):
         return False
     return abs(n - lengths[role]) <= (slack if role != "trajectory" else 0)
 

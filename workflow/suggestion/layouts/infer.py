@@ -144,7 +144,9 @@ def _decide_files(survey: Survey, draft: Draft, layout: SourceLayout) -> None:
 def _are_parts(survey: Survey, layout: SourceLayout) -> bool:
     """Return whether files are named after ranks, or cover different regions."""
     for name in layout.coordinates.values():
-        vectors = [one.arrays[name].values for one in survey.listings if name in one.arrays]
+        vectors = [
+            listing.arrays[name].values for listing in survey.listings if name in listing.arrays
+        ]
         if vectors and max(v.min() for v in vectors) > min(np.median(v) for v in vectors):
             return True
     return bool(PARTS.search(PATTERN.split(survey.path.name)[0]))

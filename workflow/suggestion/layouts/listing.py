@@ -148,7 +148,7 @@ def _stores(path: Path, engine: str) -> Generator[Store]:
 
 def _array_names(store: Store) -> list[str]:
     members: Any = getattr(store, "members", lambda name: [])  # of compound types
-    names = (one for name in store.names() for one in (name, *members(name)))
+    names = (member for name in store.names() for member in (name, *members(name)))
     return [name for name in names if store.info(name)]
 
 
@@ -178,7 +178,7 @@ def _numbered(
                 family = families[head, "".join(tail.partition("/")[:2])]
                 family.setdefault(match[0], {})[head + NUMBER + tail] = name
     found: dict[str, dict[str, str]] = {}
-    for (head, tail), family in sorted(families.items(), key=lambda one: -len(one[1])):
+    for (head, tail), family in sorted(families.items(), key=lambda item: -len(item[1])):
         bare = not head.rpartition("/")[2] and tail in ("", "/")
         least = 2 if tail.endswith("/") or bare else 4  # u1, u2 and u3 are components
         alike = len(family) < 2 or bool(set.intersection(*map(set, family.values())))
@@ -188,7 +188,7 @@ def _numbered(
                 continue
             for number, templates in family.items():
                 found.setdefault(number, {}).update(templates)
-    return dict(sorted(found.items(), key=lambda one: float(one[0].replace("_", "."))))
+    return dict(sorted(found.items(), key=lambda item: float(item[0].replace("_", "."))))
 
 
 def _list(store: Store, names: Mapping[str, str], headers: Collection[str]) -> Listing:

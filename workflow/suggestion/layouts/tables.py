@@ -42,7 +42,7 @@ def table_axes(survey: Survey, main: str, times: int | None) -> tuple[str, list[
     rank = {
         n: (_position_axis(n) != "x", bool(OTHER_POSITION.fullmatch(base_name(n)))) for n in arrays
     }
-    for name, entry in sorted(arrays.items(), key=lambda one: rank[one[0]]):
+    for name, entry in sorted(arrays.items(), key=lambda item: rank[item[0]]):
         key, roles = base_name(name), named_roles(entry, arrays)
         if "time" not in roles and len(roles) > 1 and entry.shape[0] == times:
             roles[0] = "time"
