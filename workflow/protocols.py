@@ -220,7 +220,7 @@ class Survey(Protocol):
         """
         ...
 
-    def told(self) -> Sequence[tuple[str, Mapping[str, Any]]]:
+    def events(self) -> Sequence[tuple[str, Mapping[str, Any]]]:
         """Return the results since the last call, as (name, fields) journal events."""
         ...
 

@@ -93,7 +93,7 @@ class Telemetry:
 
     def _watch_agents(self, now: float) -> None:
         for host in {host for host, _ in self._collector.actors.copy().values()}:
-            last = max(self._started_at.get(host, 0), self._collector.heard_at.get(host, 0))
+            last = max(self._started_at.get(host, 0), self._collector.received_at.get(host, 0))
             if not last or now - last > RESTART_S:
                 self._started_at[host] = now
                 self._start_agent(host)

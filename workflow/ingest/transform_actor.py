@@ -236,7 +236,7 @@ class TransformActor:
         result.read_s = time.monotonic() - began
         result.read_bytes = max(counted, transferred_bytes([*frames, *surveyed, *weights]))
         if self._survey is not None:
-            result.events = self._survey.told()
+            result.events = self._survey.events()
         return CopiedBoxes(list(frames), dropped, lost)
 
     def _bytes_read(self) -> float:

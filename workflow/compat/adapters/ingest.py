@@ -129,7 +129,7 @@ class _Survey:
     def look(self, arrival: Arrival) -> Sequence[Frame]:
         return list(self._survey.look(arrival))
 
-    def told(self) -> Sequence[JournalEvent]:
+    def events(self) -> Sequence[JournalEvent]:
         return list(self._survey.told())
 
 
