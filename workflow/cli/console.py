@@ -23,14 +23,14 @@ from workflow.averaging.schemes import describe_hardware
 from workflow.config.loader import Config
 from workflow.diagnosis.report import stored_diagnosis
 from workflow.driver.dry_run import Sizes
-from workflow.driver.estimate import MIB, estimate, iteration_bytes
-from workflow.driver.peak import estimate_peak
+from workflow.driver.peak import estimate, estimate_peak, iteration_bytes
 from workflow.driver.plan import Plan
 from workflow.errors import CheckpointError, DataError
 from workflow.ingest import chain as chains
 from workflow.monitor import tensorboard
 from workflow.monitor.overview_reader import EVERY_BYTES, OverviewReader
 from workflow.monitor.run_stats import sanitise
+from workflow.runtime.memory import MIB
 from workflow.scores import verdict
 from workflow.state.bottleneck import describe_bottleneck
 from workflow.state.checkpoint import FOLDER, list_checkpoints, read_metadata

@@ -7,7 +7,7 @@ import yaml
 
 from workflow.config.loader import read_config
 from workflow.config.template import TEMPLATE
-from workflow.driver.estimate import estimate
+from workflow.driver.peak import estimate
 from workflow.driver.plan import plan
 from workflow.driver.sources import secondary_reader
 from workflow.errors import ConfigError

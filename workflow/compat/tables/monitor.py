@@ -6,6 +6,7 @@ MODULES: dict[str, str] = {
     "workflow.csv_files": "workflow.monitor.csv_files",
     "workflow.curve": "workflow.monitor.curve",
     "workflow.doctor": "workflow.cli.doctor",
+    "workflow.driver.estimate": "workflow.driver.peak",
     "workflow.driver.inventory": "workflow.suggestion.inventory",
     "workflow.driver.suggest": "workflow.suggestion.suggest",
     "workflow.driver.suggest_fields": "workflow.suggestion.suggest_fields",
