@@ -70,7 +70,7 @@ class BoundedCurve:
 
     def append(self, y: float) -> None:
         """Append a value whose x is the number of finite values before it."""
-        self.add(max(0.0, self.newest + 1), y)
+        self.add(self.newest + 1 if self._x else 0.0, y)
 
     @property
     def values(self) -> tuple[float, ...]:

@@ -57,12 +57,16 @@ class RunOverview:
     def _add(self, event: Event, name: object, x: float | None, y: float | None) -> None:
         if x is None or y is None or name is None:
             return
-        curves = self.curves.setdefault(event["event"], {})
+        kind = event["event"]
+        if kind not in self.curves:
+            self.curves[kind] = {}
+        curves = self.curves[kind]
         name = sanitise(name, 60)
-        if name in curves:
-            curves[name].add(x, y)
-        elif len(curves) < CURVES:
-            curves.setdefault(name, BoundedCurve()).add(x, y)
+        if name not in curves:
+            if len(curves) >= CURVES:
+                return
+            curves[name] = BoundedCurve()
+        curves[name].add(x, y)
 
     def _loss(self, event: Event) -> None:
         self._add(event, event.get("learner"), step_of(event), number(event.get("value")))

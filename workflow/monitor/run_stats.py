@@ -410,8 +410,13 @@ def numbers(terms: object) -> dict[str, float]:
     for name, raw in terms.items() if isinstance(terms, dict) else ():
         value = raw if type(raw) is float else number(raw)
         if value is not None:
-            found[sanitise(name, 60)] = value
+            found[_term_name(name)] = value
     return found
+
+
+@lru_cache(maxsize=1024, typed=True)  # the same few names come with every loss
+def _term_name(name: object) -> str:
+    return sanitise(name, 60)
 
 
 def sanitise(text: object, limit: int = 200) -> str:
@@ -522,7 +527,10 @@ def _actor_name(event: Event) -> str:
 
 
 def step_of(event: Event) -> int | None:
-    return as_int(event.get("step"))
+    step = event.get("step")
+    if type(step) is int and 0 <= step < 2**53:  # nearly always; saves a call per event and reader
+        return step
+    return as_int(step)
 
 
 def _count(event: Event) -> int:

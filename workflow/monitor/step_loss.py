@@ -21,12 +21,20 @@ def step_loss(micro_batches: Iterable[Sequence[Terms]]) -> dict[str, float]:
     Voting learners report the same micro-batch. It counts once, with the report of median "total",
     which is the majority's if there is one.
     """
-    values: dict[str, list[float]] = {}
+    sums: dict[str, float] = {}
+    counts: dict[str, int] = {}
     for reports in micro_batches:
         middle = reports[0] if len(reports) == 1 else sorted(reports, key=_rank)[len(reports) // 2]
         for term, value in middle.items():
-            values.setdefault(term, []).append(value)
-    return {term: sum(some) / len(some) for term, some in values.items()}
+            if term in sums:
+                sums[term] += value
+                counts[term] += 1
+            else:
+                sums[term] = value
+                counts[term] = 1
+    for term, count in counts.items():
+        sums[term] /= count
+    return sums
 
 
 def _rank(terms: Terms) -> float:

@@ -259,10 +259,13 @@ class Slope:
 
     def at(self, x: float, y: float) -> float | None:
         """Add a point and return the slope, or None if x has not advanced."""
-        if self._points and (x < self._points[-1][0] or y < self._points[-1][1]):
-            self._points.clear()  # a new process reset the counter
-        self._points.append((x, y))
-        x0, y0 = self._points[0]
+        points = self._points
+        if points:
+            last_x, last_y = points[-1]
+            if x < last_x or y < last_y:
+                points.clear()  # a new process reset the counter
+        points.append((x, y))
+        x0, y0 = points[0]
         return (y - y0) / (x - x0) if x > x0 else None
 
 
@@ -300,8 +303,11 @@ def parse_image(event: Any) -> JsonObject | None:
 
 def losses(event: Event) -> dict[str, float]:
     """Return the loss terms of an event, including `total`."""
-    value, terms = number(event.get("value")), numbers(event.get("terms"))
-    return terms if value is None or "total" in terms else {"total": value, **terms}
+    terms = numbers(event.get("terms"))
+    if "total" in terms:
+        return terms
+    total = number(event.get("value"))
+    return terms if total is None else {"total": total, **terms}
 
 
 def degrees(cosines: Mapping[str, float]) -> dict[str, float]:

@@ -89,7 +89,7 @@ class PageState:
         self._ages = plasma.ReplayAges()
         self._fill: dict[str, dict[int, float]] = {"reservoir": {}, "now-buffer": {}}
         self._slopes: dict[str, Slope] = {}
-        self._busy_s: Counter[str] = Counter()
+        self._busy_s: dict[str, float] = {}  # by learner
         self._received = 0
         self._most_learners = 0  # at the same time
         self._gone: set[str] = set()  # lost actors that have not rejoined
@@ -250,11 +250,14 @@ class PageState:
 
     def _add(self, chart: str, curve: str, x: float, y: float | None) -> None:
         if y is not None:
-            self.charts[chart].add(curve, x, y)
-            self.charts[chart].changed = self.events
+            target = self.charts[chart]
+            target.add(curve, x, y)
+            target.changed = self.events
 
     def _slope(self, curve: str, x: float, y: float) -> float | None:
-        return self._slopes.setdefault(curve, Slope()).at(x, y)
+        if curve not in self._slopes:
+            self._slopes[curve] = Slope()
+        return self._slopes[curve].at(x, y)
 
     def _run_start(self, event: Event, t: float) -> None:
         self.name = sanitise(event.get("name") or self.name, 100)
@@ -337,11 +340,15 @@ class PageState:
             self._close_step()
         self._means.step = step
         self._means.add(event)
-        busy, who = number(event.get("busy_s")), sanitise(event.get("learner") or "?", 40)
+        busy_s = number(event.get("busy_s"))
+        if busy_s is None:
+            return
+        learner = sanitise(event.get("learner") or "?", 40)
+        total_s = self._busy_s.get(learner, 0.0) + _number_or_zero(busy_s)
+        self._busy_s[learner] = total_s
+        busy = self._slope(f"busy {learner}", t, total_s)  # a fraction of the time
         if busy is not None:
-            self._busy_s[who] += _number_or_zero(busy)  # type: ignore[assignment]
-            busy = _percent(self._slope(f"busy {who}", t, self._busy_s[who]))
-            self._add("learners/wait", who, t, None if busy is None else 100.0 - busy)
+            self._add("learners/wait", learner, t, 0.0 if busy > 1 else 100.0 - 100.0 * busy)
 
     def _close_step(self) -> None:
         """Add the finished step's mean losses to the charts."""
