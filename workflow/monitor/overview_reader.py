@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterator, Mapping
+from itertools import islice
 from pathlib import Path
 
 from workflow.monitor.snapshot_folder import Charts, Snapshot, SnapshotFolder
@@ -85,13 +86,23 @@ class OverviewReader:
             take = (self.charts or self.overview).take
             for event in tail.each():
                 yield event, take(event), not (self._known and tail.is_before(self._known))
-                if self.skipped_bytes:
-                    continue  # an incomplete state must not be saved
-                if tail.outdated:
-                    self._loaded = False
+                if not self._after_events():
                     break
-                if tail.size() > self._next_save:
-                    self._save_when_due()
+            else:
+                return
+
+    def batches(self, size: int) -> Iterator[int]:
+        """Read `size` events at a time, which is faster than `each`, and yield their number."""
+        while True:
+            self.load()
+            events = self._tail.each()
+            take = (self.charts or self.overview).take
+            while batch := list(islice(events, size)):
+                for event in batch:
+                    take(event)
+                if not self._after_events():
+                    break
+                yield len(batch)
             else:
                 return
 
@@ -130,7 +141,18 @@ class OverviewReader:
         self._next_save = self._tail.size() + EVERY_BYTES
         self._loaded = True
 
-    def _save_when_due(self) -> None:
+    def _after_events(self) -> bool:
+        """Save a snapshot if one is due. Return False if a rollback has invalidated the state."""
+        if self.skipped_bytes:
+            return True  # an incomplete state must not be saved
+        if self._tail.outdated:
+            self._loaded = False
+            return False
+        if self._tail.size() > self._next_save:
+            self._save_periodically()
+        return True
+
+    def _save_periodically(self) -> None:
         self._next_save = self._tail.size() + EVERY_BYTES
         if self.charts is None:
             self._save(Snapshot(self.overview))

@@ -8,7 +8,6 @@ import threading
 import time
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
-from itertools import islice
 from pathlib import Path
 
 from workflow.monitor.curve import BoundedCurve
@@ -208,16 +207,16 @@ class PageReader:
         with self._lock:
             self._reader.load()
         self._preview_long_backlog()
-        events = self._reader.each()
+        batches = self._reader.batches(BATCH)
         while not self._stopped:
             with self._lock:
                 page = self._reader.charts
-                count = sum(1 for _ in islice(events, BATCH))
+                count = next(batches, 0)
                 rolled_back = self._reader.charts is not page
                 if rolled_back:
                     self._generation = time.time()
                     self._catching_up = True
-                if count < BATCH:
+                if not count:
                     self._catching_up = False
                     self._preview = None
                     return
