@@ -14,7 +14,7 @@ import torch
 
 from learners.prefetch import arrays_of, prefetcher
 from workflow.ragged import is_ragged
-from workflow.recipes import BatchRecipe, RawRows
+from workflow.recipes import BatchRecipe, RawSamples
 from workflow.stored import count_non_finite
 from workflow.types import Array, Batch
 
@@ -76,12 +76,12 @@ def _submit(
     if isinstance(item, Batch):
         return thread.submit(lambda: item)
     # Allocate in the calling thread, whose heap holds the memory of earlier batches.
-    buffers: dict[str, Any] = item.rows.buffers(GatheredArray)
+    buffers: dict[str, Any] = item.samples.buffers(GatheredArray)
     for name, buffer in buffers.items():
-        buffer.restore = partial(_restore, item.rows, name)
-        buffer.finite = not count_non_finite(item.rows.arrays[name])
+        buffer.restore = partial(_restore, item.samples, name)
+        buffer.finite = not count_non_finite(item.samples.arrays[name])
     return thread.submit(item.gather, buffers)
 
 
-def _restore(samples: RawRows, name: str, buffer: Array) -> None:
+def _restore(samples: RawSamples, name: str, buffer: Array) -> None:
     samples.gather({name: buffer})

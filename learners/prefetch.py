@@ -49,7 +49,7 @@ class PrefetchedBatch(Batch):
 
 def arrays_of(item: Batch | BatchRecipe) -> Mapping[str, Array]:
     """Return the arrays (samples, ...) of a batch, or the raw ones of a recipe."""
-    return item.arrays if isinstance(item, Batch) else item.rows.arrays
+    return item.arrays if isinstance(item, Batch) else item.samples.arrays
 
 
 def prefetcher(item: Batch | BatchRecipe, device: torch.device) -> Callable[[], Batch]:
@@ -94,7 +94,7 @@ def _prefetch(
 def _fill(item: Batch | BatchRecipe, staged: dict[str, Array]) -> Batch:
     """Write a micro-batch's normalised values to the `staged` arrays, and return the batch."""
     if not isinstance(item, Batch):
-        return item.gather(item.rows.buffers() | staged)
+        return item.gather(item.samples.buffers() | staged)
     for name, array in staged.items():
         array[...] = item.arrays[name]
     return item

@@ -33,7 +33,7 @@ from workflow import stored
 from workflow.errors import CheckpointError, ConfigError, DataError, PayloadLost
 from workflow.protocols import Normaliser
 from workflow.ragged import SHAPES, split
-from workflow.recipes import BatchRecipe, RawRows
+from workflow.recipes import BatchRecipe, RawSamples
 from workflow.types import Array, Batch, Key, Sample
 
 KEEP, LATENT = 1, 2  # RNG spawn keys for admission and for latent noise
@@ -342,7 +342,7 @@ class Shard:
             "bytes": sum(array.nbytes for array in arrays.values()),
         }
         if isinstance(store, ReferenceStore):
-            raw = RawRows(arrays, self._normaliser, moments)
+            raw = RawSamples(arrays, self._normaliser, moments)
             recipe = BatchRecipe(replace(batch, arrays={}, digest=""), raw)
             if store.by_reference and not self._digests:
                 return manifest | {"by_reference": True}, recipe

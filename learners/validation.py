@@ -40,7 +40,7 @@ class ValidatingReplica(ModelReplica):
         samples = {}
         for name, arrays in windows.items():  # large ones are gathered on each access
             losses[name] = self.evaluate(arrays, state)
-            samples[name] = ragged.count_rows(arrays)
+            samples[name] = ragged.count_samples(arrays)
         return {"losses": losses, "rows": samples, "busy_s": time.perf_counter() - began}
 
     def evaluate(
@@ -86,7 +86,7 @@ class ValidatingReplica(ModelReplica):
                 batches.append((len(part), self._tensors(ragged.join(part), where="evaluation")))
             return batches
         tensors = self._tensors(arrays, where="evaluation")
-        count = ragged.count_rows({name: arrays[name] for name in tensors if name in arrays})
+        count = ragged.count_samples({name: arrays[name] for name in tensors if name in arrays})
         for first in range(0, count, EVALUATION_SAMPLES):
             end = min(count, first + EVALUATION_SAMPLES)
             batches.append((end - first, {name: t[first:end] for name, t in tensors.items()}))

@@ -86,11 +86,11 @@ def _kind(part: Array) -> str:
 def split(arrays: Mapping[str, Array]) -> list[dict[str, Array]]:
     """Invert `join`, without copying values."""
     names = [name for name in arrays if not name.endswith(SHAPES)]
-    columns = [rows_of(arrays[name], arrays[name + SHAPES]) for name in names]
+    columns = [split_array(arrays[name], arrays[name + SHAPES]) for name in names]
     return [dict(zip(names, parts, strict=True)) for parts in zip(*columns, strict=True)]
 
 
-def rows_of(values: Array, shapes: Array) -> list[Array]:
+def split_array(values: Array, shapes: Array) -> list[Array]:
     """Divide the values of one joined array into its samples."""
     parts = []
     first = 0
@@ -101,7 +101,7 @@ def rows_of(values: Array, shapes: Array) -> list[Array]:
     return parts
 
 
-def count_rows(arrays: Mapping[str, Array]) -> int:
+def count_samples(arrays: Mapping[str, Array]) -> int:
     """Return the number of samples in stacked or joined arrays."""
     shapes = (array for name, array in arrays.items() if name.endswith(SHAPES))
     return len(next(shapes, next(iter(arrays.values()))))

@@ -15,7 +15,7 @@ import numpy as np
 from workflow import ragged, stored
 from workflow.garbage import collection_paused
 from workflow.protocols import Normaliser
-from workflow.transform_abilities import NormalisesByChannel, supports
+from workflow.transform_abilities import HasScale, NormalisesByChannel, supports
 from workflow.types import Array, Batch
 
 
@@ -32,7 +32,8 @@ def invoke(method: Callable[..., Any], arguments: Sequence[Any]) -> Any:
     i = next((i for i, value in enumerate(arguments) if isinstance(value, Deferred)), None)
     if i is None:
         return method(*arguments)
-    before, after = arguments[:i], arguments[i + 1 :]
+    before = arguments[:i]
+    after = arguments[i + 1 :]
     return arguments[i].apply(lambda value: invoke(method, [*before, value, *after]))
 
 
@@ -44,8 +45,15 @@ def by_channel(normaliser: Normaliser | None, name: str, ndim: int) -> bool:
 
 
 @dataclass(frozen=True)
-class RawRows:
-    """Stacked or joined (`workflow.ragged`) samples, some stored, and their normalisation."""
+class RawSamples:
+    """Samples as replay keeps them, and the means to normalise them.
+
+    Attributes:
+        arrays: By name, stacked as (samples, ...) or joined as in `workflow.ragged`. They may be
+            stored arrays.
+        normaliser: Is applied to each array, if given.
+        moments: Its statistics.
+    """
 
     arrays: Mapping[str, Array]
     normaliser: Normaliser | None
@@ -59,7 +67,7 @@ class RawRows:
         }
 
     def gather(self, out: dict[str, Array] | None = None) -> dict[str, Array]:
-        """Fill `out`, or new arrays, with the normalised rows.
+        """Fill `out`, or new arrays, with the normalised samples.
 
         Raises:
             PayloadLost: A frame was lost with its machine.
@@ -81,38 +89,43 @@ class RawRows:
                 buffer[...] = self._normalised(name, np.asarray(raw))
         return out
 
-    def _normalised(self, name: str, rows: Array) -> Array:
+    def _normalised(self, name: str, raw: Array) -> Array:
         if self.normaliser is None:
-            return rows
+            return raw
         if not ragged.is_ragged(self.arrays):
-            return self.normaliser.normalise(name, rows, self.moments)
-        if rows.dtype.kind != "f":
-            return rows
-        samples = ragged.rows_of(rows, self.arrays[name + ragged.SHAPES])
-        scaled = (
-            ragged.scale("normalise", self.normaliser, name, a, self.moments) for a in samples
-        )
-        return np.concatenate([array.reshape(-1) for array in scaled])
+            return self.normaliser.normalise(name, raw, self.moments)
+        if raw.dtype.kind != "f":
+            return raw
+        scaled = [
+            ragged.scale("normalise", self.normaliser, name, sample, self.moments).reshape(-1)
+            for sample in ragged.split_array(raw, self.arrays[name + ragged.SHAPES])
+        ]
+        return np.concatenate(scaled)
 
     def _scale_channels(self, name: str, parts: Sequence[Array], out: Array) -> None:
-        """Copy and normalise in one pass, with the same bits as the normaliser."""
+        """Copy and normalise in one pass, with the same bits as the normaliser.
+
+        Args:
+            name: The array's name.
+            parts: Its values, as flat pieces that each consist of whole channels.
+            out: Receives the result, (samples, channels, *grid).
+        """
         kernels = _kernels()
-        scale: Any = self.normaliser
-        mean, std = scale.scale(name, out, self.moments)
+        assert supports(self.normaliser, HasScale), "a normaliser with by_channel needs scale"
+        mean, std = self.normaliser.scale(name, out, self.moments)
         cells = math.prod(out.shape[out.ndim - mean.ndim + 1 :])
-        mean, std, channels, first = (
-            mean.ravel(),
-            std.ravel(),
-            np.asarray(out).reshape(-1, cells),
-            0,
-        )
+        mean = mean.ravel()
+        std = std.ravel()
+        channels = np.asarray(out).reshape(-1, cells)  # of all samples, one after the other
+        first = 0
         for part in parts:
-            source = part.reshape(-1, channels.shape[1])
+            source = part.reshape(-1, cells)
             if source.dtype == np.float32:
                 kernels.standardise(source, mean, std, first, channels)
             else:
-                for row, values in enumerate(source, first):
-                    channels[row] = (values - mean[row % len(mean)]) / std[row % len(mean)]
+                for i, values in enumerate(source, first):
+                    channel = i % len(mean)
+                    channels[i] = (values - mean[channel]) / std[channel]
             first += len(source)
 
 
@@ -128,7 +141,7 @@ class BatchRecipe(Deferred):
     """A micro-batch whose learner gathers it. `batch` has everything but the arrays."""
 
     batch: Batch
-    rows: RawRows
+    samples: RawSamples
 
     @property
     def step(self) -> int:
@@ -139,8 +152,8 @@ class BatchRecipe(Deferred):
         return self.batch.part
 
     def gather(self, out: dict[str, Array] | None = None) -> Batch:
-        """Return the micro-batch; see `RawRows.gather`."""
-        return replace(self.batch, arrays=self.rows.gather(out), digest="")
+        """Return the micro-batch; see `RawSamples.gather`."""
+        return replace(self.batch, arrays=self.samples.gather(out), digest="")
 
     def apply(self, method: Callable[[Any], Any]) -> Any:
         return method(self.gather())
@@ -149,7 +162,7 @@ class BatchRecipe(Deferred):
 class LazyWindows(Mapping[str, dict[str, Array]]):
     """Normalised arrays by validation window, gathered on each access to bound the memory."""
 
-    def __init__(self, windows: Mapping[str, RawRows]) -> None:
+    def __init__(self, windows: Mapping[str, RawSamples]) -> None:
         self._windows = windows
 
     def __getitem__(self, name: str) -> dict[str, Array]:

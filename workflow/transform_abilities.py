@@ -180,7 +180,12 @@ class NamesParameters(Transform, Protocol):
 
 class NormalisesByChannel(Normaliser, Protocol):
     def by_channel(self, name: str) -> bool:
-        """Return whether an array is scaled per channel. The normaliser must also skip NaN."""
+        """Return whether an array is scaled per channel. This needs `HasScale`, and NaN skipped."""
+
+
+class HasScale(Normaliser, Protocol):
+    def scale(self, name: str, stacked: Array, moments: Mapping[str, Array]) -> tuple[Array, Array]:
+        """Return the mean and std that normalise an array, shaped to broadcast against it."""
 
 
 class SharesScale(Normaliser, Protocol):

@@ -45,7 +45,7 @@ def test_joined_samples_keep_their_shapes_and_types(keep):
         for n, m in [(2, 0), (5, 4), (0, 1)]
     ]
     joined = ragged.join([sample | {"x": keep(sample["x"])} for sample in samples])
-    assert ragged.count_rows(joined) == 3
+    assert ragged.count_samples(joined) == 3
     for found, sample in zip(ragged.split(joined), samples, strict=True):
         for name, array in sample.items():
             np.testing.assert_array_equal(np.asarray(found[name]), array, strict=True)

@@ -24,7 +24,7 @@ from workflow.ingest.cursor import transferred_bytes
 from workflow.ingest.offline import Selection, read_iterations
 from workflow.loggers.processes import check_loggers
 from workflow.protocols import Producer
-from workflow.recipes import RawRows
+from workflow.recipes import RawSamples
 from workflow.streams.generator import is_generator
 from workflow.types import Array, Batch, Box, Dropped, Frame, Hosting, Sample, Update
 from workflow.utils.tracebacks import describe_error
@@ -245,7 +245,7 @@ def _normalised(plan: Plan, sample: Sample, count: int) -> Mapping[str, Array]:
         return arrays
     with _stage("the normaliser"):
         moments = normaliser.merge({}, chains.measure(plan.chain, normaliser, sample))
-        return RawRows(arrays, normaliser, moments).gather()
+        return RawSamples(arrays, normaliser, moments).gather()
 
 
 def _train(plan: Plan, sample: Sample, sizes: Sizes) -> Batch:

@@ -34,7 +34,7 @@ from workflow.errors import CheckpointError, ConfigError
 from workflow.ingest import chain as chains
 from workflow.monitor import snapshot_folder, tensorboard
 from workflow.protocols import Normaliser
-from workflow.recipes import BatchRecipe, RawRows
+from workflow.recipes import BatchRecipe, RawSamples
 from workflow.runtime.executor import Executor
 from workflow.state.checkpoint import (
     FOLDER,
@@ -559,4 +559,4 @@ def batch_from_arrays(
         for prefix in ("data/", "raw/", "moments/")
     )
     batch = Batch(**about, rows=rows, arrays=data)
-    return BatchRecipe(batch, RawRows(raw, normaliser, moments)) if raw else batch
+    return BatchRecipe(batch, RawSamples(raw, normaliser, moments)) if raw else batch

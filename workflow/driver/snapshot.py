@@ -261,7 +261,7 @@ def data_state(run: DataContext) -> dict[str, Any]:
 def batch_to_arrays(batch: Batch | BatchRecipe) -> dict[str, Array]:
     """Serialise a batch. The inverse is `workflow.driver.resume.batch_from_arrays`."""
     if isinstance(batch, BatchRecipe):
-        raw = with_prefixes({"raw": batch.rows.arrays, "moments": batch.rows.moments})
+        raw = with_prefixes({"raw": batch.samples.arrays, "moments": batch.samples.moments})
         return batch_to_arrays(batch.batch) | raw
     description = {
         "step": batch.step,

@@ -210,7 +210,7 @@ class BatchScheduler:
             batch = self._host.fetch(payload)
         except PayloadLost:
             return False
-        return not isinstance(batch, BatchRecipe) or stored.is_intact(batch.rows.arrays.values())
+        return not isinstance(batch, BatchRecipe) or stored.is_intact(batch.samples.arrays.values())
 
     @property
     def rewound(self) -> bool:

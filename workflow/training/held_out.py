@@ -23,7 +23,7 @@ from workflow import stored
 from workflow.errors import CheckpointError
 from workflow.protocols import Normaliser
 from workflow.ragged import SHAPES, is_ragged, join, split
-from workflow.recipes import RawRows
+from workflow.recipes import RawSamples
 from workflow.runtime.executor import Executor, object_exists
 from workflow.scores import EVALUATION_SAMPLES
 from workflow.training.scoring import PART, LossRequest, stack
@@ -157,7 +157,7 @@ class HeldOutWindows:
             is_whole = len(samples) <= size and not self.by_reference
             for first in range(0, len(samples), size):
                 name = window.name if is_whole else f"{window.name}{PART}{first}"
-                parts[name] = RawRows(self._raw(samples[first : first + size]), *normalisation)
+                parts[name] = RawSamples(self._raw(samples[first : first + size]), *normalisation)
         return LossRequest(parts, lazy=self.by_reference)
 
     def _part_size(self, sample: Sample) -> int:

@@ -15,7 +15,7 @@ from typing import Any
 
 from workflow import stored
 from workflow.protocols import Normaliser
-from workflow.recipes import Deferred, LazyWindows, RawRows
+from workflow.recipes import Deferred, LazyWindows, RawSamples
 from workflow.types import Array
 from workflow.windows.steps import single_step
 
@@ -47,7 +47,7 @@ class Normalisation:
     def gather(self, samples: Sequence[Arrays], history: int, step: int = -1) -> dict[str, Array]:
         """Fetch, stack and normalise one model step of each sample; see `single_step`."""
         steps = [single_step(sample, history, step) for sample in samples]
-        return RawRows(stack(steps), self.normaliser, self.moments).gather()
+        return RawSamples(stack(steps), self.normaliser, self.moments).gather()
 
 
 def stack(samples: Sequence[Arrays]) -> dict[str, Array]:
@@ -110,7 +110,7 @@ class LossRequest(Deferred):
         lazy: Whether they are so large that only one part may be in memory at a time.
     """
 
-    parts: Mapping[str, RawRows]
+    parts: Mapping[str, RawSamples]
     lazy: bool
 
     def windows(self) -> Mapping[str, dict[str, Array]]:

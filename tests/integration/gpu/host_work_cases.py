@@ -15,7 +15,7 @@ from tests.support.gpu.stand_in import GPU, calls, counts
 from tests.support.runs import small_config
 from workflow import stored
 from workflow.driver.adapters import learner_options
-from workflow.recipes import BatchRecipe, RawRows
+from workflow.recipes import BatchRecipe, RawSamples
 
 
 class Spy(nn.Conv2d):
@@ -70,7 +70,7 @@ def example(step=0):
 
 def as_recipe(one):
     rows = {n: stored.stack([*map(stored.in_memory, a)]) for n, a in one.arrays.items()}
-    return BatchRecipe(replace(one, arrays={}), RawRows(rows, None, {}))
+    return BatchRecipe(replace(one, arrays={}), RawSamples(rows, None, {}))
 
 
 def test_the_stand_in_refuses_a_copy_that_may_not_have_arrived():

@@ -6,14 +6,14 @@ import torch
 from learners.batches import gathered
 from learners.inputs import to_tensors
 from workflow import stored
-from workflow.recipes import BatchRecipe, RawRows
+from workflow.recipes import BatchRecipe, RawSamples
 from workflow.types import Batch
 
 
 def recipe(step):
     batch = Batch(step=step, part=0, arrays={}, rows=(), from_now=0, seed=0)
     rows = stored.stack([stored.in_memory(np.full(3, step, np.float32))] * 2)
-    return BatchRecipe(batch, RawRows({"x": rows}, None, {}))
+    return BatchRecipe(batch, RawSamples({"x": rows}, None, {}))
 
 
 def test_batches_that_are_kept_stay_valid():

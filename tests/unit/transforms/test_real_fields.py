@@ -10,7 +10,7 @@ from transforms.fields import Channels, Coarsen, Mask, NextStep, Parameters, Pat
 from workflow import stored
 from workflow.errors import ConfigError
 from workflow.ingest import chain as chains
-from workflow.recipes import RawRows
+from workflow.recipes import RawSamples
 from workflow.types import Dropped, Member, Unit
 from workflow.windows.steps import single_step
 
@@ -99,7 +99,7 @@ def test_each_step_of_an_unrolled_sample_equals_the_sample_of_that_step(large):
     normaliser = ChannelNormaliser(history=2)
     moments = normaliser.measure(unrolled[9])
     raw = {name: stored.stack([array]) for name, array in unrolled[9].arrays.items()}
-    batch = {name: rows[0] for name, rows in RawRows(raw, normaliser, moments).gather().items()}
+    batch = {name: rows[0] for name, rows in RawSamples(raw, normaliser, moments).gather().items()}
     assert stored.is_stored(raw["input"]) == stored.is_stored(raw["target"]) == large
     for step, i in enumerate((5, 7, 9)):
         for name, expected in single[i].arrays.items():
