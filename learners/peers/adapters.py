@@ -56,7 +56,8 @@ class InPlaceAdapter:
     """Lets a `TorchLearner` work in the buffers of the all-reduce."""
 
     def __init__(self, learner: TorchLearner, *, attacks: bool) -> None:
-        self._learner, self.device = learner, learner.device
+        self._learner = learner
+        self.device = learner.device
         self._attacks = attacks
         self._copier: GradientCopier | None = None
         self._warm = False  # whether the copier has seen the order of the gradients
@@ -70,7 +71,8 @@ class InPlaceAdapter:
     def repeat(self, example: Any) -> str:
         if self._attacks:
             return ""
-        batch, where = next(gathered([example])), describe_device(self.device)
+        batch = next(gathered([example]))
+        where = describe_device(self.device)
         try:
             first, *others = (self._learner.backward(batch)[1] for _ in range(REPEATS))
         except Exception as e:  # any other error recurs, and is reported, in a block
@@ -96,7 +98,8 @@ class InPlaceAdapter:
         return self._current_copier().fill(out, partial(self._learner.backward, batch), ready), ""
 
     def _current_copier(self) -> GradientCopier:
-        learner, before = self._learner, self._copier
+        learner = self._learner
+        before = self._copier
         if before is None or before.layout is not learner.layout:
             # Attacks and subclasses alter the gradient after the backward pass.
             plain = not self._attacks and type(learner).backward is TorchLearner.backward
@@ -122,7 +125,8 @@ class ArrayAdapter:
     device = torch.device("cpu")
 
     def __init__(self, learner: Any, name: str) -> None:
-        self._learner, self._name = learner, name
+        self._learner = learner
+        self._name = name
         self._shape: GradientShape | None = None
 
     @cached_property

@@ -35,16 +35,16 @@ class AllGather:
         self, vector: Array, send: Messages | None = None, receive: Messages | None = None
     ) -> Exchanges[tuple[Array, Messages]]:
         """Return all vectors (ranks, n), and the other tensors that arrived."""
-        transport, send, receive = self._transport, send or {}, receive or {}
+        transport = self._transport
+        send = send or {}
+        receive = receive or {}
         words = torch.from_numpy(vector.view(np.float32))
         self._outgoing.reverse()  # peers may still read the previous vector
         if len(self._outgoing[0]) < len(words):
             self._outgoing[0] = transport.allocate(2 * len(words))
         sent = self._outgoing[0][: len(words)].copy_(words)
-        if (
-            any(len(buffer) != len(sent) for buffer in self._incoming.values())
-            or not self._incoming
-        ):
+        resized = any(len(buffer) != len(sent) for buffer in self._incoming.values())
+        if resized or not self._incoming:
             self._incoming = {peer: torch.empty_like(sent) for peer in self._peers}
         wait = transport.start(
             {peer: [sent, *send.get(peer, ())] for peer in self._peers},
@@ -80,10 +80,11 @@ def confirm(
     own = np.frombuffer(bytearray().join(digests), np.uint64)
     table, _ = yield from gather(own)
     table[[*ignored]] = 0
-    if ((table != table.max(axis=0)) & (table != 0)).any():
-        seen = {claim: digest for claim, digest in claims.items() if digest}
-        differs = ((table != own) & (table != 0) & (own != 0)).any(axis=1)
-        accused = tuple(np.flatnonzero(differs).tolist())
-        raise Disagreement(
-            Fault(FaultKind.DISPUTE, "the digests differ", claims=seen, accused=accused)
-        )
+    stated = table != 0
+    if not (stated & (table != table.max(axis=0))).any():
+        return
+    seen = {claim: digest for claim, digest in claims.items() if digest}
+    differs_from_own = (stated & (own != 0) & (table != own)).any(axis=1)
+    differing = tuple(np.flatnonzero(differs_from_own).tolist())
+    fault = Fault(FaultKind.DISPUTE, "the digests differ", claims=seen, differing=differing)
+    raise Disagreement(fault)

@@ -56,11 +56,12 @@ def interfaces_with(addresses: Sequence[str]) -> list[str]:
 def survey() -> tuple[list[Capabilities], list[str]]:
     """Describe a learner on each GPU, or on the CPU, and name the usable network interfaces."""
     devices = [torch.device("cuda", i) for i in range(torch.cuda.device_count())]
+    devices = devices or [torch.device("cpu")]
     up = {name for name, status in psutil.net_if_stats().items() if status.isup}
     addressed = {
         name
         for name, entries in psutil.net_if_addrs().items()
         if any(e.family == socket.AF_INET and not e.address.startswith("127.") for e in entries)
     }
-    learners = [capabilities(one, "127.0.0.1", ()) for one in devices or [torch.device("cpu")]]
+    learners = [capabilities(device, "127.0.0.1", ()) for device in devices]
     return learners, sorted(up & addressed)

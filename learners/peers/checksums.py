@@ -17,7 +17,8 @@ class CheckedTransport(Transport):
 
     def __init__(self, inner: Transport) -> None:
         super().__init__(inner.group)
-        self._inner, self.overlaps = inner, inner.overlaps
+        self._inner = inner
+        self.overlaps = inner.overlaps
 
     def connect(self, endpoints: Sequence[Any]) -> None:
         self._inner.connect(endpoints)
@@ -26,7 +27,7 @@ class CheckedTransport(Transport):
         if not self.overlaps:  # peers get views, which a second round of aggregation overwrites
             copies = {id(tensor): tensor for tensors in send.values() for tensor in tensors}
             copies = {key: tensor.clone() for key, tensor in copies.items()}
-            send = {peer: [copies[id(one)] for one in tensors] for peer, tensors in send.items()}
+            send = {peer: [copies[id(t)] for t in tensors] for peer, tensors in send.items()}
         known: dict[int, int] = {}
         outgoing = {
             peer: [*tensors, torch.tensor([_checksum(tensors, known)])]

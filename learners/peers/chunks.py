@@ -92,7 +92,8 @@ class ChunkAggregator:
     ) -> Array:
         from learners.reducers import kernels  # small means do not need numba
 
-        height, width = len(rows) + 1, COLUMNS if RuleTraits.of(rule).by_column else len(out)
+        height = len(rows) + 1  # the last row is for the result
+        width = COLUMNS if RuleTraits.of(rule).by_column else len(out)
         if len(self._stacked) < height * width:
             self._stacked = np.empty(height * width, np.float32)
         gram = np.zeros((height, height))
@@ -101,7 +102,8 @@ class ChunkAggregator:
             stacked = self._stacked[: height * len(result)].reshape(height, -1)
             for target, row in zip(stacked, rows, strict=False):
                 target[:] = row[first : first + width]
-            if np.shape(values := rule(stacked[:-1])) != result.shape:
+            values = rule(stacked[:-1])
+            if np.shape(values) != result.shape:
                 raise ValueError(f"{rule} returned shape {np.shape(values)}")
             result[:] = values
             protect_statistics(rule, stacked[:-1], result, buffers=buffers)

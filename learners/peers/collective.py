@@ -61,7 +61,8 @@ class CollectiveMean:
     """
 
     def __init__(self, transport: Transport, shape: GradientShape) -> None:
-        self._transport, self._shape = transport, shape
+        self._transport = transport
+        self._shape = shape
         early = shape.buckets if transport.overlaps and transport.group.size > 1 else ()
         covered = max((end for _, end in early), default=0)
         self._ranges = [(a, b) for a, b in (*early, (covered, shape.size)) if a < b]
@@ -85,17 +86,25 @@ class CollectiveMean:
         quorum: int,
     ) -> Exchanges[Tensor | None]:
         """Compute this rank's gradients. Return the mean of all finite ones, or None to skip."""
-        mine = [one for one in inputs if self._transport.group.rank in one.ranks]
-        count, confirmed = len(inputs), None
-        if step % MEASURE_EVERY and not self._rejected:
+        mine = [
+            contribution
+            for contribution in inputs
+            if self._transport.group.rank in contribution.ranks
+        ]
+        count = len(inputs)
+        confirmed = None
+        checked_from_start = step % MEASURE_EVERY == 0 or self._rejected
+        if not checked_from_start:
             self._add_up(mine, compute, None)
             confirmed = yield from self._confirm(own_losses(inputs, report), report)
         if confirmed is None or not math.isfinite(confirmed.squared_norm):
             confirmed = yield from self._checked(inputs, mine, compute, report)
         group = self._transport.group
-        if not group.rank % math.ceil(group.size / REPORTERS):
+        reports_all_losses = group.rank % math.ceil(group.size / REPORTERS) == 0
+        if reports_all_losses:
             report.totals = confirmed.values[:count].tolist()
-        self._rejected, self.all_used = bool(report.rejected), confirmed.all_used
+        self._rejected = bool(report.rejected)
+        self.all_used = confirmed.all_used
         used = count - len(report.rejected)
         report.skipped = quorum_reason(used, quorum)
         if math.isfinite(confirmed.squared_norm):
@@ -124,12 +133,13 @@ class CollectiveMean:
         self._several = len(mine) > 1
         if not mine:
             self._sum.zero_()
-        for number, one in enumerate(mine, 1):
+        for number, contribution in enumerate(mine, 1):
             last = number == len(mine)
             out = self._others if number == 1 and not last else self._sum
-            compute(one, out, self._ready if last and self._overlaps and check is None else None)
+            sends_early = last and self._overlaps and check is None
+            compute(contribution, out, self._ready if sends_early else None)
             if check is not None:
-                check(one, out)
+                check(contribution, out)
             if out is self._sum and not last:
                 self._others.add_(out)
         self._ready(0, self._shape.size)
@@ -148,7 +158,9 @@ class CollectiveMean:
         self, numbers: Sequence[float] | Array, report: StepReport
     ) -> Exchanges[Confirmation]:
         """Finish the sums, and compare them with the other ranks while adding up `numbers`."""
-        began, transport, shape = time.perf_counter(), self._transport, self._shape
+        began = time.perf_counter()
+        transport = self._transport
+        shape = self._shape
         yield
         self._waits[-1]()
         flagged = self._sum[shape.parameters : shape.size - shape.buffers].any()
@@ -179,28 +191,33 @@ class CollectiveMean:
         """Add up only the finite gradients, and report the others as rejected."""
         measured: dict[str, Measurement] = {}
 
-        def check(one: Contribution, gradient: Tensor) -> None:
-            if (found := self._measure(gradient)) is None:
+        def check(contribution: Contribution, gradient: Tensor) -> None:
+            found = self._measure(gradient)
+            if found is None:
                 gradient.zero_()
             else:
-                measured[one.name] = found
+                measured[contribution.name] = found
 
         self._add_up(mine, compute, check)
-        unusable = {one.name for one in mine} - measured.keys()
-        flags = [one.name in unusable for one in inputs]
-        directions = sum((one.direction for one in measured.values()), np.zeros(SKETCH))
+        unusable = {contribution.name for contribution in mine} - measured.keys()
+        flags = [contribution.name in unusable for contribution in inputs]
+        directions = sum((found.direction for found in measured.values()), np.zeros(SKETCH))
         numbers = np.concatenate([own_losses(inputs, report), flags, directions])
         confirmed = yield from self._confirm(numbers, report)
         flagged = confirmed.values[len(inputs) : -SKETCH]
-        report.rejected = tuple(one.name for one, flag in zip(inputs, flagged, strict=True) if flag)
+        report.rejected = tuple(
+            contribution.name for contribution, flag in zip(inputs, flagged, strict=True) if flag
+        )
         report.metrics = self._angles(measured, confirmed.values[-SKETCH:])
         return confirmed
 
     def _measure(self, gradient: Tensor) -> Measurement | None:
         """Return None if the gradient is not finite."""
         scale = 1.0
-        if not math.isfinite(square := float(_squared_norm(gradient))):
-            if not math.isfinite(scale := float(gradient.abs().max())):
+        square = float(_squared_norm(gradient))
+        if not math.isfinite(square):  # its values may only be too large to square
+            scale = float(gradient.abs().max())
+            if not math.isfinite(scale):
                 return None
             gradient = gradient / scale
             square = float(_squared_norm(gradient))
@@ -212,11 +229,11 @@ class CollectiveMean:
         """Return this rank's part of `learners.reducers.reducer.gradient_stats`."""
         update = _unit(self._sketch(self._sum))
         return {
-            "norms": {name: one.norm for name, one in measured.items()},
-            "cosines": {name: float(one.direction @ update) for name, one in measured.items()},
+            "norms": {name: found.norm for name, found in measured.items()},
+            "cosines": {name: float(found.direction @ update) for name, found in measured.items()},
             "agreement": {
-                name: float(one.direction @ _unit(directions - one.direction))
-                for name, one in measured.items()
+                name: float(found.direction @ _unit(directions - found.direction))
+                for name, found in measured.items()
             },
         }
 

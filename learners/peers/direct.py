@@ -21,7 +21,7 @@ from learners.peers.chunks import Chunk, ChunkAggregator, bucket_ranges, is_fini
 from learners.peers.equivocation import Equivocator
 from learners.peers.transport import ExchangeFailed, Exchanges, Messages, Transport, complete
 from learners.reducers.mixing import reduce_tolerance
-from learners.reducers.reducer import UNLOOKED
+from learners.reducers.reducer import DETECTED_IN_GRAM
 from workflow.averaging.blocks import Block, Claim, ClaimKind, Contribution, StepReport
 from workflow.averaging.traits import RuleTraits
 from workflow.digests import digest_of
@@ -37,6 +37,13 @@ class Finding(NamedTuple):
 
     unusable: frozenset[int]  # positions of gradients
     failure: str = ""  # of the rule
+
+    def merge(self, other: Finding) -> Finding:
+        """Return the finding in both chunks."""
+        return Finding(self.unusable | other.unusable, self.failure or other.failure)
+
+
+NO_FINDING = Finding(frozenset())
 
 
 class DirectAllReduce:
@@ -63,15 +70,20 @@ class DirectAllReduce:
         voting: bool,
         buffers: int = 0,
     ) -> None:
-        self._transport, self._configured, self._voting = transport, rule, voting
-        self._rank, self._size, self._buffers = transport.group.rank, size, buffers
+        self._transport = transport
+        self._rank = transport.group.rank
+        self._configured = rule
+        self._voting = voting
+        self._size = size
+        self._buffers = buffers
         overlap = transport.overlaps and RuleTraits.of(rule).by_column
         self._ranges = self._buckets_of(overlap, parameters)
         self._results = transport.allocate(size)  # peers read it while the optimizer uses _update
         self._update = transport.allocate(size)
         self._inbox: dict[tuple[int, int], Tensor] = {}  # by gradient position and first value
         self._buckets: list[list[Chunk]] = []
-        self._apply, self._all_gather = ChunkAggregator(), AllGather(transport)
+        self._apply = ChunkAggregator()
+        self._all_gather = AllGather(transport)
         self._rejected: Sequence[str] = ()  # in the previous step
         self.overlaps = len(self._ranges) > 1
         self.corrupt: Callable[[Array, int], Array] | None = None  # simulates an attack
@@ -80,16 +92,20 @@ class DirectAllReduce:
 
     def prepare(self, block: Block) -> None:
         """Assign the chunks for a block."""
-        self._block, self._rule = block, block.rule or self._configured
+        self._block = block
+        self._rule = block.rule or self._configured
         self._traced = self._voting or block.traced
         pairs = [pair for pair in block.disputes if self._rank in pair]
         self._ignored = {rank for pair in pairs for rank in pair} - {self._rank}
-        buckets = [some for a, b in self._ranges if (some := self._split(a, b, block))]
+        buckets = [self._split(first, last, block) for first, last in self._ranges]
+        buckets = [chunks for chunks in buckets if chunks]
         if buckets != self._buckets:
-            self._buckets, self._inbox = buckets, {}
+            self._buckets = buckets
+            self._inbox = {}
         self._chunks: dict[Owners, list[Chunk]] = defaultdict(list)
-        for chunk in (chunk for bucket in buckets for chunk in bucket):
-            self._chunks[chunk.owners].append(chunk)
+        for chunks in buckets:
+            for chunk in chunks:
+                self._chunks[chunk.owners].append(chunk)
 
     def _buckets_of(self, overlap: bool, parameters: int) -> list[tuple[int, int]]:
         return bucket_ranges(self._size, parameters) if overlap else [(0, self._size)]
@@ -108,7 +124,9 @@ class DirectAllReduce:
 
     def begin(self, step: int, inputs: Sequence[Contribution], own: Mapping[str, Tensor]) -> None:
         """Start a step. `own` has the buffers for this rank's gradients, by name."""
-        self._step, self._inputs, self._own = step, inputs, own
+        self._step = step
+        self._inputs = inputs
+        self._own = own
         self._started: list[Callable[[], Messages]] = []
 
     def ready(self, first: int, last: int) -> None:
@@ -130,50 +148,67 @@ class DirectAllReduce:
         """
         self.ready(0, self._size)
         yield
-        rows, inputs = self._receive(), self._inputs
-        left_out = frozenset(i for i, one in enumerate(inputs) if one.name in self._rejected)
+        rows = self._receive()
+        inputs = self._inputs
+
+        left_out = frozenset(i for i, c in enumerate(inputs) if c.name in self._rejected)
         rounds = []
-        for again in (False, True):
+        for is_last_round in (False, True):
             own = yield from self._aggregate(rows, left_out, report)
-            found, received = yield from self._gather(own, report)
-            rounds.append(found)
-            unusable = frozenset[int]().union(*(one.unusable for one in found.values()))
-            if again or unusable == left_out:
+            announced, received = yield from self._gather(own, report)
+            rounds.append(announced)
+            unusable = frozenset(i for finding in announced.values() for i in finding.unusable)
+            if is_last_round or unusable == left_out:
                 break
             left_out = unusable
         self._rejected = report.rejected = tuple(inputs[i].name for i in sorted(left_out))
         report.skipped = quorum_reason(len(inputs) - len(left_out), self._block.quorum)
-        if not report.skipped and any(one.failure for one in found.values()):
-            report.skipped = next((one.failure for one in own.values() if one.failure), "rule")
-        distrusted = self._traced or self._block.replicas > 1
-        claims = self._gradient_claims(rows) | self._finding_claims(rounds) if self._traced else {}
-        update = self._update if spare is None or self._transport.overlaps else spare
-        for owners, chunks in self._chunks.items() if not report.skipped else ():
-            for i, chunk in enumerate(chunks):  # a copy is free if the transport wrote to `update`
-                mine = self._rank in owners
-                chunk.of(update).copy_(chunk.of(self._results) if mine else received[owners[0]][i])
-        if distrusted:
-            claims |= self._update_claims(None if report.skipped else update, found | own)
+        if not report.skipped and any(finding.failure for finding in announced.values()):
+            failures = (finding.failure for finding in own.values() if finding.failure)
+            report.skipped = next(failures, "rule")
+
+        claims = {}
+        if self._traced:  # before the update may overwrite a gradient
+            claims = self._gradient_claims(rows) | self._finding_claims(rounds)
+        update = None if report.skipped else self._assemble(received, spare)
+        if self._traced or self._block.replicas > 1:
+            claims |= self._update_claims(update, announced | own)
             yield from confirm(self._all_gather, claims, self._ignored)
-        return None if report.skipped else update
+        return update
+
+    def _assemble(self, received: Messages, spare: Tensor | None) -> Tensor:
+        """Join this rank's results and the received ones to the update."""
+        # A transport that overlaps has written to `_update`, which makes these copies free.
+        update = self._update if spare is None or self._transport.overlaps else spare
+        for owners, chunks in self._chunks.items():
+            for i, chunk in enumerate(chunks):
+                if self._rank in owners:
+                    chunk.of(update).copy_(chunk.of(self._results))
+                else:
+                    chunk.of(update).copy_(received[owners[0]][i])
+        return update
 
     def finish(self, report: StepReport) -> Tensor:
         """Like `run`, blocking. Raises ExchangeFailed if the step is skipped."""
-        if (update := complete(self.run(report))) is None:
+        update = complete(self.run(report))
+        if update is None:
             raise ExchangeFailed(report.skipped)
         return update
 
     # ------------------------------------------------------------ gradients
 
     def _scatter(self, chunks: Sequence[Chunk]) -> Callable[[], Messages]:
-        send, receive = defaultdict(list), defaultdict(list)
-        for i, chunk in ((i, c) for c in chunks for i in range(len(self._inputs))):
-            name, ranks = self._inputs[i].name, self._inputs[i].ranks
-            if self._rank == ranks[0]:
-                for owner in set(chunk.owners) - set(ranks):
-                    send[owner].append(self._outgoing(name, chunk, owner))
-            elif self._rank in chunk.owners and self._rank not in ranks:
-                receive[ranks[0]].append(self._buffer(i, chunk))
+        """Start sending a bucket of each gradient to the aggregators that have not computed it."""
+        send: dict[int, list[Tensor]] = defaultdict(list)
+        receive: dict[int, list[Tensor]] = defaultdict(list)
+        for chunk in chunks:
+            for i, gradient in enumerate(self._inputs):
+                sender = gradient.ranks[0]
+                if self._rank == sender:
+                    for owner in set(chunk.owners) - set(gradient.ranks):
+                        send[owner].append(self._outgoing(gradient.name, chunk, owner))
+                elif self._rank in chunk.owners and self._rank not in gradient.ranks:
+                    receive[sender].append(self._buffer(i, chunk))
         return self._transport.start(send, receive)
 
     def _outgoing(self, name: str, chunk: Chunk, owner: int) -> Tensor:
@@ -192,6 +227,7 @@ class DirectAllReduce:
         return self._inbox[i, chunk.first]
 
     def _receive(self) -> Rows:
+        """Wait for all buckets, and return the chunks that this rank aggregates."""
         rows = {}
         for chunks, wait in zip(self._buckets, self._started, strict=True):
             received = {peer: list(tensors) for peer, tensors in wait().items()}
@@ -201,10 +237,10 @@ class DirectAllReduce:
         return rows
 
     def _row(self, chunk: Chunk, i: int, received: Mapping[int, list[Tensor]]) -> Tensor:
-        one = self._inputs[i]
-        if self._rank in one.ranks:
-            return chunk.of(self._own[one.name])
-        row = received[one.ranks[0]].pop(0)
+        gradient = self._inputs[i]
+        if self._rank in gradient.ranks:
+            return chunk.of(self._own[gradient.name])
+        row = received[gradient.ranks[0]].pop(0)
         # Its sender could change shared memory between its use and its hashing.
         return self._inbox[i, chunk.first].copy_(row) if self._traced else row
 
@@ -219,24 +255,36 @@ class DirectAllReduce:
         findings: dict[Owners, Finding] = {}
         report.gram = None
         for chunk, all_rows in rows.items():
-            sends = self._rank == chunk.owners[0]
-            unusable, failure = findings.get(chunk.owners, Finding(frozenset()))
-            # With these rules, a non-finite row shows while it is aggregated, which saves a pass.
-            unchecked = used if isinstance(rule, UNLOOKED) else []
-            bad = {i for i, row in enumerate(all_rows) if i not in unchecked and not is_finite(row)}
-            products = None
-            if len(used) >= self._block.quorum and bad <= left_out:
-                try:
-                    products = self._reduce(rule, [all_rows[i] for i in used], chunk)
-                except ValueError as e:  # plug-ins may raise a plain ValueError
-                    failure = f"rule: {e}"
-            if products is None:
-                bad.update(i for i in unchecked if not is_finite(all_rows[i]))
-            elif sends:
+            finding, products = self._aggregate_chunk(rule, chunk, all_rows, used, left_out)
+            if products is not None and self._rank == chunk.owners[0]:
                 report.gram = products if report.gram is None else report.gram + products
-            failure = failure or ("" if bad <= left_out else "rule: a gradient changed")
-            findings[chunk.owners] = Finding(unusable | bad, failure)
+            findings[chunk.owners] = findings.get(chunk.owners, NO_FINDING).merge(finding)
         return findings
+
+    def _aggregate_chunk(
+        self,
+        rule: Rule,
+        chunk: Chunk,
+        rows: Sequence[Tensor],
+        used: Sequence[int],
+        left_out: frozenset[int],
+    ) -> tuple[Finding, Array | None]:
+        """Return the finding in one chunk, and its inner products if it has a result."""
+        # With these rules, a non-finite row shows while it is aggregated, which saves a pass.
+        unchecked = used if isinstance(rule, DETECTED_IN_GRAM) else []
+        unusable = {i for i, row in enumerate(rows) if i not in unchecked and not is_finite(row)}
+        products = None
+        failure = ""
+        if len(used) >= self._block.quorum and unusable <= left_out:
+            try:
+                products = self._reduce(rule, [rows[i] for i in used], chunk)
+            except ValueError as e:  # plug-ins may raise a plain ValueError
+                failure = f"rule: {e}"
+        if products is None:
+            unusable.update(i for i in unchecked if not is_finite(rows[i]))
+        if not failure and not unusable <= left_out:
+            failure = "rule: a gradient changed"
+        return Finding(frozenset(unusable), failure), products
 
     def _fit_rule(self, rows: Rows, used: Sequence[int]) -> Exchanges[Rule]:
         yield from ()
@@ -244,7 +292,8 @@ class DirectAllReduce:
         return rule
 
     def _reduce(self, rule: Rule, rows: Sequence[Tensor], chunk: Chunk) -> Array:
-        out, sends = chunk.of(self._results), self._rank == chunk.owners[0]
+        out = chunk.of(self._results)
+        sends = self._rank == chunk.owners[0]
         with np.errstate(invalid="ignore", over="ignore"):
             buffers = self._buffers_in(chunk) if self._buffers else None
             products = self._apply(rule, rows, out, buffers=buffers, measure=sends)
@@ -260,7 +309,9 @@ class DirectAllReduce:
         self, own: Mapping[Owners, Finding], report: StepReport
     ) -> Exchanges[tuple[dict[Owners, Finding], Messages]]:
         """Exchange results, findings and losses. Return the senders' findings and chunks."""
-        send, receive, count = {}, {}, len(self._inputs)
+        send = {}
+        receive = {}
+        count = len(self._inputs)
         header = np.zeros(2 * count + 1)  # losses, unusable gradients, failure
         header[:count] = own_losses(self._inputs, report)
         for owners, chunks in self._chunks.items():
@@ -274,7 +325,7 @@ class DirectAllReduce:
                 receive[owners[0]] = [chunk.of(self._update) for chunk in chunks]
         table, received = yield from self._all_gather(header, send, receive)
         headers = table.tolist()
-        report.totals = [headers[one.ranks[0]][i] for i, one in enumerate(self._inputs)]
+        report.totals = [headers[gradient.ranks[0]][i] for i, gradient in enumerate(self._inputs)]
         found = {}
         for owners in self._chunks:
             *flags, failed = headers[owners[0]][count:]
@@ -287,12 +338,15 @@ class DirectAllReduce:
     def _gradient_claims(self, rows: Rows) -> dict[Claim, str]:
         """Hash the gradients that this rank computed, and the chunks of them that it received."""
         claims = {}
-        for i, one in enumerate(self._inputs):
-            for owners, chunks in self._chunks.items() if not one.digest else ():
-                if one.name in self._own:
-                    digest = _hash([chunk.of(self._own[one.name]) for chunk in chunks])
-                else:
-                    digest = _hash([rows[c][i] for c in chunks]) if self._rank in owners else ""
+        for i, gradient in enumerate(self._inputs):
+            if gradient.digest:  # it was checked when it was loaded
+                continue
+            for owners, chunks in self._chunks.items():
+                digest = ""
+                if gradient.name in self._own:
+                    digest = _hash([chunk.of(self._own[gradient.name]) for chunk in chunks])
+                elif self._rank in owners:
+                    digest = _hash([rows[chunk][i] for chunk in chunks])
                 claims[Claim(ClaimKind.GRADIENT, owners, i)] = digest
         return claims
 

@@ -31,8 +31,10 @@ def step_shards(
 
     The shards are first cut from a learner's state if `carried` has one under "whole".
     """
-    shards, rank = range(block.shards), transport.group.rank
-    if whole := carried.pop("whole", None):
+    shards = range(block.shards)
+    rank = transport.group.rank
+    whole = carried.pop("whole", None)
+    if whole:
         for i in shards:
             cut = shard_state(whole, i, block.shards)
             carried[f"weights/{i}"] = {

@@ -63,7 +63,9 @@ class Transport(ABC):
     overlaps = True
 
     def __init__(self, group: GroupSpec) -> None:
-        self.group, self.timeout_s, self.sent_bytes = group, group.timeout_s, 0
+        self.group = group
+        self.timeout_s = group.timeout_s
+        self.sent_bytes = 0
         self.waited_s = 0.0
         self._waiting_since: float | None = None
         self._sums: deque[tuple[Tensor, Tensor, Callable[[], Messages]]] = deque()
@@ -123,11 +125,13 @@ class Transport(ABC):
 
     def waiting_for(self, rank: int | None) -> None:
         """Record which peer this learner now waits for, if any."""
-        now, since = time.perf_counter(), self._waiting_since
+        now = time.perf_counter()
+        since = self._waiting_since
         self._waiting_since = None if rank is None else now
         if since is not None:
             self.waited_s += now - since
-        if members := self.group.members:
+        members = self.group.members
+        if members:
             activity.wait_for(None if rank is None else members[rank])
 
     def events(self) -> list[tuple[str, dict[str, Any]]]:

@@ -34,6 +34,7 @@ from learners.peers.transport import (
     ExchangeFailed,
     Exchanges,
     ExchangeTimeout,
+    Result,
     Transport,
     exchange_into,
 )
@@ -45,10 +46,12 @@ from workflow.averaging import schemes
 from workflow.averaging.blocks import (
     Block,
     BlockReport,
+    CarriedKeys,
     Contribution,
     Fault,
     FaultKind,
     GradientShape,
+    RankDescription,
     StepReport,
 )
 from workflow.averaging.plans import AllReducePlan, Replica
@@ -66,6 +69,11 @@ TRANSPORTS = {
     schemes.NCCL: "learners.peers.distributed:NcclCollectives",
     schemes.MULTI_LINK: "learners.peers.multi_link:MultiLinkTransport",
 }
+NO_STATE = CarriedKeys()
+
+Arrays = Mapping[str, Array]
+# A report, or None while an inline rank waits for its peers. Carried state follows it as payloads.
+TrainResult = BlockReport | None | tuple[BlockReport | None, *tuple[Arrays, ...]]
 
 
 def make_transport(group: schemes.GroupSpec, capacity: int) -> Transport:
@@ -88,7 +96,7 @@ class Aggregation:
         voting: Whether several learners compute each gradient.
         exact: Whether their gradients must be bitwise equal.
         compression: Sparsifies the gradients.
-        weighing: Whether several reducers share a rule that compares whole gradients.
+        weighing: Whether several reducers share a rule that compares whole gradients, such as Krum.
         plugin: Whether the reducers call a `reducer.use` class.
         sharded_plugin: Whether each of them calls it with one chunk of the gradients.
         optimizer: The optimizer plug-in, for its shards.
@@ -115,7 +123,8 @@ def start_worker(
     """Construct `use(**arguments)`, if given, and a `Worker` around it."""
     if not inline:
         keep_freed_memory()  # page faults for each step's tensors are expensive
-    wrapped, attack = use and use(**arguments), arguments.get("attack")
+    wrapped = None if use is None else use(**arguments)
+    attack = arguments.get("attack")
     equivocation = attack if isinstance(attack, Equivocate) else None
     return Worker(
         wrapped, attacks=bool(attack), equivocation=equivocation, remote=not inline, **options
@@ -151,21 +160,31 @@ class Worker:
         shard_attack: Attack | None = None,
         equivocation: Equivocate | None = None,
     ) -> None:
-        self.wrapped, self.name, self._remote = wrapped, name, remote
-        self._aggregation, self._shard_attack = aggregation, shard_attack
+        self.wrapped = wrapped
+        self.name = name
+        self._remote = remote
+        self._aggregation = aggregation
+        self._shard_attack = shard_attack
         self._equivocation = equivocation
         self._learner: Adapter | None = None if reducer else adapt(wrapped, name, attacks=attacks)
+
+        # Of the current group:
         self._transport: Transport | None = None
         self._channel: Transport | None = None  # the same, with any checksums
         self._reduction: CollectiveMean | DirectAllReduce | ScheduledAllReduce | None = None
-        self._outgoing: list[Tensor] = []
+        self._outgoing: list[Tensor] = []  # buffers for this rank's gradients
+
+        # Of the current or last block:
         self._running: Exchanges[Any] | None = None
-        self._before: tuple[int, Mapping[str, Array]] | None = None  # an atomic block, and state
+        self._carried: dict[str, Any] = {}
+        self._before: tuple[int, Arrays] | None = None  # an atomic block's number, and prior state
         self._error: Exception | None = None
         self._finished: int | None = None  # the last block, if a queued one may follow it
         self._updating = False
         self._computing: int | None = None  # the micro-batch
-        self._resumed_at = self._busy_s = 0.0  # time of the current call; spent in earlier ones
+        self._resumed_at = 0.0  # when the current call began
+        self._busy_s = 0.0  # spent in its earlier calls, inline
+
         if isinstance(wrapped, TorchLearner):
             wrapped.strict = aggregation.exact and wrapped.device.type == "cuda"
         self._load_kernels(wrapped.size if isinstance(wrapped, TorchLearner) else 0)
@@ -194,32 +213,45 @@ class Worker:
 
     def describe(
         self, address: str, interfaces: Sequence[str], example: Any, known: GradientShape | None
-    ) -> tuple[schemes.Capabilities, GradientShape | None]:
-        """Return this process's means of communication, and its learner's gradient layout."""
+    ) -> RankDescription:
+        """Return this process's means of communication, and its learner's gradient layout.
+
+        Args:
+            address: Of this rank's node.
+            interfaces: The network interfaces to use instead of that address.
+            example: A micro-batch, from which a lazy model finds its sizes.
+            known: The layout that an earlier group had.
+        """
         if self._learner is None:
-            return capabilities(torch.device("cpu"), address, interfaces), None
+            return RankDescription(capabilities(torch.device("cpu"), address, interfaces), None)
         shape = self._learner.shape(example, known)
         offered = capabilities(self._learner.device, address, interfaces)
-        return replace(offered, tampers=bool(self._equivocation or self._shard_attack)), shape
+        tampers = bool(self._equivocation or self._shard_attack)
+        return RankDescription(replace(offered, tampers=tampers), shape)
 
     def listen(self, group: schemes.GroupSpec, shape: GradientShape) -> Any:
         """Leave the previous group, and return the endpoint for a new one or a `Fault`."""
         self._disconnect()
-        self._shape, count = shape, self._aggregation.gradients
+        self._shape = shape
         self._load_kernels(shape.size)
-        buffers, messages = max(count, group.size) + 2, 64 * (count + 1) * (count + group.size)
-        buffers += count if self._equivocation else 0
+        # Shared memory is allocated at once: for all gradients, the results and the small messages.
+        count = self._aggregation.gradients
+        buffers = max(count, group.size) + 2
+        if self._equivocation:
+            buffers += count
+        messages = 64 * (count + 1) * (count + group.size)
+        capacity = buffers * (shape.size + ALIGN) + messages
 
         def listen() -> Any:
-            self._transport = make_transport(group, buffers * (shape.size + ALIGN) + messages)
+            self._transport = make_transport(group, capacity)
             return self._transport.endpoint
 
         return self._attempt(listen)
 
     def connect(
         self, endpoints: Sequence[Any], plan: AllReducePlan | None, replicas: Sequence[Replica] = ()
-    ) -> Any:
-        """Join the group. May return a `Fault`.
+    ) -> Fault | None:
+        """Join the group, or return why that failed.
 
         Args:
             endpoints: The results of `listen`, by rank.
@@ -281,12 +313,17 @@ class Worker:
         """Leave the group, and undo the block with this number if it was atomic."""
         self._disconnect()
         self._running = None
-        (saved, state), self._before = self._before or (None, {}), None
-        if saved == number:
-            self.wrapped.load_state(state)
+        before = self._before
+        self._before = None
+        if before is not None:
+            saved_number, state = before
+            if saved_number == number:
+                self.wrapped.load_state(state)
 
     def _load_kernels(self, size: int) -> None:
-        rule, count = self._aggregation.rule, self._aggregation.gradients
+        """Compile the rule now, while no peer waits for this rank."""
+        rule = self._aggregation.rule
+        count = self._aggregation.gradients
         if not isinstance(rule, Mean) or size * count >= MANY:
             importlib.import_module("learners.reducers.kernels")
             rule(np.zeros((count, 1), np.float32))
@@ -294,10 +331,13 @@ class Worker:
     def _disconnect(self) -> None:
         if self._transport is not None:
             self._transport.close()
-        self._transport, self._reduction, self._outgoing = None, None, []
+        self._transport = None
         self._channel = None
+        self._reduction = None
+        self._outgoing = []
 
-    def _attempt(self, work: Callable[[], Any]) -> Any:
+    def _attempt(self, work: Callable[[], Result]) -> Result | Fault:
+        """Return the result of a step of the handshake, or leave the group and say why."""
         try:
             return work()
         except ConfigError:
@@ -312,35 +352,38 @@ class Worker:
         self,
         block: Block,
         batches: Sequence[Any],
-        keys: Sequence[str] = (),
-        values: Sequence[Any] = (),
-        outputs: Sequence[str] = (),
-    ) -> Any:
+        keys: CarriedKeys = NO_STATE,
+        values: Sequence[Arrays] = (),
+    ) -> TrainResult:
         """Run a block of steps.
+
+        The ranks of an inline run share one thread. Their report is None whenever they would have
+        to wait for a peer, and the driver then calls all of them again with the same arguments.
 
         Args:
             block: The steps and their assignment.
             batches: This rank's micro-batches or voted gradients, in the order of the block.
-            keys: Names of the state that passes from block to block; see `CarriedState`.
-            values: That state before the block.
-            outputs: The keys whose new values to return.
+            keys: Names the state that passes from block to block.
+            values: That state before the block, in the order of `keys.inputs`.
 
         Returns:
-            A `BlockReport`, followed by the outputs if there are any. Inline, the report is None
-            while this rank waits for its peers; call all of them again.
+            The report. If there are `keys.outputs`, a tuple of the report and their new values.
         """
         if self._running is None:
-            self._carried = dict(zip(keys, values, strict=True))
+            self._carried = dict(zip(keys.inputs, values, strict=True))
             self._running = self._train(block, batches)
             self._busy_s = 0.0
-        report = self._advance()
-        return (report, *(self._carried.get(key, {}) for key in outputs)) if outputs else report
+        report: BlockReport | None = self._advance()
+        if not keys.outputs:
+            return report
+        return report, *(self._carried.get(key, {}) for key in keys.outputs)
 
     def _advance(self) -> Any:
         """Return the result of the running exchanges or, inline, None at their next wait."""
         inline = isinstance(self._transport, InProcessTransport)
-        running, self._running = self._running, None
+        running = self._running
         assert running is not None
+        self._running = None  # unless it pauses below
         self._resumed_at = time.perf_counter()
         try:
             next(running)
@@ -358,26 +401,20 @@ class Worker:
         raise self._error
 
     def _train(self, block: Block, items: Sequence[Any]) -> Exchanges[BlockReport]:
-        transport, began = self._transport, time.perf_counter()
-        finished, self._finished = self._finished, None
-        if transport is None or (block.queued and finished != block.number - 1):
+        began = time.perf_counter()
+        transport = self._transport
+        missed_previous = block.queued and self._finished != block.number - 1
+        self._finished = None
+        if transport is None or missed_previous:
             return BlockReport(fault=Fault(FaultKind.EXCHANGE, "it has left the group"))
-        transport.timeout_s = (
-            block.timeout_s if items else max(block.timeout_s, block.idle_timeout_s)
-        )
-        transport.sent_bytes, transport.waited_s, self._before = 0, 0.0, None
-        self._updating, self._computing = False, None
-        if block.atomic and self._learner is not None:
-            self._before = block.number, self.wrapped.state()
-        saved_s, reports, fault = time.perf_counter() - began, [], None
-        voted = items and isinstance(items[0], Gradient)
-        device = None if self._learner is None else self._learner.device
-        batches = iter(items) if voted else gathered(items, device)
+        self._begin_block(transport, block, idle=not items)
+        saving_s = time.perf_counter() - began
+
+        batches = self._load(items)
+        reports = []
+        fault = None
         try:
-            if isinstance(self._reduction, DirectAllReduce):
-                self._reduction.prepare(block)
-            if isinstance(self._reduction, PluginAllReduce) and self._aggregation.compression:
-                self._reduction.residuals = self._carried
+            self._prepare_reduction(block)
             for step in block.steps:
                 report = yield from self._step(transport, block, step, batches)
                 report.ended_s = time.perf_counter() - began
@@ -388,6 +425,7 @@ class Worker:
             self._disconnect()  # so that no peer keeps waiting
             fault = self._fault(e)
         stopped = time.perf_counter()
+
         readable = fault is None or not fault.spoils_state()
         hashed = self._learner is not None and block.hashed and readable
         weights = self.wrapped.digest() if hashed else ""
@@ -397,33 +435,64 @@ class Worker:
             weights=weights,
             sent_bytes=transport.sent_bytes,
             total_s=time.perf_counter() - began,
-            overhead_s=saved_s + time.perf_counter() - stopped,
+            overhead_s=saving_s + time.perf_counter() - stopped,
             working_s=self._busy_s + stopped - self._resumed_at - transport.waited_s,
             events=transport.events(),
         )
-        self._finished = block.number if reports and result.goes_on(len(block.steps)) else None
+        if reports and result.goes_on(len(block.steps)):
+            self._finished = block.number
         return result
+
+    def _begin_block(self, transport: Transport, block: Block, *, idle: bool) -> None:
+        """Reset the counters, and save the state that an atomic block may have to return to."""
+        transport.timeout_s = block.timeout_s
+        if idle:
+            transport.timeout_s = max(block.timeout_s, block.idle_timeout_s)
+        transport.sent_bytes = 0
+        transport.waited_s = 0.0
+        self._updating = False
+        self._computing = None
+        self._before = None
+        if block.atomic and self._learner is not None:
+            self._before = (block.number, self.wrapped.state())
+
+    def _load(self, items: Sequence[Any]) -> Iterator[Any]:
+        """Return a block's voted gradients, or its micro-batches as they are assembled."""
+        if items and isinstance(items[0], Gradient):
+            return iter(items)
+        return gathered(items, None if self._learner is None else self._learner.device)
+
+    def _prepare_reduction(self, block: Block) -> None:
+        reduction = self._reduction
+        if isinstance(reduction, DirectAllReduce):
+            reduction.prepare(block)
+        if isinstance(reduction, PluginAllReduce) and self._aggregation.compression is not None:
+            reduction.residuals = self._carried
 
     def _step(
         self, transport: Transport, block: Block, step: int, batches: Iterator[Any]
     ) -> Exchanges[StepReport]:
         """Compute this rank's gradients, aggregate them with the others, and apply the update."""
-        report, drawn = StepReport(), dict[str, Batch]()
+        report = StepReport()
+        drawn: dict[str, Batch] = {}  # the collective mean may compute a gradient twice
 
-        def compute(one: Contribution, out: Tensor, ready: Ready | None) -> None:
+        def compute(gradient: Contribution, out: Tensor, ready: Ready | None) -> None:
             assert self._learner is not None
-            if one.name not in drawn:
-                drawn[one.name] = next(batches)
-            self._computing, began = one.part, time.perf_counter()
-            terms, problem = self._learner.gradient(drawn[one.name], one.name, out, ready)
+            name = gradient.name
+            if name not in drawn:
+                drawn[name] = next(batches)
+            self._computing = gradient.part
+            began = time.perf_counter()
+            terms, problem = self._learner.gradient(drawn[name], name, out, ready)
             self._computing = None
-            report.losses[one.name] = terms, time.perf_counter() - began
+            report.losses[name] = (terms, time.perf_counter() - began)
             if problem:
-                report.problems[one.name] = problem
+                report.problems[name] = problem
 
         if isinstance(self._reduction, CollectiveMean):
-            inputs, quorum = block.steps[step], block.quorum
-            update = yield from self._reduction.run(step, inputs, compute, report, quorum=quorum)
+            update = yield from self._reduction.run(
+                step, block.steps[step], compute, report, quorum=block.quorum
+            )
         else:
             update = yield from self._exchange(transport, block, step, compute, batches, report)
         if update is not None:
@@ -440,23 +509,30 @@ class Worker:
         report: StepReport,
     ) -> Exchanges[Tensor | None]:
         """Aggregate with point-to-point transfers, for which each gradient has its own buffer."""
-        reduction, inputs = self._reduction, block.steps[step]
+        reduction = self._reduction
         assert isinstance(reduction, DirectAllReduce | ScheduledAllReduce)
-        mine = [one for one in inputs if transport.group.rank in one.ranks + one.auditors]
+        inputs = block.steps[step]
+        rank = transport.group.rank
+        mine = [gradient for gradient in inputs if rank in gradient.ranks + gradient.auditors]
         while len(self._outgoing) < len(mine):
             self._outgoing.append(transport.allocate(self._shape.size))
-        own = {one.name: out for one, out in zip(mine, self._outgoing, strict=False)}
+        own = {gradient.name: out for gradient, out in zip(mine, self._outgoing, strict=False)}
+
         ready = None
         if isinstance(reduction, DirectAllReduce):
             reduction.begin(step, inputs, own)
-            ready = reduction.ready if reduction.overlaps else None
-        if mine and mine[0].digest:
-            _load_voted({one.name: one.digest for one in mine}, voted, own, report)
-        for one in (one for one in mine if not one.digest):
-            compute(one, own[one.name], ready if one is mine[-1] else None)
+            if reduction.overlaps:
+                ready = reduction.ready
+        if mine and mine[0].digest:  # these won a vote
+            _load_voted({gradient.name: gradient.digest for gradient in mine}, voted, own, report)
+        else:
+            for gradient in mine:
+                # Buckets can leave only once they are complete in all of this rank's gradients.
+                compute(gradient, own[gradient.name], ready if gradient is mine[-1] else None)
+
         began = time.perf_counter()
         if isinstance(reduction, DirectAllReduce):
-            update = yield from reduction.run(report, next(iter(own.values()), None))
+            update = yield from reduction.run(report, spare=next(iter(own.values()), None))
         else:
             update = yield from reduction.run(block, step, own, self._carried, report)
         report.busy_s = time.perf_counter() - began
@@ -465,6 +541,7 @@ class Worker:
     def _apply(
         self, transport: Transport, block: Block, step: int, update: Tensor, report: StepReport
     ) -> Exchanges[None]:
+        """Change the learner's weights, with its own optimizer or with the group's shards."""
         settings = self._aggregation
         if block.shards:
             assert settings.optimizer is not None
@@ -481,9 +558,9 @@ class Worker:
             if self._learner is not None:
                 self.wrapped.take_weights(step, weights)
         elif self._learner is not None:
-            self._updating = True
-            names = [one.name for one in block.steps[step]]
+            names = [gradient.name for gradient in block.steps[step]]
             all_used = isinstance(self._reduction, CollectiveMean) and self._reduction.all_used
+            self._updating = True
             report.lr = self._learner.apply(step, update, names, all_used=all_used)
             self._updating = False
 
@@ -514,16 +591,19 @@ class Worker:
                     self._learner.gradient(batch, self.name, self._outgoing[0], None)
         return endpoint
 
-    def test_link(self, endpoints: Sequence[Any]) -> Any:
+    def test_link(self, endpoints: Sequence[Any]) -> str | Fault | None:
         """Exchange that gradient with the peer. Return "" or a `Fault`; None as in `train`."""
         if self._running is None:
             self._running = self._test_link(endpoints)
-        return self._advance()
+        result: str | Fault | None = self._advance()
+        return result
 
     def _test_link(self, endpoints: Sequence[Any]) -> Exchanges[str | Fault]:
-        if (transport := self._transport) is None:
+        transport = self._transport
+        if transport is None:
             return ""
-        peer, gradient = 1 - transport.group.rank, self._outgoing[0]
+        peer = 1 - transport.group.rank
+        gradient = self._outgoing[0]
         try:
             transport.connect(endpoints)
             if transport.group.collective:
@@ -579,9 +659,9 @@ class Worker:
 
 def _checked(transport: Transport) -> Transport:
     """Add checksums, unless messages are views of shared memory."""
-    return (
-        transport if isinstance(transport, SharedMemoryTransport) else CheckedTransport(transport)
-    )
+    if isinstance(transport, SharedMemoryTransport):
+        return transport
+    return CheckedTransport(transport)
 
 
 def _corrupt(attack: Attack, values: Array, step: int) -> Array:
@@ -599,7 +679,9 @@ def _load_voted(
     for (name, digest), gradient in zip(digests.items(), gradients, strict=False):
         if digest_of({"values": gradient.values}) != digest:
             forged.append(name)
-        elif problem := copy_gradient(gradient.values, own[name]):
+            continue
+        problem = copy_gradient(gradient.values, own[name])
+        if problem:
             report.problems[name] = problem
     if forged:
         why = f"gradient does not match the voted digest: {', '.join(forged)}"

@@ -76,7 +76,8 @@ class SparseChunk:
 def split_chunks(places: Array, values: Array, *, size: int, pieces: int) -> list[SparseChunk]:
     """Split a sparse vector at the same boundaries as np.array_split."""
     ends = np.cumsum([len(part) for part in np.array_split(np.empty(size, dtype=bool), pieces)])
-    begin, cuts = 0, []
+    begin = 0
+    cuts = []
     for end in ends.tolist():
         inside = slice(*np.searchsorted(places, [begin, end]))
         cuts.append(

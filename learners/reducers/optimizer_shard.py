@@ -35,7 +35,8 @@ def step_shard(
         for name, array in state.items()
         if name.startswith(WEIGHTS)
     }
-    first, size = int(state[FIRST]), sum(p.numel() for p in pieces.values())
+    first = int(state[FIRST])
+    size = sum(p.numel() for p in pieces.values())
     if first + size > update.values.size:
         raise DataError(
             f"The update of step {update.step} must have at least {first + size:,} values, got "
@@ -58,8 +59,11 @@ def shard_state(state: Mapping[str, Array], number: int, of: int) -> dict[str, A
     """
     weights = {name: array for name, array in state.items() if name.startswith(WEIGHTS)}
     sizes = [array.size for array in weights.values()]
-    first, last, begin = _boundary(sizes, number, of), _boundary(sizes, number + 1, of), 0
-    found, here = {FIRST: np.array(first)}, dict[str, slice]()
+    first = _boundary(sizes, number, of)
+    last = _boundary(sizes, number + 1, of)
+    found = {FIRST: np.array(first)}
+    here: dict[str, slice] = {}  # the shard's range within each weight
+    begin = 0
     for name, array in weights.items():
         here[name] = slice(max(first - begin, 0), max(last - begin, 0))
         found[name] = array.reshape(-1)[here[name]].copy()
@@ -74,7 +78,8 @@ def shard_state(state: Mapping[str, Array], number: int, of: int) -> dict[str, A
 
 def _boundary(sizes: Sequence[int], number: int, of: int) -> int:
     """Return where a shard begins, at a multiple of ALIGN values into its parameter."""
-    even, starts = sum(sizes) * number // of, np.cumsum([0, *sizes])
+    even = sum(sizes) * number // of
+    starts = np.cumsum([0, *sizes])
     return even - int(even - starts[starts <= even][-1]) % ALIGN
 
 
@@ -85,8 +90,10 @@ def merge_shards(
     found: dict[str, Array] = {}
     for name in dict.fromkeys(name for share in shares for name in share if name != FIRST):
         pieces = [share[name] for share in shares if name in share]
-        one = pieces[0]
-        found[name] = np.concatenate(pieces).reshape(shapes[_owner(name)]) if one.ndim else one
+        if pieces[0].ndim:
+            found[name] = np.concatenate(pieces).reshape(shapes[_owner(name)])
+        else:  # such as a step count, which every shard has
+            found[name] = pieces[0]
     return found
 
 

@@ -27,7 +27,7 @@ from workflow.types import Array, Gradient, Update
 
 AGREEMENT = "agreement/"
 # For these rules, non-finite input is detected from the Gram matrix, which saves a pass.
-UNLOOKED = (Mean, Median, TrimmedMean)
+DETECTED_IN_GRAM = (Mean, Median, TrimmedMean)
 
 
 class Reducer:
@@ -48,13 +48,13 @@ class Reducer:
         self._quorum = quorum
         self._suspicion = suspicion or Suspicion()
         self._size: int | None = None  # gradient length, known after the first update
-        self._room: Array = np.empty((0, 0), np.float32)
+        self._stacked: Array = np.empty((0, 0), np.float32)
         self._agreement: dict[str, dict[int, float]] = {}  # learner -> step -> cosine to the others
 
     def reduce(
         self,
         step: int,
-        offers: Sequence[Gradient | None],
+        gradients: Sequence[Gradient | None],
         expected: Sequence[str],
         by: Sequence[str] = (),
         *,
@@ -68,7 +68,7 @@ class Reducer:
 
         Args:
             step: Training step.
-            offers: Gradients, with None for any that did not arrive.
+            gradients: Gradients, with None for any that did not arrive.
             expected: Learners that were assigned a micro-batch.
             by: Sender of each gradient, if known.
             rule: Overrides the rule for this step.
@@ -80,47 +80,50 @@ class Reducer:
         """
         begin = time.perf_counter()
         rule = rule or self._rule
-        there = (
-            label_by_sender(offers, by) if by else [offer for offer in offers if offer is not None]
-        )
-        came = sorted(there, key=lambda o: (o.part, o.learner))
-        told: dict[str, Any] = {"step": step, "expected": expected, "size": self._size}
-        for look in (False, True) if isinstance(rule, UNLOOKED) else (True,):
-            usable, suspects = filter_gradients(came, **told, look=look)
-            fitting = reduce_tolerance(
-                rule, count_unusable(came, usable, step=step, expected=expected)
+        if by:
+            received = label_by_sender(gradients, by)
+        else:
+            received = [gradient for gradient in gradients if gradient is not None]
+        received.sort(key=lambda gradient: (gradient.part, gradient.learner))
+
+        # Where possible, search for non-finite values only if a first attempt shows any.
+        for check_finite in (False, True) if isinstance(rule, DETECTED_IN_GRAM) else (True,):
+            usable, suspects = filter_gradients(
+                received, step=step, expected=expected, size=self._size, check_finite=check_finite
             )
-            values, gram, reason = self._update(fitting, usable)
+            rejected = count_unusable(received, usable, step=step, expected=expected)
+            applied = reduce_tolerance(rule, rejected)
+            values, gram, reason = self._update(applied, usable)
             if np.isfinite(np.diag(gram)).all():
                 break
-        measured = gradient_stats(
-            [o.learner for o in usable], gram, fitting, made=values is not None
-        )
+
+        names = [gradient.learner for gradient in usable]
+        measured = gradient_stats(names, gram, applied, has_update=values is not None)
         if values is not None:
             self._size = len(values)
             self._remember(step, measured["agreement"])
-        opposed = {k: v for k, v in self.opponents().items() if k in expected}
+        opposed = {name: why for name, why in self.opponents().items() if name in expected}
         suspects = opposed | suspects
-        heard = tuple(dict.fromkeys(o.learner for o in came))
+        senders = tuple(dict.fromkeys(gradient.learner for gradient in received))
         update = Update(
             step=step,
             values=values,
-            heard=heard,
-            missing=tuple(name for name in expected if name not in heard),
+            heard=senders,
+            missing=tuple(name for name in expected if name not in senders),
             suspects=suspects,
             reason=reason,
         )
-        receipt = {
+        metadata = {
             "step": step,
-            "heard": list(heard),
+            "heard": list(senders),
             "missing": list(update.missing),
-            "used": [o.learner for o in usable] if values is not None else [],
+            "used": names if values is not None else [],
             "suspects": dict(suspects),
             "reason": reason,
             **measured,
             "busy_s": time.perf_counter() - begin,
         }
-        return receipt, update
+        return metadata, update
 
     def observe(
         self,
@@ -135,23 +138,23 @@ class Reducer:
         `names` are the gradients that were used, and `rejected` is the number of the others.
         """
         applied = reduce_tolerance(rule or self._rule, rejected)
-        measured = gradient_stats(names, gram, applied, made=True)
-        return {"suspects": self.judge(step, measured["agreement"]), **measured}
+        measured = gradient_stats(names, gram, applied, has_update=True)
+        return {"suspects": self.record_agreement(step, measured["agreement"]), **measured}
 
-    def judge(self, step: int, agreement: Mapping[str, float]) -> dict[str, str]:
+    def record_agreement(self, step: int, agreement: Mapping[str, float]) -> dict[str, str]:
         """Record the `agreement` of a step's gradients, and return the suspects among them."""
         self._remember(step, agreement)
         return {name: why for name, why in self.opponents().items() if name in agreement}
 
     def _update(self, rule: Rule, usable: Sequence[Gradient]) -> tuple[Array | None, Array, str]:
         """Return (update or None, Gram matrix of the gradients and any update, reason)."""
-        offers = [gradient.values for gradient in usable]
-        if len(offers) < self._quorum:
-            why = f"quorum: {len(offers)} usable of {self._quorum} required"
-            return None, gram_matrix(offers), why
+        arrays = [gradient.values for gradient in usable]
+        if len(arrays) < self._quorum:
+            why = f"quorum: {len(arrays)} usable of {self._quorum} required"
+            return None, gram_matrix(arrays), why
         if isinstance(rule, Mean):
-            return *mean_with_products(offers), ""
-        rows = self._rows(offers)
+            return *mean_with_products(arrays), ""
+        rows = self._rows(arrays)
         values, reason = self._apply(rule, rows[:-1])
         if values is None:
             return None, gram_matrix(rows[:-1]), reason
@@ -160,26 +163,27 @@ class Reducer:
         rows[-1] = values
         return values, gram_matrix(rows), ""
 
-    def _rows(self, offers: list[Array]) -> Array:
+    def _rows(self, arrays: list[Array]) -> Array:
         """Copy the gradients into a reused (k + 1, d) buffer; the last row is for the update."""
-        shape = (len(offers) + 1, len(offers[0]))
-        if self._room.shape != shape:
-            self._room = np.empty(shape, np.float32)
-        for row, offer in zip(self._room, offers, strict=False):
-            row[:] = offer
-        return self._room
+        shape = (len(arrays) + 1, len(arrays[0]))
+        if self._stacked.shape != shape:
+            self._stacked = np.empty(shape, np.float32)
+        for row, array in zip(self._stacked, arrays, strict=False):
+            row[:] = array
+        return self._stacked
 
-    def _apply(self, rule: Rule, offers: Array) -> tuple[Array | None, str]:
+    def _apply(self, rule: Rule, arrays: Array) -> tuple[Array | None, str]:
         """Return (the rule's result, ""), or (None, failure reason)."""
         try:
-            values = np.asarray(rule(offers), np.float32)
+            values = np.asarray(rule(arrays), np.float32)
         except ValueError as e:  # too few gradients; plug-ins may raise a plain ValueError
             return None, f"rule: {e}"
-        if values.shape != offers[0].shape:
+        if values.shape != arrays[0].shape:
             return None, f"rule: {rule} returned shape {values.shape}"
-        if np.may_share_memory(values, self._room) or not values.flags.writeable:
+        if np.may_share_memory(values, self._stacked) or not values.flags.writeable:
             values = values.copy()
-        if wrong := _non_finite(values):
+        wrong = _non_finite(values)
+        if wrong:
             return None, f"rule: {rule} returned {wrong}"
         return values, ""
 
@@ -217,65 +221,67 @@ class Reducer:
 
 
 def filter_gradients(
-    offers: Sequence[Gradient],
+    gradients: Sequence[Gradient],
     *,
     step: int,
     expected: Sequence[str],
     size: int | None,
-    look: bool = True,
+    check_finite: bool = True,
 ) -> tuple[list[Gradient], dict[str, str]]:
     """Return the usable gradients in order, and the rejection reasons by learner.
 
     Args:
-        offers: Received gradients.
+        gradients: Received gradients.
         step: Current training step.
         expected: Learners that were assigned a micro-batch.
         size: Required gradient length; None uses the most common one.
-        look: Whether to check for non-finite values.
+        check_finite: Whether to check for non-finite values.
     """
     if size is None:
-        size = _most_common([o.values.size for o in offers if o.learner in expected])
+        size = _most_common([g.values.size for g in gradients if g.learner in expected])
     usable: dict[str, Gradient] = {}
     suspects: dict[str, str] = {}
-    barred: set[str] = set()
-    for offer in offers:
-        problem = _problem(offer, step=step, expected=expected, size=size)
-        if problem := problem or (_non_finite(offer.values) if look else ""):
-            suspects[offer.learner] = problem
-            if offer.step == step:  # a stale gradient does not invalidate a current one
-                barred.add(offer.learner)
-        elif offer.learner in usable:
-            first = usable[offer.learner]
-            same = np.array_equal(first.values, offer.values, equal_nan=True)
-            if first.part != offer.part or not same:
-                suspects[offer.learner] = "sent two different gradients"
-                barred.add(offer.learner)
+    invalid: set[str] = set()
+    for gradient in gradients:
+        problem = _problem(gradient, step=step, expected=expected, size=size)
+        if check_finite and not problem:
+            problem = _non_finite(gradient.values)
+        if problem:
+            suspects[gradient.learner] = problem
+            if gradient.step == step:  # a stale gradient does not invalidate a current one
+                invalid.add(gradient.learner)
+        elif gradient.learner in usable:
+            first = usable[gradient.learner]
+            same = np.array_equal(first.values, gradient.values, equal_nan=True)
+            if first.part != gradient.part or not same:
+                suspects[gradient.learner] = "sent two different gradients"
+                invalid.add(gradient.learner)
         else:
-            usable[offer.learner] = offer
-    return [o for name, o in usable.items() if name not in barred], suspects
+            usable[gradient.learner] = gradient
+    return [gradient for name, gradient in usable.items() if name not in invalid], suspects
 
 
-def label_by_sender(offers: Sequence[Gradient | None], by: Sequence[str]) -> list[Gradient]:
+def label_by_sender(gradients: Sequence[Gradient | None], by: Sequence[str]) -> list[Gradient]:
     """Label gradients with their actual senders, since a worker could claim another's name."""
-    named = zip(offers, by, strict=True)
-    return [replace(offer, learner=name) for offer, name in named if offer is not None]
+    named = zip(gradients, by, strict=True)
+    return [replace(gradient, learner=name) for gradient, name in named if gradient is not None]
 
 
 def count_unusable(
-    came: Sequence[Gradient], usable: Sequence[Gradient], *, step: int, expected: Sequence[str]
+    received: Sequence[Gradient], usable: Sequence[Gradient], *, step: int, expected: Sequence[str]
 ) -> int:
     """Count the expected learners, Byzantine or faulty, whose current gradient was rejected."""
-    made = {offer.learner for offer in came if offer.step == step} & {*expected}
-    return len(made - {offer.learner for offer in usable})
+    current = {gradient.learner for gradient in received if gradient.step == step} & {*expected}
+    return len(current - {gradient.learner for gradient in usable})
 
 
-def _problem(offer: Gradient, *, step: int, expected: Sequence[str], size: int | None) -> str:
+def _problem(gradient: Gradient, *, step: int, expected: Sequence[str], size: int | None) -> str:
     """Return the reason why a gradient is unusable, or ""."""
-    values = offer.values
-    if offer.learner not in expected:
+    values = gradient.values
+    if gradient.learner not in expected:
         return "was not assigned a micro-batch in this step"
-    if offer.step != step:
-        return f"wrong step: expected {step}, got {offer.step}"
+    if gradient.step != step:
+        return f"wrong step: expected {step}, got {gradient.step}"
     if size is None:
         return f"wrong shape: gradient sizes disagree, got {values.shape}"
     if values.shape != (size,) or values.dtype != np.float32:
@@ -305,22 +311,24 @@ def _most_common(sizes: Sequence[int]) -> int | None:
     return counts[0][0]
 
 
-def gradient_stats(names: Sequence[str], gram: Array, rule: Rule, *, made: bool) -> dict[str, Any]:
+def gradient_stats(
+    names: Sequence[str], gram: Array, rule: Rule, *, has_update: bool
+) -> dict[str, Any]:
     """Compute the gradient statistics of one step.
 
     Args:
         names: Learner of each gradient.
-        gram: Gram matrix of the gradients, followed by the update if `made`.
+        gram: Gram matrix of the gradients, followed by the update if `has_update`.
         rule: The rule that was applied.
-        made: Whether an update was produced.
+        has_update: Whether an update was produced.
 
     Returns:
         Per-learner `norms`, `cosines` to the update and `agreement` with the others, and the
         update's `norm` and `guarantee` (learners/reducers/bounds.py). Without an update, `norm` is
         0 and only `norms` is filled.
     """
-    norms = dict(zip(names, lengths(gram).tolist(), strict=not made))
-    if not made:
+    norms = dict(zip(names, lengths(gram).tolist(), strict=not has_update))
+    if not has_update:
         return {"norms": norms, "cosines": {}, "agreement": {}, "norm": 0.0, "guarantee": {}}
     return {
         "norms": norms,

@@ -25,7 +25,8 @@ def together(work: Callable[[Member], Result], members: Sequence[Member]) -> lis
 @contextmanager
 def local_group(scheme: str, size: int, *, capacity: int = 2**24) -> Iterator[list[Transport]]:
     """Yield transports that are connected over loopback or shared memory."""
-    secret, here = secrets.token_bytes(32), ("127.0.0.1",)
+    secret = secrets.token_bytes(32)
+    here = ("127.0.0.1",)
     transports = [
         make_transport(
             GroupSpec(
@@ -36,7 +37,8 @@ def local_group(scheme: str, size: int, *, capacity: int = 2**24) -> Iterator[li
         for i in range(size)
     ]
     try:
-        together(lambda one: one.connect([t.endpoint for t in transports]), transports)
+        endpoints = [transport.endpoint for transport in transports]
+        together(lambda transport: transport.connect(endpoints), transports)
         yield transports
     finally:
         for transport in transports:

@@ -46,9 +46,9 @@ def _build_loop(driver, plan, actors, feed, past):
         quorum=plan.quorum,
         deadline_s=config.reducer.deadline_s,
         max_skipped=config.reducer.max_skipped,
-        stand_in=plan.stand_in,
+        stand_in=plan.recomputes,
         past=past,
-        rotate=bool(plan.attacks) or not plan.stand_in,
+        rotate=bool(plan.attacks) or not plan.recomputes,
         mean=plan.mean,
         voting=voting if config.reducer.votes else None,
     )

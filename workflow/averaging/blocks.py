@@ -15,6 +15,7 @@ from functools import cached_property
 from typing import Any, NamedTuple
 
 from workflow.averaging.plans import Replica
+from workflow.averaging.schemes import Capabilities
 from workflow.protocols import Rule
 from workflow.types import Array
 from workflow.utils.device_errors import is_device_error
@@ -29,6 +30,13 @@ class GradientShape(NamedTuple):
     buckets: tuple[tuple[int, int], ...] = ()  # ranges of the derivatives, as they are completed
 
 
+class RankDescription(NamedTuple):
+    """What a rank tells the driver before a group is formed."""
+
+    capabilities: Capabilities
+    shape: GradientShape | None  # None for a reducer
+
+
 class Contribution(NamedTuple):
     """One gradient of a step."""
 
@@ -36,7 +44,7 @@ class Contribution(NamedTuple):
     part: int  # index of the micro-batch
     ranks: tuple[int, ...]  # the ranks that compute it; the first one sends it
     digest: str = ""  # if it won a vote: the ranks load it instead, and check this digest
-    auditors: tuple[int, ...] = ()  # they compute it only to compare; no other rank is told of them
+    auditors: tuple[int, ...] = ()  # they compute it only to compare, hidden from other ranks
 
 
 class ClaimKind(enum.Enum):
@@ -73,7 +81,7 @@ class Block:
         steps: The gradients of each step, in the order in which they are aggregated.
         aggregators: The ranks that aggregate chunks.
         replicas: How many of them aggregate each chunk. The first sends its result and the others
-            keep their own, so a wrong result shows in the digests unless all of them lie.
+            keep their own, so a wrong result shows in the digests unless all of them are faulty.
         timeout_s: How long to wait for a peer.
         idle_timeout_s: The same for ranks that compute no gradient, if it is longer.
         quorum: A step with fewer finite gradients is skipped, which ends the block.
@@ -109,14 +117,14 @@ class Block:
 
     @cached_property
     def _audited(self) -> bool:
-        return any(one.auditors for inputs in self.steps.values() for one in inputs)
+        return any(gradient.auditors for inputs in self.steps.values() for gradient in inputs)
 
     def as_seen_by(self, rank: int) -> Block:
         """Return the block without the audits that other ranks carry out."""
         if not self._audited:
             return self
         steps = {
-            step: [one._replace(auditors=(rank,) * (rank in one.auditors)) for one in inputs]
+            step: [c._replace(auditors=(rank,) if rank in c.auditors else ()) for c in inputs]
             for step, inputs in self.steps.items()
         }
         return replace(self, steps=steps)
@@ -144,6 +152,14 @@ class Block:
             for ranks in groups
             for i, share in sorted(shares.items())
         ]
+
+
+@dataclass(frozen=True, kw_only=True)
+class CarriedKeys:
+    """Names the state that one rank receives with a block, and returns; see `CarriedState`."""
+
+    inputs: Sequence[str] = ()
+    outputs: Sequence[str] = ()
 
 
 @dataclass(kw_only=True)
@@ -178,7 +194,7 @@ class StepReport:
 
 
 class FaultKind(enum.Enum):
-    """Why a rank gave up, from the most to the least telling."""
+    """Why a rank gave up, from the most to the least informative."""
 
     ERROR = enum.auto()  # in user code or on the device; the rank's `reraise` raises it
     UPDATE_ERROR = enum.auto()  # the same, while its state was being changed
@@ -197,7 +213,7 @@ class Fault:
     why: str
     names: tuple[str, ...] = ()  # of forged gradients
     claims: Mapping[Claim, str] = field(default_factory=dict)  # its digests in a dispute
-    accused: tuple[int, ...] = ()  # the ranks that sent it other digests than its own
+    differing: tuple[int, ...] = ()  # the ranks that sent it other digests than its own
     part: int | None = None  # the micro-batch whose gradient raised the error
 
     def is_error(self) -> bool:

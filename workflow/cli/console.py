@@ -285,7 +285,7 @@ def print_estimate(config: Config, plan: Plan, sizes: Sizes | None = None) -> No
         f"config '{config.name}' is valid; nothing was started.",
         f"source '{config.source.name}': "
         + (f"{plan.boxes} boxes per iteration" if plan.boxes is not None else "boxes not known yet")
-        + (f", records {', '.join(plan.offers)}" if plan.offers else ""),
+        + (f", records {', '.join(plan.records)}" if plan.records else ""),
         *([_describe_recording(recorded)] if recorded else []),
         "samples: "
         + ", ".join(f"{name} {'(any shape)' if s is None else s}" for name, s in shapes.items()),

@@ -138,7 +138,7 @@ def _obstacle(plan: Plan) -> str:
     if source.partners or (source.ensemble and not is_generator(source.producer)):
         return "a sample needs several streams or ensemble members"
     if producer is None:
-        return "" if plan.offers else "the source is live, and reading would consume its data"
+        return "" if plan.records else "the source is live, and reading would consume its data"
     if _is_solver(producer) and len(producer.outputs):
         *_, steps = itertools.islice(producer.outputs, 1 + chains.history_length(plan.chain))
         if producer.iteration_bytes() * (1 + steps) > MAX_SOLVER_BYTES:
@@ -176,7 +176,7 @@ def _produced(
     plan: Plan, producer: Producer, selection: Selection
 ) -> Generator[Sequence[Frame | Dropped]]:
     for frames in producer.iterations(plan.config.seed, hosting=Hosting.INLINE):
-        if plan.offers is None:
+        if plan.records is None:
             chains.check(plan.chain, producer.offers())
         if not selection.tiles:
             records = chains.offered_records(plan.chain, producer.offers())

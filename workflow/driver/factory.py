@@ -47,12 +47,14 @@ class ActorFactory:
     """Starts the actors of one run on its executor."""
 
     def __init__(
-        self, host: Executor, plan: Plan, make_reader: MakeReader, folder: Path | None = None
+        self, executor: Executor, plan: Plan, make_reader: MakeReader, folder: Path | None = None
     ) -> None:
-        self._host, self._plan, self._config = host, plan, plan.config
+        self._executor = executor
+        self._plan = plan
+        self._config = plan.config
         self.make_reader = make_reader
         self._folder = folder  # the run folder
-        self.inline = isinstance(host, InlineExecutor)
+        self.inline = isinstance(executor, InlineExecutor)
 
     def transform(self, name: str) -> tuple[ActorHandle, ActorFuture]:
         return self._transform(name, TransformActor, make_reader=self.make_reader)
@@ -76,7 +78,7 @@ class ActorFactory:
                 r.split("/")[0] for r in chains.required_records(self._plan.chain) if "/" in r
             ]
             arguments["survey"] = plugins.load(SURVEY, "transforms.plasma_preview")(species)
-        return self._host.start(name, "transform", kind, arguments)
+        return self._executor.start(name, "transform", kind, arguments)
 
     def partners(self) -> list[SecondaryStream]:
         """Describe the secondary streams. `StreamJoin` starts their readers."""
@@ -91,7 +93,7 @@ class ActorFactory:
                 "window": wanted.window,
                 "tiles": self._config.source.tiles,
             }
-            start = partial(self._host.start, node, "partner", SecondaryStreamActor, arguments)
+            start = partial(self._executor.start, node, "partner", SecondaryStreamActor, arguments)
             found.append(
                 SecondaryStream(name=name, endpoint=endpoint, window=wanted.window, start=start)
             )
@@ -118,7 +120,7 @@ class ActorFactory:
             arguments["digests"] = True
         if chains.is_ragged(self._plan.chain):
             arguments["ragged"] = True
-        return self._host.start(name, "shard", self._plan.shard, arguments)
+        return self._executor.start(name, "shard", self._plan.shard, arguments)
 
     def learner(self, name: str) -> tuple[ActorHandle, ActorFuture]:
         arguments = {
@@ -158,7 +160,10 @@ class ActorFactory:
         arguments: Mapping[str, Any],
         attacks: Mapping[int, Attack],
     ) -> tuple[ActorHandle, ActorFuture]:
-        plan, wanted = self._plan, self._config.reducer
+        plan = self._plan
+        wanted = self._config.reducer
+        # Where the ranks compare digests, these also show damaged messages.
+        trusted = plan.reducer_ranks or (plan.mean and not wanted.votes)
         aggregation = plugins.load(f"{WORKER}:Aggregation", "learners.use")(
             rule=plan.rule,
             gradients=plan.gradients,
@@ -170,8 +175,7 @@ class ActorFactory:
             sharded_plugin=plan.division is Division.FIXED_CHUNKS,
             optimizer=plan.optimizer,
             threads=self._config.learners.threads,
-            checksums=wanted.copies == 1
-            and (plan.reducer_ranks or (plan.mean and not wanted.votes)),
+            checksums=trusted and wanted.copies == 1,
         )
         options = {
             "use": use,
@@ -183,4 +187,4 @@ class ActorFactory:
             "shard_attack": attacks.get(actor_index(name)),
         }
         start = plugins.load(f"{WORKER}:start_worker", "learners.use")
-        return self._host.start(name, kind, start, options)
+        return self._executor.start(name, kind, start, options)

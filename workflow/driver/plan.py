@@ -92,7 +92,7 @@ class Plan:
     learner: Any
     reducer: Any
     boxes: int | None  # of an iteration, if known before the start
-    offers: tuple[str, ...] | None
+    records: tuple[str, ...] | None  # of the stream, if known before the start
     moments: Mapping[str, Array] = field(default_factory=dict)  # to start from
     iterations: int | None = None  # of the source or one ensemble member, if known before the start
 
@@ -104,9 +104,16 @@ class Plan:
     @property
     def quorum(self) -> int:
         """Gradients required for an update: the configured quorum, or more if the rule needs it."""
-        most = self.gradients
-        wanted = range(self.configured_quorum, most)
-        return next((offers for offers in wanted if accepts_count(self.rule, offers)), most)
+        counts = range(self.configured_quorum, self.gradients)
+        accepted = (count for count in counts if accepts_count(self.rule, count))
+        return next(accepted, self.gradients)
+
+    @property
+    def learners_per_step(self) -> int:
+        """The number of learners that a step needs, while none is known to be faulty."""
+        if self.config.reducer.votes:
+            return self.redundancy.least()
+        return 1 if self.recomputes else self.quorum
 
     @property
     def configured_quorum(self) -> int:
@@ -144,7 +151,7 @@ class Plan:
         return isinstance(self.learner, InPlaceLearner) and self.learner.works_in_place()
 
     @property
-    def stand_in(self) -> bool:
+    def recomputes(self) -> bool:
         """Whether a learner may recompute another's micro-batch. Robust rules forbid this."""
         return _recomputes(self.rule, self.learner)
 
@@ -194,14 +201,14 @@ def _plan(config: Config) -> Plan:
     _check_memories(config, assignment, chain)
     normaliser = _optional(config.transforms.normaliser, Normaliser, "transforms.normaliser")
     normaliser, moments = _pretrained_statistics(model, normaliser)
-    coming = infer_source_schema(config, producer)
-    boxes = coming.boxes
-    chains.check(chain, coming.records)
+    schema = infer_source_schema(config, producer)
+    boxes = schema.boxes
+    chains.check(chain, schema.records)
     if boxes is not None:
         _check_boxes(config, boxes, chain)
     if hasattr(normaliser, "check"):
         normaliser.check(chains.output_shapes(chain))
-    _check_training(config, coming)
+    _check_training(config, schema)
     _check_arrays(model, chain)
     check_rollouts(config, model, normaliser, chain)
     learner = plugins.load(config.learners.use, "learners.use")
@@ -218,13 +225,14 @@ def _plan(config: Config) -> Plan:
     check_topology(config, rule, averaging)
     reducer = plugins.load(config.reducer.use or _reducer(config), "reducer.use")
     check_sharded_reducer(config, reducer, rule, averaging)
+    redundancy = _redundancy(config)
     return Plan(
         config=config,
         producer=producer,
         chain=chain,
         assignment=assignment,
         averaging=averaging,
-        redundancy=(redundancy := _redundancy(config)),
+        redundancy=redundancy,
         placement=_placement(config, redundancy),
         compression=_compression(config, rule),
         normaliser=normaliser,
@@ -244,8 +252,8 @@ def _plan(config: Config) -> Plan:
         learner=learner,
         reducer=reducer,
         boxes=boxes,
-        offers=coming.records,
-        iterations=coming.iterations,
+        records=schema.records,
+        iterations=schema.iterations,
         moments=moments,
     )
 
@@ -306,7 +314,8 @@ def _optional(spec: PlugIn | None, protocol: type[Any], where: str) -> Any:
 
 def _averaging(config: Config, rule: Rule) -> Averaging:
     """Build the all-reduce schedule and check that it supports the rule."""
-    asked, where = config.reducer, "reducer.averaging"
+    asked = config.reducer
+    where = "reducer.averaging"
     averaging: Averaging = _named(asked.averaging, AVERAGING, Averaging, where)
     if asked.count > 1 and not (RuleTraits.of(rule).by_column or isinstance(rule, Weighing)):
         raise ConfigError(
@@ -359,7 +368,8 @@ def _reducer(config: Config) -> str:
 
 def _redundancy(config: Config) -> Redundancy:
     """Build the redundancy policy and check that there are enough learners."""
-    asked, where = config.reducer.redundancy, "reducer.redundancy"
+    asked = config.reducer.redundancy
+    where = "reducer.redundancy"
     if isinstance(asked, int):
         return Always(copies_each=asked)
     chosen: Redundancy = _named(asked, REDUNDANCY, Redundancy, where)
@@ -405,20 +415,20 @@ def _rule(spec: str | PlugIn) -> Rule:
     return rule  # type: ignore[no-any-return]
 
 
-def _check_rule(rule: Rule, offers: int) -> None:
+def _check_rule(rule: Rule, gradients: int) -> None:
     """Check that the rule produces an update when all gradients of a step arrive."""
     try:
-        rule(np.zeros((offers, 1), dtype=np.float32))
+        rule(np.zeros((gradients, 1), dtype=np.float32))
     except DataError as e:
         raise ConfigError(
-            f"reducer.rule cannot produce an update from {offers} gradients per step: {e}"
+            f"reducer.rule cannot produce an update from {gradients} gradients per step: {e}"
         ) from e
 
 
-def accepts_count(rule: Rule, offers: int) -> bool:
+def accepts_count(rule: Rule, gradients: int) -> bool:
     """Return whether the rule produces an update from this many gradients."""
     try:
-        some = np.arange(1, offers + 1, dtype=np.float32)[:, None]
+        some = np.arange(1, gradients + 1, dtype=np.float32)[:, None]
         return bool(np.isfinite(rule(some)).all())
     except Exception:  # a plug-in may raise anything when it has too few gradients
         return False
@@ -436,7 +446,9 @@ def _attack(spec: PlugIn, where: str) -> Attack:
 
 def _choice(config: Config, key: str) -> Any:
     """Build the replay policy for `keep`, `draw` or `evict`."""
-    spec, where, method = getattr(config.replay, key), f"replay.{key}", f"{key}s"
+    spec = getattr(config.replay, key)
+    where = f"replay.{key}"
+    method = f"{key}s"
     if isinstance(spec, str):
         spec = {"use": spec if ":" in spec else f"{CHOICES}:{spec}"}
     choice = plugins.build(spec, where)
@@ -445,7 +457,8 @@ def _choice(config: Config, key: str) -> Any:
             f"{where}: {choice!r} has no method '{method}'. See learners/replay_policies.py for "
             "the available policies."
         )
-    lag, prepare = getattr(choice, "lag", None), config.replay.prepare
+    lag = getattr(choice, "lag", None)
+    prepare = config.replay.prepare
     if lag is not None and lag <= prepare:
         raise ConfigError(
             f"{where}: lag ({lag}) must be greater than replay.prefetch ({prepare}), or a batch "
@@ -454,14 +467,14 @@ def _choice(config: Config, key: str) -> Any:
     return choice
 
 
-def _check_training(config: Config, coming: SourceSchema) -> None:
+def _check_training(config: Config, schema: SourceSchema) -> None:
     """Check that a source of known length is long enough for one training step."""
-    if coming.iterations is None or coming.boxes is None or config.source.ensemble is not None:
+    if schema.iterations is None or schema.boxes is None or config.source.ensemble is not None:
         return
     every = config.held_out.every
-    held_out = len(range(every // 2, coming.iterations, every))  # as in partition.is_held_out
-    trained_on = coming.iterations - held_out
-    check_pacing(config, trained_on * coming.boxes)
+    held_out = len(range(every // 2, schema.iterations, every))  # as in partition.is_held_out
+    trained_on = schema.iterations - held_out
+    check_pacing(config, trained_on * schema.boxes)
 
 
 def _check_memories(config: Config, assignment: Assignment, chain: tuple[Transform, ...]) -> None:

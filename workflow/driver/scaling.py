@@ -26,7 +26,7 @@ def learner_range(plan: Plan) -> LearnerRange:
         copies = reducer.redundancy if isinstance(reducer.redundancy, int) else 1
         least = min(count, max(copies, plan.redundancy.least(), 2 * reducer.most_liars(count) + 1))
         why = "Fewer would not meet reducer.redundancy and reducer.max_byzantine."
-    elif not plan.stand_in:
+    elif not plan.recomputes:
         least = most = count
         why = "Without voting, its rule or learner class allows only one micro-batch per learner."
     elif reducer.averaging != "Cheapest" or reducer.compression:

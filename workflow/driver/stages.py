@@ -24,7 +24,8 @@ def build_pipeline(
     driver: DriverContext, plan: Plan, feed: BatchScheduler, *, inline: bool
 ) -> StepEngine:
     """Start the stages and the evaluator, and return their training loop."""
-    config, stages = plan.config, plan.config.learners.stages
+    config = plan.config
+    stages = config.learners.stages
     assert stages is not None
     learner = plugins.load("learners.stages.learner:StageLearner", WHERE)
 
@@ -65,8 +66,12 @@ def describe_split(plan: Plan, batch: Batch) -> str:
 
 
 def _arguments(plan: Plan) -> dict[str, Any]:
-    seed, threads = plan.config.seed, plan.config.learners.threads
-    return {"model": plan.model, "optimizer": plan.optimizer, "seed": seed, "threads": threads}
+    return {
+        "model": plan.model,
+        "optimizer": plan.optimizer,
+        "seed": plan.config.seed,
+        "threads": plan.config.learners.threads,
+    }
 
 
 def _evaluator(plan: Plan) -> tuple[Any, dict[str, Any]]:

@@ -75,7 +75,8 @@ def check_sharded_reducer(config: Config, reducer: Any, rule: Rule, averaging: A
 
 def check_stages(config: Config, rule: Rule, learner: object, model: Any, optimizer: Any) -> None:
     """Raise ConfigError if pipeline stages cannot honour a setting, the model or the optimizer."""
-    if (stages := config.learners.stages) is None:
+    stages = config.learners.stages
+    if stages is None:
         return
     asked = config.reducer
     settings = {
@@ -89,7 +90,8 @@ def check_stages(config: Config, rule: Rule, learner: object, model: Any, optimi
         "learners.attacks": bool(config.learners.attacks),
     }
     given = (setting for setting, is_set in settings.items() if is_set)
-    if setting := next(given, why_reducers(config, rule)):
+    setting = next(given, why_reducers(config, rule))
+    if setting:
         raise ConfigError(
             f"learners.stages cannot be combined with {setting}: stages trust each other, and "
             "average their gradients over their own connections. Remove one of the two."
@@ -104,7 +106,8 @@ def check_stages(config: Config, rule: Rule, learner: object, model: Any, optimi
 
 def check_topology(config: Config, rule: Rule, averaging: Averaging) -> None:
     """Raise ConfigError if an option would have no effect, or could not be verified."""
-    asked, actors = config.reducer, why_reducers(config, rule)
+    asked = config.reducer
+    actors = why_reducers(config, rule)
     if asked.attacks and asked.copies == 1:
         if actors:
             raise ConfigError(f"reducer.attacks needs reducer.replicas when used with {actors}.")

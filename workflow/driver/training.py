@@ -36,7 +36,8 @@ def build_trainer(
     past: StepLog | None,
 ) -> ModelTrainer:
     """Return the training loop of a run. With `past`, it repeats the steps of that log."""
-    config, asked = plan.config, plan.config.reducer
+    config = plan.config
+    asked = config.reducer
     if config.learners.stages is not None:
         return build_pipeline(driver, plan, feed, inline=actors.inline)
     learners = LearnerGroup(
@@ -85,8 +86,8 @@ def build_trainer(
                 parts=config.parts,
                 slots=config.learners.count,
                 quorum=plan.quorum,
-                recompute=plan.stand_in,
-                rotate=bool(plan.attacks) or not plan.stand_in,
+                recompute=plan.recomputes,
+                rotate=bool(plan.attacks) or not plan.recomputes,
                 mean=plan.mean,
                 past=past,
             ),
@@ -100,6 +101,7 @@ def build_trainer(
                 copies=asked.copies,
             ),
             quorum=plan.configured_quorum,
+            needed=plan.learners_per_step,
             rule_for=partial(_rule_for, plan),
             sharded=rule.by_column,
             single_steps=actors.inline,
@@ -133,16 +135,15 @@ def make_coordinator(
 
 def _fewest_learners(plan: Plan) -> int:
     """Return the number of learners that training needs, if all others are known to be faulty."""
-    if plan.config.reducer.votes:
-        return plan.redundancy.least()
-    if plan.stand_in:
-        return 1
-    least = plan.quorum
-    while plan.config.reducer.use is None and least > plan.configured_quorum:
-        if not accepts_count(_rule_for(plan, least - 1), least - 1):
+    fewest = plan.learners_per_step
+    if plan.config.reducer.votes or plan.config.reducer.use is not None:
+        return fewest
+    # A robust rule needs fewer gradients once it no longer has to tolerate those that are gone.
+    while fewest > plan.configured_quorum:
+        if not accepts_count(_rule_for(plan, fewest - 1), fewest - 1):
             break
-        least -= 1
-    return least
+        fewest -= 1
+    return fewest
 
 
 def _rule_for(plan: Plan, learners: int) -> Rule:
@@ -153,17 +154,21 @@ def _rule_for(plan: Plan, learners: int) -> Rule:
 
 
 def _carried_state(driver: DriverContext, plan: Plan) -> CarriedState:
-    config, reducers = plan.config, plan.config.reducer.count if plan.reducer_ranks else 0
+    config = plan.config
+    reducers = config.reducer.count if plan.reducer_ranks else 0
+    compressed = plan.compression is not None
+    sharded = config.reducer.sends == "weights"
     observer = plugins.load("learners.reducers.reducer:Reducer", "reducer")
     return CarriedState(
         driver,
         observer(rule=plan.rule, quorum=plan.configured_quorum),
-        residuals=(reducers or config.parts) if plan.compression is not None else 0,
-        shards=(reducers or config.learners.count) if config.reducer.sends == "weights" else 0,
+        residuals=(reducers or config.parts) if compressed else 0,
+        shards=(reducers or config.learners.count) if sharded else 0,
     )
 
 
 def _tolerating(rule: Rule, partial_sums: bool, gradients: int, faults: int) -> Rule | None:
+    """Return a rule for so many gradients of which `faults` are unverified, or None."""
     if partial_sums and faults:
         return None
     choose = plugins.load("learners.reducers.voted:rule_tolerating", "reducer.rule")

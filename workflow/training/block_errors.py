@@ -10,9 +10,9 @@ from workflow.averaging.blocks import Fault, FaultKind
 from workflow.errors import BillowError, NodeLost, QuorumError
 from workflow.runtime.dispatcher import DriverContext
 from workflow.runtime.executor import ActorFuture, ActorHandle
+from workflow.training.error_reproducer import FailedCall, original, was_raised
 from workflow.training.group import RankGroup, Replies
 from workflow.training.learner_group import LearnerGroup
-from workflow.training.retrial import Case, original, was_raised
 from workflow.utils.device_errors import is_device_error
 
 REPEATS = 2  # of a step whose aggregation or update raises, before the error is the user's
@@ -22,7 +22,9 @@ class BlockErrors:
     """Has a failed gradient tried on other learners, and any other work on the next group."""
 
     def __init__(self, driver: DriverContext, learners: LearnerGroup, group: RankGroup) -> None:
-        self._driver, self._learners, self._group = driver, learners, group
+        self._driver = driver
+        self._learners = learners
+        self._group = group
         self._raising: ActorFuture | None = None
         self._repeats = 0
         self._failed_step = 0  # which may lie ahead, after all learners were lost
@@ -30,18 +32,23 @@ class BlockErrors:
 
     def busy(self) -> bool:
         """Return whether training must wait for a decision, or for another learner to try."""
-        if self._raising in self._driver.inbox or self._learners.retrial.busy():
+        if self._raising in self._driver.inbox or self._learners.reproducer.busy():
             return True
-        only_accused = self._replaced and self._replaced.keys() >= set(self._learners.in_step())
-        return bool(only_accused) and self._learners.expects_learner()
+        if not self._replaced:
+            return False
+        all_have_raised = self._replaced.keys() >= set(self._learners.in_step())
+        return all_have_raised and self._learners.expects_learner()
 
     def note_progress(self, steps: int) -> None:
         """Name the ranks whose error did not recur on the others, now that `steps` are done."""
         if steps <= self._failed_step:
             return
         for name, why in self._replaced.items():
-            self._learners.name(name, f"it raised an error that other ranks did not have: {why}")
-        self._repeats, self._replaced = 0, {}
+            self._learners.add_suspect(
+                name, f"it raised an error that other ranks did not have: {why}"
+            )
+        self._repeats = 0
+        self._replaced = {}
 
     def handle(self, replies: Replies, batches: Mapping[int, Any], step: int) -> bool:
         """Return whether any rank raised. `batches` are those of failed gradients, by rank."""
@@ -52,14 +59,15 @@ class BlockErrors:
         raised = {replies.nodes[rank] for rank in errors}
         others_left = any(member.node not in raised for member in self._learners.able())
         others_left |= len(raised) == 1 and self._learners.expects_learner()
-        if errors.keys() - batches.keys():
-            self._repeats, self._failed_step = self._repeats + 1, step
+        if errors.keys() - batches.keys():  # in the aggregation or the update
+            self._repeats += 1
+            self._failed_step = step
         for rank, fault in errors.items():
             node = replies.nodes[rank]
             if rank in batches:
-                self._open_case(node, fault, "try_gradient", batches[rank])
+                self._reproduce(node, fault, "try_gradient", batches[rank])
             elif not others_left or self._repeats > REPEATS:
-                self._open_case(node, fault, "")
+                self._reproduce(node, fault, "")
             elif fault.kind is FaultKind.UPDATE_ERROR and _overtaken(replies, rank):
                 self._learners.blame(node, f"it alone could not apply an update: {fault.why}")
             else:
@@ -67,9 +75,9 @@ class BlockErrors:
                 self._group.lose(node, NodeLost(f"{node.name}: {fault.why}"))
         return bool(errors)
 
-    def _open_case(self, node: ActorHandle, fault: Fault, method: str, *arguments: Any) -> None:
-        self._learners.retrial.open(
-            Case(
+    def _reproduce(self, node: ActorHandle, fault: Fault, method: str, *arguments: Any) -> None:
+        self._learners.reproducer.add(
+            FailedCall(
                 method=method,
                 arguments=arguments,
                 errors={node: fault.why},
@@ -92,5 +100,8 @@ class BlockErrors:
 
 def _overtaken(replies: Replies, rank: int) -> bool:
     """Return whether another learner finished the step in which a rank failed."""
-    learners = [one for r, one in replies.results.items() if replies.nodes[r].kind == "learner"]
-    return any(len(report.steps) > len(replies.results[rank].steps) for report in learners)
+    own_steps = len(replies.results[rank].steps)
+    return any(
+        replies.nodes[other].kind == "learner" and len(report.steps) > own_steps
+        for other, report in replies.results.items()
+    )

@@ -13,7 +13,8 @@ from workflow.averaging.blocks import Block
 from workflow.protocols import Rule
 from workflow.runtime.dispatcher import DriverContext
 from workflow.runtime.executor import object_exists
-from workflow.training.learner_group import LearnerGroup, WeightShards
+from workflow.training.learner_group import LearnerGroup
+from workflow.training.learner_registry import WeightShards
 from workflow.training.protocols import Load
 from workflow.types import Array
 
@@ -25,7 +26,7 @@ class Observer(Protocol):
         self, step: int, names: Sequence[str], gram: Array, rejected: int, rule: Rule | None
     ) -> dict[str, Any]: ...
 
-    def judge(self, step: int, agreement: Mapping[str, float]) -> dict[str, str]: ...
+    def record_agreement(self, step: int, agreement: Mapping[str, float]) -> dict[str, str]: ...
 
     def state(self) -> Mapping[str, Array]: ...
 
@@ -45,7 +46,9 @@ class CarriedState:
     def __init__(
         self, driver: DriverContext, observer: Observer, *, residuals: int, shards: int
     ) -> None:
-        self._driver, self.observer, self.shards = driver, observer, shards
+        self._driver = driver
+        self.observer = observer
+        self.shards = shards
         self.residuals = [f"compression/{share}" for share in range(residuals)]
         self._values: dict[str, Any] = {}
         self._requested = False  # the state from which the shards are cut
@@ -54,7 +57,8 @@ class CarriedState:
         """Return whether the shards exist or can be cut. If not, request a learner's state."""
 
         def take(state: Any) -> None:
-            self._values["whole"], self._requested = state, False
+            self._values["whole"] = state
+            self._requested = False
 
         if not self.shards or self._values.keys() & {"whole", "weights/0"}:
             return True
@@ -65,8 +69,10 @@ class CarriedState:
 
     def lend(self, block: Block, rank: int) -> tuple[dict[str, Any], list[str]]:
         """Return the state that a rank needs for a block, and the keys that it updates."""
-        summands = block.summands(next(iter(block.steps.values()))) if self.residuals else ()
-        own = [summand.key for summand in summands if summand.rank == rank]
+        own = []
+        if self.residuals:  # all steps of the block are assigned alike
+            summands = block.summands(next(iter(block.steps.values())))
+            own = [summand.key for summand in summands if summand.rank == rank]
         shards = [i for i in range(self.shards) if block.owner(i) == rank]
         own += [f"{kind}/{i}" for i in shards for kind in ("weights", "moments")]
         needed = ["whole", *(f"weights/{i}" for i in range(self.shards)), *own]
@@ -95,9 +101,8 @@ class CarriedState:
 
     def moments(self) -> list[Any]:
         """Return references to the optimizer's shards, once there are any."""
-        return [
-            self._values[key] for i in range(self.shards) if (key := f"moments/{i}") in self._values
-        ]
+        keys = (f"moments/{i}" for i in range(self.shards))
+        return [self._values[key] for key in keys if key in self._values]
 
     def state(self) -> dict[str, Any]:
         residuals = {key: self._values[key] for key in self.residuals if key in self._values}

@@ -142,7 +142,7 @@ class StepEngine(StepRecorder):
         provisional.settle(confirmed=all_finished and not replies.failed())
         if review.steps:
             self._failures, self._rewound = [], False  # these steps have replaced any lost state
-        if not all(step.receipt["reason"] for step in review.steps):
+        if not all(step.event["reason"] for step in review.steps):
             self._errors.note_progress(self.steps)
         if replies.failed():
             self._failed(replies, review)

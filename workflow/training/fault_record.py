@@ -7,7 +7,8 @@ from collections import defaultdict
 from collections.abc import Callable, Collection
 
 WINDOW_S = 3600.0
-LOSS, PROVEN = 1, 2  # points for a death or a timeout, and for a fault that others did not have
+LOSS = 1  # points for a death or a timeout
+PROVEN = 2  # for a fault that other learners did not have
 LIMIT = 4
 
 

@@ -133,14 +133,19 @@ class RankGroup:
         learners: LearnerGroup,
         reducers: Membership | None = None,
     ) -> None:
-        self._driver, self._config, self._learners = driver, config, learners
-        self._memberships: list[Membership] = [learners, *([reducers] if reducers else [])]
+        self._driver = driver
+        self._config = config
+        self._learners = learners
+        self._memberships: list[Membership] = [learners]
+        if reducers is not None:
+            self._memberships.append(reducers)
         self._pending: _SentRequest | None = None
         self._queued: _SentRequest | None = None
         self._silent_s = 0.0  # allowed while no learner has answered
         self._learners_until = self._reducers_until = math.inf  # for the rest, once one has
         self.nodes: list[ActorHandle] = []
         self.interfaces = config.cluster.interfaces
+        self._connected_over = self.interfaces
         self.attempt = 0
         self.on_failure: Callable[[Replies], None] = lambda replies: None
         self.hardware: dict[str, Any] = {}
@@ -152,9 +157,10 @@ class RankGroup:
     def avoid_interface(self, name: str) -> bool:
         """Stop using one of several interfaces, and return whether it is now unused."""
         others = [interface for interface in self.interfaces if interface != name]
-        if possible := bool(others) and name in self._config.cluster.interfaces:
-            self.interfaces = others
-        return possible
+        if not others or name not in self._config.cluster.interfaces:
+            return False
+        self.interfaces = others
+        return True
 
     def connects(self, nodes: Sequence[ActorHandle]) -> bool:
         """Return whether exactly these actors are connected, over the wanted interfaces."""
@@ -181,7 +187,8 @@ class RankGroup:
                 raise
             self.call(request, answered)
 
-        self.nodes, self._connected_over = list(nodes), self.interfaces
+        self.nodes = list(nodes)
+        self._connected_over = self.interfaces
         self.call(next(handshake), answered)
 
     def call(self, request: Request, done: Callable[[Replies], None], extra_s: float = 0.0) -> None:
@@ -210,17 +217,17 @@ class RankGroup:
         """End a request that ranks have not answered in time."""
         if self._pending is not None and self._pending.replies.complete():
             self._continue(self._pending.replies)  # the last answer exceeded the limit on restarts
-        if self._pending is None or not self._overdue(replies := self._pending.replies):
+        if self._pending is None or not self._overdue(self._pending.replies):
             return
+        replies = self._pending.replies
         silence = not self._learner_replied()
         for rank in _missing(replies):
             call = replies.calls[rank]
             # While it is pending, a slow validation behind it does not excuse the silence.
             self._driver.inbox.expect(call, _ignore, _ignore, raised=_ignore)
             if silence:  # no other learner has the weights, which these may yet change
-                error = replies.errors[rank] = NodeLost(
-                    f"{call.node.name}: killed after no response"
-                )
+                error = NodeLost(f"{call.node.name}: killed after no response")
+                replies.errors[rank] = error
                 self.lose(call.node, error)
             else:
                 replies.late.append(rank)
@@ -234,8 +241,9 @@ class RankGroup:
     # ------------------------------------------------------------ internals
 
     def _overdue(self, replies: Replies) -> bool:
-        inbox, missing = self._driver.inbox, _missing(replies)
-        if self._learners_until == math.inf:
+        inbox = self._driver.inbox
+        missing = _missing(replies)
+        if self._learners_until == math.inf:  # no learner has answered
             return all(inbox.silent_s(replies.calls[rank]) > self._silent_s for rank in missing)
         learners = any(replies.nodes[rank].kind == "learner" for rank in missing)
         return inbox.now() > (self._learners_until if learners else self._reducers_until)
@@ -248,7 +256,8 @@ class RankGroup:
 
     def _submit(self, ranks: Sequence[int]) -> None:
         assert self._pending is not None
-        request, replies = self._pending.request, self._pending.replies
+        request = self._pending.request
+        replies = self._pending.replies
         for rank in ranks:
             self._send(request, replies, rank)
             self._expect(replies, rank)
@@ -268,22 +277,15 @@ class RankGroup:
     def _answered(self, replies: Replies, rank: int, result: Any) -> None:
         if self._pending is None or self._pending.replies is not replies:
             return
-        node, fault = (
-            replies.nodes[rank],
-            result.fault if isinstance(result, BlockReport) else result,
-        )
+        node = replies.nodes[rank]
         request = self._pending.request
         self._learners.note_reply(node)
         if isinstance(result, Exception):
-            if _is_fatal(result) and not (request.alike and node.kind == "learner"):
-                self._abandon(result)
-            replies.errors[rank] = result
-            if isinstance(result, NodeLost) and rank in replies.died():
-                self.lose(node, result)
-            else:
-                self._roll_back(node)  # its peers are waiting for it
+            self._note_error(request, replies, rank, result)
         else:
-            replies.results[rank], replies.arrived_at[rank] = result, time.time()
+            replies.results[rank] = result
+            replies.arrived_at[rank] = time.time()
+        fault = result.fault if isinstance(result, BlockReport) else result
         if isinstance(fault, Fault) and not request.tolerant:
             replies.faults[rank] = fault
         if self._learner_replied():
@@ -293,13 +295,26 @@ class RankGroup:
         if replies.complete():
             self._continue(replies)
 
+    def _note_error(self, request: Request, replies: Replies, rank: int, error: Exception) -> None:
+        node = replies.nodes[rank]
+        can_be_compared = request.alike and node.kind == "learner"
+        if _is_fatal(error) and not can_be_compared:
+            self._abandon(error)
+        replies.errors[rank] = error
+        if isinstance(error, NodeLost) and rank in replies.died():
+            self.lose(node, error)
+        else:
+            self._roll_back(node)  # its peers are waiting for it
+
     def _await_queued(self, request: Request, replies: Replies, queued: Replies) -> None:
         """Let the ranks that went on add their fault in the next block, which may be the cause."""
 
         def answered(rank: int, report: BlockReport, result: Any) -> None:
             if isinstance(result, BlockReport):
                 result = replace(report, fault=result.fault)
-            self._answered(replies, rank, report if isinstance(result, PayloadLost) else result)
+            elif isinstance(result, PayloadLost):  # it never started that block
+                result = report
+            self._answered(replies, rank, result)
 
         for rank, report in [*replies.results.items()]:
             if rank in queued.calls and report.goes_on(request.steps):
@@ -321,7 +336,10 @@ class RankGroup:
         self._reducers_until = min(self._reducers_until, now + reducers_s)
 
     def _abandon(self, error: Exception) -> None:
-        self._pending, self._queued, self.nodes = None, None, []
+        """End the run with an error that no other group would avoid."""
+        self._pending = None
+        self._queued = None
+        self.nodes = []
         self._learners.release()
         raise error
 
@@ -330,7 +348,8 @@ class RankGroup:
         assert self._pending is not None
         waiting = [rank for rank, result in replies.results.items() if result is None]
         request = self._pending.request
-        if not (request.steps and waiting) or (request.atomic and replies.failed()):
+        has_turns_left = request.steps and waiting
+        if not has_turns_left or (request.atomic and replies.failed()):
             self._end()
             return
         for rank in waiting:
@@ -346,35 +365,50 @@ class RankGroup:
         return any(replies.nodes[rank].kind == "learner" for rank in alive)
 
     def _end(self) -> None:
+        """Act on the failures of the pending request, and pass its replies to its handler."""
         assert self._pending is not None
-        ended, self._pending = self._pending, None
+        ended = self._pending
         replies = ended.replies
-        queued, self._queued = self._queued, None
+        queued = self._queued
+        self._pending = None
+        self._queued = None
         if queued is not None and _may_be_followed(ended.request, replies):
             self._begin(queued)
             for rank in queued.replies.calls:
                 self._expect(queued.replies, rank)
-            replies.errors, replies.late = {}, []  # these ranks are missed in that block too
+            # These ranks are missed in the queued block too, and are handled then.
+            replies.errors = {}
+            replies.late = []
+        if replies.failed():
+            self._handle_failure(replies)
+        ended.done(replies)
+        if self._pending is None:
+            self._learners.release()
+
+    def _handle_failure(self, replies: Replies) -> None:
         raised = replies.raised()
         sound = [rank for rank in replies.results if replies.nodes[rank].kind == "learner"]
         if len(raised) > len(sound):
             self._abandon(replies.errors[raised[0]])
-        if replies.failed():
-            died = replies.died()
-            self._disband([node for rank, node in enumerate(replies.nodes) if rank not in died])
+        died = replies.died()
+        self._disband([node for rank, node in enumerate(replies.nodes) if rank not in died])
         for rank in raised:
             error = replies.errors[rank]
             why = f"it raised an error that other learners did not have: {type(error).__name__}"
             self._learners.blame(replies.nodes[rank], f"{why}: {error}"[:400], whole_host=True)
-        for node in (replies.nodes[rank] for rank in replies.late):
-            fields = {"learner" if node.kind == "learner" else "node": node.name}
-            why, step = "did not respond to the other ranks", self._learners.steps
-            self._driver.journal.write(f"{node.kind}/late", step=step, why=why, **fields)
-            for membership in self._memberships:
-                membership.wait_for(node.name)
-        ended.done(replies)
-        if self._pending is None:
-            self._learners.release()
+        for rank in replies.late:
+            self._leave_out_late(replies.nodes[rank])
+
+    def _leave_out_late(self, node: ActorHandle) -> None:
+        key = "learner" if node.kind == "learner" else "node"
+        self._driver.journal.write(
+            f"{node.kind}/late",
+            step=self._learners.steps,
+            why="did not respond to the other ranks",
+            **{key: node.name},
+        )
+        for membership in self._memberships:
+            membership.wait_for(node.name)
 
     def _disband(self, nodes: Sequence[ActorHandle]) -> None:
         self.nodes = []

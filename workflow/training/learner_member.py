@@ -23,8 +23,16 @@ class LearnerMember:
     created_at: float = 0.0  # on the dispatcher's clock
     warm: bool = False  # it has computed a gradient
     late: bool = False  # its peers gave up waiting for it, and it has not responded since
-    discarded: bool = False  # its state is unusable, and a retrial decides what becomes of it
+    discarded: bool = (
+        False  # its state is unusable, and `ErrorReproducer` decides what becomes of it
+    )
     replied_at: float = 0.0  # to its last block, after which any later call began
     validation: ActorFuture | None = None  # the latest
     validation_limit_s: float = 0.0
     took_s: dict[str, float] = field(default_factory=dict)  # by kind of validation
+
+    def deactivate(self) -> None:
+        """Record that it neither has the current weights nor is loading them."""
+        self.active = False
+        self.loading = False
+        self.behind = None

@@ -110,14 +110,14 @@ class StepResult:
     """A finished step.
 
     Attributes:
-        receipt: The fields of its `reduce/update` event.
+        event: The fields of its `reduce/update` event.
         parts: The micro-batch of each gradient, by name.
         losses: Their total losses.
         non_finite: Whether a loss or gradient was NaN or infinite.
         events: The (name, fields) of the events that precede that one.
     """
 
-    receipt: Mapping[str, Any]
+    event: Mapping[str, Any]
     parts: Mapping[str, int] = field(default_factory=dict)
     losses: Mapping[str, float] = field(default_factory=dict)
     non_finite: bool = False

@@ -43,7 +43,10 @@ class ReducerGroup:
         carried: CarriedState,
         division: Division = Division.ANY_CHUNK,
     ) -> None:
-        self._driver, self._config, self._start, self.carried = driver, config, start, carried
+        self._driver = driver
+        self._config = config
+        self._start = start
+        self.carried = carried
         self.division = division
         self.wanted = start is not None
         self.nodes: list[ActorHandle] = []
@@ -72,6 +75,7 @@ class ReducerGroup:
         return tuple(map(tuple, owners))
 
     def lose(self, node: ActorHandle, error: BillowError) -> None:
+        """Replace a failed reducer. Other actors are ignored."""
         if node in self.nodes:
             self._remove(node)
             self._driver.journal.write(
@@ -99,6 +103,7 @@ class ReducerGroup:
             self.lose(node, NodeLost(why))
 
     def wait_for(self, name: str) -> None:
+        """Leave a late reducer out until it responds, and replace it if that takes too long."""
         for node in [node for node in self._responsive if node.name == name]:
             self._responsive.remove(node)
             essential = len(self._responsive) < majority(self._config.copies)
@@ -112,13 +117,13 @@ class ReducerGroup:
 
     def compare(self, gradients: Sequence[Any], take: Callable[[Array], None]) -> None:
         """Call `take` with the (k, k) relative distances of referenced gradients; inf if lost."""
-        executor, node = self._driver.host, (self.ready() or self.nodes)[0]
+        executor = self._driver.host
+        node = (self.ready() or self.nodes)[0]
 
         def again(error: BillowError) -> None:
-            lost = isinstance(error, PayloadLost)
-            left = [
-                i for i, one in enumerate(gradients) if not lost or object_exists(executor, one)
-            ]
+            left = [*range(len(gradients))]
+            if isinstance(error, PayloadLost):
+                left = [i for i in left if object_exists(executor, gradients[i])]
             if len(left) == len(gradients):
                 self.lose(node, error)
             self.compare([gradients[i] for i in left], partial(among_all, left))
@@ -181,7 +186,8 @@ class ReducerGroup:
         self._driver.inbox.expect(call, lambda _: None, on_actor_lost(partial(self.lose, node)))
 
     def _started(self, node: ActorHandle, about: Mapping[str, Any]) -> None:
-        node.pid, node.host = about["pid"], about["host"]
+        node.pid = about["pid"]
+        node.host = about["host"]
         self.addresses[node] = about.get("address", "127.0.0.1")
         self._driver.journal.write("reducer/join", node=node.name, pid=node.pid, host=node.host)
         self._responded(node)

@@ -30,18 +30,19 @@ class StageStates:
     """
 
     def __init__(self, driver: DriverContext, learners: LearnerGroup, stages: int) -> None:
-        self.driver, self.learners = driver, learners
+        self.driver = driver
+        self.learners = learners
         self.copies: list[list[Sequence[Any]]] = [[(None, {})] for _ in range(stages)]
         self.restore_extras = False
 
     def start_from(self, whole: Any, *, keep_extras: bool) -> None:
         """Let every stage take its part of a whole model's state."""
-        self.copies = [[(whole, some[0][1] if keep_extras else {})] for some in self.copies]
+        self.copies = [[(whole, replicas[0][1] if keep_extras else {})] for replicas in self.copies]
 
     def drop_lost(self) -> bool:
         """Forget copies that were lost with their machine; return whether each stage has one."""
         exists = partial(object_exists, self.driver.host)
-        self.copies = [[c for c in some if all(map(exists, c))] for some in self.copies]
+        self.copies = [[c for c in replicas if all(map(exists, c))] for replicas in self.copies]
         return all(self.copies)
 
     @property
@@ -49,59 +50,68 @@ class StageStates:
         return [self.learners.members[name].node for name in self.learners.in_step()]
 
     def shares(self) -> Sequence[Any]:
-        return [some[0][0] for some in self.copies if some[0][0] is not None]
+        return [replicas[0][0] for replicas in self.copies if replicas[0][0] is not None]
 
     def lose(self, node: ActorHandle, error: BillowError) -> None:
         self.learners.lose(node, error)
 
     def state(self) -> dict[str, Any]:
-        return {f"stages/{i}": some[0][1] for i, some in enumerate(self.copies)}
+        return {f"stages/{i}": replicas[0][1] for i, replicas in enumerate(self.copies)}
 
     def load_state(self, saved: Callable[[str], Mapping[str, Array]]) -> None:
-        for i in range(len(self.copies)) if self.restore_extras else ():
+        if not self.restore_extras:
+            return
+        for i in range(len(self.copies)):
             self.copies[i] = [(None, self.driver.host.keep(saved(f"stages/{i}")))]
 
 
 class EvaluatorGroup(LearnerGroup):
     """The one actor with the whole model. It receives the stages' weights whenever it is used."""
 
-    def __init__(self, driver: DriverContext, stages: StageStates, **arguments: Any) -> None:
+    def __init__(
+        self,
+        driver: DriverContext,
+        stages: StageStates,
+        *,
+        start: Callable[[str], tuple[ActorHandle, ActorFuture]],
+        silent_s: float,
+    ) -> None:
         self._stages = stages
         self._loaded: tuple[ActorHandle, int] | None = None  # the actor, and its weights' step
         self._loading: ActorFuture | None = None
         self.rewinds = 0
-        super().__init__(driver, names=[EVALUATOR], **arguments)
-        self._silent_s *= PATIENCE
+        super().__init__(driver, start=start, names=[EVALUATOR], silent_s=PATIENCE * silent_s)
 
     def lagging(self) -> bool:
         """Return whether it has yet to load the weights sent to it. Training then waits."""
-        return self._loading in self._inbox
+        return self._loading in self._dispatcher
 
     def recover(self) -> None:
         """Handle a lost object: return to the checkpoint if a stage's last copy is gone."""
         if not self._stages.drop_lost():
-            self._stages.start_from(self._saved[1], keep_extras=False)
-            self._loaded, self.rewinds = None, self.rewinds + 1
+            self._stages.start_from(self.saved_state, keep_extras=False)
+            self._loaded = None
+            self.rewinds += 1
             self._report_rewound("stages")
 
     def rewind(self) -> None:
         """Do nothing: `recover` has already given the stages the checkpoint's state."""
 
     def _refresh(self) -> None:
+        """Send the stages' weights to the evaluator, unless it has them."""
         for member in self.able():
-            if (shares := self._stages.shares()) and self._loaded != (member.node, self.steps):
+            shares = self._stages.shares()
+            if shares and self._loaded != (member.node, self.steps):
                 self._loaded = member.node, self.steps
-                self._loading = self._inbox.expect(
-                    self._host.call(member.node, "load_stages", RefList(shares)),
+                self._loading = self._dispatcher.expect(
+                    self._executor.call(member.node, "load_stages", RefList(shares)),
                     lambda _: None,
                     on_actor_lost(partial(self.lose, member.node)),
-                    within_s=self._silent_s,
+                    within_s=self.silent_s,
                 )
 
-    def _begun(self, state: Any) -> None:
-        self.initial_state = state
-        self._saved = (self.steps, self._resumed or self.initial_state)
-        self._stages.start_from(self._saved[1], keep_extras=True)
+    def _load_first_state(self) -> None:
+        self._stages.start_from(self.saved_state, keep_extras=True)
 
     def evaluators(self) -> list[ActorHandle]:
         self._refresh()
@@ -124,16 +134,16 @@ class EvaluatorGroup(LearnerGroup):
         self._stages.learners.reopen()
 
     def lose(self, node: ActorHandle, error: BillowError) -> None:
-        if (member := self.members[EVALUATOR]).node is node:
+        member = self.members[EVALUATOR]
+        if member.node is node:
             if isinstance(error, PayloadLost):
                 self.recover()
-            self._inbox.forget(member.behind)
-            self._host.kill(node)
+            self._dispatcher.forget(member.behind)
+            self._executor.kill(node)
             self._journal.write("evaluator/lost", why=str(error), step=self.steps)
-            self._restarts.note(EVALUATOR, str(error))
-            self._spawn(EVALUATOR)
+            self._restart(EVALUATOR, str(error))
 
-    def _heal(self, member: LearnerMember) -> None:
+    def _rejoin(self, member: LearnerMember) -> None:
         self._join(member, "")
         self._refresh()
 

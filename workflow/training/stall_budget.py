@@ -31,8 +31,12 @@ class StallBudget:
     def __init__(
         self, share: float, *, queue: int, clock: Callable[[], float] = time.monotonic
     ) -> None:
-        self.queue, self._share, self._clock = queue, share, clock
-        self._left_s, self._full, self._spending = 0.0, False, False
+        self.queue = queue
+        self._share = share
+        self._clock = clock
+        self._left_s = 0.0
+        self._full = False  # whether the queue has been full since the last call
+        self._spending = False
         self._asked_at: float | None = None
 
     def holds(self, waiting: int, *, wanted: bool) -> bool:
@@ -45,5 +49,6 @@ class StallBudget:
             return False
         self._spending = self._left_s >= (RESERVE_S if self._spending else BURST_S)
         held = wanted and self._spending
-        self._asked_at, self._full = now, held and waiting >= max(1, self.queue - 1)
+        self._asked_at = now
+        self._full = held and waiting >= max(1, self.queue - 1)
         return held

@@ -40,7 +40,7 @@ class StepRecorder(StepCounters):
 
     def record(self, prepared: PreparedStep, result: StepResult, *, saved_step: int) -> None:
         """Enter a finished step. Those before `saved_step` can no longer be lost."""
-        receipt = result.receipt
+        receipt = result.event
         self.suspects |= receipt["suspects"]
         for event, fields in result.events:  # with the time of the step, not of its commit
             self._journal.write(event, **{"t": receipt["t"], "step": prepared.step, **fields})

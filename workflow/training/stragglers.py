@@ -20,5 +20,5 @@ def straggler_timeout(took_s: Sequence[float]) -> float:
     if not took_s:
         return FIRST_S
     usual = statistics.median(took_s)
-    spread = statistics.median(abs(one - usual) for one in took_s)
+    spread = statistics.median(abs(seconds - usual) for seconds in took_s)
     return max(LEAST_S, 1.5 * usual, usual + SPREADS * spread)

@@ -149,7 +149,9 @@ def test_norms_and_angles_are_measured_now_and_then(size, error):
     rng = np.random.default_rng(0)
     gradients = (rng.normal(size=(4, size)) + rng.normal(size=size)).astype(np.float32)
     gradients[3] *= -1000
-    exact = gradient_stats("0123", gram_matrix([*gradients, gradients.mean(0)]), Mean(), made=True)
+    exact = gradient_stats(
+        "0123", gram_matrix([*gradients, gradients.mean(0)]), Mean(), has_update=True
+    )
     for rank, (_, report) in enumerate(mean_of(gradients, collective.MEASURE_EVERY)):
         name, found = str(rank), report.metrics
         assert found["norm"] == pytest.approx(exact["norm"], rel=1e-4)

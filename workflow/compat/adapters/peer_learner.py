@@ -9,7 +9,7 @@ from typing import Any
 from learners.learner import TorchLearner
 from learners.peers.worker import Aggregation, Worker, make_transport
 from workflow.averaging import schemes
-from workflow.averaging.blocks import Block, BlockReport, Fault, FaultKind
+from workflow.averaging.blocks import Block, BlockReport, CarriedKeys, Fault, FaultKind
 from workflow.averaging.plans import AllReducePlan
 from workflow.protocols import Attack, Compression, Rule
 
@@ -74,6 +74,7 @@ class PeerLearner(TorchLearner):
     ) -> Any:
         """Like `Worker.train`, but a `Fault` takes the place of the report."""
         block = replace(block, atomic=True, shards=sum(key.startswith("weights/") for key in keys))
-        result = self.worker.train(block, batches, keys, values, outputs)
+        carried = CarriedKeys(inputs=keys, outputs=outputs)
+        result: Any = self.worker.train(block, batches, carried, values)
         report: BlockReport = result[0] if outputs else result
         return (report.fault or report, *result[1:]) if outputs else report.fault or report

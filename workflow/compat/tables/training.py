@@ -163,4 +163,13 @@ NAMES: dict[str, str] = {
     "workflow.votes.tolerance:Near": "ApproximateMajority",
 }
 
-KEYWORDS: dict[str, dict[str, str]] = {}
+KEYWORDS: dict[str, dict[str, str]] = {
+    "learners.reducers.reducer:Reducer": {"judge": "record_agreement"},
+    "learners.reducers.reducer:Reducer.reduce": {"offers": "gradients"},
+    "learners.reducers.reducer:count_unusable": {"came": "received"},
+    "learners.reducers.reducer:filter_gradients": {"offers": "gradients", "look": "check_finite"},
+    "learners.reducers.reducer:gradient_stats": {"made": "has_update"},
+    "learners.reducers.reducer:label_by_sender": {"offers": "gradients"},
+    "workflow.driver.factory:ActorFactory": {"host": "executor"},
+    "workflow.driver.plan:Plan": {"offers": "records", "stand_in": "recomputes"},
+}

@@ -1,4 +1,8 @@
-"""Plan blocks in which every learner holds the whole model, and review their reports."""
+"""Plan blocks in which every learner holds the whole model, and review their reports.
+
+plan:    choose the ranks -> their roles -> connect them -> assign the micro-batches -> request
+review:  count the finished steps -> read the reports -> learn from any fault
+"""
 
 from __future__ import annotations
 
@@ -6,12 +10,12 @@ import logging
 import math
 import time
 from collections import Counter, defaultdict, deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence, Set
 from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from workflow.averaging.blocks import Block, BlockReport, Contribution, FaultKind
+from workflow.averaging.blocks import Block, BlockReport, CarriedKeys, Contribution, FaultKind
 from workflow.config.loader import Config
 from workflow.protocols import Rule
 from workflow.runtime.dispatcher import DriverContext
@@ -24,11 +28,12 @@ from workflow.training.planners.handshake import Connector
 from workflow.training.planners.links import LinkTester
 from workflow.training.planners.pace import PaceWatch, Work
 from workflow.training.planners.reports import Assignment, ReportReader, skipped_step
-from workflow.training.planners.trust import Trust
+from workflow.training.planners.timeouts import BlockTimeouts
+from workflow.training.planners.trust import Roles, Trust
 from workflow.training.planners.votes import VotePlanner
 from workflow.training.protocols import Review, StepResult
 from workflow.training.reducer_group import ReducerGroup
-from workflow.training.voting import LEAST_S, VoteResult
+from workflow.training.voting import VoteResult
 
 log = logging.getLogger(__name__)
 
@@ -37,7 +42,6 @@ BLOCK_S, LONGEST_BLOCK_S = 0.3, 5.0
 COLLECTIVE_BLOCK_S = 1.0  # the calls for a block take about 50 ms of CPU time on two hosts
 BLOCK_S_PER_LEARNER = 0.08  # keeps the driver's calls for each block to a few percent of its time
 HASH_S = 60.0  # between comparisons of the weights, if each step's sum is confirmed anyway
-REDUCER_S = 1.0  # the least time that learners wait for reducers
 
 
 class DataParallelPlanner:
@@ -54,6 +58,7 @@ class DataParallelPlanner:
         votes: Assigns them with voting.
         trust: Chooses the aggregators.
         quorum: The number of gradients that `reducer.quorum` asks for.
+        needed: The number of learners that a step needs, while none is known to be faulty.
         rule_for: Returns the rule for fewer learners than the configured one needs.
         sharded: Whether all aggregators have the same work.
         single_steps: Whether each block has one step, so that no result depends on timing.
@@ -72,23 +77,38 @@ class DataParallelPlanner:
         votes: VotePlanner | None,
         trust: Trust,
         quorum: int,
+        needed: int,
         rule_for: Callable[[int], Rule],
         sharded: bool,
         single_steps: bool,
     ) -> None:
-        self._driver, self._config, self._learners, self._group = driver, config, learners, group
-        self.reducers, self._carried, self._connector = reducers, reducers.carried, connector
-        self._dealer, self._votes, self._trust, self._quorum = dealer, votes, trust, quorum
-        self._reader = ReportReader(driver.journal, self._carried.observer, learners)
+        self.reducers = reducers
         self.max_steps = 1 if single_steps else MAX_STEPS
-        self._short_since: float | None = None  # start of the current shortage of learners
-        self._skipped_in_row = self._timeouts = 0
-        self._hashed_at = -math.inf
-        self._rule_for, self._sharded, self._warms_up = rule_for, sharded, not single_steps
+        self._driver = driver
+        self._config = config
+        self._learners = learners
+        self._group = group
+        self._connector = connector
+        self._dealer = dealer
+        self._votes = votes
+        self._trust = trust
+        self._quorum = quorum
+        self._needed = needed
+        self._rule_for = rule_for
+        self._sharded = sharded
+        self._warms_up = not single_steps
+
+        self._carried = reducers.carried
+        self._reader = ReportReader(driver.journal, self._carried.observer, learners)
         self._links = LinkTester(driver, connector, learners, reducers, tolerated=trust.tolerated)
         self._pace = PaceWatch()
+        self._timeouts = BlockTimeouts(config.reducer.deadline_s)
+        learners.reproducer.tolerated = trust.tolerated
+
         self._assignments: deque[Assignment] = deque()  # the running block, and any queued one
-        learners.retrial.tolerated = trust.tolerated
+        self._short_since: float | None = None  # start of the current shortage of learners
+        self._skipped_in_row = 0
+        self._hashed_at = -math.inf
 
     # ------------------------------------------------------------ planning
 
@@ -102,53 +122,36 @@ class DataParallelPlanner:
         first = steps[0]
         self._assignments.clear()
         self.reducers.step = first.step
-        if first.batches:
-            if not self._learners.example_works:
-                self._learners.example = next(iter(first.batches.values()))
-            if self._warms_up and not self._learners.warm_up():
-                return None
-        if self._set_aside():
-            return None
-        names = sorted(self._learners.in_step(), key=actor_index)
-        if not names or not self._enough(names) or not self._carried.prepare(self._learners):
+        names = self._ready_learners(first)
+        if not names:
             return None
         if not first.batches:  # every replay shard has lost its samples
             return skipped_step(first.step, self._quorum)
-        if (past := self._dealer.past) is not None and first.step in past.rewound:
+        past = self._dealer.past
+        if past is not None and first.step in past.rewound:
             past.rewound.remove(first.step)
             self._learners.rewind()
-        nodes = [*(self._learners.members[name].node for name in names), *self.reducers.ready()]
-        if (roles := self._trust.roles(nodes)) is None:
+
+        nodes = [self._learners.members[name].node for name in names] + self.reducers.ready()
+        roles = self._trust.roles(nodes)
+        if roles is None:
             return None
         other_schedule = self._connector.follow_tracing(roles.traced)
         if other_schedule or not self._group.connects(nodes):
             self._connect(nodes, first)
             return None
-        timeout_s, self._early = self._choose_timeout(step_s)
-        count = len(self._learners.members)
-        block = Block(
-            number=self._group.attempt + 1,
-            steps={},
-            **roles._asdict(),
-            timeout_s=timeout_s,
-            rule=self._rule_for(count) if self._too_few_for_rule() else None,
-            idle_timeout_s=self._driver.patience_s,
-            quorum=self._quorum,
-            reducers=self._config.reducer.count if self.reducers.wanted else 0,
-            shards=self._carried.shards,
-            atomic=bool(self._carried.shards or self._carried.residuals),
-            hashed=self._must_hash(),
-        )
+
+        timeout_s, early = self._choose_timeout(step_s)
+        block = self._empty_block(roles, timeout_s)
         assignment = self._assign(block, names, steps)
         if not assignment.block.steps and self._votes is not None:
-            if (result := self._votes.collect(first)) is None:
+            vote = self._votes.collect(first)
+            if vote is None:
                 return None
-            assignment = self._assign_winners(block, first, result)
+            assignment = self._assign_winners(block, first, vote)
         if not assignment.block.steps[first.step]:
-            self._close_vote()
-            self._skipped_in_row += 1
-            spoilt = bool(assignment.vote and assignment.vote.spoilt)
-            return skipped_step(first.step, self._quorum, assignment.missing[first.step], spoilt)
+            return self._skip(first.step, assignment)
+        assignment.early = early
         return self._request(assignment, steps)
 
     def can_queue(self) -> bool:
@@ -157,61 +160,68 @@ class DataParallelPlanner:
         if not self._assignments:  # the ranks are connecting, or testing their links
             return False
         block = self._assignments[0].block
-        if block.atomic or block.traced or self._skipped_in_row or self._timeouts:
+        if block.atomic or block.traced or self._skipped_in_row or self._timeouts.in_row:
             return False
         same_learners = len(self._learners.in_step()) == len(self._group.nodes)
         return same_learners and self._learners.steady()
 
     def plan_queued(self, steps: Sequence[PreparedStep], step_s: float) -> Request | None:
+        running = self._assignments[0]
+        timeout_s, _ = self._choose_timeout(step_s)
         block = replace(
-            self._assignments[0].block,
+            running.block,
             number=self._group.attempt + 1,
-            timeout_s=self._choose_timeout(step_s)[0],
+            timeout_s=timeout_s,
             hashed=self._must_hash(),
             queued=True,
         )
-        running = self._assignments[0]  # its reports may name a micro-batch of the next step
+        # The reports of the running block may name a micro-batch of the next step.
         running.prepared = [*running.prepared[: len(running.block.steps)], steps[0]]
         assignment = self._assign(block, [node.name for node in self._group.nodes], steps)
-        return self._request(assignment, steps) if assignment.block.steps[steps[0].step] else None
+        if not assignment.block.steps[steps[0].step]:
+            return None
+        return self._request(assignment, steps)
 
-    def _must_hash(self) -> bool:
-        return not self._connector.collective or time.monotonic() > self._hashed_at + HASH_S
+    def _ready_learners(self, first: PreparedStep) -> list[str]:
+        """Return the learners of the next block in rank order, or none if it has to wait."""
+        learners = self._learners
+        if first.batches:
+            if not learners.example_works:
+                learners.example = next(iter(first.batches.values()))
+            if self._warms_up and not learners.warm_up():
+                return []
+        if self._set_aside():
+            return []
+        names = sorted(learners.in_step(), key=actor_index)
+        ready = names and self._enough(names) and self._carried.prepare(learners)
+        return names if ready else []
 
-    def _too_few_for_rule(self) -> bool:
-        """Return whether the rule must tolerate fewer faults, as faulty learners are gone."""
-        each_learner_counts = self._votes is None and not self._dealer.recompute
-        return each_learner_counts and len(self._learners.members) < self._dealer.quorum
-
-    def _needed(self) -> int:
-        """Return the number of learners that a step needs."""
+    def _needed_now(self) -> int:
+        """Return how many learners a step needs, given those that are outvoted or gone."""
         if self._votes is not None:
             return self._votes.coordinator.least()
-        if self._dealer.recompute:
-            return 1
-        return min(self._dealer.quorum, len(self._learners.members))
+        return min(self._needed, len(self._learners.members))
 
     def _set_aside(self) -> bool:
         """Leave out the learners that cannot be paired, if possible. Return whether it changed."""
-        members, before = self._learners.members, self._learners.aside
-        aside = {
-            n: why for n, why in (self._links.aside() | self._trust.aside()).items() if n in members
-        }
-        if len(members) - len(aside) < self._needed():
+        members = self._learners.members
+        reasons = self._links.aside() | self._trust.aside()
+        aside = {name: why for name, why in reasons.items() if name in members}
+        if len(members) - len(aside) < self._needed_now():
             aside = {}
-        if changed := aside.keys() != before.keys():
-            self._learners.set_aside(aside)
-        return changed
+        if aside.keys() == self._learners.aside.keys():
+            return False
+        self._learners.set_aside(aside)
+        return True
 
     def _enough(self, names: Sequence[str]) -> bool:
         """Return whether a step can reach its quorum, or waiting for learners has timed out."""
-        dealer = self._dealer
         if self._votes is not None:
             return self._votes.result is not None or self._votes.coordinator.ready()
-        # After a skipped step, the quorum was evidently too few.
-        everyone = len(self._learners.members) - len(self._learners.aside)
-        wanted = everyone if self._skipped_in_row else self._needed()
-        if dealer.recompute or dealer.past or len(names) >= wanted:
+        wanted = self._needed_now()
+        if self._skipped_in_row:  # the quorum was evidently too few
+            wanted = len(self._learners.members) - len(self._learners.aside)
+        if self._dealer.recompute or self._dealer.past or len(names) >= wanted:
             self._short_since = None
             return True
         now = self._driver.inbox.now()
@@ -220,133 +230,171 @@ class DataParallelPlanner:
         return now - self._short_since > self._driver.patience_s / (1 + self._skipped_in_row)
 
     def _connect(self, nodes: Sequence[ActorHandle], first: PreparedStep) -> None:
-        known = {m.node: m.address for m in self._learners.able()} | self.reducers.addresses
+        known = {member.node: member.address for member in self._learners.able()}
+        known |= self.reducers.addresses
         addresses = [known[node] for node in nodes]
         example = next(iter(first.batches.values()))
         procedure = self._links.test if self._links.due() else self._connector.handshake
         interfaces = self._group.interfaces
-        self._group.form(
-            nodes, procedure(nodes, addresses, interfaces, example=example, step=first.step)
-        )
+        handshake = procedure(nodes, addresses, interfaces, example=example, step=first.step)
+        self._group.form(nodes, handshake)
 
     def _choose_timeout(self, step_s: float) -> tuple[float, bool]:
-        """Return how long ranks wait for each other, and whether that is meant only for reducers.
+        """See `BlockTimeouts.choose`."""
+        idle_voters = bool(self._votes) and not self._driver.inbox.waits_for(self._group.nodes)
+        return self._timeouts.choose(
+            step_s,
+            validation_s=self._learners.validation_s(),
+            idle_voters=idle_voters,
+            reducers=self.reducers.wanted,
+        )
 
-        They wait less for work that others can do, and longer if all have timed out before.
-        """
-        timeout_s, early = self._config.reducer.deadline_s, False
-        validation_s = self._learners.validation_s()  # which keeps a learner from starting
-        if self._votes and not self._driver.inbox.waits_for(self._group.nodes):
-            timeout_s = min(timeout_s, max(LEAST_S, 10 * step_s))
-        elif self.reducers.wanted and validation_s is not None and not self._timeouts:
-            early = max(REDUCER_S, 4 * step_s) < timeout_s
-            timeout_s = min(timeout_s, max(REDUCER_S, 4 * step_s))
-        slow_s = 2 * step_s if math.isfinite(step_s) else 0.0
-        timeout_s = max(timeout_s * 2 ** min(self._timeouts, 8), slow_s)
-        return timeout_s + 2 * (validation_s or 0.0), early
+    def _empty_block(self, roles: Roles, timeout_s: float) -> Block:
+        """Return the next block, without its steps."""
+        return Block(
+            number=self._group.attempt + 1,
+            steps={},
+            **roles._asdict(),
+            timeout_s=timeout_s,
+            rule=self._lowered_rule(),
+            idle_timeout_s=self._driver.patience_s,
+            quorum=self._quorum,
+            reducers=self._config.reducer.count if self.reducers.wanted else 0,
+            shards=self._carried.shards,
+            atomic=bool(self._carried.shards or self._carried.residuals),
+            hashed=self._must_hash(),
+        )
+
+    def _lowered_rule(self) -> Rule | None:
+        """Return a rule that tolerates fewer faults, if too many faulty learners are gone."""
+        count = len(self._learners.members)
+        each_learner_counts = self._votes is None and not self._dealer.recompute
+        if each_learner_counts and count < self._dealer.quorum:
+            return self._rule_for(count)
+        return None
+
+    def _must_hash(self) -> bool:
+        return not self._connector.collective or time.monotonic() > self._hashed_at + HASH_S
 
     def _assign(
         self, block: Block, names: Sequence[str], steps: Sequence[PreparedStep]
     ) -> Assignment:
         """Assign steps, up to the first one that needs ballots or another holder of residuals."""
-        inputs: dict[int, Sequence[Contribution]] = {}
-        assignment = Assignment(block=replace(block, steps=inputs), nodes=self._group.nodes)
-        for one in steps:
+        by_step: dict[int, Sequence[Contribution]] = {}
+        assignment = Assignment(block=replace(block, steps=by_step), nodes=self._group.nodes)
+        for prepared in steps:
             if self._votes is None:
-                dealt, assignment.missing[one.step] = self._dealer.deal(names, one)
-            elif voters := self._votes.assign(names, one, self._learners.digest):
-                dealt, assignment.deals[one.step] = voters
+                inputs, missing = self._dealer.deal(names, prepared)
+                assignment.missing[prepared.step] = missing
             else:
-                break
-            if inputs and (
-                not dealt or (self._carried.residuals and dealt != inputs[steps[0].step])
-            ):
-                break
-            inputs[one.step] = dealt
+                voters = self._votes.assign(names, prepared, self._learners.digest)
+                if voters is None:
+                    break
+                inputs, deal = voters
+                assignment.deals[prepared.step] = deal
+            if by_step:
+                residuals_move = self._carried.residuals and inputs != by_step[steps[0].step]
+                if residuals_move or not inputs:
+                    break
+            by_step[prepared.step] = inputs
         return assignment
 
     def _assign_winners(self, block: Block, step: PreparedStep, vote: VoteResult) -> Assignment:
         """Let the aggregators load the gradients that won a vote."""
         assert self._votes is not None
-        parts = sorted((actor_index(name), name) for name in vote.gradients)
-        inputs = [Contribution(n, part, block.aggregators, vote.digests[n]) for part, n in parts]
-        if self._connector.plan is not None:
+        inputs = [
+            Contribution(name, actor_index(name), block.aggregators, vote.digests[name])
+            for name in sorted(vote.gradients, key=actor_index)
+        ]
+        if self._connector.plan is not None:  # only the ranks that add it up need a gradient
             ranks: dict[str, tuple[int, ...]] = defaultdict(tuple)
             for summand in block.summands(inputs, self._connector.replicas):
-                for contribution in summand.inputs:
-                    ranks[contribution.name] += (summand.rank,)
-            inputs = [one._replace(ranks=ranks[one.name]) for one in inputs]
-        unverified = tuple(sorted(vote.unverified))
+                for gradient in summand.inputs:
+                    ranks[gradient.name] += (summand.rank,)
+            inputs = [gradient._replace(ranks=ranks[gradient.name]) for gradient in inputs]
         block = replace(
-            block, steps={step.step: inputs}, unverified=unverified, rule=self._votes.rule
+            block,
+            steps={step.step: inputs},
+            unverified=tuple(sorted(vote.unverified)),
+            rule=self._votes.rule,
         )
         missing = {step.step: sorted(vote.digests.keys() - vote.gradients)}
         return Assignment(block=block, nodes=self._group.nodes, missing=missing, vote=vote)
 
+    def _skip(self, step: int, assignment: Assignment) -> StepResult:
+        """Return the result of a step for which no gradient is left."""
+        self._close_vote()
+        self._skipped_in_row += 1
+        non_finite = bool(assignment.vote and assignment.vote.spoilt)
+        return skipped_step(step, self._quorum, assignment.missing[step], non_finite)
+
     def _request(self, assignment: Assignment, steps: Sequence[PreparedStep]) -> Request:
-        block, vote = assignment.block, assignment.vote
-        items: list[list[Any]] = [[] for _ in assignment.nodes]
-        for step, inputs in zip(steps, block.steps.values(), strict=False):
-            for one in inputs:
-                item = vote.gradients[one.name].payloads[0] if vote else step.batches[one.part]
-                for rank in one.ranks + one.auditors:
-                    items[rank].append(item)
-        arguments, shared = [], SharedArgument(block)
-        for rank, some in enumerate(items):
-            state, outputs = self._carried.lend(block, rank)
-            seen = block.as_seen_by(rank)
-            own = RefList(some), [*state], RefList([*state.values()]), outputs
-            arguments.append((shared if seen is block else seen, *own))
+        """Return the calls of `Worker.train` for a block, and remember it for its review."""
+        block = assignment.block
+        shared = SharedArgument(block)
+        arguments = []
+        for rank, batches in enumerate(_inputs_by_rank(assignment, steps)):
+            visible = block.as_seen_by(rank)
+            own: tuple[Any, ...] = (shared if visible is block else visible, RefList(batches))
+            outputs: Sequence[str] = ()
+            if block.atomic:
+                state, outputs = self._carried.lend(block, rank)
+                own += (CarriedKeys(inputs=[*state], outputs=outputs), RefList([*state.values()]))
+            arguments.append(own)
             assignment.outputs.append(outputs)
         assignment.prepared = steps
         self._assignments.append(assignment)
         if block.hashed:
             self._hashed_at = time.monotonic()
-        payloads = [*map(len, assignment.outputs)]
         return Request(
-            "train", arguments, payloads, len(block.steps), alike=True, early=self._early
+            "train",
+            arguments,
+            payloads=[*map(len, assignment.outputs)],
+            steps=len(block.steps),
+            alike=True,
+            early=assignment.early,
         )
 
     # ------------------------------------------------------------ reviewing
 
     def review(self, replies: Replies) -> Review:
         """Count the steps that enough learners finished. The others copy their state."""
-        assignment = self._assignment = self._assignments.popleft()
-        nodes = replies.nodes
-        block, reports = assignment.block, replies.results
-        counts = {r: len(one.steps) for r, one in reports.items() if nodes[r].kind == "learner"}
-        counts |= dict.fromkeys((r for r in replies.unstarted() if nodes[r].kind == "learner"), 0)
+        assignment = self._assignments.popleft()
+        reports = replies.results
         spoilt = {rank for rank, fault in replies.faults.items() if fault.spoils_state()}
-        if counts.keys() - spoilt:
-            counts = {rank: steps for rank, steps in counts.items() if rank not in spoilt}
-        if block.atomic and replies.failed():
-            counts = dict.fromkeys((r for r, n in enumerate(nodes) if n.kind == "learner"), 0)
-        count = self._trust.finished_steps([*counts.values()])
-        in_sync = [rank for rank, steps in counts.items() if steps == count]
-        self._learners.invalidate({nodes[r].name for r in set(range(len(nodes))) - set(in_sync)})
-        self._timeouts = 0 if count else self._timeouts
+        counts = _steps_by_learner(assignment.block, replies, spoilt)
+        finished = self._trust.finished_steps([*counts.values()])
+        in_sync = [rank for rank, count in counts.items() if count == finished]
+        out_of_sync = set(range(len(replies.nodes))).difference(in_sync)
+        self._learners.invalidate({replies.nodes[rank].name for rank in out_of_sync})
+
         review = Review()
-        if count:
-            witness = _witness({rank: reports[rank] for rank in in_sync})
-            review = self._reader.read(assignment, replies, witness, self._connector.schedule)
+        if finished:
+            self._timeouts.in_row = 0
+            typical = _typical_rank({rank: reports[rank] for rank in in_sync})
+            review = self._reader.read(assignment, replies, typical, self._connector.schedule)
             sound = [rank for rank in in_sync if rank not in spoilt]
-            review.finish = partial(self._committed, replies, sound, review.steps)
+            review.finish = partial(self._on_committed, assignment, replies, sound, review.steps)
             self._links.note_progress()
         if replies.failed():
-            review.explained = self._learn_from(replies, min(block.steps) + count)
+            failed_step = min(assignment.block.steps) + finished
+            review.explained = self._learn_from(assignment, replies, failed_step)
             review.failed_batches = {
                 rank: assignment.prepared[len(reports[rank].steps)].batches[fault.part]
                 for rank, fault in replies.faults.items()
                 if fault.is_error() and fault.part is not None
             }
         elif assignment.vote is None and replies.complete():
-            self._watch_pace(replies)
+            self._watch_pace(assignment.block, replies)
         return review
 
-    def _watch_pace(self, replies: Replies) -> None:
-        block = self._assignment.block
-        inputs = [one for some in block.steps.values() for one in some]
-        gradients = Counter(rank for one in inputs for rank in one.ranks + one.auditors)
+    def _watch_pace(self, block: Block, replies: Replies) -> None:
+        gradients = Counter(
+            rank
+            for inputs in block.steps.values()
+            for gradient in inputs
+            for rank in gradient.ranks + gradient.auditors
+        )
         busy = set(block.aggregators if self._sharded else block.aggregators[: block.replicas])
         work = {
             node: Work(gradients[rank], rank in busy, replies.results[rank].working_s)
@@ -356,53 +404,72 @@ class DataParallelPlanner:
         for node, factor in self._pace.take(work).items():
             why = f"it sets the pace: on {node.host}, it takes {factor:.1f} times as long as others"
             log.warning("%s slows training down, because %s.", node.name, why)
-            self._learners.name(node.name, why)
+            self._learners.add_suspect(node.name, why)
 
-    def _committed(self, replies: Replies, in_sync: list[int], steps: Sequence[StepResult]) -> None:
-        assignment = self._assignment
-        skipped, last = bool(steps[-1].receipt["reason"]), steps[-1].receipt["step"]
+    def _on_committed(
+        self,
+        assignment: Assignment,
+        replies: Replies,
+        in_sync: Sequence[int],
+        steps: Sequence[StepResult],
+    ) -> None:
+        """Bring the groups up to date, once the engine has recorded a block's steps."""
+        last = steps[-1]
+        last_step = last.event["step"]
+        skipped = bool(last.event["reason"])  # a skipped step ends its block
         self._skipped_in_row = self._skipped_in_row + 1 if skipped else 0
-        if assignment.block.atomic and (len(steps) > 1 or not skipped):
-            outputs = zip(assignment.outputs, replies.calls.values(), strict=True)
-            values = {
-                k: v for keys, call in outputs for k, v in zip(keys, call.payloads, strict=True)
-            }
-            self._learners.newest = self._carried.update(values, last - skipped)
-        if parts := [*steps[-1].parts.values()]:
-            self._learners.example = assignment.prepared[len(steps) - 1].batches[parts[0]]
+        any_update = len(steps) > 1 or not skipped
+        if assignment.block.atomic and any_update:
+            values: dict[str, Any] = {}
+            for keys, call in zip(assignment.outputs, replies.calls.values(), strict=True):
+                values.update(zip(keys, call.payloads, strict=True))
+            last_update = last_step - 1 if skipped else last_step
+            self._learners.newest = self._carried.update(values, last_update)
+        if last.parts:
+            part = next(iter(last.parts.values()))
+            self._learners.example = assignment.prepared[len(steps) - 1].batches[part]
             self._learners.example_works = True
         self._reader.journal_block(assignment, replies, len(steps))
+
         digests = {replies.nodes[rank].name: replies.results[rank].weights for rank in in_sync}
         self._learners.advance(len(steps), digests)
-        if self._votes is not None and len(set(digests.values())) > 1:
-            self._votes.note_disagreement(last + 1)
-        elif self._votes is not None and assignment.vote is None and len(steps) > 1:
-            self._votes.note_agreement()
+        if self._votes is not None:
+            if len(set(digests.values())) > 1:
+                self._votes.note_disagreement(last_step + 1)
+            elif assignment.vote is None and len(steps) > 1:
+                self._votes.note_agreement()
         self._close_vote()
 
     def _close_vote(self) -> None:
         if self._votes is not None and self._votes.result is not None:
             self._votes.close()
 
-    def _learn_from(self, replies: Replies, step: int) -> bool:
+    def _learn_from(self, assignment: Assignment, replies: Replies, step: int) -> bool:
         """Change the next plan after a failure at this step. Return whether its cause is known."""
-        assignment, kinds = self._assignment, {fault.kind for fault in replies.faults.values()}
-        inputs = assignment.block.steps.get(step, ())
-        for rank in (rank for rank in replies.died() if replies.nodes[rank].kind == "learner"):
-            parts = [one.part for one in inputs if rank in one.ranks]
-            self._dealer.note_death(step, replies.nodes[rank].name, parts)
-        self._timeouts += FaultKind.TIMEOUT in kinds and not replies.late
-        shortened = self._early or assignment.block.timeout_s < self._config.reducer.deadline_s
-        for rank in replies.late if not shortened else ():
-            self._learners.note_late(replies.nodes[rank].name)
+        block = assignment.block
+        inputs = block.steps.get(step, ())
+        for rank in replies.died():
+            if replies.nodes[rank].kind == "learner":
+                parts = [gradient.part for gradient in inputs if rank in gradient.ranks]
+                self._dealer.note_death(step, replies.nodes[rank].name, parts)
+
+        kinds = {fault.kind for fault in replies.faults.values()}
+        timed_out = FaultKind.TIMEOUT in kinds
+        if timed_out and not replies.late:
+            self._timeouts.in_row += 1
+        shortened = assignment.early or block.timeout_s < self._config.reducer.deadline_s
+        if not shortened:  # only then were the late ranks given their full time
+            for rank in replies.late:
+                self._learners.note_late(replies.nodes[rank].name)
+
         if self._votes is not None and FaultKind.FORGED in kinds:
             forged = self._trust.forged(replies, inputs, step)
             if forged and self._votes.result is not None:
                 self._votes.close(forged)
             return bool(forged)
         if FaultKind.DISPUTE not in kinds:
-            return shortened and FaultKind.TIMEOUT in kinds
-        settled = self._trust.settle(replies, assignment.block)
+            return shortened and timed_out
+        settled = self._trust.settle(replies, block)
         if self._votes is not None and not settled and self._trust.contested(replies):
             self._votes.note_disagreement(step)
             return True
@@ -441,11 +508,41 @@ class DataParallelPlanner:
             self._votes.coordinator.load_state(state["votes"])
 
 
-def _witness(reports: Mapping[int, BlockReport]) -> int:
+def _inputs_by_rank(assignment: Assignment, steps: Sequence[PreparedStep]) -> list[list[Any]]:
+    """Return references to each rank's micro-batches or voted gradients, in the block's order."""
+    vote = assignment.vote
+    references: list[list[Any]] = [[] for _ in assignment.nodes]
+    for step, inputs in zip(steps, assignment.block.steps.values(), strict=False):
+        for gradient in inputs:
+            if vote is None:
+                reference = step.batches[gradient.part]
+            else:
+                reference = vote.gradients[gradient.name].payloads[0]
+            for rank in gradient.ranks + gradient.auditors:
+                references[rank].append(reference)
+    return references
+
+
+def _steps_by_learner(block: Block, replies: Replies, spoilt: Set[int]) -> dict[int, int]:
+    """Return how many steps each learner has kept, by rank.
+
+    Those with a `spoilt` state count only if there are no others.
+    """
+    is_learner = [node.kind == "learner" for node in replies.nodes]
+    if block.atomic and replies.failed():  # all of them roll back
+        return {rank: 0 for rank, learner in enumerate(is_learner) if learner}
+    reports = replies.results
+    counts = {rank: len(report.steps) for rank, report in reports.items() if is_learner[rank]}
+    counts |= {rank: 0 for rank in replies.unstarted() if is_learner[rank]}
+    sound = {rank: count for rank, count in counts.items() if rank not in spoilt}
+    return sound or counts
+
+
+def _typical_rank(reports: Mapping[int, BlockReport]) -> int:
     """Return the rank of a report that agrees with the most others."""
-    stories = {
+    outcomes = {
         rank: (report.weights, *((step.rejected, bool(step.skipped)) for step in report.steps))
         for rank, report in reports.items()
     }
-    counts = Counter(stories.values())
-    return max(sorted(stories), key=lambda rank: counts[stories[rank]])
+    counts = Counter(outcomes.values())
+    return max(sorted(outcomes), key=lambda rank: counts[outcomes[rank]])

@@ -44,7 +44,9 @@ class Dealer:
     def note_death(self, step: int, name: str, parts: Collection[int]) -> None:
         """Record that a learner died while it was to compute these micro-batches."""
         if step != self._step:
-            self._step, self._died, self._deaths = step, set(), Counter()
+            self._step = step
+            self._died = set()
+            self._deaths = Counter()
         self._died.add(name)
         self._deaths.update(parts)
 
@@ -53,9 +55,10 @@ class Dealer:
     ) -> tuple[list[Contribution], list[str]]:
         """Return a step's gradients, given the learners by rank, and the names of missing ones."""
         retried = prepared.step == self._step
-        complete = len(prepared.batches) == self.parts <= len(names)
+        complete = len(prepared.batches) == self.parts and self.parts <= len(names)
         if self.rotate or self.past or retried or not complete:
             return self._deal(names, prepared, retried=retried)
+        # Every such step is dealt alike, which saves the driver work for each learner.
         if self._usual is None or self._usual[0] != names:
             self._usual = names, self._deal(names, prepared, retried=False)
         return self._usual[1]
@@ -63,27 +66,34 @@ class Dealer:
     def _deal(
         self, names: Sequence[str], prepared: PreparedStep, *, retried: bool
     ) -> tuple[list[Contribution], list[str]]:
-        step = prepared.step
-        dealt = {n: p for n, p in self._parts(step, names).items() if p in prepared.batches}
-        spared = self._died if retried and not self._died.issuperset(names) else set()
-        left_out = {n for n, part in dealt.items() if retried and self._deaths[part] >= TRIES}
+        parts = self._parts(prepared.step, names)
+        dealt = {name: part for name, part in parts.items() if part in prepared.batches}
+
+        left_out: set[str] = set()
+        spared: set[str] = set()  # they died in this step, and would only delay it again
+        if retried:
+            left_out = {name for name, part in dealt.items() if self._deaths[part] >= TRIES}
+            if not self._died.issuperset(names):
+                spared = self._died
         if not self.recompute and len(dealt.keys() - left_out - spared) >= self.quorum:
             left_out |= spared & dealt.keys()
-        able = [n for n in names if n not in spared or not self.recompute]
-        places = {name: rank for rank, name in enumerate(names)}
-        ranks = {name: places[name] for name in able}
-        load = Counter({rank: name in dealt for name, rank in ranks.items()})
+
+        ranks = {name: rank for rank, name in enumerate(names)}
+        if self.recompute:
+            ranks = {name: rank for name, rank in ranks.items() if name not in spared}
+        load = {rank: int(name in dealt) for name, rank in ranks.items()}
         inputs = []
         for part, name in sorted((p, n) for n, p in dealt.items() if n not in left_out):
-            if name not in ranks:
+            if name not in ranks:  # the least busy learner computes it instead
                 ranks[name] = min(load, key=load.__getitem__)
                 load[ranks[name]] += 1
             inputs.append(Contribution(name, part, (ranks[name],)))
-        if not self.recompute and retried:
-            left_out |= self._died - {one.name for one in inputs}
+        if retried and not self.recompute:
+            left_out |= self._died - {gradient.name for gradient in inputs}
         return inputs, sorted(left_out)
 
     def _parts(self, step: int, names: Sequence[str]) -> dict[str, int]:
+        """Return the micro-batch of each learner that a gradient is credited to."""
         if self.past is not None:
             return self.past.dealt(step)
         names = sorted(names)

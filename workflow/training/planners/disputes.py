@@ -42,19 +42,20 @@ def disputing_pairs(
         for a, b in _comparable(claim, inputs, digests):
             if a in digests and b in digests and digests[a] != digests[b]:
                 found.add((min(a, b), max(a, b)))
-    for rank, fault in faults.items() if not differences else ():
-        # Either that peer sent a digest which it did not report, or this rank invents one.
-        peers = [peer for peer in fault.accused if peer in faults or peer in finished]
-        found.update((min(rank, peer), max(rank, peer)) for peer in peers if peer != rank)
+    if not differences:
+        for rank, fault in faults.items():
+            # Either that peer sent a digest which it did not report, or this rank invents one.
+            peers = [peer for peer in fault.differing if peer in faults or peer in finished]
+            found.update((min(rank, peer), max(rank, peer)) for peer in peers if peer != rank)
     return sorted(found)
 
 
 def _comparable(claim: Claim, inputs: Sequence[Contribution], ranks: Collection[int]) -> list[Pair]:
     """Return a sender with each receiver, and the ranks that aggregated equal values."""
     if claim.kind is ClaimKind.GRADIENT:
-        one = inputs[claim.position]
-        computed = one.ranks + one.auditors  # differences among these are left to ballots
-        return [(one.ranks[0], owner) for owner in claim.owners if owner not in computed]
+        gradient = inputs[claim.position]
+        computed = gradient.ranks + gradient.auditors  # differences among these are left to ballots
+        return [(gradient.ranks[0], owner) for owner in claim.owners if owner not in computed]
     received = [(claim.owners[0], rank) for rank in ranks]
     if claim.kind is ClaimKind.FINDINGS:
         return received

@@ -67,8 +67,11 @@ class Connector:
     def __init__(
         self, driver: DriverContext, config: Config, *, averaging: Averaging | None, inline: bool
     ) -> None:
-        self._config, self._journal, self._averaging = config.reducer, driver.journal, averaging
-        self._inline, self._patience_s = inline, driver.patience_s
+        self._config = config.reducer
+        self._journal = driver.journal
+        self._patience_s = driver.patience_s
+        self._averaging = averaging
+        self._inline = inline
         self._wanted: str = AUTO if inline else config.cluster.scheme
         self._nccl_error = ""  # why it was given up
         self._tried: str | None = None  # the scheme of the last handshake
@@ -109,11 +112,11 @@ class Connector:
         if self._must_repeat:
             yield from self._check_repeatability(nodes, example)
         places = self.places(survey, range(len(nodes)))
-        endpoints = yield Request("listen", [(one, survey.shape) for one in places], alike=True)
+        endpoints = yield Request("listen", [(place, survey.shape) for place in places], alike=True)
         yield Request("connect", [(endpoints, self.plan, self.replicas)] * len(nodes), alike=True)
         self._connected.add(survey.scheme)
         learners = sum(node.kind == "learner" for node in nodes)
-        devices = [one.device for one in survey.offered[:learners]]
+        devices = [offered.device for offered in survey.offered[:learners]]
         hardware = {"scheme": survey.scheme, "devices": devices}
         self._journal.write(
             "reduce/group",
@@ -143,8 +146,9 @@ class Connector:
             ],
             alike=True,
         )
-        offered = [capabilities for capabilities, _ in described]
-        shape = self._shape = Counter(shape for _, shape in described if shape).most_common(1)[0][0]
+        offered = [rank.capabilities for rank in described]
+        shapes = Counter(rank.shape for rank in described if rank.shape)
+        shape = self._shape = shapes.most_common(1)[0][0]
         aggregators = nodes[len(learners) :] or learners
         cells = [actor_index(node.name) for node in aggregators]
         scheme, rejected = self._choose(
@@ -170,15 +174,17 @@ class Connector:
     ) -> tuple[str, dict[str, str]]:
         """Set the schedule. Return the scheme, and the obstacles of the others."""
         mean = self._averaging is not None and among_learners and not self._config.votes
-        self._set_schedule(cells, shape.size, first_rank=len(offered) - len(cells), many=False)
+        first_rank = len(offered) - len(cells)
+        self._set_schedule(cells, shape.size, first_rank=first_rank, many=False)
         dense = self.plan is None and self._config.sends == "update"
         scheme, rejected = choose(offered, self._wanted, mean=mean, direct=dense)
         if scheme == NCCL and self._nccl_error:
-            scheme, rejected[NCCL] = GLOO_COLLECTIVE, f"it could not connect: {self._nccl_error}"
+            scheme = GLOO_COLLECTIVE
+            rejected[NCCL] = f"it could not connect: {self._nccl_error}"
         sums = GLOO_COLLECTIVE not in rejected
-        inline_gpu = self._inline and sums and all(one.gpu for one in offered)
+        inline_gpu = self._inline and sums and all(rank.gpu for rank in offered)
         if len(cells) > ALL_TO_ALL and not (scheme in COLLECTIVE or inline_gpu):
-            self._set_schedule(cells, shape.size, first_rank=len(offered) - len(cells), many=True)
+            self._set_schedule(cells, shape.size, first_rank=first_rank, many=True)
             dense = dense and self.plan is None
             scheme, rejected = choose(offered, self._wanted, mean=mean, direct=dense)
         scheme = self._tried = IN_PROCESS if self._inline else scheme
@@ -215,12 +221,12 @@ class Connector:
         self, nodes: Sequence[ActorHandle], example: Any
     ) -> Generator[Request, list[Any], None]:
         """Refuse exact votes if most learners cannot repeat their own gradient."""
-        learners = [node.kind == "learner" for node in nodes]
-        found = yield Request(
-            "repeat", [(example if one else None,) for one in learners], alike=True
-        )
+        is_learner = [node.kind == "learner" for node in nodes]
+        arguments = [(example if learner else None,) for learner in is_learner]
+        found = yield Request("repeat", arguments, alike=True)
         self._must_repeat = False
-        if 2 * len(problems := [why for why in found if why]) > sum(learners):
+        problems = [why for why in found if why]
+        if 2 * len(problems) > sum(is_learner):
             raise ConfigError(
                 f"reducer.redundancy: votes compare gradients bit for bit, but {problems[0]}. Set "
                 "reducer.tolerance, for example to 1e-4."

@@ -23,7 +23,7 @@ from workflow.training.reducer_group import ReducerGroup
 Pair = tuple[int, int]
 
 FAILURES = 2  # in a row, before the links are tested
-ROUNDS = 3  # before a verdict; after so many without any working pair, the test ends
+ROUNDS = 3  # before any rank is blamed; after so many without any working pair, the test ends
 ASIDE_S = 600.0  # until a learner that was left out is tried again; doubles each time
 
 
@@ -72,20 +72,28 @@ class LinkTester:
         *,
         tolerated: Callable[[], int],
     ) -> None:
-        self._journal, self._now, self._connector = driver.journal, driver.inbox.now, connector
-        self._learners, self._reducers, self._tolerated = learners, reducers, tolerated
-        self._failures, self._why = 0, ""
+        self._journal = driver.journal
+        self._now = driver.inbox.now
+        self._connector = connector
+        self._learners = learners
+        self._reducers = reducers
+        self._tolerated = tolerated
+        self._failures = 0
+        self._why = ""  # of the last failure
         self._all_pairs_work = False  # although the group does not
         self._next_guess = 0
         self._aside: dict[str, str] = {}  # why, by learner
-        self._until, self._aside_s = 0.0, ASIDE_S
+        self._until = 0.0  # when they are tried again
+        self._aside_s = ASIDE_S
 
     def note_progress(self) -> None:
-        self._failures, self._all_pairs_work = 0, False
+        self._failures = 0
+        self._all_pairs_work = False
 
     def note_failure(self, why: str) -> None:
         """Count a failure of unknown cause. If no pair shows it, leave out each learner in turn."""
-        self._failures, self._why = self._failures + 1, why
+        self._failures += 1
+        self._why = why
         if self._all_pairs_work:
             names = sorted(self._learners.members, key=actor_index)
             self._set_aside({names[self._next_guess % len(names)]: f"the group fails ({why})"})
@@ -97,7 +105,8 @@ class LinkTester:
     def aside(self) -> dict[str, str]:
         """Return the learners that must wait outside the group, with the reasons."""
         if self._aside and self._now() > self._until:
-            self._aside, self._aside_s = {}, 2 * self._aside_s
+            self._aside = {}
+            self._aside_s *= 2
         return self._aside
 
     def test(
@@ -113,8 +122,8 @@ class LinkTester:
         survey = yield from self._connector.survey(nodes, addresses, interfaces, example)
         findings = Findings(len(nodes))
         faulty: list[int] = []
-        for number, some in enumerate(pairs.round_robin(len(nodes)), 1):
-            open_pairs = [pair for pair in some if not any(rank in faulty for rank in pair)]
+        for number, of_round in enumerate(pairs.round_robin(len(nodes)), 1):
+            open_pairs = [pair for pair in of_round if not any(rank in faulty for rank in pair)]
             broken = yield from self._try(survey, open_pairs, example)
             findings.working += [pair for pair in open_pairs if pair not in broken]
             findings.broken |= broken
@@ -123,7 +132,8 @@ class LinkTester:
                 if not findings.working or (faulty and not findings.unexplained(faulty)):
                     break
         again = pairs.disjoint(findings.broken)
-        lasting = len((yield from self._try(survey, again, example))) == len(again)
+        still_broken = yield from self._try(survey, again, example)
+        lasting = len(still_broken) == len(again)
         named = [[nodes[a].name, nodes[b].name] for a, b in findings.broken]
         self._journal.write("reduce/link_test", step=step, broken=named, lasting=lasting)
         self._failures = 0
@@ -132,17 +142,17 @@ class LinkTester:
         return None
 
     def _try(
-        self, survey: Survey, some: Sequence[Pair], example: Any
+        self, survey: Survey, tested: Sequence[Pair], example: Any
     ) -> Generator[Request, list[Any], dict[Pair, str]]:
         """Exchange a gradient within each pair, and return why some failed."""
-        if not some:
+        if not tested:
             return {}
         places: list[Any] = [None] * len(survey.nodes)
-        for a, b in some:
+        for a, b in tested:
             places[a], places[b] = self._connector.places(survey, (a, b))
         arguments = [(place, survey.shape, example) for place in places]
         endpoints = yield Request("listen_for_test", arguments, tolerant=True)
-        of_pair = {rank: [endpoints[a], endpoints[b]] for a, b in some for rank in (a, b)}
+        of_pair = {rank: [endpoints[a], endpoints[b]] for a, b in tested for rank in (a, b)}
         results = yield Request(
             "test_link",
             [(of_pair.get(rank, ()),) for rank in range(len(places))],
@@ -150,9 +160,13 @@ class LinkTester:
             tolerant=True,
             wait_s=3 * survey.timeout_s,
         )
-        outcomes = {(a, b): (*of_pair[a], results[a], results[b]) for a, b in some}
-        faults = {p: [one for one in outcomes[p] if isinstance(one, Fault)] for p in some}
-        return {pair: found[0].why for pair, found in faults.items() if found}
+        broken = {}
+        for a, b in tested:
+            outcomes = (endpoints[a], endpoints[b], results[a], results[b])
+            faults = [outcome for outcome in outcomes if isinstance(outcome, Fault)]
+            if faults:
+                broken[a, b] = faults[0].why
+        return broken
 
     def _act(self, nodes: Sequence[ActorHandle], findings: Findings, faulty: list[int]) -> None:
         located = findings.working and findings.broken
@@ -175,10 +189,11 @@ class LinkTester:
             if nodes[rank].kind == "learner":
                 self._learners.blame(nodes[rank], why, whole_host=True)
             else:
-                self._learners.name(nodes[rank].name, why)
+                self._learners.add_suspect(nodes[rank].name, why)
                 self._reducers.move(nodes[rank], why)
         for pair in pairs.disjoint(p for p in left if not any(rank in learners for rank in p)):
             self._reducers.move(nodes[pair[1]], f"its link to {nodes[pair[0]].name} fails")
 
     def _set_aside(self, reasons: dict[str, str]) -> None:
-        self._aside, self._until = reasons, self._now() + self._aside_s
+        self._aside = reasons
+        self._until = self._now() + self._aside_s

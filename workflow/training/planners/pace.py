@@ -30,20 +30,20 @@ class PaceWatch:
 
     def take(self, work: Mapping[ActorHandle, Work]) -> dict[ActorHandle, float]:
         """Take a block. Return the learners that have just proved slow, and by which factor."""
-        usual_s = {
-            load: statistics.median_low(
-                one.seconds
-                for one in work.values()
-                if one.gradients >= load[0] and one.aggregates >= load[1]
+        usual_s = {}
+        for gradients, aggregates in {(w.gradients, w.aggregates) for w in work.values()}:
+            usual_s[gradients, aggregates] = statistics.median_low(
+                other.seconds
+                for other in work.values()
+                if other.gradients >= gradients and other.aggregates >= aggregates
             )
-            for load in {(one.gradients, one.aggregates) for one in work.values()}
-        }
-        before, self._slow_blocks = self._slow_blocks, Counter()
+        before = self._slow_blocks
+        self._slow_blocks = Counter()
         found = {}
-        for node, one in work.items():
-            others_s = usual_s[one.gradients, one.aggregates]
-            if one.seconds > FACTOR * others_s + MARGIN_S:
+        for node, own in work.items():
+            others_s = usual_s[own.gradients, own.aggregates]
+            if own.seconds > FACTOR * others_s + MARGIN_S:
                 self._slow_blocks[node] = before[node] + 1
                 if self._slow_blocks[node] == BLOCKS:
-                    found[node] = one.seconds / max(others_s, 1e-9)
+                    found[node] = own.seconds / max(others_s, 1e-9)
         return found

@@ -47,8 +47,8 @@ def cover(pairs: Iterable[Pair[Rank]], candidates: Sequence[Rank]) -> list[Rank]
 def largest_component(pairs: Iterable[Pair[Rank]]) -> set[Rank]:
     """Return the largest set of ranks that the pairs connect."""
     components: dict[Rank, set[Rank]] = {}
-    for one, other in pairs:
-        joined = components.get(one, {one}) | components.get(other, {other})
+    for first, second in pairs:
+        joined = components.get(first, {first}) | components.get(second, {second})
         components |= dict.fromkeys(joined, joined)
     return max(components.values(), key=len, default=set())
 

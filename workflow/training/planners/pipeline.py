@@ -52,7 +52,8 @@ class PipelinePlanner:
         inline: Whether all stages are in this process.
     """
 
-    block_s, max_steps = 2.0, 64  # the pipeline drains after each block
+    block_s = 2.0  # the pipeline drains after each block
+    max_steps = 64
 
     def __init__(
         self,
@@ -67,9 +68,16 @@ class PipelinePlanner:
         inline: bool,
     ) -> None:
         assert config.learners.stages is not None
-        self._driver, self._journal, self._config, self._feed = driver, driver.journal, config, feed
-        self.reducers, self._learners, self._evaluator = states, states.learners, evaluator
-        self._group, self._quorum, self._inline = group, quorum, inline
+        self._driver = driver
+        self._journal = driver.journal
+        self._config = config
+        self._feed = feed
+        self.reducers = states
+        self._learners = states.learners
+        self._evaluator = evaluator
+        self._group = group
+        self._quorum = quorum
+        self._inline = inline
         self._stages = config.learners.stages
         self._settings = self._stages.model_dump(include={"count", "split_at"})
         self._settings["greedy"] = self._stages.schedule == "greedy"
@@ -125,7 +133,8 @@ class PipelinePlanner:
         addresses = [self._learners.members[node.name].address for node in nodes]
         copies = [self.reducers.copies[actor_index(node.name) % len(routes)] for node in nodes]
         devices = yield Request("load", [(self._split, example, *some[0]) for some in copies])
-        if (interfaces := self._group.interfaces) and not self._inline:
+        interfaces = self._group.interfaces
+        if interfaces and not self._inline:
             addresses = yield Request("address", [interfaces[:1]] * len(nodes))
         place = partial(
             GroupSpec,
@@ -145,14 +154,17 @@ class PipelinePlanner:
         return {"scheme": places[0][0].scheme, "devices": devices}
 
     def _request(self, routes: list[list[int]], prepared: Sequence[PreparedStep]) -> Request:
-        schedule, steps = self._stages.schedule_at(prepared[0].step), {}
+        schedule = self._stages.schedule_at(prepared[0].step)
+        steps = {}
         batches: list[list[Any]] = [[] for _ in self._group.nodes]
-        for one in (one for one in prepared if self._stages.schedule_at(one.step) == schedule):
-            parts = [p for p in sorted(one.batches) if (one.step, p) not in self._rejected]
-            steps[one.step] = parts if len(parts) >= self._quorum else []
-            for part in steps[one.step]:
+        for step in prepared:
+            if self._stages.schedule_at(step.step) != schedule:
+                continue
+            parts = [p for p in sorted(step.batches) if (step.step, p) not in self._rejected]
+            steps[step.step] = parts if len(parts) >= self._quorum else []
+            for part in steps[step.step]:
                 for ranks in routes:
-                    batches[ranks[part % len(ranks)]].append(one.batches[part])
+                    batches[ranks[part % len(ranks)]].append(step.batches[part])
         exact = self._stages.schedule == "hybrid" and schedule == "sync"
         block = StageBlock(
             steps=steps,
@@ -161,7 +173,8 @@ class PipelinePlanner:
             schedule=schedule,
             density=1.0 if exact else self._stages.activation_density,
         )
-        self._block, self._prepared = block, prepared
+        self._block = block
+        self._prepared = prepared
         arguments = [(block, RefList(some)) for some in batches]
         return Request("train", arguments, [2] * len(batches), len(steps), atomic=True)
 
@@ -172,7 +185,7 @@ class PipelinePlanner:
             rejections = [e.args for e in replies.errors.values() if isinstance(e, NonFinite)]
             self._rejected |= {(step, part) for step, *parts in rejections for part in parts}
             return Review(explained=bool(rejections))
-        block, count = self._block, len(self._block.steps)
+        block = self._block
         reports: list[StageReport] = [replies.results[rank] for rank in range(len(replies.nodes))]
         for stage, ranks in enumerate(block.routes):
             if len({reports[rank].weights for rank in ranks}) > 1:
@@ -180,17 +193,20 @@ class PipelinePlanner:
                     f"The replicas of stage {stage} diverged after step {min(block.steps)}. Check "
                     "that the optimizer is deterministic and that they run on the same hardware."
                 )
-        calls, names = replies.calls, [node.name for node in replies.nodes]
+        calls = replies.calls
+        names = [node.name for node in replies.nodes]
         self.reducers.copies = [[calls[r].payloads for r in sorted({*rs})] for rs in block.routes]
         total_s = max(report.updates[max(block.steps)][2] for report in reports)
         overhead_s = max(report.overhead_s for report in reports)
         for name, report in zip(names, reports, strict=True):
             self._journal_block(name, report)
-        began, results = time.time() - total_s - overhead_s, []
+        began = time.time() - total_s - overhead_s
+        results = []
         for prepared, (step, parts) in zip(self._prepared, block.steps.items(), strict=False):
             updates = (reports[ranks[0]].updates[step] for ranks in block.routes)
             norms, rates, ends = zip(*updates, strict=True)
-            losses, events = {}, []
+            losses = {}
+            events = []
             for part in parts:
                 rank = block.routes[-1][part % len(block.routes[-1])]
                 terms = reports[rank].losses[step, part]
@@ -205,7 +221,7 @@ class PipelinePlanner:
             )
             results[-1].events = events
         self._evaluator.steps = self._learners.steps = max(block.steps) + 1
-        return Review(steps=results, step_s=total_s / count, overhead_s=overhead_s)
+        return Review(steps=results, step_s=total_s / len(block.steps), overhead_s=overhead_s)
 
     def _journal_block(self, name: str, report: StageReport) -> None:
         kinds = ("forward", "backward", "averaging")
@@ -229,7 +245,7 @@ class PipelinePlanner:
         used = {micro_batch_name(part): part for part in parts}
         bad = [part for step, part in self._rejected if step == prepared.step]
         self._rejected -= {(prepared.step, part) for part in bad}
-        receipt = {
+        event = {
             "step": prepared.step,
             "heard": [micro_batch_name(part) for part in sorted(prepared.batches)],
             "missing": [],
@@ -239,7 +255,7 @@ class PipelinePlanner:
             "norms": {},
             "busy_s": 0.0,
         }
-        return StepResult(receipt=receipt | fields, parts=used, losses=losses, non_finite=bool(bad))
+        return StepResult(event=event | fields, parts=used, losses=losses, non_finite=bool(bad))
 
     # ------------------------------------------------------------ the rest of `Planner`
 
@@ -274,7 +290,8 @@ class PipelinePlanner:
 
     def load_state(self, state: Mapping[str, Any]) -> None:
         """Restore the split, unless the config asks for another."""
-        self._learners.steps, saved = state["steps"], state.get("stages", {})
+        self._learners.steps = state["steps"]
+        saved = state.get("stages", {})
         if saved.get("format", FORMAT) > FORMAT:
             raise CheckpointError("The checkpoint's pipeline stages need a newer Billow version.")
         if saved.get("settings") == self._settings:

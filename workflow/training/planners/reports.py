@@ -23,6 +23,8 @@ log = logging.getLogger(__name__)
 NON_FINITE = "non-finite values"
 BY_GRADIENT = ("density", "norms", "cosines", "agreement")  # metrics of which ranks may know a part
 
+Event = tuple[str, Mapping[str, Any]]  # of the journal: its name and fields
+
 
 @dataclass(kw_only=True)
 class Assignment:
@@ -34,48 +36,98 @@ class Assignment:
     missing: dict[int, list[str]] = field(default_factory=dict)  # gradients left out, by step
     deals: dict[int, Mapping[str, Any]] = field(default_factory=dict)  # `vote/deal` events
     vote: VoteResult | None = None  # whose winners it aggregates
-    outputs: list[list[str]] = field(default_factory=list)  # keys of carried state, by rank
+    outputs: list[Sequence[str]] = field(default_factory=list)  # keys of carried state, by rank
+    early: bool = False  # see `Request`
 
 
 def skipped_step(
     step: int, quorum: int, missing: Sequence[str] = (), non_finite: bool = False
 ) -> StepResult:
     """Return the result of a step without any gradient."""
-    receipt = {"step": step, "heard": [], "missing": [*missing], "used": [], "suspects": {}}
-    reason = f"quorum: 0 usable of {quorum} required"
-    return StepResult(receipt=receipt | {"reason": reason, "norms": {}}, non_finite=non_finite)
+    event = {
+        "step": step,
+        "heard": [],
+        "missing": [*missing],
+        "used": [],
+        "suspects": {},
+        "reason": f"quorum: 0 usable of {quorum} required",
+        "norms": {},
+    }
+    return StepResult(event=event, non_finite=non_finite)
 
 
 def _total_losses(
     inputs: Sequence[Contribution], shared: StepReport, reports: Mapping[int, StepReport]
 ) -> dict[str, float]:
     """Return the loss of each gradient; NaN if it was lost with all the ranks that knew it."""
-    if totals := shared.totals or next((one.totals for one in reports.values() if one.totals), ()):
-        return dict(zip((one.name for one in inputs), totals, strict=True))
-    own = {name: terms["total"] for r in reports.values() for name, (terms, _) in r.losses.items()}
-    return {one.name: own.get(one.name, math.nan) for one in inputs}
+    names = [gradient.name for gradient in inputs]
+    totals = shared.totals or next((r.totals for r in reports.values() if r.totals), ())
+    if totals:
+        return dict(zip(names, totals, strict=True))
+    known = {
+        name: terms["total"]
+        for report in reports.values()
+        for name, (terms, _) in report.losses.items()
+    }
+    return {name: known.get(name, math.nan) for name in names}
+
+
+def _loss_events(
+    assignment: Assignment,
+    step: int,
+    reports: Mapping[int, StepReport],
+    losses: Mapping[str, float],
+) -> list[Event]:
+    """Return a `learner/loss` event for each gradient that a rank computed in a step."""
+    voting = step in assignment.deals
+    events: list[Event] = []
+    for name, part, ranks, _, auditors in assignment.block.steps[step]:
+        for rank in ranks + auditors:
+            learner = assignment.nodes[rank].name
+            if rank in reports:
+                terms, busy_s = reports[rank].losses[name]
+            else:  # it died before it reported
+                terms = {"total": losses[name]}
+                busy_s = 0.0
+            fields = {
+                "learner": learner,
+                "part": part,
+                "value": terms["total"],
+                "terms": terms,
+                "busy_s": busy_s,
+            }
+            if learner != name and not voting:
+                fields["instead_of"] = name
+            events.append(("learner/loss", fields))
+    return events
 
 
 class ReportReader:
     """Reads the reports of data-parallel blocks."""
 
     def __init__(self, journal: Journal, observer: Observer, learners: LearnerGroup) -> None:
-        self._journal, self._observer, self._learners = journal, observer, learners
+        self._journal = journal
+        self._observer = observer
+        self._learners = learners
         self._warned = False  # about non-finite values
 
-    def read(self, assignment: Assignment, replies: Replies, witness: int, plan: str) -> Review:
-        """Return the steps that rank `witness` finished."""
-        clock: BlockReport = replies.results[witness]
-        began, steps = replies.arrived_at[witness] - clock.total_s, []
-        for i, (number, shared) in enumerate(
-            zip(assignment.block.steps, clock.steps, strict=False)
-        ):
-            reports = {r: one.steps[i] for r, one in replies.results.items() if i < len(one.steps)}
+    def read(self, assignment: Assignment, replies: Replies, rank: int, plan: str) -> Review:
+        """Return the steps that a rank finished. `plan` names the all-reduce schedule."""
+        typical: BlockReport = replies.results[rank]
+        began = replies.arrived_at[rank] - typical.total_s
+        steps = []
+        finished = zip(assignment.block.steps, typical.steps, strict=False)
+        for i, (number, shared) in enumerate(finished):
+            reports = {
+                other: report.steps[i]
+                for other, report in replies.results.items()
+                if i < len(report.steps)
+            }
             steps.append(self._step(assignment, number, shared, reports, began, plan))
         if assignment.vote is not None:  # its duration excludes the gradients
             return Review(steps=steps)
-        step_s = (clock.total_s - clock.overhead_s) / len(steps)
-        return Review(steps=steps, step_s=step_s, overhead_s=clock.overhead_s)
+        step_s = (typical.total_s - typical.overhead_s) / len(steps)
+        return Review(steps=steps, step_s=step_s, overhead_s=typical.overhead_s)
 
     def journal_block(self, assignment: Assignment, replies: Replies, count: int) -> None:
         """Journal the block's traffic, and the events of its transport."""
@@ -95,49 +147,59 @@ class ReportReader:
         began: float,
         plan: str,
     ) -> StepResult:
-        inputs, vote, at = assignment.block.steps[number], assignment.vote, began + shared.ended_s
-        voting, events = vote is not None or number in assignment.deals, []
-        losses = _total_losses(inputs, shared, reports)
+        """Return one step's result. `shared` is the report that holds for all ranks."""
+        block = assignment.block
+        vote = assignment.vote
+        inputs = block.steps[number]
+        voting = vote is not None or number in assignment.deals
+
+        events: list[Event] = []
         if number in assignment.deals:
             events.append(("vote/deal", assignment.deals[number]))
-        for name, part, ranks, _, auditors in inputs if vote is None else ():
-            for rank in ranks + auditors:
-                by, unknown = assignment.nodes[rank].name, ({"total": losses[name]}, 0.0)
-                terms, busy_s = reports[rank].losses[name] if rank in reports else unknown
-                loss = {"value": terms["total"], "terms": terms, "busy_s": busy_s}
-                credit = {} if voting or by == name else {"instead_of": name}
-                events.append(("learner/loss", {"learner": by, "part": part, **loss, **credit}))
+        if vote is None:
+            losses = _total_losses(inputs, shared, reports)
+            events += _loss_events(assignment, number, reports, losses)
+        else:  # the ballots are in the journal already
+            losses = dict(vote.losses)
         if shared.lr is not None:
             events.append(("learner/lr", {"value": shared.lr}))
-        losses = losses if vote is None else dict(vote.losses)
-        names = [one.name for one in inputs]
-        used = [] if shared.skipped else [name for name in names if name not in shared.rejected]
-        receipt = self._statistics(assignment.block, number, used, shared, reports)
-        receipt |= {
-            "t": at,
+
+        names = [gradient.name for gradient in inputs]
+        used = [name for name in names if name not in shared.rejected]
+        reason = ""
+        if shared.skipped:
+            used = []
+            # Only the rank in whose chunk a rule failed knows the details.
+            reason = max((report.skipped for report in reports.values()), key=len)
+        event = self._statistics(block, number, used, shared, reports)
+        event |= {
+            "t": began + shared.ended_s,
             "step": number,
             "heard": names,
             "missing": assignment.missing.get(number, []),
             "used": used,
-            "reason": shared.skipped and max((one.skipped for one in reports.values()), key=len),
-            "busy_s": min(one.busy_s for one in reports.values()),  # the others also waited
+            "reason": reason,
+            "busy_s": min(report.busy_s for report in reports.values()),  # the others also waited
             "plan": plan,
-            **({"forged": [], "unverified": [*assignment.block.unverified]} if voting else {}),
         }
-        problems = {name: why for one in reports.values() for name, why in one.problems.items()}
-        reasons = {name: receipt["suspects"].pop(name, NON_FINITE) for name in shared.rejected}
-        non_finite = [n for n, why in (reasons | problems).items() if why.startswith("non-finite")]
-        if reasons:
-            makers = {
-                c.name: c.name if voting else assignment.nodes[c.ranks[0]].name for c in inputs
-            }
+        if voting:
+            event |= {"forged": [], "unverified": [*block.unverified]}
+
+        suspects = event["suspects"]
+        problems = {name: suspects.pop(name, NON_FINITE) for name in shared.rejected}
+        problems |= {name: why for r in reports.values() for name, why in r.problems.items()}
+        non_finite = [name for name, why in problems.items() if why.startswith("non-finite")]
+        if shared.rejected:
+            makers = {name: name for name in names}
+            if not voting:
+                makers = {c.name: assignment.nodes[c.ranks[0]].name for c in inputs}
             honest = self._honest(number, non_finite, makers, losses)
-            blamed = (reasons | problems).items()
-            receipt["suspects"] |= {makers[name]: why for name, why in blamed if name not in honest}
-            receipt |= {"non_finite": non_finite} if non_finite else {}
+            suspects |= {makers[name]: why for name, why in problems.items() if name not in honest}
+            if non_finite:
+                event["non_finite"] = non_finite
         return StepResult(
-            receipt=receipt,
-            parts={one.name: one.part for one in inputs},
+            event=event,
+            parts={gradient.name: gradient.part for gradient in inputs},
             losses=losses,
             non_finite=bool(non_finite or (vote and vote.spoilt)),
             events=events,
@@ -152,26 +214,28 @@ class ReportReader:
         reports: Mapping[int, StepReport],
     ) -> dict[str, Any]:
         """Return norms, angles and suspects, unless they were lost with an aggregator."""
-        found: dict[str, Any] = {"suspects": {}, "norms": {}}
-        grams = [one.gram for one in reports.values() if one.gram is not None]
+        grams = [report.gram for report in reports.values() if report.gram is not None]
         if used and grams and all(rank in reports for rank in block.aggregators):
-            rejected = len(shared.rejected)
-            return self._observer.observe(
-                number, used, sum(grams[1:], grams[0]), rejected, block.rule
-            )
-        suspects = [
-            one.metrics["suspects"] for one in reports.values() if "suspects" in one.metrics
-        ]
-        for one in reports.values():
-            for key, value in one.metrics.items():
+            gram = sum(grams[1:], grams[0])
+            return self._observer.observe(number, used, gram, len(shared.rejected), block.rule)
+
+        found: dict[str, Any] = {"suspects": {}, "norms": {}}
+        for report in reports.values():
+            for key, value in report.metrics.items():
                 if key in BY_GRADIENT:
                     found.setdefault(key, {}).update(value)
                 else:
                     found[key] = value
-        if used and "agreement" in found and not suspects:
-            return found | {"suspects": self._observer.judge(number, found["agreement"])}
-        agreed = [(n, w) for n, w in found["suspects"].items() if all(n in s for s in suspects)]
-        return found | {"suspects": dict(agreed)}  # replicas of a plug-in must all name a suspect
+        of_plugins = [r.metrics["suspects"] for r in reports.values() if "suspects" in r.metrics]
+        if used and "agreement" in found and not of_plugins:
+            found["suspects"] = self._observer.record_agreement(number, found["agreement"])
+        else:  # the replicas of a `reducer.use` class must all name a suspect
+            found["suspects"] = {
+                name: why
+                for name, why in found["suspects"].items()
+                if all(name in suspects for suspects in of_plugins)
+            }
+        return found
 
     def _honest(
         self,

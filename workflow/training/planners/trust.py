@@ -59,9 +59,13 @@ class Trust:
         evidence: Evidence | None,
         copies: int,
     ) -> None:
-        self._journal, self._now = driver.journal, driver.inbox.now
-        self._learners, self._reducers = learners, reducers
-        self._rule, self._evidence, self._copies = rule, evidence, copies
+        self._journal = driver.journal
+        self._now = driver.inbox.now
+        self._learners = learners
+        self._reducers = reducers
+        self._rule = rule
+        self._evidence = evidence
+        self._copies = copies
         self._disputed_at: dict[tuple[ActorHandle, ActorHandle], float] = {}
         self._traced_until = -math.inf
 
@@ -71,12 +75,14 @@ class Trust:
             return self._evidence.left()
         if self._rule.of_sums:
             return 0
-        most, stated = (len(self._learners.members) - 1) // 2, self._rule.tolerated_faults
-        return most if stated is None else min(most, stated)
+        minority = (len(self._learners.members) - 1) // 2
+        stated = self._rule.tolerated_faults
+        return minority if stated is None else min(minority, stated)
 
     def aside(self) -> dict[str, str]:
         """Return the learners whose disputes no choice of aggregators avoids, with the reasons."""
-        if not (disputes := self._disputes()):
+        disputes = self._disputes()
+        if not disputes:
             return {}
         if not self._reducers.wanted:
             members = [member.node for member in self._learners.members.values()]
@@ -97,7 +103,8 @@ class Trust:
         disputes = tuple((nodes.index(a), nodes.index(b)) for a, b in inside)
         if self._reducers.wanted:
             return self._roles_of_reducers(nodes, traced)
-        trusted, faults = set(self._undisputed(nodes)), self._faults_among_undisputed()
+        trusted = set(self._undisputed(nodes))
+        faults = self._faults_among_undisputed()
         ranks = tuple(rank for rank, node in enumerate(nodes) if node in trusted)
         if len(ranks) <= faults:
             if disputes and self._learners.expects_learner():
@@ -125,9 +132,11 @@ class Trust:
         """Return the voted gradients that most of the ranks that loaded them call forged."""
         named = {r: f.names for r, f in replies.faults.items() if f.kind is FaultKind.FORGED}
         counts = Counter(name for names in named.values() for name in set(names))
-        forged = [one.name for one in inputs if counts[one.name] >= majority(len(one.ranks))]
-        for rank in named if not (forged or replies.errors or replies.late) else ():
-            self._convict(replies.nodes[rank], "it called a sound gradient forged")
+        forged = [c.name for c in inputs if counts[c.name] >= majority(len(c.ranks))]
+        all_replied = not (replies.errors or replies.late)
+        if all_replied and not forged:
+            for rank in named:
+                self._remove(replies.nodes[rank], "it called a sound gradient forged")
         return forged
 
     def contested(self, replies: Replies) -> bool:
@@ -144,10 +153,11 @@ class Trust:
         done = min(len(replies.results[rank].steps) for rank in faults)
         faults = {r: f for r, f in faults.items() if len(replies.results[r].steps) == done}
         finished = [rank for rank, report in replies.results.items() if len(report.steps) > done]
-        step, nodes, known = min(block.steps) + done, replies.nodes, self._disputes()
-        found = [
-            (nodes[a], nodes[b]) for a, b in disputing_pairs(faults, block.steps[step], finished)
-        ]
+        step = min(block.steps) + done
+        nodes = replies.nodes
+        known = self._disputes()
+        disputing = disputing_pairs(faults, block.steps[step], finished)
+        found = [(nodes[a], nodes[b]) for a, b in disputing]
         if not found and (block.traced or self._evidence is not None):
             return False
         self._traced_until = self._now() + MEMORY_S
@@ -158,7 +168,7 @@ class Trust:
         for node in pairs.cover(new, nodes[::-1]):
             against = sorted(other.name for other in pairs.opponents(new, node))
             self._journal.write("reduce/disputed", step=step, learner=node.name, by=against)
-        return self._judge(nodes, step) or bool(new)
+        return self._remove_faulty(nodes, step) or bool(new)
 
     def _disputes(self) -> list[tuple[ActorHandle, ActorHandle]]:
         """Return the recent disputes between present actors."""
@@ -182,31 +192,37 @@ class Trust:
         counted = [pair for pair in self._disputes() if not any(map(self._outvoted, pair))]
         return max(0, self.tolerated() - len(pairs.disjoint(counted)))
 
-    def _judge(self, nodes: Sequence[ActorHandle], step: int) -> bool:
-        """Convict the ranks that must be faulty, and return whether there are any."""
+    def _remove_faulty(self, nodes: Sequence[ActorHandle], step: int) -> bool:
+        """Remove the ranks that must be faulty, and return whether there are any."""
         for node in nodes:
             if self._outvoted(node) and pairs.opponents(self._disputes(), node):
-                self._convict(node, "it was outvoted, and still contradicts other learners")
-        disputes, allowed = self._disputes(), max(1, self.tolerated())
-        if self._reducers.wanted:
-            limits = {"learner": allowed, "reducer": max(1, (self._copies - 1) // 2)}
-            kinds = {
-                n: Counter(other.kind for other in pairs.opponents(disputes, n)) for n in nodes
-            }
-            guilty = [n for n in nodes if any(kinds[n][k] > most for k, most in limits.items())]
-        else:
-            guilty = [node for node in nodes if pairs.must_be_faulty(disputes, node, allowed)]
-        if any(a in guilty and b in guilty for a, b in disputes) and 2 * len(guilty) > len(
-            [node for node in nodes if node.kind == guilty[-1].kind]
-        ):
-            raise QuorumError(self._no_majority(guilty, step))
-        for node in sorted(guilty, key=lambda one: -len(pairs.opponents(disputes, one))):
-            if against := sorted(other.name for other in pairs.opponents(self._disputes(), node)):
-                self._convict(node, f"what it sent was contradicted by {', '.join(against)}")
-        return bool(guilty)
+                self._remove(node, "it was outvoted, and still contradicts other learners")
+        disputes = self._disputes()
+        faulty = [node for node in nodes if self._must_be_faulty(node, disputes)]
+        if any(a in faulty and b in faulty for a, b in disputes):
+            of_that_kind = [node for node in nodes if node.kind == faulty[-1].kind]
+            if 2 * len(faulty) > len(of_that_kind):
+                raise QuorumError(self._no_majority(faulty, step))
+        # Removing the most disputed rank first may leave others without any dispute.
+        for node in sorted(faulty, key=lambda node: -len(pairs.opponents(disputes, node))):
+            against = sorted(other.name for other in pairs.opponents(self._disputes(), node))
+            if against:
+                self._remove(node, f"what it sent was contradicted by {', '.join(against)}")
+        return bool(faulty)
 
-    def _no_majority(self, guilty: Sequence[ActorHandle], step: int) -> str:
-        names = ", ".join(node.name for node in guilty)
+    def _must_be_faulty(
+        self, node: ActorHandle, disputes: Sequence[tuple[ActorHandle, ActorHandle]]
+    ) -> bool:
+        """Return whether more ranks contradict this one than may be faulty."""
+        faulty_learners = max(1, self.tolerated())
+        if not self._reducers.wanted:
+            return pairs.must_be_faulty(disputes, node, faulty_learners)
+        faulty_reducers = max(1, (self._copies - 1) // 2)
+        opponents = Counter(other.kind for other in pairs.opponents(disputes, node))
+        return opponents["learner"] > faulty_learners or opponents["reducer"] > faulty_reducers
+
+    def _no_majority(self, faulty: Sequence[ActorHandle], step: int) -> str:
+        names = ", ".join(node.name for node in faulty)
         if self._reducers.wanted:
             return (
                 f"reducer.replicas: in training step {step}, fewer than {majority(self._copies)} "
@@ -219,9 +235,9 @@ class Trust:
             "alike."
         )
 
-    def _convict(self, node: ActorHandle, why: str) -> None:
+    def _remove(self, node: ActorHandle, why: str) -> None:
         if node.kind == "learner":
             self._learners.blame(node, why)
         elif node in self._reducers.nodes:
-            self._learners.name(node.name, why)
+            self._learners.add_suspect(node.name, why)
             self._reducers.exclude(node, why)

@@ -38,9 +38,12 @@ class VotePlanner:
         always_ballots: bool,
         past: StepLog | None,
     ) -> None:
-        self.coordinator, self._tolerating, self._past = coordinator, tolerating, past
+        self.coordinator = coordinator
+        self._tolerating = tolerating
+        self._past = past
         self._always = always_ballots or past is not None
-        self._until, self._backoff = 0, 1  # ballots are used before that step
+        self._until = 0  # ballots are used before this step
+        self._backoff = 1  # steps with ballots after the next disagreement
         self._step: int | None = None  # whose ballots are being collected, or have been
         self.result: VoteResult | None = None
         self.rule: Rule | None = None  # for that result
@@ -54,7 +57,8 @@ class VotePlanner:
         """Return a step's voters and its `vote/deal` event, or None if it needs ballots."""
         if self._always or self._step is not None or prepared.step < self._until:
             return None
-        if (deal := self.coordinator.assign_ahead(prepared, weights)) is None:
+        deal = self.coordinator.assign_ahead(prepared, weights)
+        if deal is None:
             return None
         inputs = []
         for part, group in zip(deal["parts"], deal["groups"], strict=True):
@@ -76,11 +80,14 @@ class VotePlanner:
 
     def note_disagreement(self, step: int) -> None:
         """Use ballots for a while, from this step."""
-        self._until, self._backoff = step + self._backoff, min(MAX_BACKOFF, 2 * self._backoff)
+        self._until = step + self._backoff
+        self._backoff = min(MAX_BACKOFF, 2 * self._backoff)
 
     def close(self, forged: Sequence[str] = ()) -> None:
         """End the vote of a finished step, or reopen it if a winner sent something else."""
-        self.result, self._step = None, self._step if forged else None
+        self.result = None
+        if not forged:
+            self._step = None
         self.coordinator.confirm(forged)
 
     def cancel(self) -> None:
@@ -97,5 +104,6 @@ class VotePlanner:
             names &= set(update["heard"])
             result = replace(result, unverified=frozenset(update.get("unverified", ())))
         self.rule = self._tolerating(len(names), len(result.unverified))
-        names -= result.unverified if self.rule is None else set()
+        if self.rule is None:
+            names -= result.unverified
         self.result = replace(result, gradients={name: result.gradients[name] for name in names})

@@ -12,8 +12,8 @@ from workflow.errors import PayloadLost, QuorumError
 from workflow.runtime.dispatcher import DriverContext
 from workflow.runtime.executor import ActorHandle
 from workflow.training.batch_scheduler import PreparedStep
+from workflow.training.error_reproducer import was_raised
 from workflow.training.learner_group import LearnerGroup
-from workflow.training.retrial import was_raised
 from workflow.training.stragglers import REMEMBERED, straggler_timeout
 from workflow.training.voting.approximate import ApproximateVoting, Compare
 from workflow.training.voting.assignment import GroupAssigner, majority_environment
@@ -88,7 +88,7 @@ class VoteCoordinator:
             self._approximate = ApproximateVoting(driver, tolerance=tolerance, compare=compare)
 
         self._vote: StepVote | None = None
-        self._postponed: StepVote | None = None  # to begin again after a retrial
+        self._postponed: StepVote | None = None  # until the cause of an error is known
         self._durations_s: deque[float] = deque(maxlen=REMEMBERED)  # of recent ballots
         self._pending: Counter[str] = Counter()  # ballots by learner, including earlier steps
         self._alone: Set[str] = set()  # learners present when waiting for others timed out
@@ -143,7 +143,7 @@ class VoteCoordinator:
         if vote is None:
             return
         if vote is self._postponed:
-            if not self._learners.retrial.busy() and self.ready():
+            if not self._learners.reproducer.busy() and self.ready():
                 now = self._dispatcher.now()
                 self._request_bases(StepVote(vote.prepared, vote.decided, vote.parts, began=now))
         elif vote.short_with is not None:
@@ -425,8 +425,8 @@ class VoteCoordinator:
         self._pending[name] -= 1
         call = vote.open.pop(task)
         if was_raised(error):
-            # Other learners would only raise too, so the vote waits for the retrial.
-            self._learners.retrial.open_for(call, [vote.prepared.batches[part]], error)
+            # Other learners would only raise too, so the vote waits until the cause is known.
+            self._learners.reproducer.add_call(call, [vote.prepared.batches[part]], error)
             if vote.undecided():
                 vote.over = True
                 self._postponed = vote

@@ -32,7 +32,7 @@ class StepwiseFactory(ActorFactory):
     """Starts reducers that the driver calls in every step."""
 
     def reducer(self, name: str) -> tuple[ActorHandle, ActorFuture]:
-        return self._host.start(name, "reducer", *self._stepping_reducer(name))
+        return self._executor.start(name, "reducer", *self._stepping_reducer(name))
 
     def _stepping_reducer(self, name: str) -> tuple[Callable[..., Any], dict[str, Any]]:
         """Like `_reducer`, with the sharded optimizer if it is configured."""

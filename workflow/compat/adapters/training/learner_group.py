@@ -7,24 +7,12 @@ from typing import Any
 
 from workflow.compat.adapters.training.aggregation.base import UpdateBroadcast, wait_for
 from workflow.errors import NodeLost
-from workflow.runtime.dispatcher import DriverContext
-from workflow.training.learner_group import LearnerGroup, WeightShards
+from workflow.training.learner_group import LearnerGroup
+from workflow.training.learner_registry import WeightShards
 
 
 class UpdatedLearnerGroup(LearnerGroup):
     """A `LearnerGroup` of actors without a `Worker` around them."""
-
-    def __init__(
-        self,
-        driver: DriverContext,
-        *,
-        start: Any,
-        names: list[str],
-        silent_s: float,
-        **options: Any,
-    ) -> None:
-        super().__init__(driver, start=start, names=names, silent_s=silent_s, **options)
-        self._context = driver
 
     def evaluate(
         self, windows: Any, take: Callable[[Any], None], *, method: str = "evaluate_windows"
@@ -43,11 +31,11 @@ class UpdatedLearnerGroup(LearnerGroup):
         rate = None
         for name, call in calls.items():
             try:
-                result = wait_for(self._context, call, self.lose)
+                result = wait_for(self._driver, call, self.lose)
             except NodeLost:  # it copies the state of a peer, after any restart
                 continue
             digests[name] = result["digest"]
             rate = result.get("lr")
         if rate is not None:
-            self._context.journal.write("learner/lr", step=self.steps, value=rate)
+            self._driver.journal.write("learner/lr", step=self.steps, value=rate)
         self.advance(1, digests)

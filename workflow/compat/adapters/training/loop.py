@@ -158,7 +158,7 @@ class AggregatorPlanner:
         self._learners.apply(update)
         self._learners.steps -= 1  # the engine counts this step too
         return StepResult(
-            receipt=metadata, parts=step.parts, losses=step.losses, non_finite=step.non_finite
+            event=metadata, parts=step.parts, losses=step.losses, non_finite=step.non_finite
         )
 
     def _compute(self, prepared: PreparedStep) -> TrainingStep | None:

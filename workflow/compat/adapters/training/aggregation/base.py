@@ -13,7 +13,7 @@ import numpy as np
 from workflow.errors import BillowError, NodeLost, PayloadLost
 from workflow.runtime.dispatcher import STARTUP_S, DriverContext, on_actor_lost
 from workflow.runtime.executor import ActorFuture, ActorHandle, Executor, RefList, object_exists
-from workflow.training.learner_group import WeightShards as WeightShards
+from workflow.training.learner_registry import WeightShards as WeightShards
 from workflow.types import Array, Update
 
 Start = Callable[[str], tuple[ActorHandle, ActorFuture]]
