@@ -25,7 +25,6 @@ from torch import Tensor
 
 from learners.attack_hooks import AttackHooks
 from learners.environment import deterministic_torch, fingerprint
-from learners.model_replica import LAST_STEP as LAST_STEP
 from learners.model_replica import SKIPPED as SKIPPED
 from learners.networks import loss_terms, read_numbers, seeded_rng, size_limit
 from learners.prefetch import PrefetchedBatch
@@ -42,6 +41,7 @@ from workflow.diagnosis import activity
 from workflow.digests import digest_of
 from workflow.errors import ConfigError, DataError
 from workflow.model_abilities import supports
+from workflow.protocols import LAST_STEP as LAST_STEP
 from workflow.protocols import Attack
 from workflow.types import Array, Batch, Gradient, Update
 from workflow.utils.tracebacks import describe_error

@@ -34,9 +34,9 @@ from workflow import ragged
 from workflow.digests import digest_of
 from workflow.errors import ConfigError
 from workflow.model_abilities import ModelAttributes
+from workflow.protocols import LAST_STEP
 from workflow.types import Array
 
-LAST_STEP = "optimizer/last_step"  # state key: training step of the last applied update
 SKIPPED = "optimizer/skipped"  # state key: earlier steps without an update, if there were any
 
 

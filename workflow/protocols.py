@@ -30,6 +30,8 @@ from workflow.types import (
     Update,
 )
 
+LAST_STEP = "optimizer/last_step"  # in a learner's state: the training step of its last update
+
 # ---------------------------------------------------------------- sources
 
 

@@ -18,9 +18,10 @@ from typing import Any
 import numpy as np
 
 from workflow.digests import digest_of
+from workflow.protocols import LAST_STEP
 from workflow.types import Array, Batch, Gradient, Update
 
-WEIGHTS, LAST_STEP = "weights/mean", "optimizer/last_step"
+WEIGHTS = "weights/mean"
 
 
 @dataclass(frozen=True, kw_only=True)

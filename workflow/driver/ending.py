@@ -17,6 +17,7 @@ from workflow.driver.context import RunContext
 from workflow.driver.factory import ActorFactory
 from workflow.driver.snapshot import LOADS_STATE
 from workflow.errors import BillowError
+from workflow.protocols import LAST_STEP
 from workflow.runtime.executor import InlineExecutor, RefList
 from workflow.types import Array
 from workflow.utils.tracebacks import describe_error
@@ -27,7 +28,6 @@ TURN_S = 0.2
 SETTLE_S = 30.0  # for pending calls after an error
 LATE_S = 2.0  # for the other learners, once half of them have answered
 ATTEMPTS = 3  # to get weights that the majority confirms
-LAST_STEP = "optimizer/last_step"  # in a learner's state, the step of its last update
 
 # After an error in one of these methods, or in handling its result, a state may be half changed.
 CHANGES_WEIGHTS = LOADS_STATE | {"apply", "take_weights", "advance"}
