@@ -2,6 +2,7 @@
 
 import tempfile
 from dataclasses import replace
+from itertools import count, islice
 from pathlib import Path
 
 import numpy as np
@@ -30,10 +31,11 @@ def test_schedules(first):
     assert any(one["steps_lost"] for one in summaries)
 
 
-def test_schedules_of_the_later_options():
-    seeds = range(LATER_SEEDS, LATER_SEEDS + 24)
-    assert {draw(seed).option for seed in seeds} == LATER_OPTIONS.keys()
-    assert sum(check(seed)["restarts"] for seed in seeds)
+@pytest.mark.parametrize("option", LATER_OPTIONS)
+def test_schedules_of_the_later_options(option):
+    seeds = (seed for seed in count(LATER_SEEDS) if draw(seed).option == option)
+    for seed in islice((seed for seed in seeds if draw(seed).faults), 2):
+        check(seed)
 
 
 @pytest.mark.parametrize(

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from benchmarks.training import gpu_model
-from workflow.averaging.blocks import GradientShape
+from workflow.averaging.blocks import GradientShape, RankDescription
 from workflow.averaging.schemes import Capabilities
 from workflow.averaging.strategies import Cheapest
 from workflow.config.schema import ClusterConfig, ReducerConfig
@@ -34,7 +34,7 @@ def test_any_number_of_gpus_uses_nccl(ranks):
     ]
     handshake = connector.handshake(nodes, ["a"] * ranks, (), example=None, step=0)
     next(handshake)
-    handshake.send([(one, GradientShape(10**8, 10**8, 0)) for one in offered])
+    handshake.send([RankDescription(gpu, GradientShape(10**8, 10**8, 0)) for gpu in offered])
     handshake.send([None] * ranks)
     next(handshake, None)
     assert (events[0]["scheme"], events[0]["plan"]) == ("nccl", "collective")
