@@ -42,7 +42,7 @@ AGES = 64  # maximum bins in the histogram of sample iterations
 CREDIT = 0.5  # fraction of a batch's loss residual attributed to its rows
 LOST = "its frames were lost with their machine"
 
-Told = tuple[Sequence[Key], float]  # rows of a batch, and its loss
+BatchLoss = tuple[Sequence[Key], float]  # the samples of a batch, and its loss
 
 
 class Shard:
@@ -96,37 +96,45 @@ class Shard:
             raise ConfigError(
                 "A replay shard with memory_bytes needs a folder to spill samples to."
             )
-        self._part, self._seed, self._rows = part, seed, rows
+        self._part = part
+        self._seed = seed
+        self._batch_size = rows
         self._digests = digests  # votes are checked against the shard's own batch digest
-        self._normaliser, self._names = normaliser, arrays
-        self._now_size, self._reservoir_size = now, reservoir
+        self._normaliser = normaliser
+        self._names = arrays
+        self._recent_size = now
+        self._reservoir_size = reservoir
         self._replayed = int(rows * replayed + 1e-9)  # reservoir rows per batch
-        self._fraction, self._ragged = replayed, ragged
-        self._keep, self._draw, self._evict = keep, draw, evict
-        self._memory_bytes, self._folder = memory_bytes, folder
+        self._fraction = replayed
+        self._ragged = ragged
+        self._keep = keep
+        self._draw = draw
+        self._evict = evict
+        self._memory_bytes = memory_bytes
+        self._folder = folder
         self._store: SampleStore | ReferenceStore | None = None  # created with the first sample
         self._clear()
 
     def _clear(self) -> None:
-        slots = self._now_size + self._reservoir_size
+        slots = self._recent_size + self._reservoir_size
         self._keys: list[Key | None] = [None] * slots
         self._slots: dict[Key, int] = {}
         self._about = np.zeros(slots, dtype=SAMPLE)
-        self._now: deque[int] = deque()  # slots, oldest first
+        self._recent: deque[int] = deque()  # slots, oldest first
         self._reservoir = np.zeros(self._reservoir_size, dtype=np.intp)  # position -> slot
         self._taken = 0  # occupied reservoir positions
         self._free = list(range(slots))[::-1]
         self._unloaded: set[int] = set()  # slots whose values `load_state` could not copy
         self._raw: dict[str, Array] = {}  # reused buffers for rows before normalisation
         self._seen = 0  # samples inserted so far
-        self._offered = 0  # samples that have left the recent buffer
+        self._candidates = 0  # samples that have left the recent buffer
         self._ages_due = 0  # value of _seen at which the next age histogram is due
 
     # ------------------------------------------------------------ samples in
 
     def ready(self) -> bool:
         """Return whether the shard has at least one sample to build a batch from."""
-        return bool(self._now)
+        return bool(self._recent)
 
     def insert(self, samples: Sequence[Sample]) -> Mapping[str, Any]:
         """Insert iterations in the given order, and the samples of each by box index.
@@ -144,19 +152,21 @@ class Shard:
         for sample in samples:
             self._check(sample, shapes)
         if self._store is None and samples:
-            self._store = self._room(shapes, samples[0].arrays)
+            self._store = self._make_store(shapes, samples[0].arrays)
         unseen: list[Key] = []
         refused: list[tuple[Key, str]] = []
         # Samples arrive grouped by transform actor, whose number must not affect the result.
         iterations = groupby(samples, key=lambda s: (s.stream, s.iteration))
-        for given in [s for _, some in iterations for s in sorted(some, key=lambda s: s.key)]:
+        ordered = [s for _, boxes in iterations for s in sorted(boxes, key=lambda s: s.key)]
+        for given in ordered:
             new = self._refusal(given) or self._storable(given)
             if isinstance(new, str):
                 refused.append((given.key, new))
                 continue
-            if len(self._now) == self._now_size:
-                gone = self._offer(self._now.popleft())
-                unseen += [] if gone is None else self._leave(gone)
+            if len(self._recent) == self._recent_size:
+                gone = self._submit(self._recent.popleft())
+                if gone is not None:
+                    unseen += self._leave(gone)
             self._take(new)
         return self._report(unseen, refused)
 
@@ -164,18 +174,19 @@ class Shard:
         """Remove the samples whose frames were lost, and report as `insert` does."""
         held = self._store.samples if isinstance(self._store, ReferenceStore) else {}
         lost = {slot for slot, arrays in held.items() if not stored.is_intact(arrays.values())}
-        lost, self._unloaded = lost | self._unloaded, set()
+        lost |= self._unloaded
+        self._unloaded = set()
         older = [slot for slot in self._reservoir[: self._taken].tolist() if slot not in lost]
-        self._now = deque(slot for slot in self._now if slot not in lost)
-        if older and not self._now:  # a batch needs a recent sample
-            self._now.append(older.pop())
+        self._recent = deque(slot for slot in self._recent if slot not in lost)
+        if older and not self._recent:  # a batch needs a recent sample
+            self._recent.append(older.pop())
         self._taken = len(older)
         self._reservoir[: self._taken] = older
         return self._report([], [(key, LOST) for slot in sorted(lost) for key in self._leave(slot)])
 
     def _report(self, unseen: list[Key], refused: list[tuple[Key, str]]) -> dict[str, Any]:
         return {
-            "now": len(self._now),
+            "now": len(self._recent),
             "reservoir": self._taken,
             "seen": self._seen,
             "evicted_unseen": unseen,
@@ -196,7 +207,7 @@ class Shard:
         if self._seen < self._ages_due:
             return {}
         self._ages_due = self._seen + 1 + len(self._slots) // 20
-        held = [list(self._now), self._reservoir[: self._taken].tolist()]
+        held = [list(self._recent), self._reservoir[: self._taken].tolist()]
         times = [[key.iteration for s in slots if (key := self._keys[s])] for slots in held]
         newest = max((max(ages) for ages in times if ages), default=0)
         width = 1 << max(0, (newest // AGES).bit_length())
@@ -246,10 +257,10 @@ class Shard:
         key = self._keys[slot] = Key(stream, int(iteration), int(box))
         self._slots[key] = slot
         self._about[slot] = (self._seen, sample.time_s, 0, np.nan, 0.0)
-        self._now.append(slot)
+        self._recent.append(slot)
         self._seen += 1
 
-    def _room(
+    def _make_store(
         self, shapes: Mapping[str, tuple[int, ...]], example: Mapping[str, Array]
     ) -> SampleStore | ReferenceStore:
         """Return storage for the shard's full capacity of samples like `example`."""
@@ -259,25 +270,29 @@ class Shard:
         large = pieces and sum(example[name].nbytes for name in shapes) >= stored.LARGE_BYTES
         if large and (self._memory_bytes is None or any(piece.source.spills for piece in pieces)):
             return ReferenceStore(shapes)
-        slots = self._now_size + self._reservoir_size
+        slots = self._recent_size + self._reservoir_size
         return SampleStore(shapes, slots=slots, limit=self._memory_bytes, folder=self._folder)
 
-    def _offer(self, slot: int) -> int | None:
+    def _submit(self, slot: int) -> int | None:
         """Submit a slot to the reservoir; return the rejected or evicted slot, if any."""
-        self._offered += 1
-        seeds = np.random.SeedSequence([self._seed, self._part, self._offered], spawn_key=(KEEP,))
+        self._candidates += 1
+        seeds = np.random.SeedSequence(
+            [self._seed, self._part, self._candidates], spawn_key=(KEEP,)
+        )
         rng = np.random.default_rng(seeds)
-        lot = int(rng.integers(self._offered))
+        lot = int(rng.integers(self._candidates))
         self._about["tag"][slot] = rng.random()
         if self._taken < self._reservoir_size:
             self._reservoir[self._taken] = slot
             self._taken += 1
             return None
-        new, held = self._about[slot], self._held()
+        new = self._about[slot]
+        held = self._held()
         if not self._taken or not self._keep.keeps(new, held, lot):
             return slot
         place = self._evict.evicts(new, held, lot, rng)
-        gone, self._reservoir[place] = int(self._reservoir[place]), slot
+        gone = int(self._reservoir[place])
+        self._reservoir[place] = slot
         return gone
 
     def _held(self) -> ReservoirView:
@@ -285,7 +300,8 @@ class Shard:
 
     def _leave(self, slot: int) -> list[Key]:
         """Free a slot and return its key if it was never sampled."""
-        key, self._keys[slot] = self._keys[slot], None
+        key = self._keys[slot]
+        self._keys[slot] = None
         assert key is not None
         del self._slots[key]
         self._free.append(slot)
@@ -296,7 +312,7 @@ class Shard:
     # ------------------------------------------------------------ batches out
 
     def batch(
-        self, step: int, moments: Mapping[str, Array], told: Sequence[Told] = ()
+        self, step: int, moments: Mapping[str, Array], losses: Sequence[BatchLoss] = ()
     ) -> tuple[Mapping[str, Any], Any]:
         """Build the micro-batch of a step, determined by the seed, the step and the contents.
 
@@ -309,17 +325,18 @@ class Shard:
         Args:
             step: Training step.
             moments: Normalisation statistics.
-            told: (keys, loss) of earlier batches, for loss-based policies.
+            losses: (keys, loss) of earlier batches, for loss-based policies.
 
         Returns:
             The manifest, and the `Batch` or its `BatchRecipe`.
         """
-        for keys, loss in told:
+        for keys, loss in losses:
             self._learn(keys, loss)
         rng = np.random.default_rng(np.random.SeedSequence([self._seed, self._part, step]))
-        slots, from_now = self._rows_of(rng)
+        slots, from_now = self._choose_slots(rng)
         self._about["drawn"] += np.bincount(slots, minlength=len(self._about))
-        names, store = self._names if len(slots) else (), self._store
+        names = self._names if len(slots) else ()
+        store = self._store
         if isinstance(store, ReferenceStore):
             arrays = store.rows(slots)
         else:
@@ -347,58 +364,27 @@ class Shard:
             if store.by_reference and not self._digests:
                 return manifest | {"by_reference": True}, recipe
             batch = recipe.gather()
-        return manifest | ({"digest": batch.digest} if self._digests else {}), batch
+        if self._digests:
+            manifest["digest"] = batch.digest
+        return manifest, batch
 
     def batches(
-        self, first: int, moments: Mapping[str, Array], told: Sequence[Sequence[Told]]
+        self, first: int, moments: Mapping[str, Array], losses: Sequence[Sequence[BatchLoss]]
     ) -> tuple[Any, ...]:
-        """Call `batch` for one step per entry of `told`; return (manifests, *batches)."""
-        drawn = [self.batch(step, moments, losses) for step, losses in enumerate(told, first)]
+        """Call `batch` for one step per entry of `losses`; return (manifests, *batches)."""
+        drawn = [self.batch(step, moments, known) for step, known in enumerate(losses, first)]
         return [manifest for manifest, _ in drawn], *(batch for _, batch in drawn)
 
-    def serve(
-        self,
-        work: Sequence[tuple[int, int, Mapping[str, Array]] | None],
-        losses: Mapping[int, Sequence[Told]],
-        *samples: Sequence[Sample],
-    ) -> tuple[tuple[Any, ...], tuple[Any, ...]]:
-        """Insert and draw several times in one call.
-
-        Args:
-            work: The first step, the number of steps and the moments of each draw, or None to
-                insert the next of `samples`.
-            losses: Those to learn from before a step is drawn, by step.
-            *samples: For each insertion.
-
-        Returns:
-            For each entry of `work`, its manifests, its receipt or the `PayloadLost` that it
-            raised; and all batches.
-        """
-        results: list[Any] = []
-        drawn: list[Any] = []
-        insertions = iter(samples)
-        for draw in work:
-            try:
-                if draw is None:
-                    results.append(self.insert(next(insertions)))
-                    continue
-                first, count, moments = draw
-                known = [losses.get(step, ()) for step in range(first, first + count)]
-                manifests, *batches = self.batches(first, moments, known)
-                results.append(manifests)
-                drawn += batches
-            except PayloadLost as e:
-                results.append(e)
-        return tuple(results), tuple(drawn)  # Ray serialises a list item by item
-
-    def _rows_of(self, rng: np.random.Generator) -> tuple[Array, int]:
+    def _choose_slots(self, rng: np.random.Generator) -> tuple[Array, int]:
         """Return a batch's slots and the number of leading ones from the recent buffer."""
-        now = np.array(self._now, dtype=np.intp)
+        now = np.array(self._recent, dtype=np.intp)
         if len(now) == 0:
             return now, 0
-        wanted = self._replayed if self._rows > 1 else int(rng.random() < self._fraction)
-        replayed = min(self._taken, max(wanted, self._rows - len(now)))
-        from_now = self._rows - replayed
+        wanted = self._replayed
+        if self._batch_size == 1:
+            wanted = int(rng.random() < self._fraction)
+        replayed = min(self._taken, max(wanted, self._batch_size - len(now)))
+        from_now = self._batch_size - replayed
         rounds, rest = divmod(from_now, len(now))
         again = [rng.permutation(now) for _ in range(rounds)]
         fresh = rng.choice(now, rest, replace=False)
@@ -430,11 +416,11 @@ class Shard:
     def contents(self) -> Mapping[str, Any]:
         """Return the stored keys (recent buffer oldest first) and how often each was sampled."""
         return {
-            "now": [self._keys[s] for s in self._now],
+            "now": [self._keys[s] for s in self._recent],
             "reservoir": [self._keys[s] for s in self._reservoir[: self._taken]],
             "drawn": {key: int(self._about["drawn"][s]) for key, s in self._slots.items()},
             "seen": self._seen,
-            "offered": self._offered,
+            "offered": self._candidates,
         }
 
     def state(self) -> Mapping[str, Array]:
@@ -445,9 +431,9 @@ class Shard:
             "counts" (recent samples, reservoir samples, total inserted, total reservoir
             candidates).
         """
-        slots = np.array([*self._now, *self._reservoir[: self._taken]], dtype=np.intp)
+        slots = np.array([*self._recent, *self._reservoir[: self._taken]], dtype=np.intp)
         keys = json.dumps([self._keys[s] for s in slots]).encode()
-        counts = [len(self._now), self._taken, self._seen, self._offered]
+        counts = [len(self._recent), self._taken, self._seen, self._candidates]
         data = self._store.rows(slots) if self._store else {}
         return {
             **{f"data/{name}": rows for name, rows in data.items()},
@@ -455,9 +441,6 @@ class Shard:
             "keys": np.frombuffer(keys, dtype=np.uint8),
             "counts": np.array(counts, dtype=np.int64),
         }
-
-    def revisit(self, state: Mapping[str, Array]) -> None:
-        """Receive an earlier `state`, and do nothing; see `ShardSupervisor.call`."""
 
     def load_state(self, state: Mapping[str, Array]) -> None:
         """Restore a state exactly; raise CheckpointError if it is incomplete or too large.
@@ -485,10 +468,10 @@ class Shard:
                 f"The state of replay shard {self._part} is truncated: it declares {held} samples, "
                 f"but its arrays have lengths {sorted(found)}. Use an earlier checkpoint."
             )
-        if now > self._now_size or reservoir > self._reservoir_size:
+        if now > self._recent_size or reservoir > self._reservoir_size:
             raise CheckpointError(
                 f"The state of replay shard {self._part} does not fit: the capacity is recent "
-                f"{self._now_size} and reservoir {self._reservoir_size}, got {now} and "
+                f"{self._recent_size} and reservoir {self._reservoir_size}, got {now} and "
                 f"{reservoir}. Resume with the buffer sizes that it was written with."
             )
         self._clear()
@@ -496,19 +479,22 @@ class Shard:
         self._store = None
         for i, slot in enumerate(slots):
             arrays = joined[i] if joined else {name: rows[i] for name, rows in data.items()}
-            self._store = self._store or self._room({n: a.shape for n, a in arrays.items()}, arrays)
+            if self._store is None:
+                self._store = self._make_store({n: a.shape for n, a in arrays.items()}, arrays)
             try:
                 self._store.put(slot, arrays)
             except PayloadLost:
                 self._unloaded.add(slot)
         for slot, key in zip(slots, keys, strict=True):
-            self._keys[slot], self._slots[key] = key, slot
+            self._keys[slot] = key
+            self._slots[key] = slot
         for column, values in about.items():
             self._about[column][slots] = values
-        self._now.extend(slots[:now])
+        self._recent.extend(slots[:now])
         self._reservoir[:reservoir] = slots[now:]
         self._taken = reservoir
-        self._seen, self._offered = seen, offered
+        self._seen = seen
+        self._candidates = offered
 
 
 def _describe_key(key: Key) -> str:

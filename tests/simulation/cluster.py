@@ -180,7 +180,7 @@ class SimulatedCluster:
                 returned = copy.deepcopy(returned)
             for result in returned[0] if method == "serve" else ():
                 for manifest in result if isinstance(result, list) else ():
-                    manifest["bytes"] = self._batch_bytes
+                    manifest.size_bytes = self._batch_bytes
             return returned if payloads else (returned,)
 
         return self._submit(node, method, work, payloads)

@@ -60,9 +60,6 @@ class WholeSampleShard:
     def state(self) -> Mapping[str, Array]:
         return {} if self._shard is None else dict(self._shard.state())
 
-    def revisit(self, state: Mapping[str, Array]) -> None:
-        """Do nothing; see `ShardSupervisor.call`."""
-
     def load_state(self, state: Mapping[str, Array]) -> None:
         if names := tuple(key.removeprefix("data/") for key in state if key.startswith("data/")):
             self._shard = self._make(arrays=names)

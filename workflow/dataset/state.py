@@ -156,10 +156,8 @@ def _own_arrays(snapshot: DatasetSnapshot) -> dict[str, Array]:
     """Return the unread batches, and move the statistics out of the manifests, which are JSON."""
     groups: dict[str, Mapping[str, Array]] = {}
     for prepared in snapshot.plain["feed"]["prepared"]:
-        manifests = prepared["manifests"]
-        for part in manifests:
-            manifests[part] = {**manifests[part]}  # the scheduler still uses the original
-            groups[f"moments/{prepared['step']}/{part}"] = manifests[part].pop("moments", {})
+        for part, manifest in prepared["manifests"].items():
+            groups[f"moments/{prepared['step']}/{part}"] = manifest.pop("moments", {})
     for step, batches in snapshot.unread.items():
         for rank, (batch, moments) in enumerate(batches):
             groups[f"unread/{step}/{rank}"] = batch_to_arrays(batch)

@@ -31,7 +31,7 @@ ATTEMPTS = 3  # to get weights that the majority confirms
 
 # After an error in one of these methods, or in handling its result, a state may be half changed.
 CHANGES_WEIGHTS = LOADS_STATE | {"apply", "take_weights", "advance"}
-CHANGES_REPLAY = frozenset({"insert", "batch", "batches", "discard_lost"})
+CHANGES_REPLAY = frozenset({"serve", "discard_lost"})
 
 
 def save_weights(run: RunContext, checkpointer: Checkpointer) -> None:

@@ -31,6 +31,7 @@ from workflow.runtime.executor import (
     InlineExecutor,
     actor_index,
 )
+from workflow.training.shard_server import ShardServer
 
 SURVEY = "producers.survey:PlasmaSurvey"  # loaded by name, like a plug-in
 WORKER = "learners.peers.worker"
@@ -120,7 +121,8 @@ class ActorFactory:
             arguments["digests"] = True
         if chains.is_ragged(self._plan.chain):
             arguments["ragged"] = True
-        return self._executor.start(name, "shard", self._plan.shard, arguments)
+        server = {"make": self._plan.shard, "arguments": arguments}
+        return self._executor.start(name, "shard", ShardServer, server)
 
     def learner(self, name: str) -> tuple[ActorHandle, ActorFuture]:
         arguments = {

@@ -270,6 +270,7 @@ class BaseRun(ABC):
             restarts=self.restarts,
             patience_s=config.patience_s,
         )
+        snapshots = not (self.inline or config.replay.memory_mb)  # of shards that copy samples
         self.feed = BatchScheduler(
             driver,
             pacing=make_pacing(config),
@@ -278,10 +279,7 @@ class BaseRun(ABC):
             prepare=config.replay.prepare,
             lag=plan.lag,
             on_loss=ensembles.loss_listener(config, self.journal),
-            bulk=not self.inline and hasattr(plan.shard, "serve"),
-            capacity=0
-            if self.inline or config.replay.memory_mb
-            else config.replay.now + config.replay.reservoir,
+            capacity=config.replay.now + config.replay.reservoir if snapshots else 0,
             checkpointed=partial(resume.newest_replay_state, host, self.folder),
         )
         self.feed.moments = plan.moments

@@ -2,7 +2,8 @@
 
 Their order follows from the counts in `workflow.training.pacing`, so with a fixed replay ratio it
 is independent of timing. Batches are drawn `replay.prefetch` steps ahead of the learners, or
-further if they train in blocks.
+further if they train in blocks. While the learners have enough to do, the work for the shards is
+held back, so that more of it shares a call.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
-from itertools import count, islice, product, repeat, takewhile
+from itertools import islice, takewhile
 from typing import Any
 
 from workflow import stored
@@ -19,31 +20,38 @@ from workflow.ingest.iteration import InFlightIteration
 from workflow.protocols import Normaliser
 from workflow.recipes import BatchRecipe
 from workflow.runtime.dispatcher import DriverContext
-from workflow.runtime.executor import (
-    ActorFuture,
-    ActorHandle,
-    ConcatRefs,
-    RefItem,
-    SharedArgument,
-    object_exists,
-)
+from workflow.runtime.executor import ActorFuture, ActorHandle
 from workflow.state.ledger import BoxOutcome
 from workflow.training.pacing import Pacing
-from workflow.training.replay_shards import ShardCall, ShardSupervisor
-from workflow.training.shard_work import Draw, Insertion, SampleUse, ShardWork
+from workflow.training.replay_shards import ShardSupervisor
+from workflow.training.shard_requests import ShardRequests
+from workflow.training.shard_server import BatchLoss, BatchManifest
+from workflow.training.shard_work import Draw, Insertion, SampleUse
 from workflow.training.shard_work import PreparedStep as PreparedStep
-from workflow.types import Array, Batch, Key, Sample
+from workflow.types import Array, Batch, Key
 
-LOST = "its frames were lost with their machine"
 DAMAGED = "its frames were lost: they were missing or damaged in the checkpoint"
+OPTIONAL_QUEUE = 4  # times `prepare`: the longest queue that may get a step which is not due
 
 
 class BatchScheduler:
-    """Drives the replay shards.
+    """Drives the replay shards, and keeps the queue of the coming steps' micro-batches.
 
-    For `capacity` and `checkpointed`, which receives a shard's index, see `ShardSupervisor`. With
-    `bulk`, insertions and draws share calls of the shards' method `serve`. They are then held back
-    while the learners have enough to do.
+    Args:
+        driver: The run's shared services.
+        pacing: Counts the samples, and the steps that they call for.
+        normaliser: Merges the statistics of the inserted samples.
+        start: Starts the shard with a given name.
+        prepare: The number of steps that are always drawn ahead.
+        lag: The steps until a loss reaches its shard, or 0 if shards do not use losses.
+        on_loss: Receives the samples and the loss of each micro-batch that was trained on.
+        capacity: See `ShardSupervisor`.
+        checkpointed: See `ShardSupervisor`; it receives the shard's index.
+
+    Attributes:
+        moments: The normalisation statistics of all inserted samples.
+        held_out: For each new validation iteration, references to lists of its samples.
+        losses: Those that the shards have yet to get, by step and micro-batch.
     """
 
     def __init__(
@@ -56,25 +64,26 @@ class BatchScheduler:
         prepare: int,
         lag: int = 0,
         on_loss: Callable[[Sequence[Key], float], None] | None = None,
-        bulk: bool = False,
         capacity: int = 0,
         checkpointed: Callable[[int], Mapping[str, Array]] = lambda part: {},
     ) -> None:
         self._host = driver.host
-        self._ledger, self._journal = driver.ledger, driver.journal
-        self.pacing, self._normaliser = pacing, normaliser
-        self._bulk, self._prepare, self._lag = bulk, prepare, lag
-        self.losses: dict[int, dict[int, list[tuple[Any, float]]]] = {}  # by step and micro-batch
+        self._ledger = driver.ledger
+        self._journal = driver.journal
+        self._normaliser = normaliser
+        self._prepare = prepare
+        self._lag = lag
         self._on_loss = on_loss
+        self.pacing = pacing
         self.moments: Mapping[str, Array] = {}
-        self.held_out: list[list[Any]] = []  # per iteration, references to lists of samples
+        self.held_out: list[list[Any]] = []
+        self.losses: dict[int, dict[int, list[BatchLoss]]] = {}
         self._prepared: deque[PreparedStep] = deque()
-        self._unsent: list[ShardWork] = []
         self._in_training = 0  # the first so many prepared steps are with the learners
-        self._batches_made = self._batches_before = 0  # in total; at the last insertion
+        self._batches_made = 0  # steps that were drawn in total
+        self._batches_before = 0  # the same at the last insertion
         self._horizon = 0  # steps before this one may be drawn beyond `prepare`
         self._repeats_until = 0  # steps before this one were taken once already
-        self.step_bytes = 0  # size of a step's micro-batches
         self._shards = [
             ShardSupervisor(
                 driver,
@@ -84,17 +93,30 @@ class BatchScheduler:
             )
             for part in range(pacing.parts)
         ]
-        self._checked = self.shards
-        self._by_reference = False  # whether any sample had stored arrays
-        self._nodes_lost = 0  # machines whose frames were discarded
+        self._requests = ShardRequests(driver, self._shards, lambda: self.moments)
+        self._checked = self.shards  # the actors when `redraw_lost` last ran
 
     @property
     def shards(self) -> list[ActorHandle]:
         """The actors of the replay shards, by index."""
         return [shard.node for shard in self._shards]
 
+    @property
+    def step_bytes(self) -> int:
+        """The memory that a step's micro-batches take besides the replay buffers, or 0 at first."""
+        manifest = self._requests.latest
+        if manifest is None:
+            return 0
+        size_bytes = manifest.size_bytes
+        if manifest.by_reference:  # a recipe keeps alive only what is evicted while it waits
+            uses = len(manifest.samples) * self.pacing.batches_per_sample
+            size_bytes = int(size_bytes / max(1.0, uses))
+        return size_bytes * self.pacing.parts
+
+    # ------------------------------------------------------------ inserting and drawing
+
     def turn(self, ready: deque[InFlightIteration]) -> None:
-        """Insert iterations and draw batches until nothing is due or the queue is full."""
+        """Insert iterations from `ready` and draw, until nothing is due or the queue is full."""
         self.discard_lost()
         self._draw_repeated()
         if self.pacing.budget is not None:  # it decides on insertions, even if the queue is full
@@ -103,7 +125,8 @@ class BatchScheduler:
             ready = deque()
         due: list[PreparedStep] = []
         while len(self._prepared) < self._prepare or self._batches_made < self._horizon:
-            if self.pacing.owed > self._batches_made or (not ready and self._optional_step()):
+            step_owed = self.pacing.owed > self._batches_made
+            if step_owed or (not ready and self._optional_step()):
                 due.append(PreparedStep(step=self._batches_made))
                 self._prepared.append(due[-1])
                 self._batches_made += 1
@@ -115,349 +138,57 @@ class BatchScheduler:
                 break
         self._draw(due)
         if not self._may_wait():
-            self._send_work()
-
-    def note_training(self, steps: int) -> None:
-        """Record how many of the next steps the learners have, whenever a block starts or ends."""
-        before, self._in_training = self._in_training, steps
-        if steps < before:
-            self._send_work()
-
-    def _may_wait(self) -> bool:
-        """Return whether more work can join the unsent before the learners need it."""
-        if not (self._bulk and self._in_training) or self._batches_made >= self._horizon:
-            return False
-        draws = [work for work in self._unsent if isinstance(work, Draw)]
-        steps = sum(len(draw.steps) for draw in draws)
-        insertions = len(self._unsent) - len(draws)  # their samples take memory meanwhile
-        return insertions <= steps + 1 and 2 * steps <= len(self._prepared) - steps
-
-    def put_back(self, step: PreparedStep) -> None:
-        """Return a step that was taken but not finished."""
-        self._prepared.appendleft(step)
-
-    def repeat(self, steps: Sequence[PreparedStep]) -> None:
-        """Queue finished steps again. Those without micro-batches get new ones from replay."""
-        if steps:
-            self._prepared.extendleft(reversed(steps))
-            self._repeats_until = max(self._repeats_until, steps[-1].step + 1)
-            self._horizon = 0
-            self.redraw_lost(suspected=True)
-
-    def _draw_repeated(self) -> None:
-        """Draw for repeated steps as their turn comes, so that they do not fill the memory."""
-        if self._prepared and (first := self._prepared[0].step) < self._repeats_until:
-            for one in islice(self._prepared, max(self._prepare, self._horizon - first)):
-                if not one.requested:
-                    self._draw([one])
-
-    def _optional_step(self) -> bool:
-        """Grant an extra step only into a short queue, since a new sample has to wait for it."""
-        return len(self._prepared) < 4 * self._prepare and self.pacing.go_on()
+            self._requests.flush()
 
     def look_ahead(self, finished: int, horizon: int) -> None:
         """Allow drawing for the steps before `horizon`, given the number of finished steps."""
-        self._horizon = min(horizon, finished + self._lag) if self._lag else horizon
+        if self._lag:  # a later draw needs a loss that is not known yet
+            horizon = min(horizon, finished + self._lag)
+        self._horizon = horizon
 
-    def peek(self, count: int) -> list[PreparedStep]:
-        """Return up to `count` of the next steps, as far as their micro-batches are ready."""
-        parts = self.pacing.parts
-        return [*takewhile(lambda p: len(p.manifests) == parts, islice(self._prepared, count))]
+    def note_training(self, steps: int) -> None:
+        """Record how many of the next steps the learners have, whenever a block starts or ends."""
+        block_ended = steps < self._in_training
+        self._in_training = steps
+        if block_ended:
+            self._requests.flush()
 
-    def redraw_lost(self, *, suspected: bool = False) -> None:
-        """Draw again the prefetched micro-batches that were lost with their machine.
-
-        They are checked after a shard was replaced, or if a loss is `suspected`.
-        """
-        before, self._checked = self._checked, self.shards
-        swept = False
-        for part, node in enumerate(self._checked):
-            if not suspected and node is before[part]:
-                continue
-            for one in islice(self._prepared, self._in_training, None):
-                if part in one.batches and not self._exists(one.batches[part]):
-                    if self._by_reference and not swept:
-                        self._discard_from_shards()
-                        swept = True
-                    del one.batches[part], one.manifests[part]
-                    self._draw_again([one], part)
-
-    def discard_lost(self) -> None:
-        """Remove the samples and micro-batches whose stored frames died with a machine."""
-        if self._by_reference and (lost := self._host.nodes_lost()) != self._nodes_lost:
-            self._nodes_lost = lost
-            self._discard_from_shards()
-            self.redraw_lost(suspected=True)
-
-    def discard_damaged(self) -> None:
-        """After `load_state`, remove the samples and micro-batches that lack frames."""
-        self._discard_from_shards(DAMAGED)
-        self.redraw_lost(suspected=True)
-
-    def _discard_from_shards(self, why: str = LOST) -> None:
-        self._send_work()
-        for part, shard in enumerate(self._shards):
-            take = partial(self._discarded, part, why)
-            shard.call(ShardCall(method="discard_lost", arguments=[], take=take))
-
-    def _discarded(self, part: int, why: str, receipt: Mapping[str, Any], _: Sequence[Any]) -> None:
-        self._journal.write("sample/lost", node=f"shard-{part}", why=why)
-        self._inserted(part, {**receipt, "refused": [(key, why) for key, _ in receipt["refused"]]})
-
-    def _exists(self, payload: Any) -> bool:
-        """Return whether a micro-batch and all of its frames still exist."""
-        try:
-            batch = self._host.fetch(payload)
-        except PayloadLost:
+    def _may_wait(self) -> bool:
+        """Return whether more work can join the unsent before the learners need it."""
+        if not self._in_training or self._batches_made >= self._horizon:
             return False
-        return not isinstance(batch, BatchRecipe) or stored.is_intact(batch.samples.arrays.values())
+        draws = [work for work in self._requests.unsent if isinstance(work, Draw)]
+        unsent_steps = sum(len(draw.steps) for draw in draws)
+        sent_steps = len(self._prepared) - unsent_steps
+        insertions = len(self._requests.unsent) - len(draws)  # their samples take memory meanwhile
+        return insertions <= unsent_steps + 1 and 2 * unsent_steps <= sent_steps
 
-    @property
-    def rewound(self) -> bool:
-        """Whether a shard or the training went back, so that "untrained" may not be final."""
-        return bool(self._repeats_until) or any(shard.rewound for shard in self._shards)
-
-    def take(self) -> PreparedStep | None:
-        """Pop the next step if all its micro-batches are ready."""
-        return self._prepared.popleft() if self.peek(1) else None
-
-    @property
-    def next_step(self) -> int:
-        """The step that `take` returns next."""
-        return self._prepared[0].step if self._prepared else self._batches_made
-
-    def skip_to(self, step: int) -> None:
-        """Continue with a later step, without reducing the steps that the samples call for."""
-        self.pacing.extra += step - self.next_step
-        self._prepared.clear()
-        self.losses.clear()
-        self._batches_made = self._batches_before = step
-
-    def cancel_due_steps(self) -> None:
-        """Take no step until new samples arrive, because replay is empty."""
-        self._batches_made = self._batches_before = self.next_step
-        self._prepared.clear()
-        self.pacing.extra -= max(0, self.pacing.owed - self._batches_made)
-
-    def enter_trained(self, prepared: PreparedStep, parts: Iterable[int]) -> SampleUse:
-        """Enter in the ledger that a step has trained on these of its micro-batches."""
-        recent: list[Key] = []
-        replayed: list[Key] = []
-        for part in parts:
-            manifest = prepared.manifests[part]
-            keys = manifest["rows"]
-            recent += keys[: manifest["from_now"]]
-            replayed += keys[manifest["from_now"] :]
-        if self.rewound:
-            self._ledger.readmit(recent + replayed)
-        first_used = self._ledger.trained(recent, replayed)
-        return SampleUse(len(recent) + len(replayed), len(replayed), first_used)
-
-    def note_losses(self, prepared: PreparedStep, losses: Iterable[tuple[int, float]]) -> None:
-        """Record (micro-batch, loss) pairs. Loss-prioritised shards get them `lag` steps later."""
-        wanted = self._lag or self._on_loss is not None
-        if not wanted or prepared.step < self._repeats_until:
-            return
-        for part, loss in losses:
-            keys = [Key(*key) for key in prepared.manifests[part]["rows"]]
-            if self._on_loss is not None:
-                self._on_loss(keys, loss)
-            if self._lag:
-                by_part = self.losses.setdefault(prepared.step, {})
-                by_part.setdefault(part, []).append((keys, loss))
-
-    def idle(self) -> bool:
-        """Return whether every step that is due has been drawn and taken."""
-        return not self._prepared and self._batches_made >= self.pacing.owed
-
-    def lose(self, part: int, node: ActorHandle, error: BillowError) -> None:
-        """Replace a failed shard."""
-        self._shards[part].lose(node, error)
-
-    # ------------------------------------------------------------ checkpoints
-
-    def state(self) -> dict[str, Any]:
-        """Return the JSON-compatible state. Call this after all shards have replied."""
-        return {
-            "pacing": self.pacing.state(),
-            "made": self._batches_made,
-            "rewound": self.rewound,
-            "repeats_until": self._repeats_until,
-            "prepared": [{"step": p.step, "manifests": {**p.manifests}} for p in self._prepared],
-            "losses": [(step, [*told.items()]) for step, told in self.losses.items()],
-        }
-
-    def batches(self) -> dict[str, Any]:
-        """Return references to the prefetched micro-batches, keyed by "step/index"."""
-        return {f"{p.step}/{i}": batch for p in self._prepared for i, batch in p.batches.items()}
-
-    def load_state(
-        self,
-        state: Mapping[str, Any],
-        batches: Mapping[str, Batch | BatchRecipe],
-        shards: Sequence[Any],
-    ) -> None:
-        """Restore an unused scheduler; `shards` holds the state of each replay shard."""
-        self.pacing.load_state(state["pacing"])
-        self._batches_made = self._batches_before = state["made"]
-        self._repeats_until = state.get("repeats_until", 0)
-        self.losses = {step: dict(told) for step, told in state["losses"]}
-        for saved in state["prepared"]:
-            prepared = PreparedStep(step=saved["step"], requested=bool(saved["manifests"]))
-            for part, manifest in saved["manifests"].items():
-                prepared.manifests[int(part)] = manifest
-                if batch := batches.get(f"{saved['step']}/{part}"):
-                    prepared.batches[int(part)] = self._host.keep(batch)
-            self._prepared.append(prepared)
-        for part, held in enumerate(shards):
-            self._shards[part].load_state(held)
-            self._by_reference |= stored.any_stored(held)
-            self._shards[part].rewound = state.get("rewound", False)
-
-    # ------------------------------------------------------------ internals
+    def _optional_step(self) -> bool:
+        """Grant an extra step only into a short queue, since a new sample has to wait for it."""
+        return len(self._prepared) < OPTIONAL_QUEUE * self._prepare and self.pacing.go_on()
 
     def _draw(self, due: Sequence[PreparedStep]) -> None:
-        for one in due:
-            one.requested = True
-        for steps in [due] if self._bulk and due else [[one] for one in due]:
-            losses = [self.losses.pop(one.step - self._lag, {}) for one in steps]
-            self._unsent.append(Draw(steps, self.moments, losses))
-
-    def _draw_again(self, steps: Sequence[PreparedStep], part: int) -> None:
-        self._send_work()
-        self._send([Draw.again(steps, self.moments)], [part])
-
-    def _send_work(self) -> None:
-        work, self._unsent = self._unsent, []
-        if work:
-            self._send(work, range(self.pacing.parts))
-
-    def _send(self, work: Sequence[ShardWork], parts: Sequence[int]) -> None:
-        if not self._bulk:
-            for one, part in product(work, parts):
-                self._shards[part].call(self._single_call(one, part))
+        if not due:
             return
-        draws = [one for one in work if isinstance(one, Draw)]
-        insertions = [one for one in work if isinstance(one, Insertion)]
-        order = SharedArgument([one.order() if isinstance(one, Draw) else None for one in work])
-        losses = {
-            step.step: by_part
-            for draw in draws
-            for step, by_part in zip(draw.steps, draw.losses, strict=True)
-            if by_part
-        }
-        steps = sum(len(draw.steps) for draw in draws)
-        for part in parts:
-            own = {step: by_part[part] for step, by_part in losses.items() if part in by_part}
-            call = ShardCall(
-                method="serve",
-                arguments=[order, own, *(self._samples(one, part) for one in insertions)],
-                payloads=1,
-                samples=sum(one.counts[part] for one in insertions),
-                steps=steps,
-                take=partial(self._served, work, part),
-                lost=partial(self._not_served, work, part),
-            )
-            self._shards[part].call(call)
-
-    def _single_call(self, work: ShardWork, part: int) -> ShardCall:
-        lost = partial(self._not_served, [work], part)
-        if isinstance(work, Insertion):
-            return ShardCall(
-                method="insert",
-                arguments=[self._samples(work, part)],
-                samples=work.counts[part],
-                take=lambda receipt, _: self._inserted(part, receipt),
-                lost=lost,
-            )
-        (step,), (losses,) = work.steps, work.losses
-        return ShardCall(
-            method="batch",
-            arguments=[step.step, work.moments, *filter(None, [losses.get(part)])],
-            payloads=1,
-            take=lambda manifest, batches: self._drawn([step], part, [manifest], batches),
-            lost=lost,
-        )
-
-    def _served(
-        self, work: Sequence[ShardWork], part: int, results: Sequence[Any], payloads: Sequence[Any]
-    ) -> None:
-        batches = map(RefItem, repeat(payloads[0]), count())
-        for one, result in zip(work, results, strict=True):
-            if isinstance(result, PayloadLost):
-                self._not_served([one], part, result)
-            elif isinstance(one, Insertion):
-                self._inserted(part, result)
-            else:
-                self._drawn(one.steps, part, result, batches)
-
-    def _not_served(self, work: Sequence[ShardWork], part: int, error: BillowError) -> None:
-        """Insert what is left and draw again, after samples or their frames were lost."""
-        insertions = [one for one in work if isinstance(one, Insertion)]
-        if insertions:
-            self._journal.write("sample/lost", node=f"shard-{part}", why=str(error))
-        else:
-            self._discard_from_shards()
-        again: list[ShardWork] = []
-        for one in work:
-            if isinstance(one, Insertion):
-                if left := [pack for pack in one.packs[part] if object_exists(self._host, pack)]:
-                    again.append(Insertion({part: left}, {part: 0}))
-            elif part not in one.steps[0].manifests:  # or a replacement was only repeating it
-                again.append(Draw.again(one.steps, self.moments))
-        if again:
-            self._send(again, [part])
-
-    def _drawn(
-        self,
-        steps: Sequence[PreparedStep],
-        part: int,
-        manifests: Sequence[Mapping[str, Any]],
-        batches: Iterable[Any],
-    ) -> None:
-        for prepared, manifest, batch in zip(steps, manifests, batches, strict=False):
-            prepared.manifests[part] = manifest
-            if manifest["rows"]:
-                prepared.batches[part] = batch
-        if manifests[-1]["rows"]:
-            self.step_bytes = self._bytes_held(manifests[-1]) * self.pacing.parts
-
-    def _bytes_held(self, manifest: Mapping[str, Any]) -> int:
-        """Return the memory that a micro-batch takes besides the replay buffer.
-
-        A recipe keeps alive only those samples that are evicted while it waits.
-        """
-        size = int(manifest.get("bytes", 0))
-        if not manifest.get("by_reference"):
-            return size
-        uses = len(manifest["rows"]) * self.pacing.batches_per_sample
-        return int(size / max(1.0, uses))
+        for prepared in due:
+            prepared.requested = True
+        losses = [self.losses.pop(prepared.step - self._lag, {}) for prepared in due]
+        self._requests.unsent.append(Draw(due, self.moments, losses))
 
     def _insert(self, ready: deque[InFlightIteration]) -> None:
         """Insert iterations, oldest first, until a batch is due."""
-        packs: list[tuple[Any, ...]] = []
+        packs: list[tuple[Any, ...]] = []  # each has the samples of one actor, by shard
         before = [*self.pacing.per_shard]
         while ready and self.pacing.owed <= self._batches_made:
             iteration = ready.popleft()
             self._note_pace(iteration, waiting=len(ready))
             self._enter(iteration)
-            packs += [] if iteration.held_out else iteration.packs
+            if not iteration.held_out:
+                packs += iteration.packs
         if packs:
             by_shard = dict(enumerate(zip(*packs, strict=True)))
             counts = {part: n - before[part] for part, n in enumerate(self.pacing.per_shard)}
-            self._unsent.append(Insertion(by_shard, counts))
-
-    def _intact(self, part: int, samples: list[Sample]) -> list[Sample]:
-        """Return the samples whose frames were not lost before their insertion."""
-        lost = {sample.key for sample in samples if not stored.is_intact(sample.arrays.values())}
-        self._ledger.untrained(sorted(lost), by=f"shard-{part}", why=LOST)
-        return [sample for sample in samples if sample.key not in lost]
-
-    def _samples(self, insertion: Insertion, part: int) -> ConcatRefs:
-        packs = insertion.packs[part]
-        if self._nodes_lost:
-            packs = [self._intact(part, p) if isinstance(p, list) else p for p in packs]
-        return ConcatRefs(packs)
+            self._requests.unsent.append(Insertion(by_shard, counts))
 
     def _note_pace(self, iteration: InFlightIteration, *, waiting: int) -> None:
         """Journal the schedule if the replay ratio is adaptive and so depends on timing."""
@@ -487,23 +218,192 @@ class BatchScheduler:
             "sample/insert", value=len(shards), step=iteration.number, time_s=iteration.time_s
         )
 
-    def _inserted(self, part: int, receipt: Mapping[str, Any]) -> None:
-        if receipt.get("by_reference"):
-            self._by_reference = True
-            self._shards[part].snapshot_often(receipt["now"] + receipt["reservoir"])
-        self._journal.write(
-            "replay/fill",
-            value=receipt["reservoir"],
-            part=part,
-            now=receipt["now"],
-            seen=receipt["seen"],
-        )
-        if "ages" in receipt:
-            self._journal.write("replay/ages", part=part, **receipt["ages"])
-        self._ledger.untrained(
-            (Key(*key) for key in receipt["evicted_unseen"]),
-            by=f"shard-{part}",
-            why="evicted from the replay buffer before it was drawn",
-        )
-        for key, why in receipt["refused"]:
-            self._ledger.untrained([Key(*key)], by=f"shard-{part}", why=why)
+    # ------------------------------------------------------------ the queue of steps
+
+    def peek(self, count: int) -> list[PreparedStep]:
+        """Return up to `count` of the next steps, as far as their micro-batches are ready."""
+        parts = self.pacing.parts
+        coming = islice(self._prepared, count)
+        return [*takewhile(lambda prepared: len(prepared.manifests) == parts, coming)]
+
+    def take(self) -> PreparedStep | None:
+        """Pop the next step if all its micro-batches are ready."""
+        return self._prepared.popleft() if self.peek(1) else None
+
+    def put_back(self, step: PreparedStep) -> None:
+        """Return a step that was taken but not finished."""
+        self._prepared.appendleft(step)
+
+    @property
+    def next_step(self) -> int:
+        """The step that `take` returns next."""
+        return self._prepared[0].step if self._prepared else self._batches_made
+
+    def idle(self) -> bool:
+        """Return whether every step that is due has been drawn and taken."""
+        return not self._prepared and self._batches_made >= self.pacing.owed
+
+    def enter_trained(self, prepared: PreparedStep, parts: Iterable[int]) -> SampleUse:
+        """Enter in the ledger that a step has trained on these of its micro-batches."""
+        recent: list[Key] = []
+        replayed: list[Key] = []
+        for part in parts:
+            manifest = prepared.manifests[part]
+            recent += manifest.samples[: manifest.recent]
+            replayed += manifest.samples[manifest.recent :]
+        if self.rewound:
+            self._ledger.readmit(recent + replayed)
+        first_used = self._ledger.trained(recent, replayed)
+        return SampleUse(len(recent) + len(replayed), len(replayed), first_used)
+
+    def note_losses(self, prepared: PreparedStep, losses: Iterable[tuple[int, float]]) -> None:
+        """Record (micro-batch, loss) pairs. Loss-prioritised shards get them `lag` steps later."""
+        wanted = self._lag or self._on_loss is not None
+        if not wanted or prepared.step < self._repeats_until:
+            return
+        for part, loss in losses:
+            samples = prepared.manifests[part].samples
+            if self._on_loss is not None:
+                self._on_loss(samples, loss)
+            if self._lag:
+                by_shard = self.losses.setdefault(prepared.step, {})
+                by_shard.setdefault(part, []).append((samples, loss))
+
+    def skip_to(self, step: int) -> None:
+        """Continue with a later step, without reducing the steps that the samples call for."""
+        self.pacing.extra += step - self.next_step
+        self._prepared.clear()
+        self.losses.clear()
+        self._batches_made = self._batches_before = step
+
+    def cancel_due_steps(self) -> None:
+        """Take no step until new samples arrive, because replay is empty."""
+        self._batches_made = self._batches_before = self.next_step
+        self._prepared.clear()
+        self.pacing.extra -= max(0, self.pacing.owed - self._batches_made)
+
+    # ------------------------------------------------------------ failures
+
+    @property
+    def rewound(self) -> bool:
+        """Whether a shard or the training went back, so that "untrained" may not be final."""
+        return bool(self._repeats_until) or any(shard.rewound for shard in self._shards)
+
+    def repeat(self, steps: Sequence[PreparedStep]) -> None:
+        """Queue finished steps again. Those without micro-batches get new ones from replay."""
+        if steps:
+            self._prepared.extendleft(reversed(steps))
+            self._repeats_until = max(self._repeats_until, steps[-1].step + 1)
+            self._horizon = 0
+            self.redraw_lost(suspected=True)
+
+    def _draw_repeated(self) -> None:
+        """Draw for repeated steps as their turn comes, so that they do not fill the memory."""
+        if not self._prepared or self.next_step >= self._repeats_until:
+            return
+        ahead = max(self._prepare, self._horizon - self.next_step)
+        for prepared in islice(self._prepared, ahead):
+            if not prepared.requested:
+                self._draw([prepared])
+
+    def lose(self, part: int, node: ActorHandle, error: BillowError) -> None:
+        """Replace a failed shard."""
+        self._shards[part].lose(node, error)
+
+    def redraw_lost(self, *, suspected: bool = False) -> None:
+        """Draw again the prefetched micro-batches that were lost with their machine.
+
+        They are checked after a shard was replaced, or if a loss is `suspected`.
+        """
+        before = self._checked
+        self._checked = self.shards
+        must_discard = self._requests.by_reference  # or a new draw could have lost frames again
+        for part, node in enumerate(self._checked):
+            if not suspected and node is before[part]:
+                continue
+            for prepared in islice(self._prepared, self._in_training, None):
+                if part not in prepared.batches or self._exists(prepared.batches[part]):
+                    continue
+                if must_discard:
+                    self._requests.discard_lost()
+                    must_discard = False
+                del prepared.batches[part]
+                del prepared.manifests[part]
+                self._requests.draw_again(prepared, part)
+
+    def discard_lost(self) -> None:
+        """Remove the samples and micro-batches whose stored frames died with a machine."""
+        requests = self._requests
+        if not requests.by_reference:
+            return
+        nodes_lost = self._host.nodes_lost()
+        if nodes_lost != requests.nodes_lost:
+            requests.nodes_lost = nodes_lost
+            requests.discard_lost()
+            self.redraw_lost(suspected=True)
+
+    def discard_damaged(self) -> None:
+        """After `load_state`, remove the samples and micro-batches that lack frames."""
+        self._requests.discard_lost(DAMAGED)
+        self.redraw_lost(suspected=True)
+
+    def _exists(self, payload: Any) -> bool:
+        """Return whether a micro-batch and all of its frames still exist."""
+        try:
+            batch = self._host.fetch(payload)
+        except PayloadLost:
+            return False
+        return not isinstance(batch, BatchRecipe) or stored.is_intact(batch.samples.arrays.values())
+
+    # ------------------------------------------------------------ checkpoints
+
+    def state(self) -> dict[str, Any]:
+        """Return the JSON-compatible state. Call this after all shards have replied."""
+        return {
+            "pacing": self.pacing.state(),
+            "made": self._batches_made,
+            "rewound": self.rewound,
+            "repeats_until": self._repeats_until,
+            "prepared": [*map(_describe, self._prepared)],
+            "losses": [(step, [*by_shard.items()]) for step, by_shard in self.losses.items()],
+        }
+
+    def batches(self) -> dict[str, Any]:
+        """Return references to the prefetched micro-batches, keyed by "step/index"."""
+        return {
+            f"{prepared.step}/{part}": batch
+            for prepared in self._prepared
+            for part, batch in prepared.batches.items()
+        }
+
+    def load_state(
+        self,
+        state: Mapping[str, Any],
+        batches: Mapping[str, Batch | BatchRecipe],
+        shards: Sequence[Any],
+    ) -> None:
+        """Restore an unused scheduler; `shards` holds the state of each replay shard."""
+        self.pacing.load_state(state["pacing"])
+        self._batches_made = self._batches_before = state["made"]
+        self._repeats_until = state.get("repeats_until", 0)
+        self.losses = {step: dict(by_shard) for step, by_shard in state["losses"]}
+        for saved in state["prepared"]:
+            prepared = PreparedStep(step=saved["step"], requested=bool(saved["manifests"]))
+            for part, manifest in saved["manifests"].items():
+                prepared.manifests[int(part)] = BatchManifest.from_mapping(manifest)
+                if batch := batches.get(f"{saved['step']}/{part}"):
+                    prepared.batches[int(part)] = self._host.keep(batch)
+            self._prepared.append(prepared)
+        for shard, contents in zip(self._shards, shards, strict=True):
+            shard.load_state(contents)
+            shard.rewound = state.get("rewound", False)
+            self._requests.by_reference |= stored.any_stored(contents)
+
+
+def _describe(prepared: PreparedStep) -> dict[str, Any]:
+    """Return a step's entry in the scheduler's state."""
+    manifests = {
+        part: {"step": prepared.step, "part": part, **manifest.to_mapping()}
+        for part, manifest in prepared.manifests.items()
+    }
+    return {"step": prepared.step, "manifests": manifests}

@@ -30,6 +30,8 @@ log = logging.getLogger(__name__)
 
 OVERHEAD = 0.02  # blocks are longer if their fixed cost would exceed this share of their time
 BLOCKS_AHEAD = 3  # the running one, the queued one, and one that is being drawn
+GROWTH = 8  # the most by which a block is longer than the one before
+SLOWDOWN = 4  # steps may take so many times as long as the last ones, without a timeout
 MAX_FAILURES = 12  # in a row and of unknown cause; they must also last for the run's patience
 WARN_FAILURES = 5
 RETRY_S = 1.0  # between later attempts
@@ -65,15 +67,20 @@ class StepEngine(StepRecorder):
         self._sent_until = 0  # the steps before this one are finished, or with the ranks
         self._draining = False
         self._provisional = Provisional()  # the validations behind the running block
-        self._driver, self._config, self._group = driver, config, group
+        self._driver = driver
+        self._config = config
+        self._group = group
+        self.learners = learners
         learners.suspects = self.suspects
-        self.learners, self.planner = learners, planner(self.suspects)
-        self._length, self._step_s = 1, math.inf  # steps per block; duration of a step
+        self.planner = planner(self.suspects)
+        self._length = 1  # steps per block
+        self._step_s = math.inf  # duration of a step, once it is known
         self._idle_since = time.monotonic()
         self._failures: list[float] = []  # times of unexplained ones since the last step
         self._errors = BlockErrors(driver, learners, group)
         self._rewound = False  # the learners have lost the steps since the checkpoint
-        learners.on_rewound, group.on_failure = self._note_rewound, self._failed
+        learners.on_rewound = self._note_rewound
+        group.on_failure = self._failed
 
     # ------------------------------------------------------------ the loop
 
@@ -88,10 +95,11 @@ class StepEngine(StepRecorder):
         self._repeat_lost_steps()
         self.feed.redraw_lost()
         self._prefetch()
-        if not (steps := self.feed.peek(self._block_length(self.steps))):
+        steps = self.feed.peek(self._block_length(self.steps))
+        if not steps:
             return
         plan = self.planner.plan(steps, self._step_s)
-        if isinstance(plan, StepResult):
+        if isinstance(plan, StepResult):  # the step has no gradient, so no rank is needed
             self.learners.steps += 1
             self._commit(plan)
         elif plan is not None:
@@ -107,29 +115,33 @@ class StepEngine(StepRecorder):
         first = self._sent_until
         if self._draining or first >= self._next_pause() or not self._group.can_queue():
             return
-        length, running = self._block_length(first), max(0, first - self.steps)
+        length = self._block_length(first)
+        running = max(0, first - self.steps)
         steps = self.feed.peek(running + length)[running:]
         if len(steps) < length or self._paused() or not self.planner.can_queue():
             return
+        # A validation that starts now waits behind the running block, which may yet fail.
         self.learners.provisional = self._provisional
         try:
             self.before_queued_block(first)
         finally:
             self.learners.provisional = None
-        if (plan := self.planner.plan_queued(steps, self._step_s)) is not None:
+        plan = self.planner.plan_queued(steps, self._step_s)
+        if plan is not None:
             self._group.queue(plan, *self._sending(plan, first))
 
     def _sending(self, block: Request, first: int) -> tuple[Callable[[Replies], None], float]:
         """Record a block as sent. Return its handler, and the time that its steps may take."""
         self._note_sent(first + block.steps)
         step_s = min(self._step_s, self._config.reducer.deadline_s)
-        return partial(self._finished, first, block.steps), 4 * block.steps * step_s
+        return partial(self._finished, first, block.steps), SLOWDOWN * block.steps * step_s
 
     def _note_sent(self, until: int) -> None:
         self._sent_until = until
         self.feed.note_training(until - self.steps)
 
     def _finished(self, first: int, length: int, replies: Replies) -> None:
+        """Commit the steps of a block that count, and learn from how it went."""
         if first != self.steps:
             return  # an error in the previous block's review is ending the run
         review = self.planner.review(replies)
@@ -137,21 +149,19 @@ class StepEngine(StepRecorder):
             self._commit(step)
         self._note_sent(self._sent_until if self._group.busy() else self.steps)
         review.finish()
-        provisional, self._provisional = self._provisional, Provisional()
+        provisional = self._provisional
+        self._provisional = Provisional()
         all_finished = replies.complete() and len(review.steps) == length
         provisional.settle(confirmed=all_finished and not replies.failed())
         if review.steps:
-            self._failures, self._rewound = [], False  # these steps have replaced any lost state
+            self._failures = []
+            self._rewound = False  # these steps have replaced any lost state
         if not all(step.event["reason"] for step in review.steps):
             self._errors.note_progress(self.steps)
         if replies.failed():
             self._failed(replies, review)
         elif review.step_s > 0:
-            self._step_s = review.step_s
-            wanted = math.ceil(
-                max(self.planner.block_s, review.overhead_s / OVERHEAD) / review.step_s
-            )
-            self._length = min(self.planner.max_steps, wanted, 8 * self._length)
+            self._adapt_length(review)
         self._idle_since = time.monotonic()
         if not self._group.busy():
             self._repeat_lost_steps()
@@ -164,7 +174,9 @@ class StepEngine(StepRecorder):
 
     def _failed(self, replies: Replies, review: Review | None = None) -> None:
         """Journal a failure, and end the run if it is an error of user code or keeps recurring."""
-        why, now, review = replies.why(), self._driver.inbox.now(), review or Review()
+        why = replies.why()
+        now = self._driver.inbox.now()
+        review = review or Review()
         self._journal.write("reduce/rolled_back", step=self.steps, why=why)
         self._length = 1
         if replies.inputs_lost():
@@ -190,6 +202,12 @@ class StepEngine(StepRecorder):
         return retrying or self.learners.loading() or self._errors.busy()
 
     # ------------------------------------------------------------ the length of a block
+
+    def _adapt_length(self, review: Review) -> None:
+        self._step_s = review.step_s
+        wanted_s = max(self.planner.block_s, review.overhead_s / OVERHEAD)
+        wanted = math.ceil(wanted_s / review.step_s)
+        self._length = min(self.planner.max_steps, wanted, GROWTH * self._length)
 
     def _next_checkpoint(self) -> int:
         due = _next_multiple(self.steps, self._config.learners.checkpoint_every)

@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+from workflow.training.shard_server import BatchLoss, BatchManifest, DrawOrder
 from workflow.types import Array, Key
 
 
@@ -15,7 +16,7 @@ class PreparedStep:
 
     step: int
     batches: dict[int, Any] = field(default_factory=dict)  # index -> reference; omitted if empty
-    manifests: dict[int, Mapping[str, Any]] = field(default_factory=dict)
+    manifests: dict[int, BatchManifest] = field(default_factory=dict)
     requested: bool = False  # the shards were asked for its micro-batches
 
 
@@ -42,11 +43,12 @@ class Draw:
 
     steps: Sequence[PreparedStep]
     moments: Mapping[str, Array]
-    losses: Sequence[Mapping[int, Sequence[tuple[Sequence[Key], float]]]]  # by step and shard
+    losses: Sequence[Mapping[int, Sequence[BatchLoss]]]  # by step and shard
 
-    def order(self) -> tuple[int, int, Mapping[str, Array]]:
-        """Return its entry for `ReplayShard.serve`."""
-        return self.steps[0].step, len(self.steps), self.moments
+    def order(self) -> DrawOrder:
+        """Return its entry for `ShardServer.serve`."""
+        first = self.steps[0].step
+        return DrawOrder(range(first, first + len(self.steps)), self.moments)
 
     @classmethod
     def again(cls, steps: Sequence[PreparedStep], moments: Mapping[str, Array]) -> Draw:

@@ -12,6 +12,7 @@ from tests.support.runs import run_in
 from workflow import stored
 from workflow.state import ledger
 from workflow.training.replay_shards import OFTEN
+from workflow.training.shard_server import ShardServer
 
 OUTPUTS, HELD = 240, 16
 CONFIG = {
@@ -61,7 +62,7 @@ def test_a_shard_receives_its_references_again_before_ray_has_many_records(train
             records[piece.id] = 0
 
     monkeypatch.setattr(Shard, "state", counted)
-    monkeypatch.setattr(Shard, "revisit", revisit)
+    monkeypatch.setattr(ShardServer, "revisit", revisit)
     train()
     assert len(most) > OUTPUTS // 4
     assert 0 < max(most) <= OFTEN

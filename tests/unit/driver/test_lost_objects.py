@@ -72,7 +72,7 @@ def leaky(run_small, monkeypatch):
 def test_a_block_whose_input_is_lost_is_planned_again(leaky, monkeypatch, how, which, event):
     def lose_in_step_3(self, node, method, *arguments, **more):
         if method == "train" and 3 in flatten(arguments)[0][0].steps and not self._gone:
-            self._gone += arguments[which].items[-1:]
+            self._gone += flatten([arguments[which]])[0][-1:]
         return InlineExecutor.call(self, node, method, *arguments, **more)
 
     monkeypatch.setattr(Leaky, "call", lose_in_step_3)
@@ -81,8 +81,15 @@ def test_a_block_whose_input_is_lost_is_planned_again(leaky, monkeypatch, how, w
     assert [len(e["used"]) for e in run.events("reduce/update")] == [3] * 6
 
 
-def test_samples_that_are_lost_on_their_way_are_told(leaky):
-    run = leaky(method="insert")
+def test_samples_that_are_lost_on_their_way_are_reported(leaky, monkeypatch):
+    def lose_an_insertion(self, node, method, *arguments, **more):
+        if method == "serve" and arguments[2:] and not self._gone:
+            self._calls += 1
+            self._gone += arguments[2].items[:1] if self._calls == 4 else []
+        return InlineExecutor.call(self, node, method, *arguments, **more)
+
+    monkeypatch.setattr(Leaky, "call", lose_an_insertion)
+    run = leaky(method="serve")
     assert len(run.events("sample/lost")) == 1
 
 

@@ -39,4 +39,7 @@ NAMES: dict[str, str] = {
     "learners.store:Store": "SampleStore",
 }
 
-KEYWORDS: dict[str, dict[str, str]] = {}
+KEYWORDS: dict[str, dict[str, str]] = {
+    "learners.replay:Shard.batch": {"told": "losses"},
+    "learners.replay:Shard.batches": {"told": "losses"},
+}

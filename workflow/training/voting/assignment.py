@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import secrets
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from functools import partial
 from typing import Any
 
 from workflow.errors import ConfigError
 from workflow.training.batch_scheduler import PreparedStep
 from workflow.training.learner_group import LearnerGroup
+from workflow.training.shard_server import BatchManifest
 from workflow.training.voting.step_vote import StepVote
 from workflow.votes.evidence import Evidence
 from workflow.votes.hosts import across_hosts
@@ -139,7 +140,7 @@ def majority_environment(
     return environment, voters
 
 
-def micro_batch_spec(manifest: Mapping[str, Any]) -> MicroBatchSpec:
+def micro_batch_spec(manifest: BatchManifest) -> MicroBatchSpec:
     """Build a micro-batch's spec from its replay shard's manifest."""
-    samples = tuple(tuple(key) for key in manifest["rows"])
-    return MicroBatchSpec(data=manifest["digest"], rows=samples)
+    samples = tuple((stream, iteration, box) for stream, iteration, box in manifest.samples)
+    return MicroBatchSpec(data=manifest.digest, rows=samples)
