@@ -73,7 +73,7 @@ class Recording:
             )
 
     def offers(self) -> tuple[str, ...]:
-        return self._described.offers
+        return self._described.records
 
     def series(self) -> Series:
         return self._described.series

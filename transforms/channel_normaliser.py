@@ -156,7 +156,7 @@ class ChannelNormaliser(RunningNormaliser):
         constant = std <= np.maximum(self.floor, rounding * size)
         if constant.any():
             if (constant & (std > DOUBLE_ROUNDING * size) & (size > self.floor)).any():
-                self._warnings.say(
+                self._warnings.warn(
                     f"rounding {name}",
                     f"a channel of '{name}' varies only within the precision of float32, so it "
                     "counts as constant. Write it as float64, or without its offset.",

@@ -130,7 +130,7 @@ class RunningNormaliser:
         outlying = ((sizes > self.outlier * usual) & (usual > 0)).any(axis=1)
         if not outlying.any() or outlying.all():
             return array
-        self._warnings.say(
+        self._warnings.warn(
             f"outlier {name}",
             f"{outlying.sum()} outlier row(s) of '{name}' in box {sample.box.index}, with values "
             f"up to {sizes[outlying].max():.3g}, are left out of the normalisation statistics. If "
@@ -149,7 +149,7 @@ class RunningNormaliser:
             beyond = (np.abs(normal) > limit).sum(axis=1, keepdims=True)  # (samples, 1, columns)
             rare = beyond <= max(1, normal.shape[1] // 100)
             np.clip(normal, -limit, limit, out=normal, where=rare)
-            self._warnings.say(
+            self._warnings.warn(
                 f"clip {name}",
                 f"'{name}' has values beyond {limit:g} std; isolated outliers are clipped. To "
                 "keep them, set transforms.normaliser.outlier=null.",

@@ -137,10 +137,10 @@ def normalised_momentum(
     # Writers that never set unitDimension also appear dimensionless, so the values decide.
     if dimension == DIMENSIONLESS and p.any() and np.median(np.abs(p[p != 0])) > MAX_MOMENTUM:
         if warnings:
-            warnings.say("unit", f"{record} is dimensionless and is taken to be gamma beta.")
+            warnings.warn("unit", f"{record} is dimensionless and is taken to be gamma beta.")
         return p
     if warnings and mass_path not in frame.arrays:
-        warnings.say("mass", "the species has no mass record, so momenta are in units of m_e c.")
+        warnings.warn("mass", "the species has no mass record, so momenta are in units of m_e c.")
     return p / (np.where(mass == 0, ELECTRON_MASS, mass) * SPEED_OF_LIGHT)[:, None]
 
 

@@ -81,7 +81,7 @@ class Boxes:
         if self.selects(frame.box):
             domain = frame.box.domain
             if self.region and domain and frame.box.extent == domain.shape:
-                self._warnings.say(
+                self._warnings.warn(
                     "whole",
                     "the only box covers the whole domain, so 'region' excludes nothing. Set "
                     "source.tiles to divide it.",

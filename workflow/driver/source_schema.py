@@ -81,13 +81,13 @@ def _schema_of_files(source: SourceConfig, contact: str) -> SourceSchema:
         boxes=source.tile_count or main.boxes,
         iterations=len(main.iterations) if main.finished else None,
     )
-    records = {*main.offers, *main.occasional}
+    records = {*main.records, *main.occasional}
     for name, secondary in source.partners.items():
         own_engine = secondary_engine(engine, secondary)
         if own_engine == "sst":
             return schema  # its records are unknown until it is opened
         other = _describe(secondary.contact, own_engine, f"source.secondary_streams.{name}")
-        records.update(other.offers, other.occasional)
+        records.update(other.records, other.occasional)
     return replace(schema, records=tuple(sorted(records)))
 
 

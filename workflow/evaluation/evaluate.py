@@ -93,7 +93,7 @@ def find_simulations(
         available: set[str] = set()
         for series in find_recordings(path)[0]:
             info = streams.describe(series, layout=layout)
-            available.update(info.offers, info.occasional)
+            available.update(info.records, info.occasional)
         return set(chains.offered_records(chain, available))
 
     return group_series(paths, [*map(records, paths)])
@@ -170,7 +170,7 @@ def _no_samples(path: Path, trained: TrainedRun, dropped: Sequence[Dropped]) -> 
     records: Sequence[str] = ["others"]
     if not is_config(path):
         series = find_recordings(path)[0][0]
-        records = streams.describe(series, layout=trained.config.source.layout).offers
+        records = streams.describe(series, layout=trained.config.source.layout).records
     why = f" First drop reason: {dropped[0].reason} ({dropped[0].by})." if dropped else ""
     return DataError(
         f"{path}: no box produced a sample. The run's transforms need "

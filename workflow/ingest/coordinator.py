@@ -218,7 +218,7 @@ class IngestCoordinator:
             self.in_flight.lose_skipped(reader.name, None)
             reader.state = state
             reader.held = None
-        self.status.say(state, self._newest_seen())
+        self.status.set_state(state, self._newest_seen())
 
     def leave(self) -> dict[str, ActorFuture]:
         """Disconnect every actor, discarding pending results. Return the close calls by name."""
@@ -238,7 +238,7 @@ class IngestCoordinator:
         states = {reader.state for reader in self.readers.values() if reader.opened}
         if not self.readers and self._nothing_left():
             states = {self.status.producer_state}  # no reader was left to observe it
-        self.status.judge(states, self._newest_seen())
+        self.status.check_end(states, self._newest_seen())
 
     def _newest_seen(self) -> int:
         """Return the number of the newest iteration that any reader has seen, or -1."""
@@ -407,8 +407,8 @@ class IngestCoordinator:
 
     def _advance(self, reader: ReaderState, info: IterationInfo) -> None:
         """Record that a reader has reached an iteration."""
-        self.status.news()
-        self.status.say(StreamState.RUNNING, self._newest_seen())
+        self.status.note_progress()
+        self.status.set_state(StreamState.RUNNING, self._newest_seen())
         reader.position = self.in_flight.arrived(info)
         self.in_flight.lose_skipped(reader.name, reader.position)
         reader.last_iteration = info.number
@@ -416,7 +416,7 @@ class IngestCoordinator:
 
     def _on_state_change(self, reader: ReaderState, state: StreamState) -> None:
         if state is StreamState.STALLED:
-            self.status.say(state, self._newest_seen())
+            self.status.set_state(state, self._newest_seen())
         elif state is not StreamState.RUNNING:
             reader.state = state
             self.in_flight.lose_skipped(reader.name, None)
@@ -434,7 +434,7 @@ class IngestCoordinator:
 
     def _on_copied(self, reader: ReaderState, result: ReadResult) -> None:
         reader.call = None
-        self.status.news()
+        self.status.note_progress()
         readers.log_survey(self._journal, result)
         self.in_flight.record_copied(reader.name, result)
 
@@ -442,7 +442,7 @@ class IngestCoordinator:
         assert reader.call is not None
         payloads = reader.call.payloads
         reader.call = None
-        self.status.news()
+        self.status.note_progress()
         self.in_flight.record_transformed(reader.name, result, self._unpack(result, payloads))
         if result.polled:
             self._on_polled(reader, result.next_poll)
@@ -497,7 +497,7 @@ class IngestCoordinator:
         """Notice a stall, and kill unresponsive actors, which would stall the simulation."""
         self.stream_join.watch()
         requesting = readers.any_requesting(self.readers.values(), begun=self.in_flight.begun)
-        self.status.listen(asked=requesting, last_iteration=self._newest_seen())
+        self.status.check_stall(asked=requesting, last_iteration=self._newest_seen())
         for reader in list(self.readers.values()):
             if reader.call is None:
                 continue

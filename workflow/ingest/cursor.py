@@ -165,7 +165,7 @@ class StreamCursor:
     def _check_tiles(self, arrival: Arrival) -> None:
         self._has_grid.update(box.domain is not None for box in arrival.boxes[:1] if box.tile)
         if len(self._has_grid) > 1:
-            self._warnings.say(
+            self._warnings.warn(
                 "mixed",
                 "only some iterations have a mesh. In the others, tiles divide the range of the "
                 "particles and cover different regions. Write a mesh with every particle output.",

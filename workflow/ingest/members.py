@@ -97,14 +97,16 @@ class MemberIngest(IngestCoordinator):
                 break
             self._close_feeds()
         if self._merged.state is not StreamState.RUNNING:
-            self.status.say(self._merged.state, self.in_flight.newest)
+            self.status.set_state(self._merged.state, self.in_flight.newest)
         for reader in self.readers.values():
             if reader.opened and reader.call is None:
                 self._exchange(reader)
 
     def watch(self) -> None:
         """Notice a stall, and actors that do not start. Every other call has its own timeout."""
-        self.status.listen(asked=self.in_flight.has_room(), last_iteration=self.in_flight.newest)
+        self.status.check_stall(
+            asked=self.in_flight.has_room(), last_iteration=self.in_flight.newest
+        )
         for reader in list(self.readers.values()):
             if not reader.opened and self._dispatcher.silent_s(reader.call) > STARTUP_S:
                 self.lose(reader, NodeLost(f"it did not start within {STARTUP_S:g} s"))
@@ -188,8 +190,8 @@ class MemberIngest(IngestCoordinator):
         reader = self.readers[self._feeds[held.id.feed].actor]
         number = published.number
         self._published_at = time.monotonic()
-        self.status.news()
-        self.status.say(StreamState.RUNNING, number)
+        self.status.note_progress()
+        self.status.set_state(StreamState.RUNNING, number)
         reader.last_iteration = number
         info = replace(held.info, number=number, position=number, member=published.member)
         iteration = self.in_flight.assign(info, {reader.name: reader.host})

@@ -87,7 +87,7 @@ class StreamCopier:
             )
         if missing:
             message = f"the stream has no {', '.join(missing)}; copying the other records"
-            self._warnings.say(f"no {missing}", message, iteration=arrival.iteration)
+            self._warnings.warn(f"no {missing}", message, iteration=arrival.iteration)
         return self._records
 
     def _skip(self, error: DataError) -> None:
@@ -99,7 +99,7 @@ class StreamCopier:
 
     def notice(self, name: str, message: str, iteration: int) -> None:
         """Log a warning once per stream."""
-        self._warnings.say(name, message, iteration=iteration)
+        self._warnings.warn(name, message, iteration=iteration)
 
     @property
     def state(self) -> StreamState:

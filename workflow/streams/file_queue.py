@@ -136,7 +136,7 @@ class FileQueue:
             return
         if names := [f.name for f, old in self._taken.items() if fingerprint(f) not in (old, ())]:
             message = f"changes made after reading were not used: {', '.join(names)}"
-            StreamWarnings(str(self.path)).say("changed", message)
+            StreamWarnings(str(self.path)).warn("changed", message)
 
 
 def existing_files(path: Path, engine: str) -> list[Path]:

@@ -95,7 +95,7 @@ class ApiReader(StepReader):
             self._note_progress()
             raise IterationSkipped(f"{self._file}: {contents.reason}.")
         for message in contents.warnings:
-            self._warnings.say(message, message, iteration=contents.number)
+            self._warnings.warn(message, message, iteration=contents.number)
         step = ApiStep(self._client, contents)
         self._count_bytes_of(step)
         return NextStep(step=step, number=contents.number, base=contents.base, hosts=contents.hosts)

@@ -76,8 +76,10 @@ class MemoryStream:
         readers: int = 1,
         series: Series | None = None,
     ) -> None:
-        self.name, self._pressure = name, pressure
-        self._wanted_readers, self.series = readers, series
+        self.name = name
+        self.series = series
+        self._pressure = pressure
+        self._wanted_readers = readers
         self._queues: list[deque[Frames]] = []
         self._early: deque[Frames] = deque()  # block policy: put before all readers joined
         self._backlog: Backlog[Frames | Path] = Backlog(pressure)  # all other policies
@@ -189,7 +191,8 @@ class MemoryStream:
 
     def missed(self) -> list[Missed]:
         """Return the iterations dropped or lost since the last call."""
-        missed, self._missed = self._missed, []
+        missed = self._missed
+        self._missed = []
         return missed
 
     def stop_waiting(self) -> None:
@@ -238,40 +241,49 @@ class MemoryStream:
 
 
 class MemoryArrival:
-    """The `Arrival` of a `MemoryStream`."""
+    """The `Arrival` of a `MemoryStream`, which returns the frames that were put.
+
+    An `Iteration` over a `LayoutStep` gives the same frames, but writing and parsing their openPMD
+    metadata takes two to four times as long, which small inline runs notice. Only tiles need it.
+    """
 
     def __init__(self, frames: Sequence[Frame], reader: MemoryReader) -> None:
-        self._frames, self._reader = {f.box.index: f for f in frames}, reader
+        self._frames = {frame.box.index: frame for frame in frames}
+        self._reader = reader
         self._open = True
         first = frames[0]
-        self.iteration, self.time_s, self.dt_s = first.iteration, first.time_s, first.dt_s
+        self.iteration = first.iteration
+        self.time_s = first.time_s
+        self.dt_s = first.dt_s
         self.member = first.member
         series = reader.series
-        meshes = series.meshes if series else frozenset()
-        meshes |= {n for f in frames for n in f.arrays if n.count("/") == 0}
-        if series is None:  # two-part names of a grid-shaped array are mesh components
-            meshes |= {n.split("/")[0] for f in frames for n, a in f.arrays.items() if a.ndim > 1}
-        self._meshes = meshes
-        self._components: dict[str, list[str]] = {}
-        self._dtypes = {n: a.dtype for f in frames for n, a in f.arrays.items()}
+        self._meshes = _mesh_records(series, frames)
+        self._dtypes = {name: a.dtype for frame in frames for name, a in frame.arrays.items()}
+        self._components: dict[str, list[str]] = {}  # by record
         for name in self._dtypes:
-            self._components.setdefault(record_of(name, meshes), []).append(name)
-        self._constants = {}
-        for name, value in (series.constants if series else {}).items():
+            self._components.setdefault(record_of(name, self._meshes), []).append(name)
+        self._constants: dict[str, Array] = {}
+        if series is not None:
+            self._add_constants(series)
+        spans = [(frame.box.offset, frame.box.extent) for frame in frames]
+        axes = series.grid.axes if series and series.grid.axes else AXES
+        self._domain = find_domain(spans, axes[: len(first.box.offset)], _grids(series, first))
+        self.boxes = tuple(self._box(frame) for frame in frames)
+
+    def _add_constants(self, series: Series) -> None:
+        """Add the constant components of the species that this iteration contains."""
+        for name, value in series.constants.items():
             species = name.split("/")[0] + "/"
             if any(record.startswith(species) for record in self._components):
                 self._constants[name] = np.asarray(preserve_scalar_type(value))
-                known = self._components.setdefault(record_of(name, meshes), [])
+                known = self._components.setdefault(record_of(name, self._meshes), [])
                 if name not in known:
                     known.append(name)
-        spans = [(f.box.offset, f.box.extent) for f in frames]
-        axes = (series.grid.axes if series else ()) or AXES
-        self._domain = find_domain(spans, axes[: len(first.box.offset)], _grids(series, first))
-        self.boxes: tuple[Box, ...] = tuple(
-            replace(f.box, domain=self._domain, particles=sum(counts.values()) if counts else None)
-            for f in frames
-            for counts in [_particles(f.arrays, meshes)]
-        )
+
+    def _box(self, frame: Frame) -> Box:
+        counts = _particles(frame.arrays, self._meshes)
+        particles = sum(counts.values()) if counts else None
+        return replace(frame.box, domain=self._domain, particles=particles)
 
     def offers(self) -> tuple[str, ...]:
         """Return the names of the records in this iteration."""
@@ -362,6 +374,15 @@ class MemoryArrival:
             self._reader.held = None
 
 
+def _mesh_records(series: Series | None, frames: Sequence[Frame]) -> frozenset[str]:
+    """Return the names of the meshes. Without a series, the arrays' shapes have to tell."""
+    arrays = [item for frame in frames for item in frame.arrays.items()]
+    scalars = frozenset(name for name, _ in arrays if "/" not in name)
+    if series is not None:
+        return scalars | series.meshes
+    return scalars | {name.split("/")[0] for name, array in arrays if array.ndim > 1}
+
+
 def _grids(series: Series | None, frame: Frame) -> list[Domain]:
     """Return the grids that a reader of the written meshes would find."""
     if series is None:
@@ -399,10 +420,12 @@ class MemoryReader:
         name: str,
         series: Series | None = None,
     ) -> None:
-        self.name, self._series = name, series
+        self.name = name
+        self._series = series
         self.notices = StreamWarnings(name)
         self.held: MemoryArrival | None = None
-        self._stream, self._queue = stream, queue
+        self._stream = stream
+        self._queue = queue
         self._state = StreamState.RUNNING
         self._stats = {"iterations": 0.0, "bytes_read": 0.0, "gaps": 0.0, "last_iteration": -1.0}
 

@@ -28,7 +28,7 @@ class RecordingInfo:
     """The metadata needed to validate a config against a recording and to replay it."""
 
     series: Series
-    offers: tuple[str, ...]  # records that every iteration has
+    records: tuple[str, ...]  # that every iteration has
     boxes: int  # maximum over all iterations
     iterations: tuple[int, ...]
     finished: bool  # False: its writer did not close it
@@ -114,7 +114,7 @@ class RecordingScan:
             log.warning("Unusable iteration: %s", reason)
         return RecordingInfo(
             series=self._series,
-            offers=tuple(sorted(self._always)),
+            records=tuple(sorted(self._always)),
             boxes=self._boxes,
             iterations=tuple(self._iterations),
             finished=self._reader.state() is StreamState.ENDED,

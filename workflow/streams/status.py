@@ -19,19 +19,20 @@ class StreamStatus:
     """Tracks the stream state across producer restarts and journals every change."""
 
     def __init__(self, journal: Journal, *, silence_s: float) -> None:
-        self._journal, self._silence_s = journal, silence_s
+        self._journal = journal
+        self._silence_s = silence_s
         self.state: StreamState | None = None  # None until the first report
         self.producer_state: StreamState | None = None  # from the producer's process, on exit
         self.ends: dict[str, StreamState] = {}  # latest state of each restart generation
         self._stream = ""
         self._stalled_at: float | None = None  # time.monotonic()
-        self._news_at = 0.0
+        self._progress_at = 0.0
 
     def begin(self, stream: str) -> None:
         """Start tracking a new stream."""
         self._stream = stream
         self.state = self.producer_state = self._stalled_at = None
-        self.news()
+        self.note_progress()
 
     def over(self) -> bool:
         """Return whether the stream has ended or lost its producer."""
@@ -41,25 +42,25 @@ class StreamStatus:
         """Return the seconds since the stream was marked stalled, or 0 if it is not stalled."""
         return time.monotonic() - self._stalled_at if self._stalled_at is not None else 0.0
 
-    def news(self) -> None:
+    def note_progress(self) -> None:
         """Record that a reader made progress."""
-        self._news_at = time.monotonic()
+        self._progress_at = time.monotonic()
 
-    def listen(self, *, asked: bool, last_iteration: int) -> None:
+    def check_stall(self, *, asked: bool, last_iteration: int) -> None:
         """Mark the stream stalled if readers were `asked` for `silence_s` without progress."""
         if not asked or self.state is not StreamState.RUNNING:
-            self.news()
-        elif time.monotonic() - self._news_at > self._silence_s:
-            self.say(StreamState.STALLED, last_iteration)
+            self.note_progress()
+        elif time.monotonic() - self._progress_at > self._silence_s:
+            self.set_state(StreamState.STALLED, last_iteration)
 
-    def judge(self, states: set[StreamState | None], last_iteration: int) -> None:
+    def check_end(self, states: set[StreamState | None], last_iteration: int) -> None:
         """End the stream once all readers report an end. Any PRODUCER_LOST takes precedence."""
         if None in states or not states:
             return
         broken = StreamState.PRODUCER_LOST in {*states, self.producer_state}
-        self.say(StreamState.PRODUCER_LOST if broken else StreamState.ENDED, last_iteration)
+        self.set_state(StreamState.PRODUCER_LOST if broken else StreamState.ENDED, last_iteration)
 
-    def say(self, state: StreamState, last_iteration: int) -> None:
+    def set_state(self, state: StreamState, last_iteration: int) -> None:
         """Set the state, and journal it if it changed."""
         if state is self.state:
             return

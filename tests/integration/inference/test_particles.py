@@ -75,7 +75,7 @@ def khi(tmp_path_factory):
     (folder / "khi.yaml").write_text(yaml.safe_dump(config))
     whole = str(folder / "all.bp5")
     assert main(["simulate", str(folder / "khi.yaml"), "--out", whole]) == 0
-    offers = describe(whole).offers
+    offers = describe(whole).records
     for name, of_particles in (("particles", True), ("radiation", False)):
         records = ",".join(r for r in offers if r.startswith("e/") == of_particles)
         assert main(["record", whole, "--out", f"{folder / name}.zarr", "--records", records]) == 0

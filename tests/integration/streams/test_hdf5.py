@@ -71,7 +71,7 @@ def test_picongpu_s_hdf5_and_its_bp5_give_the_same_frames(picongpu):
     assert len(seen["hdf5"][1200]) == 2
     assert told["hdf5"].iterations == (1200,)
     assert told["hdf5"].finished
-    for fact in ("offers", "boxes"):
+    for fact in ("records", "boxes"):
         assert getattr(told["hdf5"], fact) == getattr(told["bp5"], fact)
     for fact in ("grid", "dt_s", "units", "meshes", "mesh_position", "constants", "software"):
         assert getattr(told["hdf5"].series, fact) == getattr(told["bp5"].series, fact)

@@ -136,7 +136,7 @@ def test_real_picongpu_output_is_read_as_openpmd_api_reads_it(picongpu, name, co
     reader = streams.open_reader("bp5", path, name="picongpu")
     seen = kit.collect(reader)
     assert reader.state() is StreamState.ENDED
-    assert set(described.offers) == set(seen[0][1])
+    assert set(described.records) == set(seen[0][1])
     assert_same(seen, told, described.series, np.array(corner))
     peer = told[described.iterations[0]][2]["E/x"]
     spacing = np.array(peer["gridSpacing"])[::-1] * peer["gridUnitSI"]
@@ -160,7 +160,7 @@ def test_a_recording_that_is_published_again_says_the_same(picongpu, tmp_path, n
             writer.put(frames)
     again = streams.describe(tmp_path / "again.bp5")
     assert again.iterations == described.iterations
-    assert again.offers == described.offers
+    assert again.records == described.records
     assert again.series.units == described.series.units
     assert again.series.mesh_position == described.series.mesh_position
     assert again.series.constants == described.series.constants

@@ -292,7 +292,7 @@ def test_a_recording_with_radiation_is_read_and_described_as_it_was_made(tmp_pat
             writer.put(frames)
     described = streams.describe(path)
     assert described.boxes == 4
-    assert set(described.offers) == set(config.offers())
+    assert set(described.records) == set(config.offers())
     assert described.series.units == config.series().units
     assert described.series.grid == config.series().grid
     reader = streams.open_reader("bp5", path, name="khi")

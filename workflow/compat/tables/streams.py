@@ -165,7 +165,17 @@ KEYWORDS: dict[str, dict[str, str]] = {
     "workflow.streams.hdf5_reader:ApiStep": {"room": "client"},
     "workflow.streams.openpmd.iteration:ComponentSelection": {"hand_on": "assemble"},
     "workflow.streams.openpmd.schema:Layout": {"said": "static", "passing": "varying"},
+    "workflow.streams.openpmd.step:StreamWarnings": {"say": "warn"},
+    "workflow.streams.openpmd.step:StreamWarnings.warn": {"about": "key", "words": "text"},
+    "workflow.streams.presence:ReaderStatusFile.write": {"seat": "phase"},
+    "workflow.streams.probe:RecordingInfo": {"offers": "records"},
     "workflow.streams.probe:describe": {"tell": "on_iteration"},
     "workflow.streams.proxy_reader:ProxyArrival.__init__": {"offers": "records"},
     "workflow.streams.queued_writer:QueuedWriter": {"pump_pid": "writer_pid"},
+    "workflow.streams.status:StreamStatus": {
+        "judge": "check_end",
+        "listen": "check_stall",
+        "news": "note_progress",
+        "say": "set_state",
+    },
 }

@@ -43,7 +43,7 @@ class ArrayStep(EngineStep):
                 problem = (
                     f"the blocks of the local array {name} differ in more than their first axis"
                 )
-                self._warnings.say(name, f"{problem}; it is skipped")
+                self._warnings.warn(name, f"{problem}; it is skipped")
                 return None
             shape = (sum(count[0] for _, count in blocks), *filled.pop())
         else:

@@ -159,7 +159,7 @@ class EngineStep:
         for name, facts in self._io.AvailableVariables().items():
             shape = _shape(facts["Shape"])
             if facts["Type"] not in DTYPES:
-                self._warnings.say(
+                self._warnings.warn(
                     name,
                     f"{name} is of type {facts['Type']}, which is not a NumPy numeric type; it is "
                     "skipped",
@@ -172,7 +172,7 @@ class EngineStep:
         return shapes
 
     def _note_local(self, name: str) -> None:
-        self._warnings.say(
+        self._warnings.warn(
             name,
             f"{name} is a local array with no global shape; it is skipped without source.layout",
         )
@@ -199,7 +199,7 @@ class EngineStep:
             texts = attribute.DataString()
             return texts[0] if len(texts) == 1 else list(texts)
         if attribute.Type() == "long double":  # the bindings expose it only as text
-            self._warnings.say(
+            self._warnings.warn(
                 name,
                 f"{name} is a long double, which the ADIOS2 Python bindings read to only six "
                 "digits; write it as double",
@@ -240,7 +240,7 @@ class EngineStep:
             return np.empty(count, DTYPES[kind])
         nothing = fill_unwritten(name, count, np.dtype(DTYPES[kind]))
         record = re.sub(r"/\d+/", "/", name)  # the same in every iteration
-        self._warnings.say(f"holes {record}", f"{name}: elements never written are read as NaN")
+        self._warnings.warn(f"holes {record}", f"{name}: elements never written are read as NaN")
         return nothing
 
     def _is_fully_written(self, name: str) -> bool:
@@ -305,7 +305,7 @@ class EngineStep:
                 "uncompressed, or install an ADIOS2 build that has this compressor"
             )
             if wanted[0][0] != RANK_TABLE:
-                self._warnings.say("compressed", message)
+                self._warnings.warn("compressed", message)
             raise DataError(message) from e
         for i, (name, (start, count)) in enumerate(wanted):
             if count and not self._is_fully_written(name):

@@ -38,7 +38,7 @@ class PlainStep:
             while BASE + MESHES + record in self._names:
                 record += "_"
             if record != name.strip("/"):
-                notices.say(name, f"the variable {name} is read as the record {record}")
+                notices.warn(name, f"the variable {name} is read as the record {record}")
             self._names[BASE + MESHES + record] = name
         shapes = {name: step.shape(name) for name in self._names.values()}
         grids = [shape for shape in shapes.values() if 0 < len(shape) <= len(AXES)]

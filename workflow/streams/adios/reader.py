@@ -382,7 +382,7 @@ class AdiosReader(StepReader):
             if is_plain(step):
                 self._load_declared(self._declared, step, number)
                 return
-            self._warnings.say("layout", "the data is openPMD, so source.layout is not used")
+            self._warnings.warn("layout", "the data is openPMD, so source.layout is not used")
         if is_plain(step):
             self._plain_number = max(self._files.number + number, self._plain_number + 1)
             self._view = PlainStep(step, iteration=self._plain_number, notices=self._warnings)
@@ -392,7 +392,7 @@ class AdiosReader(StepReader):
             raise ConfigError(f"{self._file}: {ONE_STREAM_PER_ITERATION}.")
         bp4 = number == 1 and opened.engine.Type() == "BP4Reader"
         if bp4 and step.attribute("/iterationEncoding") == "variableBased":
-            self._warnings.say(
+            self._warnings.warn(
                 "bp4",
                 "variable-based BP4 shows the last step's attributes in every step, so iteration "
                 "numbers, times and units may be wrong. Write BP5, or one file per iteration",
@@ -407,7 +407,7 @@ class AdiosReader(StepReader):
             shapes = {name: info.shape for name in step.names() if (info := step.info(name))}
             if (adapted := outputs.layout.per_step(shapes)) is not None:
                 outputs.layout = adapted
-                self._warnings.say(
+                self._warnings.warn(
                     "per step", "source.layout is of a file; each step is one output"
                 )
         live_step = number if self._live else None
@@ -433,7 +433,7 @@ class AdiosReader(StepReader):
             raise self._skip(f"{self._file} contains no complete iteration.")
         if not closed:
             message = f"{self._file} was not closed; only its complete steps were read"
-            self._warnings.say(message, message)
+            self._warnings.warn(message, message)
         return True
 
     def _handle_idle(self, opened: OpenEngine) -> None:

@@ -67,7 +67,7 @@ class Numbering:
         """Raise DataError if the step or the time is missing or invalid."""
         layout, own, time_s = output.layout, output.step(), output.time_s()
         if (layout.step and own is None) or (layout.time and time_s is None):
-            self._notices.say(
+            self._notices.warn(
                 "interval",
                 f"the data lacks '{layout.step if layout.step and own is None else layout.time}', "
                 f"so outputs are taken to be {layout.step_interval or 1} steps apart",

@@ -114,7 +114,7 @@ class ArrayFileReader(StepReader):
         self._sequence.keep(self._queued, count - self._incomplete)
         if self._incomplete:
             message = f"{file} was not closed, so its last output is left out"
-            self._warnings.say(message, message)
+            self._warnings.warn(message, message)
 
     def _read_growing(self) -> bool:
         now = self._clock()

@@ -287,7 +287,7 @@ class Contents:
 
     def notice(self, about: str, message: str) -> None:
         """Log a warning once per stream."""
-        self._warnings.say(about, message, iteration=self.iteration)
+        self._warnings.warn(about, message, iteration=self.iteration)
 
     def whole(self, variables: list[str]) -> list[Array]:
         """Fetch small variables in full, given their full paths."""

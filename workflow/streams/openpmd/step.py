@@ -91,13 +91,13 @@ class StreamWarnings:
         self._stream = stream
         self._logged: set[str] = set()
 
-    def say(self, about: str, words: str, *, iteration: int | None = None) -> None:
-        """Log `words` unless a warning with the key `about` was already logged."""
-        if about in self._logged:
+    def warn(self, key: str, text: str, *, iteration: int | None = None) -> None:
+        """Log `text` unless a warning with the same key was already logged."""
+        if key in self._logged:
             return
-        self._logged.add(about)
+        self._logged.add(key)
         where = "" if iteration is None else f", iteration {iteration}"
-        message = f"{self._stream}{where}: {words}{ONCE}"
+        message = f"{self._stream}{where}: {text}{ONCE}"
         log.warning("%s", message)
         UNFORWARDED.append(message)
 
