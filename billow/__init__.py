@@ -44,7 +44,7 @@ if TYPE_CHECKING:
         Rule,
         Transform,
     )
-    from workflow.streams.array_writer import Writer
+    from workflow.streams.writers.arrays import Writer
     from workflow.types import (
         Batch,
         Box,
@@ -69,7 +69,7 @@ _EXPORTS = {
     "load_config": "workflow.config.loader:load_config",
     "diagnose": "workflow.diagnosis.diagnoser:diagnose",
     "load_run": "workflow.monitor.run_data:load_run",
-    "Writer": "workflow.streams.array_writer:Writer",
+    "Writer": "workflow.streams.writers.arrays:Writer",
     "Member": "workflow.types:Member",
     "Batch": "workflow.types:Batch",
     "Box": "workflow.types:Box",

@@ -19,11 +19,11 @@ from workflow import streams
 from workflow.errors import BillowError, ConfigError, DataError, IterationSkipped, StreamBroken
 from workflow.plugins import MAX_SIZE, at_most
 from workflow.protocols import Arrival, StreamReader
-from workflow.streams.series_files import detect_engine, series_exists
+from workflow.streams.files.series import detect_engine, series_exists
 from workflow.types import Frame, Hosting, Series, StreamState
 
 if TYPE_CHECKING:
-    from workflow.streams.probe import RecordingInfo
+    from workflow.streams.readers.probe import RecordingInfo
 
 POLL_S = 0.002  # polling interval; files give no notification of new iterations
 

@@ -39,8 +39,8 @@ from benchmarks.faults.trials import CONFIG, LAST, SILENCE_S, Outcome, Trial, ma
 from workflow import streams
 from workflow.driver.run import Run
 from workflow.state.journal import read_journal
-from workflow.streams.contact import writer_note_path
-from workflow.streams.presence import WriterState, WriterStatusFile
+from workflow.streams.sst.contact import writer_note_path
+from workflow.streams.sst.presence import WriterState, WriterStatusFile
 from workflow.types import Hosting, StreamState
 
 HOW = ("stop", "restart", "wait", "freeze", "file")

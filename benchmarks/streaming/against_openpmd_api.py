@@ -23,7 +23,7 @@ import openpmd_api as io
 from workflow import streams
 from workflow.errors import BillowError
 from workflow.protocols import StreamReader
-from workflow.streams.series_files import detect_engine
+from workflow.streams.files.series import detect_engine
 from workflow.types import Array, Box, Frame, StreamState
 
 SCALAR = io.Mesh_Record_Component.SCALAR

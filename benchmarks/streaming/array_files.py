@@ -19,7 +19,7 @@ import numpy as np
 from benchmarks.common.rows import row, show
 from workflow import streams
 from workflow.streams.layouts.spec import SourceLayout
-from workflow.streams.probe import readable_iterations
+from workflow.streams.readers.probe import readable_iterations
 
 FILE_BYTES = 2**28
 MAX_OUTPUTS = 2000

@@ -26,7 +26,7 @@ import numpy as np
 from benchmarks.common.rows import row, show, timed
 from workflow import streams
 from workflow.streams.backpressure import Backpressure
-from workflow.streams.spool import Spool
+from workflow.streams.writers.spool import Spool
 from workflow.types import Box, Frame, Grid, Series, StreamState, Unit
 
 MIB = 2**20

@@ -28,11 +28,11 @@ from producers.khi import KelvinHelmholtz
 from workflow import streams
 from workflow.config.examples import EXAMPLES_FOLDER
 from workflow.driver.recorder import Recorder
-from workflow.streams.adios.writer import AdiosWriter
-from workflow.streams.archive.writer import ArchiveWriter
-from workflow.streams.copier import POLL_S, StreamCopier
 from workflow.streams.openpmd.layout import build_layout
 from workflow.streams.openpmd.schema import SNAPSHOT, Layout
+from workflow.streams.readers.copier import POLL_S, StreamCopier
+from workflow.streams.writers.adios import AdiosWriter
+from workflow.streams.writers.archive import ArchiveWriter
 from workflow.types import Hosting
 
 ROOT = Path(__file__).parents[2]

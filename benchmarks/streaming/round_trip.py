@@ -22,7 +22,7 @@ import numpy as np
 from benchmarks.common.processes import call
 from benchmarks.common.rows import row, show
 from workflow.streams.adios.engine import adios2, loopback
-from workflow.streams.tuning import NoDelaySockets
+from workflow.streams.sst.tuning import NoDelaySockets
 from workflow.utils.processes import python_environment
 
 SIDES = (32, 256)

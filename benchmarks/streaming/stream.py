@@ -56,7 +56,7 @@ def run(*, quick: bool) -> list[dict[str, Any]]:
     steps = stream_memory.growth(total_mb, step_mb) / (1e6 * step_mb)
     more.append(row(f"peak memory of a receiver, {total_mb / 1000:g} GB streamed", "steps", steps))
     show(f"a step from producer to replay: median of {rounds} round(s)", rows, 2)
-    show("effect of reader count, push-down and workflow/streams/tuning.py", more, 2)
+    show("effect of reader count, push-down and workflow/streams/sst/tuning.py", more, 2)
     return rows + more
 
 

@@ -99,7 +99,7 @@ def produce(path: str, megabytes: float, steps: int, settings: Sequence[str]) ->
 
 def read(path: str, megabytes: float, steps: int, settings: Sequence[str]) -> None:
     """Billow's reader."""
-    from workflow.streams.tuning import TUNABLES, reader_environment
+    from workflow.streams.sst.tuning import TUNABLES, reader_environment
 
     if "placed" in settings and TUNABLES not in os.environ:
         os.execve(
@@ -166,8 +166,8 @@ def _wait_for(path: str) -> None:
 
 
 def _tuned(settings: Sequence[str]) -> Any:
-    """Billow's two settings of a process; see workflow/streams/tuning.py."""
-    from workflow.streams.tuning import NoDelaySockets, keep_freed_memory
+    """Billow's two settings of a process; see workflow/streams/sst/tuning.py."""
+    from workflow.streams.sst.tuning import NoDelaySockets, keep_freed_memory
 
     if "kept" in settings:
         keep_freed_memory()

@@ -23,7 +23,7 @@ from benchmarks.common.processes import ROOT, call
 from benchmarks.streaming.stream_case import Repeated
 from workflow import streams
 from workflow.ingest.transform_actor import TransformActor
-from workflow.streams.contact import Contact
+from workflow.streams.sst.contact import Contact
 from workflow.types import Frame, StreamState
 
 SMALL_MB, SMALL_STEPS = 0.1, 20

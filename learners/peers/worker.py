@@ -58,7 +58,7 @@ from workflow.averaging.plans import AllReducePlan, Replica
 from workflow.digests import digest_of
 from workflow.errors import ConfigError, NodeLost, PayloadLost, StreamError
 from workflow.protocols import Attack, Compression, Rule
-from workflow.streams.tuning import keep_freed_memory, release_freed_memory
+from workflow.streams.sst.tuning import keep_freed_memory, release_freed_memory
 from workflow.types import Array, Batch, Gradient
 from workflow.utils.device_errors import is_device_error
 from workflow.votes.ballots import BallotReport, Basis

@@ -26,7 +26,7 @@ from workflow.averaging.pipeline import INLINE, NonFinite, Split, StageBlock
 from workflow.averaging.schemes import GroupSpec
 from workflow.digests import digest_of
 from workflow.errors import ConfigError, PayloadLost, StreamError
-from workflow.streams.tuning import keep_freed_memory
+from workflow.streams.sst.tuning import keep_freed_memory
 from workflow.types import Batch
 from workflow.utils.tracebacks import describe_error
 

@@ -319,7 +319,7 @@ def test_an_existing_cluster_with_code_that_only_one_host_has(site):
 WRITER = """
 import sys
 from tests.support.backpressure_kit import main
-from workflow.streams import tuning
+from workflow.streams.sst import tuning
 tuning.LOST_HOST_S = 3
 main(*sys.argv[1:])
 """

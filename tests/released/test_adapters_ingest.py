@@ -12,7 +12,7 @@ from workflow.runtime.dispatcher import Dispatcher, DriverContext, RestartBudget
 from workflow.runtime.executor import InlineExecutor
 from workflow.state.journal import Journal, read_journal
 from workflow.state.ledger import Ledger
-from workflow.streams.contact import Contact
+from workflow.streams.sst.contact import Contact
 from workflow.types import Box, Frame, Key, StreamState
 
 BOXES = tuple(Box(index=i, offset=(i,), extent=(1,)) for i in range(2))

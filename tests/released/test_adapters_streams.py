@@ -11,7 +11,7 @@ import pytest
 
 from tests.support import stream_kit as kit
 from workflow.errors import DataError, StreamBroken
-from workflow.streams.array_writer import Writer
+from workflow.streams.writers.arrays import Writer
 
 VALUES = [1.0, 2.0, 3.0, 4.0]
 SERVER = """

@@ -9,9 +9,9 @@ import numpy as np
 
 from workflow import streams
 from workflow.ingest.tiles import tiled
+from workflow.streams.files.series import detect_engine
 from workflow.streams.layouts.spec import SourceLayout
-from workflow.streams.probe import readable_iterations
-from workflow.streams.series_files import detect_engine
+from workflow.streams.readers.probe import readable_iterations
 
 with warnings.catch_warnings():
     warnings.simplefilter("ignore")  # its wheel warns about the size of NumPy's structures

@@ -15,7 +15,7 @@ from producers.khi import KelvinHelmholtz
 from producers.radiation import Radiation
 from producers.settings import Start
 from workflow import streams
-from workflow.streams.split import SplitWriter, is_not_radiation, is_radiation
+from workflow.streams.writers.split import SplitWriter, is_not_radiation, is_radiation
 from workflow.types import Hosting
 
 PLASMA = KelvinHelmholtz(

@@ -27,11 +27,11 @@ from workflow.config import template
 from workflow.config.examples import example_names, example_text
 from workflow.config.loader import Config, read_config
 from workflow.errors import BillowError, CheckpointError, ConfigError, DataError, sanitise_text
+from workflow.process.signals import handling
 from workflow.streams.openpmd.step import RepeatedWarnings
 from workflow.types import StreamState
 from workflow.utils.install import version
 from workflow.utils.limits import raise_soft_limits, with_advice
-from workflow.utils.signals import handling
 
 DONE, BAD_INPUT, FAILED, INTERRUPTED, UNREAD = 0, 2, 3, 130, 141
 END_OF_STREAM = {

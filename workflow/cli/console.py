@@ -37,10 +37,10 @@ from workflow.state.checkpoint import FOLDER, list_checkpoints, read_metadata
 from workflow.state.journal import Event
 from workflow.state.journal_reader import journal_sizes
 from workflow.state.ledger import ByteCounts, format_bytes
-from workflow.streams.copier import MISSING
+from workflow.streams.readers.copier import MISSING
 
 if TYPE_CHECKING:
-    from workflow.streams.probe import RecordingInfo
+    from workflow.streams.readers.probe import RecordingInfo
 
 REFRESH_S = 0.5
 LINE_S = 5.0  # interval between progress lines without a terminal

@@ -15,9 +15,9 @@ from workflow.config.loader import read_config
 from workflow.diagnosis.kinds import KINDS
 from workflow.diagnosis.report import ACT, Diagnosis
 from workflow.errors import ConfigError, RunFailed, sanitise_text
+from workflow.process.signals import handling
 from workflow.state.liveness import run_status
 from workflow.utils.files import check_new_path
-from workflow.utils.signals import handling
 
 DIAGNOSE = "name the actor, host or link that is at fault in a live or finished run"
 DIAGNOSE_EXAMPLES = """examples:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 from pathlib import Path
 
-from workflow.streams.tuning import keep_freed_memory
+from workflow.streams.sst.tuning import keep_freed_memory
 
 WHAT = "evaluate a trained model on unseen data"
 EXAMPLES = """DATA is an archive of `billow record`, an openPMD series, the folder of a run

@@ -14,12 +14,12 @@ from pathlib import Path
 
 from workflow import streams
 from workflow.errors import ConfigError
-from workflow.streams.adios.writer import AdiosWriter
-from workflow.streams.copier import POLL_S, StreamCopier
-from workflow.streams.series_files import detect_engine, series_exists
+from workflow.process.signals import StopRequests, exit_on_signal, stop_requests
+from workflow.streams.files.series import detect_engine, series_exists
+from workflow.streams.readers.copier import POLL_S, StreamCopier
+from workflow.streams.writers.adios import AdiosWriter
 from workflow.types import StreamState
 from workflow.utils.progress import Progress
-from workflow.utils.signals import StopRequests, exit_on_signal, stop_requests
 
 NAP_S = 0.1  # interval between checks for a stop request
 ENDINGS = {

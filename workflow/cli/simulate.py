@@ -28,18 +28,18 @@ from rich.table import Table
 from workflow import plugins, streams
 from workflow.config.loader import Config, dump_config
 from workflow.errors import BillowError, ConfigError
+from workflow.process.signals import exit_on_signal, stop_requests
 from workflow.protocols import Producer, StreamWriter
 from workflow.streams.generator import build_producer, is_generator
-from workflow.streams.split import SplitWriter, is_not_radiation, is_radiation
+from workflow.streams.writers.split import SplitWriter, is_not_radiation, is_radiation
 from workflow.types import Frame, Hosting
 from workflow.utils.files import check_new_path, dated_path
 from workflow.utils.install import install_command
-from workflow.utils.signals import exit_on_signal, stop_requests
 
 if TYPE_CHECKING:
-    from workflow.streams.adios.writer import AdiosWriter
-    from workflow.streams.archive.writer import ArchiveWriter
-    from workflow.streams.queued_writer import QueuedWriter
+    from workflow.streams.writers.adios import AdiosWriter
+    from workflow.streams.writers.archive import ArchiveWriter
+    from workflow.streams.writers.queued import QueuedWriter
 
     Writer = AdiosWriter | QueuedWriter | ArchiveWriter | SplitWriter
 

@@ -28,9 +28,9 @@ from workflow.config.section import (
     Text,
 )
 from workflow.streams.backpressure import Backpressure, OnFull, OnNoReader, check_backpressure
-from workflow.streams.file_queue import existing_files
+from workflow.streams.files.queue import existing_files
+from workflow.streams.files.series import detect_contact_engine, resolve_source
 from workflow.streams.layouts.spec import SourceLayout
-from workflow.streams.series_files import detect_contact_engine, resolve_source
 
 log = logging.getLogger(__name__)
 

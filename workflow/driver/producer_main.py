@@ -26,6 +26,7 @@ from workflow.ensemble.history import write_published
 from workflow.ensemble.multiplexer import PAUSE_S, Multiplexer
 from workflow.errors import BillowError
 from workflow.process.parent_death import exit_with_parent
+from workflow.process.signals import WARNINGS
 from workflow.protocols import StreamWriter
 from workflow.runtime.executor import process_info
 from workflow.source_abilities import HasRanks, close_iterations
@@ -33,7 +34,6 @@ from workflow.state.journal import Journal
 from workflow.streams.generator import build_producer
 from workflow.transform_abilities import supports
 from workflow.types import Hosting
-from workflow.utils.signals import WARNINGS
 
 log = logging.getLogger(__name__)
 
@@ -123,7 +123,7 @@ def _produce(options: argparse.Namespace, journal: Journal) -> int:
 
 def _merge(config: Config, options: argparse.Namespace, journal: Journal) -> int:
     """Publish the outputs of an ensemble's members as one stream, which can be recorded."""
-    from workflow.streams.adios.writer import AdiosWriter  # loads ADIOS2
+    from workflow.streams.writers.adios import AdiosWriter  # loads ADIOS2
 
     journal.write("producer/start", pid=os.getpid(), ranks=[], epoch=options.epoch)
     stream = config.source.stream

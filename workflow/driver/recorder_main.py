@@ -20,8 +20,8 @@ from workflow import streams
 from workflow.config.loader import read_config
 from workflow.errors import BillowError
 from workflow.process.parent_death import exit_with_parent
+from workflow.process.signals import exit_on_signal, stop_requests
 from workflow.state.journal import Journal
-from workflow.utils.signals import exit_on_signal, stop_requests
 
 log = logging.getLogger(__name__)
 
@@ -75,7 +75,7 @@ def _record(options: argparse.Namespace, journal: Journal) -> None:
     journal.write("recorder/join", pid=os.getpid(), epoch=options.epoch)
     # Import after connecting, so that the producer does not wait for the archive code to load.
     from workflow.driver.recorder import Recorder
-    from workflow.streams.copier import POLL_S
+    from workflow.streams.readers.copier import POLL_S
 
     archive = archive_path(options.folder, options.epoch, options.secondary)
     recorder = Recorder(reader, archive, live=True)

@@ -26,8 +26,8 @@ from workflow.driver.sources import Source
 from workflow.errors import BillowError, DataError
 from workflow.runtime.supervise import RecorderProcess
 from workflow.state.journal import Journal, read_journal
-from workflow.streams.contact import Contact
-from workflow.streams.copier import MISSING
+from workflow.streams.readers.copier import MISSING
+from workflow.streams.sst.contact import Contact
 from workflow.types import Frame, StreamState
 from workflow.utils.processes import is_suspended
 

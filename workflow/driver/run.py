@@ -37,6 +37,7 @@ from workflow.errors import BillowError, CheckpointError, ConfigError, DataError
 from workflow.garbage import collection_paused, existing_objects_frozen
 from workflow.ingest import chain as chains
 from workflow.monitor.memory import MemorySampler
+from workflow.process.signals import StopRequests, StopWaiting, handling
 from workflow.runtime.dispatcher import Dispatcher, DriverContext, RestartBudget
 from workflow.runtime.executor import (
     ActorHandle,
@@ -57,7 +58,6 @@ from workflow.training.validation import Validator
 from workflow.types import StreamState
 from workflow.utils.limits import with_advice
 from workflow.utils.processes import process_identity
-from workflow.utils.signals import StopRequests, StopWaiting, handling
 from workflow.utils.tracebacks import describe_error, user_lines
 
 log = logging.getLogger(__name__)

@@ -18,8 +18,8 @@ from workflow.errors import StreamBroken, StreamTimeout
 from workflow.ingest import readers
 from workflow.ingest.coordinator import IngestCoordinator
 from workflow.state.journal import Journal
-from workflow.streams.contact import Contact
-from workflow.streams.series_files import resolve_source
+from workflow.streams.files.series import resolve_source
+from workflow.streams.sst.contact import Contact
 from workflow.training.protocols import Progress
 from workflow.types import StreamState
 

@@ -12,17 +12,17 @@ from workflow.config.source import SecondaryStreamConfig, SourceConfig
 from workflow.errors import BillowError, ConfigError
 from workflow.protocols import Producer
 from workflow.source_abilities import EstimatesSize, ListsOutputs
-from workflow.streams.contact import resolve_stream
-from workflow.streams.file_queue import existing_files
-from workflow.streams.foreign import refuse_foreign
+from workflow.streams.files.foreign import refuse_foreign
+from workflow.streams.files.queue import existing_files
+from workflow.streams.files.series import detect_contact_engine, detect_engine, series_exists
 from workflow.streams.generator import is_generator
 from workflow.streams.layouts.formats import is_openpmd
 from workflow.streams.layouts.spec import SourceLayout
-from workflow.streams.series_files import detect_contact_engine, detect_engine, series_exists
+from workflow.streams.sst.contact import resolve_stream
 from workflow.transform_abilities import supports
 
 if TYPE_CHECKING:
-    from workflow.streams.probe import RecordingInfo
+    from workflow.streams.readers.probe import RecordingInfo
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -22,10 +22,10 @@ from workflow.ingest.member_stream import MemberStream
 from workflow.protocols import Producer
 from workflow.runtime.supervise import ProducerProcess
 from workflow.state.journal import Journal, read_journal
-from workflow.streams.contact import Contact, contact_name, read_contact, writer_note_path
-from workflow.streams.endpoint import StreamEndpoint
-from workflow.streams.file_queue import unfinished_reason
-from workflow.streams.presence import WriterState, WriterStatusFile
+from workflow.streams.files.queue import unfinished_reason
+from workflow.streams.readers.endpoint import StreamEndpoint
+from workflow.streams.sst.contact import Contact, contact_name, read_contact, writer_note_path
+from workflow.streams.sst.presence import WriterState, WriterStatusFile
 from workflow.types import Frame, Hosting, StreamState
 from workflow.utils.tracebacks import describe_error
 

@@ -19,10 +19,10 @@ from workflow.ensemble.design import MemberSpec
 from workflow.ensemble.feeds import Feed, MakeFeed, OpenFeed, Output, StreamFeed
 from workflow.ensemble.members import fill_in, producer_spec
 from workflow.errors import BillowError, NodeLost, sanitise_text
-from workflow.streams.array_writer import ENGINE_PARAMETERS, OUTPUT, PARAMETERS
-from workflow.streams.contact import read_contact
-from workflow.streams.file_queue import existing_files
-from workflow.streams.series_files import detect_engine
+from workflow.streams.files.queue import existing_files
+from workflow.streams.files.series import detect_engine
+from workflow.streams.sst.contact import read_contact
+from workflow.streams.writers.arrays import ENGINE_PARAMETERS, OUTPUT, PARAMETERS
 from workflow.types import StreamState
 from workflow.utils.processes import PYTHON, python_environment
 

@@ -11,8 +11,8 @@ import sys
 from pathlib import Path
 
 from workflow import streams
-from workflow.streams.array_writer import ENGINE_PARAMETERS, OUTPUT
 from workflow.streams.generator import build_producer
+from workflow.streams.writers.arrays import ENGINE_PARAMETERS, OUTPUT
 from workflow.types import Hosting
 
 

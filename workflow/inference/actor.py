@@ -18,7 +18,7 @@ from workflow.inference.changes import Change, ChangeCodec
 from workflow.ingest import chain as chains
 from workflow.ingest.trained_chain import for_trained_model
 from workflow.protocols import Transform
-from workflow.streams.tuning import keep_freed_memory
+from workflow.streams.sst.tuning import keep_freed_memory
 from workflow.transform_abilities import species_of, taken_arrays
 from workflow.types import Array, Dropped, Frame, Sample
 from workflow.windows import STACKED, Instant, OutputPeriod, TimeWindows

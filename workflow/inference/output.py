@@ -12,10 +12,10 @@ from contextlib import suppress
 from pathlib import Path
 
 from workflow.errors import BillowError, ConfigError
-from workflow.streams.proxy_writer import ProxyWriter, WriterSetup
+from workflow.process.signals import StopWaiting
+from workflow.streams.writers.proxy import ProxyWriter, WriterSetup
 from workflow.types import Array
 from workflow.utils.files import check_new_path
-from workflow.utils.signals import StopWaiting
 
 ENGINES = {".sst": "SST", ".bp": "BP5", ".bp5": "BP5"}
 GRACE_S = 5.0  # that a stream's readers get after a stop request, and a file after an error

@@ -24,11 +24,11 @@ from workflow.inference.source import WAIT_S, IterationQueue, Source, Work
 from workflow.inference.weights import RunWeights
 from workflow.ingest import chain as chains
 from workflow.ingest.offline import is_live
+from workflow.process.signals import StopWaiting, stop_requests
 from workflow.protocols import Transform
 from workflow.runtime.executor import Executor, InlineExecutor
 from workflow.streams.layouts.spec import SourceLayout
 from workflow.utils.progress import Progress
-from workflow.utils.signals import StopWaiting, stop_requests
 from workflow.windows import NO_WINDOW
 
 log = logging.getLogger(__name__)

@@ -20,8 +20,8 @@ from workflow.ingest.offline import (
 )
 from workflow.ingest.tiles import Tiles
 from workflow.protocols import Transform
-from workflow.streams.copier import POLL_S
 from workflow.streams.layouts.spec import SourceLayout
+from workflow.streams.readers.copier import POLL_S
 
 WAIT_S = 0.05  # longest wait between two checks for a stop request
 

@@ -44,8 +44,8 @@ from workflow.ingest.stream_join import SecondaryStream, StreamJoin
 from workflow.protocols import Assignment
 from workflow.runtime.dispatcher import DriverContext
 from workflow.runtime.executor import ActorFuture, ActorHandle, ConcatRefs
-from workflow.streams.contact import Contact, explain_hang
-from workflow.streams.presence import adios_version
+from workflow.streams.sst.contact import Contact, explain_hang
+from workflow.streams.sst.presence import adios_version
 from workflow.streams.status import OVER, StreamStatus
 from workflow.types import StreamState
 

@@ -16,8 +16,8 @@ from workflow.ingest.tiles import Tiles, tiled
 from workflow.protocols import Arrival, StreamReader
 from workflow.ranges import Draw
 from workflow.source_abilities import member_of
-from workflow.streams.contact import Contact
 from workflow.streams.openpmd.step import StreamWarnings, take_warnings
+from workflow.streams.sst.contact import Contact
 from workflow.types import Box, Dropped, Frame, StreamState
 from workflow.utils.progressions import Progressions
 

@@ -26,9 +26,9 @@ from workflow.ingest.messages import (
 from workflow.ingest.tiles import Tiles, tiled
 from workflow.ingest.transform_actor import TransformActor
 from workflow.protocols import Transform
-from workflow.streams.contact import Contact
 from workflow.streams.openpmd.iteration import Iteration
 from workflow.streams.openpmd.step import StreamWarnings, take_warnings
+from workflow.streams.sst.contact import Contact
 from workflow.streams.status import OVER
 from workflow.types import StreamState
 

@@ -26,9 +26,9 @@ from workflow.ingest.tiles import Tiles, tiled
 from workflow.ingest.transform_actor import merge_iteration
 from workflow.protocols import Arrival, Transform
 from workflow.ranges import Draw
-from workflow.streams.copier import POLL_S
+from workflow.streams.files.series import detect_contact_engine, detect_engine, series_exists
 from workflow.streams.layouts.spec import SourceLayout
-from workflow.streams.series_files import detect_contact_engine, detect_engine, series_exists
+from workflow.streams.readers.copier import POLL_S
 from workflow.streams.status import OVER
 from workflow.types import Box, Dropped, Frame, StreamState
 

@@ -17,7 +17,7 @@ from workflow.ingest.cursor import MakeReader, StreamCursor, transferred_bytes
 from workflow.ingest.messages import PollResult, ReadResult
 from workflow.ingest.tiles import Tiles
 from workflow.protocols import Transform
-from workflow.streams.contact import Contact
+from workflow.streams.sst.contact import Contact
 from workflow.types import Box, Dropped, Frame, Key
 
 Frames = Sequence[Frame | Dropped]

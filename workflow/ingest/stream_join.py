@@ -39,8 +39,8 @@ from workflow.ingest.secondary_actor import following
 from workflow.runtime.dispatcher import DriverContext
 from workflow.runtime.executor import ActorFuture, ActorHandle
 from workflow.state.ledger import ByteCounts
-from workflow.streams.contact import Contact
-from workflow.streams.endpoint import StreamEndpoint
+from workflow.streams.readers.endpoint import StreamEndpoint
+from workflow.streams.sst.contact import Contact
 from workflow.types import Box, StreamState
 
 log = logging.getLogger(__name__)

@@ -32,7 +32,7 @@ from workflow.ingest.tiles import TiledArrival, Tiles
 from workflow.protocols import Arrival, Normaliser, Survey, Transform
 from workflow.ranges import Draw
 from workflow.recipes import by_channel
-from workflow.streams.contact import Contact
+from workflow.streams.sst.contact import Contact
 from workflow.types import Array, Box, Dropped, Frame, Key
 from workflow.windows import STACKED
 

@@ -25,11 +25,11 @@ from workflow.jobs import slurm
 from workflow.jobs.allocation import SIMULATION_LOG, Allocation
 from workflow.jobs.job import CANCEL, CONFIG, EXIT_CODE
 from workflow.jobs.settings import LISTS, SlurmSettings, flag, load_settings
+from workflow.process.signals import STOPS, WARNINGS
 from workflow.state.checkpoint import list_checkpoints
 from workflow.state.liveness import read_summary
 from workflow.utils.descendants import owning_descendants
 from workflow.utils.processes import PYTHON
-from workflow.utils.signals import STOPS, WARNINGS
 
 log = logging.getLogger(__name__)
 

@@ -20,7 +20,7 @@ from workflow.jobs.device_checks import check_devices
 from workflow.jobs.findings import Finding, results_of
 from workflow.runtime.executor import ActorFuture
 from workflow.runtime.ray_executor import RayExecutor, advertise_node_interface
-from workflow.streams.contact import Contact
+from workflow.streams.sst.contact import Contact
 
 
 class NodeProbe:

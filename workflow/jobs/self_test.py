@@ -16,7 +16,7 @@ import numpy as np
 from workflow import streams
 from workflow.driver.folder import PACKAGES, _version
 from workflow.process.parent_death import PARENT_PID, exit_with_parent
-from workflow.streams.contact import Contact, read_contact
+from workflow.streams.sst.contact import Contact, read_contact
 from workflow.types import Box, Frame, Grid, Series, StreamState, Unit
 from workflow.utils.processes import PYTHON, python_environment
 

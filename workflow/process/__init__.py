@@ -1,1 +1,1 @@
-"""Child processes: helpers that serve one object, their channel, and exit with the parent."""
+"""Processes: helpers that serve one object, their channel, signals, and exit with the parent."""

@@ -23,8 +23,8 @@ from typing import Any, Generic, TypeVar, TypeVarTuple
 from workflow.errors import BillowError
 from workflow.process.channel import SharedMemoryBuffer, SharedMemoryChannel
 from workflow.process.service import Call, Reply, Service
+from workflow.process.signals import STOPS
 from workflow.utils.processes import PYTHON, python_environment
-from workflow.utils.signals import STOPS
 
 S = TypeVar("S", bound=Service)
 R = TypeVar("R")

@@ -18,7 +18,7 @@ from workflow.errors import NodeLost
 from workflow.runtime import ray_start
 from workflow.runtime.executor import ActorHandle, process_info
 from workflow.runtime.placement import ClusterNode
-from workflow.streams.tuning import release_freed_memory
+from workflow.streams.sst.tuning import release_freed_memory
 
 HELPER = "helper"  # the kind of these actors
 FILE_THREADS, COPY_THREADS = 4, 2  # separate, so that a checkpoint does not delay new frames

@@ -65,9 +65,9 @@ from workflow.runtime.placement import (
 from workflow.runtime.ray_folders import SPILL_ADVICE
 from workflow.runtime.ray_source import RaySource
 from workflow.stored import Source
-from workflow.streams.contact import read_contact
-from workflow.streams.routes import writer_address
-from workflow.streams.tuning import TUNABLES, reader_environment, release_freed_memory
+from workflow.streams.sst.contact import read_contact
+from workflow.streams.sst.routes import writer_address
+from workflow.streams.sst.tuning import TUNABLES, reader_environment, release_freed_memory
 from workflow.utils import gpus as gpu_variables
 from workflow.utils.limits import check_limits
 from workflow.utils.network import INTERFACE, LOOPBACK, is_loopback, local_addresses

@@ -38,12 +38,12 @@ from ray.job_config import JobConfig
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from workflow.errors import BillowError, ClusterLost, ConfigError, MachineLimit
+from workflow.process.signals import STOPS, StopWaiting
 from workflow.runtime import ray_folders
 from workflow.runtime.node_monitor import NodeMonitor
 from workflow.utils import gpus, limits
 from workflow.utils.network import LOOPBACK, address_towards
 from workflow.utils.processes import python_environment
-from workflow.utils.signals import STOPS, StopWaiting
 
 log = logging.getLogger(__name__)
 

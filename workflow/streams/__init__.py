@@ -13,6 +13,10 @@ Engines:
 - `netcdf`, `npy`: likewise, with a layout. So are `hdf5` and `zarr` files that are not openPMD.
 
 Within one process, use `MemoryStream`.
+
+`readers` and `writers` have a module per format. They build on `openpmd`, which converts between
+frames and steps, on the formats' own packages (`adios`, `archive`, `hdf5`, `layouts`), and on `sst`
+and `files`.
 """
 
 from __future__ import annotations
@@ -22,26 +26,26 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from workflow.streams.backpressure import Backpressure, check_backpressure
-from workflow.streams.contact import Contact
-from workflow.streams.foreign import refuse_foreign
+from workflow.streams.files.foreign import refuse_foreign
+from workflow.streams.files.series import detect_engine
 from workflow.streams.memory import MemoryStream
-from workflow.streams.opening import (
+from workflow.streams.openpmd.schema import check_encoding
+from workflow.streams.readers.opening import (
     READERS,
     known_engine,
     needs_layout,
     open_reader,
     resolve_engine_path,
 )
-from workflow.streams.openpmd.schema import check_encoding
-from workflow.streams.series_files import detect_engine
+from workflow.streams.sst.contact import Contact
 from workflow.types import Series
 
 if TYPE_CHECKING:
-    from workflow.streams.adios.writer import AdiosWriter
-    from workflow.streams.archive.writer import ArchiveWriter
     from workflow.streams.layouts.spec import SourceLayout
-    from workflow.streams.probe import RecordingInfo
-    from workflow.streams.queued_writer import QueuedWriter
+    from workflow.streams.readers.probe import RecordingInfo
+    from workflow.streams.writers.adios import AdiosWriter
+    from workflow.streams.writers.archive import ArchiveWriter
+    from workflow.streams.writers.queued import QueuedWriter
 
 __all__ = [
     "Backpressure",
@@ -85,7 +89,7 @@ def open_writer(
     """
     kind = known_engine(engine, WRITERS)
     if kind == "zarr":
-        from workflow.streams.archive.writer import ArchiveWriter
+        from workflow.streams.writers.archive import ArchiveWriter
 
         return ArchiveWriter(path, series, parameters=parameters or {})
     checked = check_encoding(encoding)
@@ -93,13 +97,13 @@ def open_writer(
     if pressure is not None and kind == "SST":
         check_backpressure(pressure, chosen)
         if pressure.queued_by_us:
-            from workflow.streams.queued_writer import QueuedWriter
+            from workflow.streams.writers.queued import QueuedWriter
 
             return QueuedWriter(
                 path, series, parameters=chosen, encoding=checked, pressure=pressure
             )
         chosen.setdefault("QueueLimit", str(pressure.queue))
-    from workflow.streams.adios.writer import AdiosWriter
+    from workflow.streams.writers.adios import AdiosWriter
 
     return AdiosWriter(
         kind,
@@ -133,9 +137,9 @@ def describe(
         path = resolve_engine_path(path, engine, layout)
         refuse_foreign(path)
     if engine.lower() in ("zarr", "hdf5", "json", "netcdf", "npy"):
-        from workflow.streams.probe import describe as describe_in_process
+        from workflow.streams.readers.probe import describe as describe_in_process
 
         return describe_in_process(path, engine, layout=layout)
-    from workflow.streams.probe_main import describe_in_subprocess
+    from workflow.streams.readers.probe_process import describe_in_subprocess
 
     return describe_in_subprocess(path, engine, layout=layout)

@@ -18,7 +18,6 @@ import numpy as np
 from workflow.errors import DataError, StreamError
 from workflow.ranges import Draw, select_ranges
 from workflow.streams.backpressure import BROKE, NOBODY, Backlog, Backpressure, Destination
-from workflow.streams.held import require_released
 from workflow.streams.openpmd.boxes import check_disjoint, find_domain
 from workflow.streams.openpmd.iteration import BASE, Iteration
 from workflow.streams.openpmd.labels import check_same_label
@@ -34,6 +33,7 @@ from workflow.streams.openpmd.schema import (
     record_of,
 )
 from workflow.streams.openpmd.step import StreamWarnings
+from workflow.streams.readers.held import require_released
 from workflow.types import (
     Array,
     Box,
@@ -48,7 +48,7 @@ from workflow.types import (
 )
 
 if TYPE_CHECKING:
-    from workflow.streams.spool import Spool
+    from workflow.streams.writers.spool import Spool
 
 Frames = tuple[Frame, ...]
 ROOMY = Backpressure(on_full="block")
@@ -151,7 +151,7 @@ class MemoryStream:
         if place is Destination.DISK:
             assert self._pressure.spool is not None
             assert self.series is not None, "a spool needs the series"
-            from workflow.streams.spool import Spool  # imports zarr, so load it lazily
+            from workflow.streams.writers.spool import Spool  # imports zarr, so load it lazily
 
             self._spool = self._spool or Spool(self._pressure.spool, self.series)
             item = self._spool.put(copies)

@@ -10,13 +10,13 @@ from pathlib import Path
 
 from workflow import streams
 from workflow.errors import ConfigError
-from workflow.streams.foreign import refuse_foreign
+from workflow.streams.files.foreign import refuse_foreign
+from workflow.streams.files.series import detect_contact_engine, resolve_source, series_exists
 from workflow.streams.layouts.formats import is_openpmd
 from workflow.streams.openpmd.iteration import Iteration
 from workflow.streams.openpmd.step import read_attribute
-from workflow.streams.probe import RecordingInfo
-from workflow.streams.probe import readable_iterations as readable_iterations
-from workflow.streams.series_files import detect_contact_engine, resolve_source, series_exists
+from workflow.streams.readers.probe import RecordingInfo
+from workflow.streams.readers.probe import readable_iterations as readable_iterations
 from workflow.suggestion.layouts.changes import MAX_OUTPUTS
 from workflow.suggestion.layouts.infer import InferredLayout, infer_layout
 from workflow.types import Unit

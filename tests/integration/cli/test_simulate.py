@@ -13,7 +13,7 @@ import pytest
 
 from workflow import streams
 from workflow.cli.app import main
-from workflow.streams.presence import WriterState, WriterStatusFile
+from workflow.streams.sst.presence import WriterState, WriterStatusFile
 from workflow.types import Frame, StreamState
 
 pytestmark = pytest.mark.slow

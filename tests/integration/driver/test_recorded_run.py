@@ -12,7 +12,7 @@ from workflow.driver.folder import describe_run
 from workflow.driver.plan import plan
 from workflow.driver.recording import SubprocessRecorders, make_recorders
 from workflow.state.journal import Journal, read_journal
-from workflow.streams.contact import Contact
+from workflow.streams.sst.contact import Contact
 from workflow.types import StreamState
 
 

@@ -24,9 +24,9 @@ from tests.support.command_line import started, wait_until
 from workflow import streams
 from workflow.errors import ConfigError, StreamTimeout
 from workflow.ingest import coordinator
-from workflow.streams import proxy_reader
-from workflow.streams.contact import read_contact, writer_note_path
-from workflow.streams.routes import PORT, writer_port
+from workflow.streams.readers import proxy as proxy_reader
+from workflow.streams.sst.contact import read_contact, writer_note_path
+from workflow.streams.sst.routes import PORT, writer_port
 from workflow.types import StreamState
 from workflow.utils.processes import python_environment
 

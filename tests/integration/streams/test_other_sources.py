@@ -18,10 +18,10 @@ from tests.support import stream_kit as kit
 from workflow import streams
 from workflow.driver.recorder import record
 from workflow.errors import ConfigError, DataError, IterationSkipped, StreamError, StreamTimeout
-from workflow.streams.adios.reader import AdiosReader
-from workflow.streams.file_queue import unfinished_reason
-from workflow.streams.hdf5_reader import ApiReader
-from workflow.streams.series_files import detect_contact_engine, detect_engine, list_series_files
+from workflow.streams.files.queue import unfinished_reason
+from workflow.streams.files.series import detect_contact_engine, detect_engine, list_series_files
+from workflow.streams.readers.adios import AdiosReader
+from workflow.streams.readers.hdf5 import ApiReader
 from workflow.types import Hosting, StreamState, Unit
 
 VALUES = np.arange(400.0)

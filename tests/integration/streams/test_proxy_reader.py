@@ -14,8 +14,8 @@ from tests.integration.streams.test_sst import ROOT, arrival_of
 from tests.support import stream_kit as kit
 from workflow import streams
 from workflow.errors import NodeLost, StreamBroken, StreamTimeout
-from workflow.streams import proxy_reader
-from workflow.streams.contact import read_contact
+from workflow.streams.readers import proxy as proxy_reader
+from workflow.streams.sst.contact import read_contact
 from workflow.types import StreamState
 
 start = test_sst.start  # a fixture

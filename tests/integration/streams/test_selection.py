@@ -16,7 +16,7 @@ from workflow import streams
 from workflow.errors import StreamBroken
 from workflow.ingest.messages import TransformRequest
 from workflow.ingest.transform_actor import TransformActor
-from workflow.streams.tuning import _sockets
+from workflow.streams.sst.tuning import _sockets
 from workflow.types import StreamState
 
 start = test_sst.start  # a fixture

@@ -14,8 +14,8 @@ from tests.support import stream_kit as kit
 from workflow import streams
 from workflow.errors import ConfigError, DataError, StreamTimeout
 from workflow.streams.adios.engine import sst_parameters
-from workflow.streams.contact import writer_note_path
-from workflow.streams.presence import WriterState
+from workflow.streams.sst.contact import writer_note_path
+from workflow.streams.sst.presence import WriterState
 from workflow.types import StreamState
 
 ROOT = Path(__file__).parents[3]

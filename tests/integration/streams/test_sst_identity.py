@@ -13,7 +13,7 @@ from workflow.streams.adios.identity import claim
 READ = """
 import sys, time
 from workflow import streams
-from workflow.streams.adios import reader as adios_reader  # so that an open takes no time
+from workflow.streams.readers import adios as adios_reader  # so that an open takes no time
 from workflow.types import StreamState
 
 path, name = sys.argv[1:]

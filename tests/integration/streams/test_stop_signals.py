@@ -15,10 +15,10 @@ from tests.support import stream_kit as kit
 from workflow import streams
 from workflow.inference.output import Output
 from workflow.process.helper import HelperProcess
-from workflow.streams.array_writer import Writer
+from workflow.process.signals import STOPS
+from workflow.streams.writers.arrays import Writer
 from workflow.types import StreamState
 from workflow.utils.processes import python_environment
-from workflow.utils.signals import STOPS
 
 
 @pytest.fixture

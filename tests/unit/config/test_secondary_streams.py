@@ -12,7 +12,7 @@ from workflow.driver.plan import plan
 from workflow.driver.sources import secondary_reader
 from workflow.errors import ConfigError
 from workflow.ingest.secondary_actor import match_boxes
-from workflow.streams.series_files import list_series_files
+from workflow.streams.files.series import list_series_files
 from workflow.types import Box
 
 MAIN = [Box(index=i, offset=(0, 8 * i), extent=(4, 8)) for i in range(3)]

@@ -3,7 +3,7 @@
 from transforms.spectrum import LogSpectrum
 from workflow.errors import StreamBroken
 from workflow.ingest.secondary_actor import SecondaryStreamActor
-from workflow.streams.contact import Contact
+from workflow.streams.sst.contact import Contact
 from workflow.types import Box, Dropped, StreamState
 
 BOXES = (Box(index=0, offset=(0, 0), extent=(4, 4)), Box(index=1, offset=(0, 4), extent=(4, 4)))

@@ -7,7 +7,7 @@ from tests.support import stream_kit as kit
 from workflow.streams.adios.index import MOST, IndexCache, build_index, encode_changed
 from workflow.streams.openpmd.layout import build_layout
 from workflow.streams.openpmd.schema import PATCHES
-from workflow.streams.tuning import BLOCKS, CACHE, TUNABLES, reader_environment
+from workflow.streams.sst.tuning import BLOCKS, CACHE, TUNABLES, reader_environment
 
 
 def variables(iteration):

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from workflow.streams.contact import (
+from workflow.streams.sst.contact import (
     Contact,
     contact_name,
     contact_problem,
@@ -17,7 +17,7 @@ from workflow.streams.contact import (
     read_contact,
     version_mismatch,
 )
-from workflow.streams.presence import WriterState, WriterStatusFile
+from workflow.streams.sst.presence import WriterState, WriterStatusFile
 
 ROOT = Path(__file__).parents[3]
 WHOLE = (  # as ADIOS2 2.12.1 writes it, transport WAN over the loopback
@@ -110,7 +110,7 @@ def test_a_contact_file_that_may_not_be_read_says_so(put, tmp_path):
     os.chmod(f"{path}.sst", 0)
     code = (
         "import os, sys\n"
-        "from workflow.streams.contact import read_contact\n"
+        "from workflow.streams.sst.contact import read_contact\n"
         "os.geteuid() == 0 and os.seteuid(65534)\n"
         "print(read_contact(sys.argv[1]))"
     )

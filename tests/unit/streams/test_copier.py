@@ -14,12 +14,12 @@ from workflow import streams
 from workflow.cli.replay import ReplayPacer
 from workflow.driver.recorder import Recorder
 from workflow.errors import ConfigError, StreamError
-from workflow.streams.adios.writer import AdiosWriter
 from workflow.streams.archive.log import LOG
-from workflow.streams.copier import StreamCopier
 from workflow.streams.openpmd.iteration import copy_iteration
 from workflow.streams.openpmd.layout import build_layout
 from workflow.streams.openpmd.schema import GlobalArray
+from workflow.streams.readers.copier import StreamCopier
+from workflow.streams.writers.adios import AdiosWriter
 from workflow.types import Hosting, StreamState
 
 REAL = {

@@ -15,8 +15,8 @@ from workflow.errors import ConfigError
 from workflow.ingest import chain as chains
 from workflow.streams.layouts import store
 from workflow.streams.layouts.edges import edges_of
-from workflow.streams.layouts.reader import ArrayFileReader
 from workflow.streams.layouts.spec import SourceLayout
+from workflow.streams.readers.arrays import ArrayFileReader
 from workflow.types import StreamState
 
 CANONICAL = ("trajectory", "time", "component", "z", "y", "x")

@@ -8,7 +8,7 @@ import time
 
 import pytest
 
-from workflow.streams.presence import ProcessWatch
+from workflow.streams.sst.presence import ProcessWatch
 from workflow.utils.processes import parse_start_time, start_time, stat_path
 
 pytestmark = pytest.mark.slow

@@ -2,7 +2,7 @@
 
 from tests.support import stream_kit as kit
 from workflow.streams.backpressure import IN_AN_ARCHIVE
-from workflow.streams.spool import Spool
+from workflow.streams.writers.spool import Spool
 
 
 def test_what_waits_on_disk_comes_back_bit_equal_and_in_order_and_leaves_nothing_behind(tmp_path):

@@ -2,7 +2,7 @@
 
 import socket
 
-from workflow.streams.tuning import NoDelaySockets
+from workflow.streams.sst.tuning import NoDelaySockets
 
 
 def test_a_connection_that_replaces_another_is_tuned_at_the_next_step():

@@ -8,8 +8,8 @@ import yaml
 
 from tests.support.array_files import heat, netCDF4, read_all, write_bp, write_hdf5, write_vtx
 from workflow.errors import ConfigError
+from workflow.streams.files.series import detect_engine, resolve_source
 from workflow.streams.layouts.spec import SourceLayout
-from workflow.streams.series_files import detect_engine, resolve_source
 from workflow.suggestion.inventory import take_inventory
 from workflow.suggestion.layouts.infer import infer_layout
 from workflow.suggestion.suggest import suggest_config

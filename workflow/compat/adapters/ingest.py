@@ -29,7 +29,7 @@ from workflow.protocols import Arrival, Normaliser, Transform
 from workflow.runtime.dispatcher import DriverContext
 from workflow.runtime.executor import ConcatRefs
 from workflow.state.journal import Journal
-from workflow.streams.contact import Contact
+from workflow.streams.sst.contact import Contact
 from workflow.types import Box, Dropped, Frame
 
 Fields = dict[str, Any]

@@ -1,1 +1,1 @@
-"""The ADIOS2 reader and writer for SST streams and BP files. No other package imports adios2."""
+"""Access to ADIOS2, for SST streams and BP files. No other package imports adios2."""

@@ -27,13 +27,14 @@ from workflow.streams.adios.engine import (
 from workflow.streams.adios.identity import ReaderId, unique_reader_id
 from workflow.streams.adios.index import IndexCache
 from workflow.streams.adios.transport import explaining_transport
-from workflow.streams.bp_files import (
+from workflow.streams.files.bp import (
     check_integrity,
     is_closed,
     is_flattened,
     remove_profile,
 )
-from workflow.streams.contact import (
+from workflow.streams.openpmd.step import StreamWarnings
+from workflow.streams.sst.contact import (
     GRACE_S,
     Contact,
     contact_name,
@@ -42,10 +43,9 @@ from workflow.streams.contact import (
     read_contact,
     writer_note_path,
 )
-from workflow.streams.openpmd.step import StreamWarnings
-from workflow.streams.presence import WriterState, WriterStatusFile
-from workflow.streams.routes import interface_towards
-from workflow.streams.tuning import NoDelaySockets
+from workflow.streams.sst.presence import WriterState, WriterStatusFile
+from workflow.streams.sst.routes import interface_towards
+from workflow.streams.sst.tuning import NoDelaySockets
 
 Status = bindings.StepStatus
 

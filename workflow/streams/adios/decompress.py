@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from workflow.errors import ConfigError, DataError
-from workflow.streams.bp_files import is_flattened
+from workflow.streams.files.bp import is_flattened
 from workflow.streams.hdf5.client import FileClient
 from workflow.streams.hdf5.contents import ApiContents
 from workflow.streams.openpmd.step import Span

@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Any
 
 from workflow.streams.adios.engine import ROUTES, bindings, sst_parameters
-from workflow.streams.routes import integer_attributes
+from workflow.streams.sst.routes import integer_attributes
 from workflow.utils.locks import exclusive
 from workflow.utils.processes import machine_id, start_time
 

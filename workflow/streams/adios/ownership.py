@@ -14,9 +14,9 @@ from pathlib import Path
 
 from workflow.errors import StreamError
 from workflow.streams.adios.identity import id_in_contact
-from workflow.streams.contact import contact_name, contact_problem, writer_note_path
-from workflow.streams.presence import WriterState, WriterStatusFile
-from workflow.streams.routes import PORT
+from workflow.streams.sst.contact import contact_name, contact_problem, writer_note_path
+from workflow.streams.sst.presence import WriterState, WriterStatusFile
+from workflow.streams.sst.routes import PORT
 from workflow.utils.locks import exclusive
 
 LISTENING = "0A"  # a socket state in /proc/net/tcp

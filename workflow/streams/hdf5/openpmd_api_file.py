@@ -15,7 +15,7 @@ from typing import Any
 import numpy as np
 import openpmd_api as io
 
-from workflow.streams.bp_files import remove_profile
+from workflow.streams.files.bp import remove_profile
 from workflow.streams.hdf5.contents import ApiContents, Skipped
 from workflow.streams.openpmd.step import Span
 from workflow.types import Array

@@ -7,9 +7,9 @@ from contextlib import closing, suppress
 from pathlib import Path
 
 from workflow.errors import ConfigError, DataError
-from workflow.streams.file_queue import existing_files
+from workflow.streams.files.queue import existing_files
+from workflow.streams.files.series import engine_of_content
 from workflow.streams.layouts.store import FileStore
-from workflow.streams.series_files import engine_of_content
 from workflow.utils.install import install_command
 
 OPENPMD_NAMES = (b"/openPMD", b"__openPMD", b"/basePath")

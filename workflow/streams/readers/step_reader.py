@@ -14,10 +14,10 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from workflow.errors import BillowError, DataError, IterationSkipped, StreamBroken
-from workflow.streams.held import require_released
 from workflow.streams.openpmd.contents import Contents
 from workflow.streams.openpmd.iteration import Iteration
 from workflow.streams.openpmd.step import StreamStep, StreamWarnings, read_software
+from workflow.streams.readers.held import require_released
 from workflow.streams.status import OVER
 from workflow.types import StreamState
 

@@ -15,7 +15,7 @@ from workflow.errors import DataError
 from workflow.ingest.tiles import make_tiles
 from workflow.streams.layouts.spec import SourceLayout
 from workflow.streams.openpmd.iteration import Iteration
-from workflow.streams.probe import readable_iterations
+from workflow.streams.readers.probe import readable_iterations
 from workflow.types import Frame
 
 EVERY_OUTPUT = 32  # later ones are compared only at powers of two

@@ -7,7 +7,7 @@ from itertools import pairwise
 import numpy as np
 
 from workflow.errors import ConfigError
-from workflow.streams.foreign import RECIPE
+from workflow.streams.files.foreign import RECIPE
 from workflow.streams.layouts.fields import uniform_spacing
 from workflow.streams.layouts.times import reference_s, unit_s
 from workflow.suggestion.layouts.draft import Draft, declare

@@ -10,7 +10,7 @@ from xml.etree import ElementTree
 import numpy as np
 
 from workflow.errors import ConfigError, DataError
-from workflow.streams.foreign import RECIPE
+from workflow.streams.files.foreign import RECIPE
 from workflow.streams.layouts.edges import SIDES
 from workflow.streams.openpmd.schema import AXES
 from workflow.suggestion.layouts.draft import Draft, declare

@@ -12,10 +12,10 @@ import numpy as np
 from pydantic import ValidationError
 
 from workflow.errors import ConfigError
-from workflow.streams.foreign import RECIPE
+from workflow.streams.files.foreign import RECIPE
+from workflow.streams.files.series import PATTERN
 from workflow.streams.layouts.npy_store import ONLY_ARRAY
 from workflow.streams.layouts.spec import SourceLayout
-from workflow.streams.series_files import PATTERN
 from workflow.suggestion.layouts import clock, grids, tables
 from workflow.suggestion.layouts.changes import Changes, find_changes
 from workflow.suggestion.layouts.conventions import CONVENTIONS

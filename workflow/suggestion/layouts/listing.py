@@ -15,11 +15,11 @@ from typing import Any
 import numpy as np
 
 from workflow.errors import DataError
-from workflow.streams.file_queue import existing_files
+from workflow.streams.files.queue import existing_files
+from workflow.streams.files.series import PATTERN
 from workflow.streams.layouts.formats import open_store
 from workflow.streams.layouts.store import ArrayInfo, Store
 from workflow.streams.openpmd.step import Span
-from workflow.streams.series_files import PATTERN
 from workflow.suggestion.layouts.names import OF_TRAJECTORIES, PARTS, TIME
 from workflow.types import Array
 

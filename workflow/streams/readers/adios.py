@@ -37,25 +37,25 @@ from workflow.streams.adios.engine import (
 )
 from workflow.streams.adios.index import CHANGED, IndexCache
 from workflow.streams.adios.plain import BASE, PlainStep, is_plain
-from workflow.streams.bp_files import (
+from workflow.streams.files.bp import (
     has_index,
     is_closed,
     remove_profile,
 )
-from workflow.streams.contact import (
-    ONE_STREAM_PER_ITERATION,
-    Contact,
-    contact_name,
-)
-from workflow.streams.file_queue import FileQueue
+from workflow.streams.files.queue import FileQueue
 from workflow.streams.openpmd.contents import Contents
 from workflow.streams.openpmd.iteration import Iteration
 from workflow.streams.openpmd.schema import GROUPS, RANK_TABLE, parse_rank_table
 from workflow.streams.openpmd.step import StreamStep, list_iterations
-from workflow.streams.presence import ReaderPhase, ReaderStatusFile, WriterState
 from workflow.streams.readers.step_reader import NextStep, StepReader
+from workflow.streams.sst.contact import (
+    ONE_STREAM_PER_ITERATION,
+    Contact,
+    contact_name,
+)
+from workflow.streams.sst.presence import ReaderPhase, ReaderStatusFile, WriterState
+from workflow.streams.sst.tuning import keep_freed_memory
 from workflow.streams.status import OVER
-from workflow.streams.tuning import keep_freed_memory
 from workflow.types import StreamState
 
 if TYPE_CHECKING:

@@ -17,14 +17,25 @@ from typing import TYPE_CHECKING, Any, TypeVar, TypeVarTuple
 from workflow.errors import BillowError, NodeLost, StreamBroken, StreamError, StreamTimeout
 from workflow.process.helper import HelperLost, HelperProcess
 from workflow.ranges import Draw
-from workflow.streams.contact import GRACE_S, Contact, contact_name, explain_hang, writer_note_path
-from workflow.streams.held import require_released
 from workflow.streams.openpmd.schema import Layout
 from workflow.streams.openpmd.step import UNFORWARDED
-from workflow.streams.presence import ReaderStatusFile, WriterState, adios_version
-from workflow.streams.reader_main import IterationHeader, ReaderReport, ReaderService, ReaderSetup
+from workflow.streams.readers.held import require_released
+from workflow.streams.readers.proxy_service import (
+    IterationHeader,
+    ReaderReport,
+    ReaderService,
+    ReaderSetup,
+)
+from workflow.streams.sst.contact import (
+    GRACE_S,
+    Contact,
+    contact_name,
+    explain_hang,
+    writer_note_path,
+)
+from workflow.streams.sst.presence import ReaderStatusFile, WriterState, adios_version
+from workflow.streams.sst.tuning import reader_environment
 from workflow.streams.status import OVER
-from workflow.streams.tuning import reader_environment
 from workflow.types import Box, Dropped, Frame, Member, StreamState
 from workflow.utils.processes import python_environment
 

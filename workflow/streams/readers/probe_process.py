@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 from workflow.errors import BillowError, DataError
 from workflow.process.helper import HelperLost, HelperProcess
 from workflow.process.service import Service
-from workflow.streams.probe import RecordingInfo, RecordingScan
+from workflow.streams.readers.probe import RecordingInfo, RecordingScan
 
 if TYPE_CHECKING:
     from workflow.streams.layouts.spec import SourceLayout

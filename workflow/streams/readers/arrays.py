@@ -8,7 +8,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from workflow.errors import DataError, IterationSkipped
-from workflow.streams.file_queue import FileQueue, fingerprint, is_closed, is_locked
+from workflow.streams.files.queue import FileQueue, fingerprint, is_closed, is_locked
 from workflow.streams.layouts.formats import open_store
 from workflow.streams.layouts.sequence import OutputSequence
 from workflow.streams.layouts.spec import SourceLayout

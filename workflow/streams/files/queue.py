@@ -19,15 +19,15 @@ from collections.abc import Callable
 from pathlib import Path
 
 from workflow.errors import ConfigError, DataError, StreamTimeout
-from workflow.streams import bp_files
-from workflow.streams.openpmd.step import StreamWarnings
-from workflow.streams.series_files import (
+from workflow.streams.files import bp as bp_files
+from workflow.streams.files.series import (
     HDF5_SIGNATURE,
     PATTERN,
     ZARR_FILES,
     numbered_files,
     resolve_source,
 )
+from workflow.streams.openpmd.step import StreamWarnings
 
 SCAN_S = 0.1  # minimum interval between scans while waiting, to spare shared file systems
 RECENT_S = 10.0  # a series that changed this recently looks unfinished
@@ -40,7 +40,7 @@ class FileQueue:
     """The unread files of a source. A single file is a series of one.
 
     Args:
-        path: The source; see `series_files`.
+        path: The source; see `files.series`.
         engine: The engine of the files.
         idle_s: Follow the series until it is unchanged for this long. None never waits.
         clock: Returns monotonic time in seconds.

@@ -6,7 +6,7 @@ from itertools import islice
 from pathlib import Path
 
 from workflow.errors import ConfigError
-from workflow.streams.series_files import PATTERN, SEARCH_DEPTH, engine_of_content
+from workflow.streams.files.series import PATTERN, SEARCH_DEPTH, engine_of_content
 
 RECIPE = (
     "To train on it as it is, read it in a Python generator; see the ten-line recipe under "

@@ -20,10 +20,10 @@ from workflow.process.channel import SharedMemoryBuffer
 from workflow.streams.backpressure import BROKE, Backlog, Backpressure, Destination
 from workflow.streams.openpmd.layout import build_layout
 from workflow.streams.openpmd.schema import Encoding
-from workflow.streams.presence import ReaderRegistry
-from workflow.streams.proxy_writer import ProxyWriter, WriterSetup
-from workflow.streams.spool import Spool
-from workflow.streams.writer_context import WriterContext
+from workflow.streams.sst.presence import ReaderRegistry
+from workflow.streams.writers.context import WriterContext
+from workflow.streams.writers.proxy import ProxyWriter, WriterSetup
+from workflow.streams.writers.spool import Spool
 from workflow.types import Frame, Missed, Series
 
 log = logging.getLogger(__name__)

@@ -48,7 +48,7 @@ class WriterService(Service):
     """The `AdiosWriter` in the helper process."""
 
     def __init__(self) -> None:
-        from workflow.streams.adios.writer import AdiosWriter  # only the helper loads ADIOS2
+        from workflow.streams.writers.adios import AdiosWriter  # only the helper loads ADIOS2
 
         self._writer_class = AdiosWriter
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from workflow.streams.contact import Contact, read_contact, resolve_stream
-from workflow.streams.file_queue import existing_files
+from workflow.streams.files.queue import existing_files
+from workflow.streams.sst.contact import Contact, read_contact, resolve_stream
 
 
 class StreamEndpoint:

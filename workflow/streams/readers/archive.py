@@ -22,8 +22,8 @@ from workflow.streams.openpmd.step import (
     is_covered,
     list_iterations,
 )
-from workflow.streams.presence import WriterState, WriterStatusFile
 from workflow.streams.readers.step_reader import NextStep, StepReader
+from workflow.streams.sst.presence import WriterState, WriterStatusFile
 from workflow.types import Array, StreamState
 
 PAUSE_S = 0.02  # polling interval while waiting for an archive

@@ -18,11 +18,11 @@ from workflow.streams.array_frames import FrameBuilder
 from workflow.streams.openpmd.labels import check_parameters
 from workflow.streams.openpmd.layout import build_layout, without_patches
 from workflow.streams.openpmd.schema import Layout
-from workflow.streams.proxy_writer import ProxyWriter, WriterSetup
+from workflow.streams.writers.proxy import ProxyWriter, WriterSetup
 from workflow.types import Unit
 
 if TYPE_CHECKING:
-    from workflow.streams.adios.writer import AdiosWriter
+    from workflow.streams.writers.adios import AdiosWriter
 
 
 # Environment variables that an ensemble sets for its members.
@@ -165,7 +165,7 @@ def _open(place: Path, parameters: Mapping[str, str], *, wait: bool) -> AdiosWri
     if engine == "SST" and (threads or threading.active_count() > 1 or opens_at_once):
         setup = WriterSetup(engine=engine, path=place, parameters=parameters, waits_for_reader=wait)
         return ProxyWriter(setup)
-    from workflow.streams.adios.writer import AdiosWriter  # loads ADIOS2
+    from workflow.streams.writers.adios import AdiosWriter  # loads ADIOS2
 
     with _interruptible():
         return AdiosWriter(

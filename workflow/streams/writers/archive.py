@@ -26,8 +26,8 @@ from workflow.streams.archive.log import (
 from workflow.streams.openpmd.layout import build_layout, rank_table
 from workflow.streams.openpmd.schema import RANK_TABLE, GlobalArray, Layout
 from workflow.streams.openpmd.step import Span
-from workflow.streams.presence import WriterStatusFile
-from workflow.streams.writer_context import WriterContext
+from workflow.streams.sst.presence import WriterStatusFile
+from workflow.streams.writers.context import WriterContext
 from workflow.types import Array, Frame, Missed, Series
 
 log = logging.getLogger(__name__)

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from workflow.errors import DataError, IterationSkipped
-from workflow.streams.file_queue import FileQueue, is_closed, is_locked
+from workflow.streams.files.queue import FileQueue, is_closed, is_locked
 from workflow.streams.hdf5.client import FileClient
 from workflow.streams.hdf5.contents import ApiContents, Skipped
 from workflow.streams.openpmd.step import Span

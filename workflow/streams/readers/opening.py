@@ -7,13 +7,13 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from workflow.errors import ConfigError
-from workflow.streams.contact import Contact, resolve_stream
-from workflow.streams.foreign import refuse_foreign
-from workflow.streams.series_files import PATTERN, resolve_source
+from workflow.streams.files.foreign import refuse_foreign
+from workflow.streams.files.series import PATTERN, resolve_source
+from workflow.streams.sst.contact import Contact, resolve_stream
 
 if TYPE_CHECKING:
     from workflow.streams.layouts.spec import SourceLayout
-    from workflow.streams.proxy_reader import ProxyReader
+    from workflow.streams.readers.proxy import ProxyReader
     from workflow.streams.readers.step_reader import StepReader
 
 READERS = {
@@ -83,7 +83,7 @@ def open_reader(
         if idle_s is None:
             refuse_foreign(path, waiting=follow)
     if kind == "SST" and apart:
-        from workflow.streams.proxy_reader import ProxyReader
+        from workflow.streams.readers.proxy import ProxyReader
 
         return ProxyReader(
             path,
@@ -97,7 +97,7 @@ def open_reader(
         )
     assert deadline_s is not None, "deadline_s=None requires engine sst and apart=True"
     if layout is not None and _is_array_file(Path(path), kind):
-        from workflow.streams.layouts.reader import ArrayFileReader
+        from workflow.streams.readers.arrays import ArrayFileReader
 
         return ArrayFileReader(
             kind,
@@ -112,7 +112,7 @@ def open_reader(
     if kind in ("netcdf", "npy"):
         raise ConfigError(needs_layout(path))
     if kind == "zarr":
-        from workflow.streams.archive.reader import ArchiveReader
+        from workflow.streams.readers.archive import ArchiveReader
 
         return ArchiveReader(
             path,
@@ -123,12 +123,12 @@ def open_reader(
             follow=follow,
         )
     if kind in ("hdf5", "json"):
-        from workflow.streams.hdf5_reader import ApiReader
+        from workflow.streams.readers.hdf5 import ApiReader
 
         return ApiReader(
             kind, path, name=name, deadline_s=deadline_s, silence_s=silence_s, idle_s=idle_s
         )
-    from workflow.streams.adios.reader import AdiosReader
+    from workflow.streams.readers.adios import AdiosReader
 
     return AdiosReader(
         kind,

@@ -20,8 +20,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from workflow.errors import ConfigError
-from workflow.streams.presence import WriterState, WriterStatusFile, adios_version
-from workflow.streams.series_files import PATTERN, resolve_source
+from workflow.streams.files.series import PATTERN, resolve_source
+from workflow.streams.sst.presence import WriterState, WriterStatusFile, adios_version
 
 GRACE_S = 5.0  # extra time after the deadline for a reader that hangs in Open
 MAGIC = "#ADIOS2-SST v"

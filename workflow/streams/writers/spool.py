@@ -15,9 +15,9 @@ from pathlib import Path
 
 from workflow.errors import DataError, StreamError
 from workflow.protocols import StreamReader
-from workflow.streams.archive.reader import ArchiveReader
-from workflow.streams.archive.writer import ArchiveWriter
 from workflow.streams.backpressure import IN_AN_ARCHIVE
+from workflow.streams.readers.archive import ArchiveReader
+from workflow.streams.writers.archive import ArchiveWriter
 from workflow.types import Frame, Series
 
 PARAMETERS = {"compression": "none"}  # it is read once, and soon

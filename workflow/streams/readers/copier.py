@@ -15,7 +15,7 @@ from workflow.types import StreamState
 
 if TYPE_CHECKING:
     from workflow.streams.openpmd.iteration import Iteration
-    from workflow.streams.proxy_reader import ProxyArrival, ProxyReader
+    from workflow.streams.readers.proxy import ProxyArrival, ProxyReader
     from workflow.streams.readers.step_reader import StepReader
 
 log = logging.getLogger(__name__)

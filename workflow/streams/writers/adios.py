@@ -21,8 +21,7 @@ from workflow.streams.adios.engine import bindings, error_message, sst_parameter
 from workflow.streams.adios.index import CHANGED, INDEX, build_index, encode_changed, has_holes
 from workflow.streams.adios.ownership import FolderClaim, claim_stream
 from workflow.streams.backpressure import NOBODY
-from workflow.streams.bp_files import checksums
-from workflow.streams.contact import contact_name, writer_note_path
+from workflow.streams.files.bp import checksums
 from workflow.streams.openpmd.layout import build_layout, rank_table
 from workflow.streams.openpmd.schema import (
     GROUPS,
@@ -36,9 +35,10 @@ from workflow.streams.openpmd.schema import (
     stored_type,
 )
 from workflow.streams.openpmd.step import DOOR
-from workflow.streams.presence import ReaderRegistry, WriterStatusFile
-from workflow.streams.tuning import NoDelaySockets, keep_freed_memory
-from workflow.streams.writer_context import WriterContext
+from workflow.streams.sst.contact import contact_name, writer_note_path
+from workflow.streams.sst.presence import ReaderRegistry, WriterStatusFile
+from workflow.streams.sst.tuning import NoDelaySockets, keep_freed_memory
+from workflow.streams.writers.context import WriterContext
 from workflow.types import Array, Frame, Missed, Series
 
 log = logging.getLogger(__name__)

@@ -29,7 +29,7 @@ from typing import Any
 
 import psutil
 
-from workflow.streams.routes import writer_port
+from workflow.streams.sst.routes import writer_port
 from workflow.utils.network import established_ports
 from workflow.utils.processes import machine_id, parse_start_time, start_time, stat_path, state_code
 

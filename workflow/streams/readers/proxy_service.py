@@ -11,16 +11,16 @@ from workflow.errors import BillowError
 from workflow.process.channel import SharedMemoryBuffer, SharedMemoryChannel
 from workflow.process.service import Call, Service
 from workflow.ranges import Draw
-from workflow.streams.contact import Contact
 from workflow.streams.openpmd.iteration import Iteration
 from workflow.streams.openpmd.schema import Layout
 from workflow.streams.openpmd.step import take_warnings
-from workflow.streams.presence import ReaderStatusFile
+from workflow.streams.sst.contact import Contact
+from workflow.streams.sst.presence import ReaderStatusFile
 from workflow.types import Box, Dropped, Frame, Member, StreamState
 
 if TYPE_CHECKING:
-    from workflow.streams.adios.reader import AdiosReader
     from workflow.streams.layouts.spec import SourceLayout
+    from workflow.streams.readers.adios import AdiosReader
 
 T = TypeVar("T")
 
@@ -71,7 +71,7 @@ class ReaderService(Service):
     """
 
     def __init__(self) -> None:
-        from workflow.streams.adios.reader import AdiosReader  # only the helper loads ADIOS2
+        from workflow.streams.readers.adios import AdiosReader  # only the helper loads ADIOS2
 
         self._reader_class = AdiosReader
         self._reader: AdiosReader | None = None

@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping, Sequence
 
 from workflow.protocols import StreamWriter
 from workflow.streams.openpmd.schema import OFF_GRID
-from workflow.streams.writer_context import WriterContext
+from workflow.streams.writers.context import WriterContext
 from workflow.types import Frame, Missed
 
 

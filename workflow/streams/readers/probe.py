@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING
 
 from workflow.errors import ConfigError, DataError, IterationSkipped
 from workflow.protocols import StreamReader
-from workflow.streams.opening import READERS, open_reader
 from workflow.streams.openpmd.iteration import Iteration
 from workflow.streams.openpmd.series import read_series
+from workflow.streams.readers.opening import READERS, open_reader
 from workflow.streams.readers.step_reader import StepReader
 from workflow.types import Series, StreamState
 
