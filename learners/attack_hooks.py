@@ -27,6 +27,13 @@ class AltersWeights(Protocol):
     def weights(self, weights: Mapping[str, Array], *, step: int) -> Mapping[str, Array]: ...
 
 
+class ForgesDigests(Protocol):
+    """An attack that may report the digest of the honest gradient with another one."""
+
+    @property
+    def forges(self) -> bool: ...
+
+
 class AttackHooks:
     """One learner's attack, whose random draws depend on the seed, the learner and the step.
 
@@ -39,7 +46,7 @@ class AttackHooks:
         self._entropy = [seed, zlib.crc32(learner.encode())]
         self._data = attack if supports(attack, AltersData) else None
         self._weights = attack if supports(attack, AltersWeights) else None
-        self.forges = bool(getattr(attack, "forges", False))
+        self.forges = supports(attack, ForgesDigests) and bool(attack.forges)
 
     def arrays(self, arrays: Mapping[str, Array]) -> Mapping[str, Array]:
         """Return the arrays to compute with; the same object if they are unchanged."""

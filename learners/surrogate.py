@@ -47,7 +47,7 @@ from workflow import plugins, ragged
 from workflow.compat import canonical_specs
 from workflow.digests import digest_of_weights
 from workflow.errors import CheckpointError, ConfigError, DataError
-from workflow.model_abilities import ModelAttributes
+from workflow.model_abilities import ChoosesPrecision, ModelAttributes
 from workflow.state.checkpoint import (
     best_or_all,
     inference_weights,
@@ -463,8 +463,9 @@ def array_dtype(arrays: Mapping[str, Array], about: Mapping[str, Any], name: str
 
 
 def _dtype(normaliser: Any, moments: Mapping[str, Array], name: str) -> Any:
-    choose = getattr(normaliser, "dtype", None)
-    return choose(name, moments) if callable(choose) else np.float32
+    if supports(normaliser, ChoosesPrecision):
+        return normaliser.dtype(name, moments)
+    return np.float32
 
 
 def _build_normaliser(about: Mapping[str, Any], *, where: str) -> Any:

@@ -6,11 +6,12 @@ models. Networks and tensors are typed as `Any` here, because the driver also re
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any, Protocol
 
+from workflow.protocols import Transform
 from workflow.transform_abilities import supports as supports
-from workflow.types import Array
+from workflow.types import Array, Frame
 
 DEFAULT_CLOUD = "particles"
 DEFAULT_TARGET = "target"
@@ -109,6 +110,37 @@ class ModelAttributes:
     def _names(self, attribute: str) -> tuple[str, ...] | None:
         names = getattr(self._model, attribute, None)
         return None if names is None else tuple(names)
+
+
+# ---------------------------------------------------------------- what prepares a model's arrays
+
+
+class HasRecords(Transform, Protocol):
+    @property
+    def records(self) -> Sequence[str]:
+        """The records in the arrays that the stage makes, in the order of their channels."""
+
+
+class NamesChannels(HasRecords, Protocol):
+    def channel_names(self, frame: Frame) -> list[str]:
+        """Return a label for each channel of the fields that the stage makes from a frame."""
+
+
+class HasGivenFields(Transform, Protocol):
+    @property
+    def given(self) -> Sequence[str]:
+        """The fields that the model receives but does not predict."""
+
+
+def given_fields(stage: Transform) -> Sequence[str]:
+    """See `HasGivenFields`."""
+    return stage.given if supports(stage, HasGivenFields) else ()
+
+
+class ChoosesPrecision(Protocol):
+    """A normaliser for which some arrays need float64 in physical units."""
+
+    def dtype(self, name: str, moments: Mapping[str, Array]) -> Any: ...
 
 
 # ---------------------------------------------------------------- learners

@@ -31,6 +31,7 @@ def test_an_exam_concludes_with_the_released_keywords():
     sample = Sample(stream="s", iteration=0, time_s=0.0, box=box, arrays={"x": np.full(2, 3.0)})
     executor = InlineExecutor()
     exam.windows.collect(host=executor, iterations=[[[sample]]])
+    assert exam.windows.arrays({}, rows=4)["s/0"]["x"].shape == (1, 2)
     node, _ = executor.start("learner-0", "learner", MeanLearner, {})
     losses = exam.conclude(host=executor, node=node, step=1, moments={}, first={})
     assert losses == {"first": {"total": 3.0}, "last": {"total": 3.0}}

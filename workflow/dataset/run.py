@@ -109,7 +109,9 @@ class DatasetRun(BaseRun):
             return {}
         self._restored.wait()
         with self._validation_lock:
-            windows = [*self.exam.windows.arrays(moments, rows=self.config.held_out.keep).values()]
+            windows = [
+                *self.exam.windows.arrays(moments, max_samples=self.config.held_out.keep).values()
+            ]
         names = windows[0] if windows else ()
         return {name: np.concatenate([window[name] for window in windows]) for name in names}
 

@@ -6,11 +6,11 @@ import copy
 import itertools
 import math
 import os
-from collections.abc import Generator, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any
+from typing import Any, Protocol
 
 import numpy as np
 
@@ -25,7 +25,9 @@ from workflow.ingest.offline import Selection, read_iterations
 from workflow.loggers.processes import check_loggers
 from workflow.protocols import Producer
 from workflow.recipes import RawSamples
+from workflow.source_abilities import EstimatesSize, ListsOutputs
 from workflow.streams.generator import is_generator
+from workflow.transform_abilities import supports
 from workflow.types import Array, Batch, Box, Dropped, Frame, Hosting, Sample, Update
 from workflow.utils.tracebacks import describe_error
 
@@ -35,6 +37,15 @@ MAX_BOXES = 8  # read from each of them
 BATCH_SIZE = 2  # unless batches have fewer; the fewest that batch normalisation accepts
 MAX_SOLVER_BYTES = 2**28  # iteration size times solver steps until the first sample
 MAX_RANDOM_VALUES = 2**16  # in a random sample; larger models may be too slow for a CPU
+
+
+class WarmsUp(Protocol):
+    @property
+    def first_step(self) -> int:
+        """The step of a solver's first output."""
+
+
+SOLVER: tuple[Callable[..., object], ...] = (WarmsUp, ListsOutputs, EstimatesSize)
 
 
 @dataclass
@@ -105,7 +116,7 @@ def _without_warm_up(plan: Plan) -> Plan:
 
 
 def _is_solver(producer: Any) -> bool:
-    return all(hasattr(producer, name) for name in ("first_step", "outputs", "iteration_bytes"))
+    return all(supports(producer, ability) for ability in SOLVER)
 
 
 @contextmanager

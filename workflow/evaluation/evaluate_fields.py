@@ -16,7 +16,14 @@ from workflow.errors import DataError
 from workflow.evaluation.checkpoint_samples import stored_held_out_samples
 from workflow.ingest import chain as chains
 from workflow.ingest.trained_chain import for_trained_model, may_augment
-from workflow.model_abilities import ModelAttributes, Predicts, supports
+from workflow.model_abilities import (
+    HasRecords,
+    ModelAttributes,
+    NamesChannels,
+    Predicts,
+    given_fields,
+    supports,
+)
 from workflow.protocols import Transform
 from workflow.state.checkpoint import inference_weights, read_checkpoint
 from workflow.state.source_facts import source_facts
@@ -69,7 +76,8 @@ def evaluate_fields(
     history = window.history if window and target in window.makes() else 0
     adapted = for_trained_model(chain, source_facts(checkpoint))
     windows = chains.time_windows(adapted)
-    names = [r for s in chain if target in s.makes() for r in getattr(s, "records", ())]
+    maker = next(stage for stage in chain if target in stage.makes())
+    names = list(maker.records) if supports(maker, HasRecords) else []
     steps: Iterable[_Step]
     if simulations is None:
         steps = list(_place(_validation_samples(checkpoint), windows, apart=may_augment(chain)))
@@ -142,7 +150,7 @@ def _is_unforced(chain: Sequence[Transform], windows: TimeWindows | None) -> boo
     if windows is None:
         return False
     source, parameters = windows.description, plugins.load(f"{STAGES}:Parameters", "evaluate")
-    used = {record for stage in chain for record in getattr(stage, "given", ())}
+    used = {record for stage in chain for record in given_fields(stage)}
     for settings in (vars(stage) for stage in chain if isinstance(stage, parameters)):
         if settings["time"] and windows.step.tolerance is None:
             return False
@@ -170,15 +178,17 @@ def _transform(
     """Yield the samples of a series, and put the labels of the target's channels in `names`."""
     chain = copy.deepcopy(chain)  # so that no window joins two series
     maker = next(stage for stage in chain if target in stage.makes())
-    count, dropped = 0, Counter[str]()
+    reads_the_stream = set(maker.needs()) <= set(chains.required_records(chain))
+    labels = maker if reads_the_stream and supports(maker, NamesChannels) else None
+    count = 0
+    dropped = Counter[str]()
     for frame in frames:
         made = chains.run(chain, frame, seed=seed) if isinstance(frame, Frame) else frame
         if isinstance(made, Dropped):
             dropped[made.reason] += 1
             continue
-        labelled = not count and hasattr(maker, "channel_names")
-        if labelled and set(maker.needs()) <= set(chains.required_records(chain)):
-            names[:] = maker.channel_names(frame)
+        if not count and labels is not None and isinstance(frame, Frame):
+            names[:] = labels.channel_names(frame)
         count += 1
         yield made
     if not count:

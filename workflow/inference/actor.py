@@ -17,6 +17,7 @@ from workflow.errors import DataError
 from workflow.inference.changes import Change, ChangeCodec
 from workflow.ingest import chain as chains
 from workflow.ingest.trained_chain import for_trained_model
+from workflow.model_abilities import given_fields
 from workflow.protocols import Transform
 from workflow.streams.sst.tuning import keep_freed_memory
 from workflow.transform_abilities import species_of, taken_arrays
@@ -259,7 +260,8 @@ def _needs_the_future(chain: Sequence[Transform], windows: TimeWindows) -> bool:
     others = [s for i, s in enumerate(chain) if i != at and not isinstance(s, parameters)]
     extra = {name for stage in others for name in stage.makes()} - set(chain[at].needs())
     later = {record for stage in chain[at + 1 :] for record in stage.needs()}
-    source, forcing = windows.description, set(getattr(chain[at], "given", ()))
+    source = windows.description
+    forcing = set(given_fields(chain[at]))
     if forcing and not source.components:  # an earlier release did not record what varies
         return True
     for settings in (vars(stage) for stage in chain if isinstance(stage, parameters)):

@@ -138,9 +138,11 @@ class HeldOutWindows:
         )
         self._windows = [HeldOutWindow(samples) for samples in left if samples]
 
-    def arrays(self, moments: Mapping[str, Array], *, rows: int) -> Mapping[str, dict[str, Array]]:
+    def arrays(
+        self, moments: Mapping[str, Array], *, max_samples: int
+    ) -> Mapping[str, dict[str, Array]]:
         """Return the samples of `request` in this process: normalised arrays by window."""
-        return self.request(moments, max_samples=rows).windows()
+        return self.request(moments, max_samples=max_samples).windows()
 
     def request(self, moments: Mapping[str, Array], *, max_samples: int) -> LossRequest:
         """Return a request for the losses on all windows, oldest first.

@@ -11,7 +11,13 @@ from typing import Any
 import numpy as np
 
 from workflow.errors import DataError
-from workflow.model_abilities import ModelAttributes, PredictingLearner, Predicts, supports
+from workflow.model_abilities import (
+    ModelAttributes,
+    NamesChannels,
+    PredictingLearner,
+    Predicts,
+    supports,
+)
 from workflow.monitor.field_previews import EVENT, field_previews
 from workflow.monitor.thumbnails import LEARNT, MISSING, momentum_thumbnails
 from workflow.protocols import Imagines
@@ -35,7 +41,7 @@ def predicted_fields(chain: Sequence[Any], model: object) -> dict[str, Sequence[
     target = ModelAttributes(model).declared_target
     fields: dict[str, Sequence[str]] = {} if target is None else {target: [target]}
     for stage in chain:
-        if hasattr(stage, "channel_names"):
+        if supports(stage, NamesChannels):
             fields |= dict.fromkeys(stage.makes(), stage.records)
     return fields
 

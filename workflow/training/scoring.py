@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from itertools import pairwise
+from itertools import islice, pairwise
 from typing import Any
 
 from workflow import stored
@@ -117,6 +117,13 @@ class LossRequest(Deferred):
         """Return the normalised arrays (samples, ...) of each part."""
         windows = LazyWindows(self.parts)
         return windows if self.lazy else dict(windows)
+
+    def message_bytes(self) -> int:
+        """Return the size of the arrays that travel with the request. Stored ones do not."""
+        arrays = [array for part in self.parts.values() for array in part.arrays.values()]
+        for part in islice(self.parts.values(), 1):  # all parts share the moments
+            arrays += part.moments.values()
+        return sum(array.nbytes for array in arrays if not stored.is_stored(array))
 
     def split(self, most: int) -> list[LossRequest]:
         """Divide the parts evenly among up to `most` requests, keeping their order."""

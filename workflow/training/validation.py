@@ -28,6 +28,8 @@ from workflow.training.scoring import LossRequest, Normalisation, Terms, WindowL
 from workflow.types import Array
 
 EVALUATE = "evaluate_windows"  # the learner method that takes a `LossRequest`
+# Ray sends an argument up to this size with its call. Storing it would double the driver's work.
+INLINE_BYTES = 100_000
 
 
 class Validator:
@@ -115,10 +117,11 @@ class Validator:
                 self._record(step, WindowLosses.join([results[i] for i in sorted(results)]))
 
         for index, request in enumerate(requests):
+            is_small = request.message_bytes() <= INLINE_BYTES
             learners.validate(
                 nodes[index],
                 EVALUATE,
-                executor.keep(request),
+                request if is_small else executor.keep(request),
                 kind=f"{len(request.parts)} windows",
                 take=partial(collect, index),
             )

@@ -289,6 +289,6 @@ def test_spectra_travel_with_the_particles_into_samples_and_normalisation(run_sm
     moments = finished.run.feed.moments
     assert moments["spectrum/mean"].shape == (16,)
     assert moments["spectrum/m2"].max() > 0
-    held_out, *_ = finished.run.exam.windows.arrays(moments, rows=100).values()
+    held_out, *_ = finished.run.exam.windows.arrays(moments, max_samples=100).values()
     assert held_out["spectrum"].shape == (len(held_out["particles"]), 16)
     assert np.isfinite(held_out["spectrum"]).all()

@@ -32,7 +32,7 @@ def windows(iterations, *, boxes=4, limit=4, keep=16, normaliser=None):
 
 
 def iterations(held):
-    return [int(name.partition("/")[2]) for name in held.arrays({}, rows=100)]
+    return [int(name.partition("/")[2]) for name in held.arrays({}, max_samples=100)]
 
 
 @given(count=st.integers(1, 400), limit=st.integers(2, 9))
@@ -48,31 +48,31 @@ def test_windows_are_few_and_evenly_spread_however_long_the_run_gets(count, limi
 
 def test_a_window_gives_the_same_samples_as_long_as_it_is_there():
     held = windows([0], boxes=9, limit=4, keep=16)
-    first = held.arrays({}, rows=8)["khi/0"]["particles"]
+    first = held.arrays({}, max_samples=8)["khi/0"]["particles"]
     assert first.shape == (2, 3, 2)
     for iteration in range(1, 100):
         held.add([sample(iteration, box) for box in range(9)])
-        again = held.arrays({}, rows=8)["khi/0"]["particles"]
+        again = held.arrays({}, max_samples=8)["khi/0"]["particles"]
         assert np.array_equal(first, again)
 
 
 def test_of_many_boxes_those_kept_are_spread_over_them():
     held = windows([7], boxes=64, limit=4, keep=16)
-    kept = held.arrays({}, rows=1000)["khi/7"]["particles"][:, 0, 0]
+    kept = held.arrays({}, max_samples=1000)["khi/7"]["particles"][:, 0, 0]
     assert np.round(100 * (kept - 7)).tolist() == [8, 24, 40, 56]
 
 
 def test_an_iteration_of_which_nothing_is_left_is_no_window():
     held = windows([1, 2], boxes=0)
     assert len(held) == 0
-    assert held.arrays({}, rows=10) == {}
+    assert held.arrays({}, max_samples=10) == {}
 
 
 def test_arrays_are_normalised_with_the_moments_of_now():
     normaliser = RunningNormaliser()
     held = windows([2], boxes=1, normaliser=normaliser)
     moments = normaliser.measure(sample(4)) | {"particles/m2": np.full(2, 3 * 4.0)}
-    normal = held.arrays(moments, rows=4)["khi/2"]["particles"]
+    normal = held.arrays(moments, max_samples=4)["khi/2"]["particles"]
     assert normal[0] == pytest.approx(np.full((3, 2), (2 - 4) / 2))  # of box 0
 
 

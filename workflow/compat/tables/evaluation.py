@@ -56,5 +56,6 @@ KEYWORDS: dict[str, dict[str, str]] = {
     "learners.evaluation.baselines:ridge": {"told": "inputs", "wanted": "targets"},
     "workflow.training.validation:Validator.conclude": {"host": "executor"},
     "workflow.training.validation:Validator.watch": {"host": "executor", "team": "learners"},
+    "workflow.training.held_out:HeldOutWindows.arrays": {"rows": "max_samples"},
     "workflow.training.held_out:HeldOutWindows.collect": {"host": "executor"},
 }
