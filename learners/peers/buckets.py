@@ -38,7 +38,8 @@ def choose_buckets(sizes: Sequence[int], arrival: Sequence[int]) -> list[range]:
         last_start[end] = costs.argmin()
         least_cost[end] = costs.min()
 
-    buckets, end = [], len(sizes)
+    buckets = []
+    end = len(sizes)
     while end:
         buckets.append(range(last_start[end], end))
         end = buckets[-1].start

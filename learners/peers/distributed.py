@@ -86,7 +86,8 @@ class ProcessGroupTransport(Transport):
         return wait
 
     def all_reduce(self, values: Tensor) -> Callable[[], None]:
-        size, options = self.group.size, dist.AllreduceOptions()
+        size = self.group.size
+        options = dist.AllreduceOptions()
         options.timeout = timedelta(seconds=self.timeout_s + LAG_S)
         self.sent_bytes += 2 * values.nbytes * (size - 1) // size
         try:
@@ -173,7 +174,8 @@ class GlooTransport(ProcessGroupTransport):
     """Transfers over TCP."""
 
     def _open(self) -> None:
-        group, options = self.group, dist.ProcessGroupGloo._Options()
+        group = self.group
+        options = dist.ProcessGroupGloo._Options()
         options._devices = [dist.ProcessGroupGloo.create_device(hostname=group.addresses[0])]
         options._timeout = self._timeout()
         options._threads = 2 if group.collective else 1  # as in DDP, two buckets travel at once
@@ -209,7 +211,8 @@ class NcclCollectives(ProcessGroupTransport):
 
     def _open(self) -> None:
         torch.cuda.set_device(self.device)  # of this thread
-        group, options = self.group, dist.ProcessGroupNCCL.Options()
+        group = self.group
+        options = dist.ProcessGroupNCCL.Options()
         options._timeout = self._timeout()
         if torch.cuda.nccl.version()[:2] != (2, 26):  # type: ignore[no-untyped-call]
             options.config.blocking = 0  # lets another thread abort it, but hangs in that version

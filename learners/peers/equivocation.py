@@ -17,7 +17,8 @@ class Equivocator:
     """Replaces the chunks that go to the last aggregators."""
 
     def __init__(self, attack: Equivocate, transport: Transport) -> None:
-        self._attack, self._transport = attack, transport
+        self._attack = attack
+        self._transport = transport
         self._forged: dict[int, Tensor] = {}  # by the address of the true gradient
 
     def chunk_for(
@@ -28,6 +29,7 @@ class Equivocator:
             return chunk.of(gradient)
         if gradient.data_ptr() not in self._forged:
             self._forged[gradient.data_ptr()] = self._transport.allocate(len(gradient))
-        true, rng = chunk.of(gradient).cpu().numpy().copy(), np.random.default_rng(step)
+        true = chunk.of(gradient).cpu().numpy().copy()
+        rng = np.random.default_rng(step)
         values = self._attack.attack(true, step=step, rng=rng)
         return chunk.of(self._forged[gradient.data_ptr()]).copy_(torch.tensor(values))

@@ -21,7 +21,8 @@ from learners.peers.transport import ExchangeFailed
 from workflow.averaging.schemes import GroupSpec
 
 SILENT_S = 2  # after which the kernel gives up a connection
-RANK, HEADER = struct.Struct("<I"), struct.Struct("<QI")
+RANK = struct.Struct("<I")
+HEADER = struct.Struct("<QI")
 TOKEN_BYTES = 32  # of a challenge or an HMAC
 
 
@@ -29,7 +30,9 @@ class LinkSocket:
     """One end of a TCP connection that carries chunks from the caller to the listener."""
 
     def __init__(self, sock: socket.socket, group: GroupSpec) -> None:
-        self._socket, self._group, self._loop = sock, group, asyncio.get_running_loop()
+        self._socket = sock
+        self._group = group
+        self._loop = asyncio.get_running_loop()
         self._buffer = memoryview(bytearray())
         sock.setblocking(False)
         # The peer's kernel answers these probes even while its process is busy.
@@ -91,7 +94,8 @@ class LinkSocket:
             self._buffer = memoryview(bytearray(length))
         rest = self._buffer[:length]
         while rest:
-            if not (count := await self._loop.sock_recv_into(self._socket, rest)):
+            count = await self._loop.sock_recv_into(self._socket, rest)
+            if not count:
                 raise ConnectionResetError("the connection was closed")
             rest = rest[count:]
         return self._buffer[:length]

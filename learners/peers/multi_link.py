@@ -26,7 +26,8 @@ from learners.peers.transport import ExchangeFailed, ExchangeTimeout, Messages, 
 from workflow.averaging.schemes import GroupSpec
 from workflow.utils import tcp
 
-FIRST_RETRY_S, LAST_RETRY_S = 0.005, 0.5
+FIRST_RETRY_S = 0.005
+LAST_RETRY_S = 0.5
 UNREACHABLE_S = 10.0
 
 
@@ -67,7 +68,8 @@ class MultiLinkTransport(Transport):
         self._wait(lambda: all(peer.sender.links for peer in self._peers.values()))
 
     def start(self, send: Messages, receive: Messages) -> Callable[[], Messages]:
-        outgoing, incoming = _chunks(send), _chunks(receive)
+        outgoing = _chunks(send)
+        incoming = _chunks(receive)
         remaining = Counter(rank for rank, _ in (*incoming, *outgoing))
         self.sent_bytes += sum(len(data) for _, data in outgoing)
 
@@ -85,7 +87,8 @@ class MultiLinkTransport(Transport):
                 self._peers[rank].sender.dispatch(time.monotonic())
 
         def finished() -> bool:
-            self.waiting_for(peer := next((rank for rank, n in remaining.items() if n), None))
+            peer = next((rank for rank, n in remaining.items() if n), None)
+            self.waiting_for(peer)
             return peer is None
 
         def wait() -> Messages:
@@ -152,7 +155,8 @@ class MultiLinkTransport(Transport):
         while await readable.wait():
             readable.clear()
             with suppress(BlockingIOError, ConnectionError):
-                self._accepted.add(sock := listener.accept()[0])
+                sock, _ = listener.accept()
+                self._accepted.add(sock)
                 self._tasks.create_task(self._receive(sock))
 
     async def _receive(self, sock: socket.socket) -> None:
@@ -168,7 +172,9 @@ class MultiLinkTransport(Transport):
         """Send to a peer over one link, and reconnect whenever it fails."""
         address = self.group.addresses[index]
         fields = {"peer": peer.rank, "address": address, "peer_address": host}
-        retry_s, down, resent = FIRST_RETRY_S, False, 0
+        retry_s = FIRST_RETRY_S
+        down = False
+        resent = 0
         while True:
             queue: asyncio.Queue[Chunk] = asyncio.Queue()
             link = Link(queue.put_nowait)
@@ -180,7 +186,9 @@ class MultiLinkTransport(Transport):
                     await wire.introduce(peer.rank)
                     if down:
                         self._events.append(("link/up", fields.copy()))
-                    retry_s, down, resent = FIRST_RETRY_S, False, 0
+                    retry_s = FIRST_RETRY_S
+                    down = False
+                    resent = 0
                     await self._send(peer.sender, link, wire, queue)
             except OSError as e:
                 peer.failed_at_s.setdefault(index, time.monotonic())
@@ -228,7 +236,7 @@ async def _until_error(*coroutines: Coroutine[Any, Any, None]) -> None:
 
     A plain gather or a nested TaskGroup can swallow a cancellation that coincides with an error.
     """
-    tasks = [asyncio.create_task(one) for one in coroutines]
+    tasks = [asyncio.create_task(coroutine) for coroutine in coroutines]
     try:
         done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         # Only one call gets a socket's error. The other just finds the connection closed.

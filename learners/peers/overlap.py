@@ -38,9 +38,11 @@ class GradientCopier:
         overlap: bool = True,
         layout: FlatLayout | None = None,
     ) -> None:
-        self.parameters, self.overlap = parameters, overlap
+        self.parameters = parameters
+        self.overlap = overlap
         self._device = parameters[0].device
-        self.layout, self._shared = layout or FlatLayout(parameters), layout is not None
+        self.layout = layout or FlatLayout(parameters)
+        self._shared = layout is not None
         self._side = None
         if self._device.type == "cuda":
             self._side = torch.cuda.Stream(self._device)  # type: ignore[no-untyped-call]
@@ -52,7 +54,7 @@ class GradientCopier:
     def buckets(self) -> tuple[tuple[int, int], ...]:
         """The ranges of the flat gradient that are copied at once, in the expected order."""
         offsets = self.layout.offsets
-        return tuple((offsets[one.start], offsets[one.stop]) for one in self._buckets)
+        return tuple((offsets[bucket.start], offsets[bucket.stop]) for bucket in self._buckets)
 
     def learn_order(self, backward: Callable[[], object]) -> None:
         """Run a backward pass, and choose the buckets by the order of its gradients."""
@@ -122,7 +124,7 @@ class GradientCopier:
         changed = [self._bucket_of[index]]
         if not self._awaited:  # only now, as the forward pass may unfreeze parameters
             trainable = [parameter.requires_grad for parameter in self.parameters]
-            self._awaited = [sum(trainable[one.start : one.stop]) for one in self._buckets]
+            self._awaited = [sum(trainable[bucket.start : bucket.stop]) for bucket in self._buckets]
             changed += [number for number, count in enumerate(self._awaited) if not count]
         self._awaited[changed[0]] -= 1
         for number in changed:
@@ -131,7 +133,8 @@ class GradientCopier:
 
     def _copy_bucket(self, bucket: range, out: Tensor) -> tuple[int, int]:
         """Copy complete gradients, and return the complete range that now contains them."""
-        first, end = self.layout.offsets[bucket.start], self.layout.offsets[bucket.stop]
+        first = self.layout.offsets[bucket.start]
+        end = self.layout.offsets[bucket.stop]
         pieces = self.layout.pieces(bucket)
         if out.device == self._device:
             torch.cat(pieces, out=out[first:end])

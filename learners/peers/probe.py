@@ -26,7 +26,8 @@ class RankProbe:
     """Averages known vectors of `size` values with the code that averages gradients."""
 
     def __init__(self, *, size: int, gpu: bool) -> None:
-        self._size, self._device = size, torch.device("cuda" if gpu else "cpu")
+        self._size = size
+        self._device = torch.device("cuda" if gpu else "cpu")
 
     def describe(self, address: str, interfaces: Sequence[str]) -> Capabilities:
         """Run an operation on the GPU, if there is one, and describe this process."""
@@ -48,7 +49,9 @@ class RankProbe:
             transport.close()
 
     def _time(self, step: int) -> float:
-        transport, size, group = self._transport, self._size, self._transport.group
+        transport = self._transport
+        size = self._size
+        group = self._transport.group
         if not step:
             self._own = transport.allocate(size).fill_(2.0 * group.rank)
             self._mean = self._collective() if group.collective else self._direct()
@@ -64,7 +67,8 @@ class RankProbe:
         return lambda step: complete(reduction.add(self._own)).div_(self._transport.group.size)
 
     def _direct(self) -> Callable[[int], Tensor]:
-        size, group = self._size, self._transport.group
+        size = self._size
+        group = self._transport.group
         ranks = tuple(range(group.size))
         inputs = [Contribution(str(rank), rank, (rank,)) for rank in ranks]
         reduction = DirectAllReduce(

@@ -30,7 +30,8 @@ class Rendezvous(Store):
 
     def __init__(self, group: GroupSpec, on_end: Callable[[], None]) -> None:
         super().__init__()
-        self._group, self._on_end = group, on_end
+        self._group = group
+        self._on_end = on_end
         self._listener = tcp.listen(f"{group.addresses[0]}:0")
         self.endpoint = f"{group.addresses[0]}:{self._listener.getsockname()[1]}"
         self.ended = False

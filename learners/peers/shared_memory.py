@@ -63,7 +63,8 @@ class SharedMemoryTransport(Transport):
         return self._own.narrow(0, first, size)
 
     def discard(self, buffer: Tensor) -> None:
-        first, page = buffer.data_ptr() - self._own.data_ptr(), mmap.PAGESIZE
+        first = buffer.data_ptr() - self._own.data_ptr()
+        page = mmap.PAGESIZE
         first, last = first + -first % page, (first + buffer.nbytes) // page * page
         if first < last:
             with suppress(OSError):  # some sandboxes do not support it
@@ -117,7 +118,8 @@ class SharedMemoryTransport(Transport):
         return wait
 
     def _slice(self, tensor: Tensor) -> bytes:
-        if not (count := tensor.numel()):
+        count = tensor.numel()
+        if not count:
             return SLICE.pack(0, 0)
         first = (tensor.data_ptr() - self._own.data_ptr()) // 4
         if not 0 <= first < self._allocated or tensor.dtype != torch.float32:
@@ -132,7 +134,8 @@ class SharedMemoryTransport(Transport):
             raise ExchangeFailed("a peer disconnected")
         if len(message) != length:
             raise ExchangeFailed("a peer sent an unexpected number of tensors")
-        memory, views = self._mapped[peer], []
+        memory = self._mapped[peer]
+        views = []
         for (first, count), tensor in zip(SLICE.iter_unpack(message[1:]), like, strict=True):
             if count != tensor.numel() or first + count > memory.numel():
                 raise ExchangeFailed("a peer sent a tensor of an unexpected size")
@@ -155,7 +158,8 @@ class SharedMemoryTransport(Transport):
             link.close()
         if self._file >= 0:
             os.close(self._file)
-        self._file, self._mapped = -1, {}
+        self._file = -1
+        self._mapped = {}
 
 
 def _same_user(link: socket.socket) -> bool:

@@ -337,7 +337,7 @@ class Worker:
         self._outgoing = []
 
     def _attempt(self, work: Callable[[], Result]) -> Result | Fault:
-        """Return the result of a step of the handshake, or leave the group and say why."""
+        """Return the result of a step of the handshake, or leave the group and return why."""
         try:
             return work()
         except ConfigError:

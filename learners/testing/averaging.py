@@ -46,7 +46,9 @@ class SimulatedPeers:
     ) -> None:
         self._names = sorted(vectors)
         self._vectors = [vectors[name] for name in self._names]
-        self._averaging, self._rng, self._clock = averaging, rng, VirtualClock()
+        self._averaging = averaging
+        self._rng = rng
+        self._clock = VirtualClock()
         self._lives = {self._names.index(n): left for n, left in faults.dies_after.items()}
         self._frozen = {self._names.index(name) for name in faults.frozen}
         self._living = list(range(len(self._names)))
@@ -111,11 +113,13 @@ class _Attempt:
         *,
         send: Callable[[int, int, Callable[[], None]], None],
     ) -> None:
-        self.plan, self.now, self._send = plan, dict(pieces), send
+        self.plan = plan
+        self.now = dict(pieces)
+        self._send = send
         self.committed = False
         self._through: set[int] = set()
         self._round = dict.fromkeys(plan.members, 0)
-        self._came: dict[tuple[int, int], dict[Hop, Array]] = defaultdict(dict)
+        self._arrived: dict[tuple[int, int], dict[Hop, Array]] = defaultdict(dict)
         self._expected = [
             {cell: sum(hop.way[-1] == cell for hop in hops) for cell in plan.members}
             for hops in plan.rounds
@@ -139,16 +143,18 @@ class _Attempt:
         return self.committed
 
     def _arrive(self, at: int, hop: Hop, value: Array) -> None:
-        self._came[hop.way[-1], at][hop] = value
+        self._arrived[hop.way[-1], at][hop] = value
         if self._round[hop.way[-1]] == at:
             self._look(hop.way[-1])
 
     def _look(self, cell: int) -> None:
         """Advance a peer to the next round once all its messages have arrived."""
         at = self._round[cell]
-        came = self._came[cell, at]
-        if len(came) == self._expected[at][cell]:
-            self.now[cell] = after_round(cell, self.now[cell], came, lambda _, v: np.sum(v, axis=0))
+        arrived = self._arrived[cell, at]
+        if len(arrived) == self._expected[at][cell]:
+            self.now[cell] = after_round(
+                cell, self.now[cell], arrived, lambda _, v: np.sum(v, axis=0)
+            )
             self._round[cell] += 1
             self.go_on(cell)
 

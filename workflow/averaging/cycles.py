@@ -10,7 +10,9 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator
 from itertools import product
 
-NONE, OPENS, CLOSES = 0, 1, 2
+NONE = 0
+OPENS = 1
+CLOSES = 2
 MOST_COLUMNS = 8  # widest mesh searched; each extra column triples the number of states
 Cell = tuple[int, int]  # row, column
 Line = tuple[int, ...]  # frontier crossings: below each column, and right of the last cell
@@ -25,12 +27,13 @@ def longest_cycle(rows: int, columns: int, healthy: Collection[Cell]) -> list[Ce
         return []
     nothing: Line = (NONE,) * (columns + 1)
     now: dict[Line, int] = {nothing: 0}  # frontier -> maximum number of cells visited
-    came: list[dict[Line, Line]] = []  # per cell: frontier -> previous frontier
+    previous: list[dict[Line, Line]] = []  # per cell: frontier -> previous frontier
     best = 0, 0, nothing  # cycle length, closing cell and frontier
     for at, (i, j) in enumerate(product(range(rows), range(columns))):
         after: dict[Line, int] = {}
         before: dict[Line, Line] = {}
-        down, right = (i + 1, j) in healthy, (i, j + 1) in healthy
+        down = (i + 1, j) in healthy
+        right = (i, j + 1) in healthy
         for line, cells in now.items():
             if (i, j) in healthy and _closes(line, j):
                 best = max(best, (cells + 1, at, line))
@@ -39,10 +42,11 @@ def longest_cycle(rows: int, columns: int, healthy: Collection[Cell]) -> list[Ce
                 if j == columns - 1:
                     new = (NONE, *new[:-1])
                 if cells + visited > after.get(new, -1):
-                    after[new], before[new] = cells + visited, line
+                    after[new] = cells + visited
+                    before[new] = line
         now = after
-        came.append(before)
-    return _walk(columns, came, *best) if best[0] else []
+        previous.append(before)
+    return _walk(columns, previous, *best) if best[0] else []
 
 
 def _closes(line: Line, j: int) -> bool:
@@ -54,7 +58,8 @@ def _next(
     line: Line, j: int, *, there: bool, down: bool, right: bool
 ) -> Iterator[tuple[Line, int]]:
     """Yield each possible frontier after column j, with 1 if it visits the cell and 0 if not."""
-    left, up = line[j], line[j + 1]
+    left = line[j]
+    up = line[j + 1]
 
     def put(below: int, beside: int) -> Line:
         return (*line[:j], below, beside, *line[j + 2 :])
@@ -88,7 +93,7 @@ def _partner(line: Line, place: int) -> int:
 
 
 def _walk(
-    columns: int, came: list[dict[Line, Line]], cells: int, at: int, line: Line
+    columns: int, previous: list[dict[Line, Line]], cells: int, at: int, line: Line
 ) -> list[Cell]:
     """Reconstruct the cycle that closed in cell `at` from frontier `line`."""
     beside: dict[Cell, list[Cell]] = {}
@@ -99,7 +104,7 @@ def _walk(
             if used:
                 beside.setdefault((i, j), []).append(other)
                 beside.setdefault(other, []).append((i, j))
-        line = came[cell][line]
+        line = previous[cell][line]
     way = [min(beside)]
     while len(way) < cells:
         way.append(next(c for c in sorted(beside[way[-1]]) if c not in way[-2:]))

@@ -26,7 +26,8 @@ def grid(members: Sequence[int], dimensions: int = 2) -> AllReducePlan:
     """
     order = sorted(members)
     lengths = grid_shape(len(order), dimensions)
-    full, riders = order[: math.prod(lengths)], order[math.prod(lengths) :]
+    full = order[: math.prod(lengths)]
+    riders = order[math.prod(lengths) :]
     lines = dict(zip(full, initial_group_keys(lengths), strict=True))
     pieces = max(lengths)
     rounds: list[Sequence[Hop]] = []

@@ -126,7 +126,8 @@ def _farthest(there: Neighbours, cell: int) -> int:
 
 def _pairs(there: Neighbours, rings: Sequence[Sequence[int]]) -> Rounds:
     """Reduce-scatter within each ring, sum each chunk via the middle ring, then all-gather."""
-    middle, last = len(rings) // 2, len(rings) - 1
+    middle = len(rings) // 2
+    last = len(rings) - 1
     inwards: list[list[Hop]] = []
     for t in range(max(middle, last - middle)):
         steps = [(t, t + 1)] * (t < middle) + [(last - t, last - t - 1)] * (last - t > middle)
@@ -142,7 +143,8 @@ def _pairs(there: Neighbours, rings: Sequence[Sequence[int]]) -> Rounds:
 
 def _shortest(there: Neighbours, a: int, b: int) -> Way:
     """Return a shortest path between two cells that avoids dead cells."""
-    nearer, way = next_hops(there, [b]), [a]
+    nearer = next_hops(there, [b])
+    way = [a]
     while way[-1] != b:
         way.append(nearer[way[-1]])
     return tuple(way)

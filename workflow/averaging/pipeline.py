@@ -83,7 +83,8 @@ class StageBlock:
 
     def actions(self, stage: int) -> Iterator[Action]:
         """Alternate forward and backward passes (1F1B). Only "stale" continues across updates."""
-        lead, stale = self.lead(stage), self.schedule == "stale"
+        lead = self.lead(stage)
+        stale = self.schedule == "stale"
         for steps in [[*self.steps]] if stale else [[step] for step in self.steps]:
             work = [(step, slot) for step in steps for slot in range(self.slots)]
             for n in range(len(work) + lead):

@@ -86,18 +86,18 @@ def execute_plan(
     """
     now = {cell: list(held[cell]) for cell in plan.members}
     for hops in plan.rounds:
-        coming: dict[int, dict[Hop, Value]] = defaultdict(dict)
+        arriving: dict[int, dict[Hop, Value]] = defaultdict(dict)
         for hop in hops:
-            coming[hop.way[-1]][hop] = now[hop.way[0]][hop.piece]
-        for cell, came in coming.items():
-            now[cell] = after_round(cell, now[cell], came, add)
+            arriving[hop.way[-1]][hop] = now[hop.way[0]][hop.piece]
+        for cell, arrived in arriving.items():
+            now[cell] = after_round(cell, now[cell], arrived, add)
     return now
 
 
 def after_round(
     cell: int,
     own: Sequence[Value],
-    came: Mapping[Hop, Value],
+    arrived: Mapping[Hop, Value],
     add: Callable[[int, Sequence[Value]], Value],
 ) -> list[Value]:
     """Return a cell's chunks after it has received all transfers of a round.
@@ -106,7 +106,7 @@ def after_round(
     """
     pieces = list(own)
     sent: dict[int, dict[int, Value]] = defaultdict(dict)
-    for hop, value in came.items():
+    for hop, value in arrived.items():
         sent[hop.piece][hop.way[0]] = value
         if hop.adds:
             sent[hop.piece][cell] = own[hop.piece]

@@ -9,14 +9,18 @@ from typing import Any
 
 from workflow.errors import ConfigError
 
-NCCL, SHARED_MEMORY, MULTI_LINK, GLOO = "nccl", "shared_memory", "multi_link", "gloo"
+NCCL = "nccl"
+SHARED_MEMORY = "shared_memory"
+MULTI_LINK = "multi_link"
+GLOO = "gloo"
 GLOO_COLLECTIVE = "gloo_collective"
 COLLECTIVE = (NCCL, GLOO_COLLECTIVE)  # these take the mean with torch.distributed's all-reduce
 IN_PROCESS = "in_process"  # for inline runs
 AUTO = "auto"
 # Obstacles that only rank the schemes, and do not rule out one that the user chose.
 ONE_LINK = "it would not survive the loss of a link"
-ONE_HOST, FEW_LINKS = "the learners are on one host", "cluster.interfaces lists fewer than two"
+ONE_HOST = "the learners are on one host"
+FEW_LINKS = "cluster.interfaces lists fewer than two"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -67,15 +71,15 @@ def obstacles(learners: Sequence[Capabilities], *, mean: bool, direct: bool) -> 
         mean: Whether the update is a plain mean, which the learners take themselves.
         direct: Whether dense gradients go straight to the learners that aggregate them.
     """
-    gpus = {one.gpu for one in learners}
-    one_host = len({one.machine for one in learners}) == 1
-    several_links = all(len(one.addresses) > 1 for one in learners)
-    plain_mean = mean and direct and not any(one.tampers for one in learners)
+    gpus = {learner.gpu for learner in learners}
+    one_host = len({learner.machine for learner in learners}) == 1
+    several_links = all(len(learner.addresses) > 1 for learner in learners)
+    plain_mean = mean and direct and not any(learner.tampers for learner in learners)
     requirements = {
         NCCL: {
             "not every learner has a GPU": "" not in gpus,
             "learners share a GPU": len(gpus) == len(learners),
-            "PyTorch was built without NCCL": all(one.nccl for one in learners),
+            "PyTorch was built without NCCL": all(learner.nccl for learner in learners),
             "the configured aggregation runs on the CPU": plain_mean,
             ONE_LINK: one_host or not several_links,
         },
@@ -118,22 +122,22 @@ def choose(
 
 def group_specs(learners: Sequence[Capabilities], scheme: str, **shared: Any) -> list[GroupSpec]:
     """Return each member's place. NCCL keeps its first interface, so it never gets loopback."""
-    local = len({one.machine for one in learners}) == 1 and scheme != NCCL
+    local = len({learner.machine for learner in learners}) == 1 and scheme != NCCL
     return [
         GroupSpec(
             scheme=scheme,
             rank=rank,
             size=len(learners),
-            addresses=("127.0.0.1",) if local else one.addresses,
+            addresses=("127.0.0.1",) if local else learner.addresses,
             **shared,
         )
-        for rank, one in enumerate(learners)
+        for rank, learner in enumerate(learners)
     ]
 
 
 def describe_hardware(scheme: str, devices: Sequence[str]) -> str:
     """Return one line about a group. Many GPUs are counted by model."""
     if len(devices) > 4:
-        devices = [one.partition(" (")[2][:-1] or one for one in devices]
-    names = [f"{n} x {one}" if n > 1 else one for one, n in Counter(devices).items()]
+        devices = [device.partition(" (")[2][:-1] or device for device in devices]
+    names = [f"{n} x {name}" if n > 1 else name for name, n in Counter(devices).items()]
     return f"{', '.join(names)}; scheme {scheme}"

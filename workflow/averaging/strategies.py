@@ -134,7 +134,8 @@ def greedy_ring_order(members: Sequence[int], links: LinkCosts) -> list[int]:
 
 
 def _from(start: int, order: Sequence[int], links: LinkCosts) -> list[int]:
-    way, left = [start], set(order) - {start}
+    way = [start]
+    left = set(order) - {start}
     while left:
         way.append(min(left, key=lambda cell: (links.slower.get((way[-1], cell), 1.0), cell)))
         left.remove(way[-1])

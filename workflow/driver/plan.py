@@ -24,6 +24,13 @@ from workflow.config.section import PlugIn
 from workflow.diagnosis.models import load_classifier
 from workflow.driver.adapters import build_chain, build_optimizer, learner_options
 from workflow.driver.chain_defaults import build_model, check_rollouts, with_chain_defaults
+from workflow.driver.plugin_abilities import (
+    ChecksItself,
+    ComputesGradients,
+    HasBoxIndices,
+    HasLag,
+    KeepsStatistics,
+)
 from workflow.driver.source_schema import SourceSchema, infer_source_schema
 from workflow.driver.topology import (
     InPlaceLearner,
@@ -36,6 +43,7 @@ from workflow.ensemble.checks import first_member
 from workflow.errors import ConfigError, DataError
 from workflow.ingest import chain as chains
 from workflow.ingest.assignments import Balanced, RoundRobin
+from workflow.model_abilities import ModelAttributes, supports
 from workflow.protocols import (
     Assignment,
     Attack,
@@ -99,7 +107,8 @@ class Plan:
     @property
     def lag(self) -> int:
         """Delay in training steps before replay receives losses; 0 if no policy uses them."""
-        return max(getattr(choice, "lag", 0) for choice in (self.keep, self.draw, self.evict))
+        policies = (self.keep, self.draw, self.evict)
+        return max((policy.lag for policy in policies if supports(policy, HasLag)), default=0)
 
     @property
     def quorum(self) -> int:
@@ -157,8 +166,9 @@ class Plan:
 
 
 def _recomputes(rule: Rule, learner: object) -> bool:
-    takes = inspect.signature(getattr(learner, "gradient", len)).parameters
-    return _works_on_sums(rule) and "name" in takes
+    if not (_works_on_sums(rule) and supports(learner, ComputesGradients)):
+        return False
+    return "name" in inspect.signature(learner.gradient).parameters
 
 
 def _gradients_per_step(config: Config, rule: Rule, learner: object) -> int:
@@ -206,7 +216,7 @@ def _plan(config: Config) -> Plan:
     chains.check(chain, schema.records)
     if boxes is not None:
         _check_boxes(config, boxes, chain)
-    if hasattr(normaliser, "check"):
+    if supports(normaliser, ChecksItself):
         normaliser.check(chains.output_shapes(chain))
     _check_training(config, schema)
     _check_arrays(model, chain)
@@ -217,7 +227,7 @@ def _plan(config: Config) -> Plan:
     gradients = _gradients_per_step(config, rule, learner)
     _warn_of_unused_micro_batches(config, gradients)
     optimizer = _optimizer(config, gradients)
-    if hasattr(learner, "check"):
+    if supports(learner, ChecksItself):
         learner.check(model, optimizer, **learner_options(config, learner.check))
     check_stages(config, rule, learner, model, optimizer)
     _check_rule(rule, config.offers)
@@ -260,11 +270,13 @@ def _plan(config: Config) -> Plan:
 
 def _pretrained_statistics(model: Any, normaliser: Any) -> tuple[Any, Mapping[str, Array]]:
     """Return the normaliser and its first moments, which `keep_statistics` loads and freezes."""
-    if not getattr(model, "keep_statistics", False):
+    if not (supports(model, KeepsStatistics) and model.keep_statistics):
         return normaliser, {}
     if not hasattr(normaliser, "freeze_after"):
         raise ConfigError("learners.model.keep_statistics needs one of Billow's normalisers.")
-    moments = plugins.load("learners.pretrained:pretrained_moments", "learners")(model.init_from)
+    moments = plugins.load("learners.pretrained:pretrained_moments", "learners")(
+        ModelAttributes(model).init_from
+    )
     return replace(normaliser, freeze_after=normaliser.freeze_after or 1), moments
 
 
@@ -457,7 +469,7 @@ def _choice(config: Config, key: str) -> Any:
             f"{where}: {choice!r} has no method '{method}'. See learners/replay_policies.py for "
             "the available policies."
         )
-    lag = getattr(choice, "lag", None)
+    lag = choice.lag if supports(choice, HasLag) else None
     prepare = config.replay.prepare
     if lag is not None and lag <= prepare:
         raise ConfigError(
@@ -497,7 +509,7 @@ def _check_memories(config: Config, assignment: Assignment, chain: tuple[Transfo
 
 def _check_boxes(config: Config, boxes: int, chain: tuple[Transform, ...]) -> None:
     for stage in chain:
-        wanted = getattr(stage, "indices", None)
+        wanted = stage.indices if supports(stage, HasBoxIndices) else ()
         if wanted and max(wanted) >= boxes:
             raise ConfigError(
                 f"transforms.chain: {type(stage).__name__} selects box {max(wanted)}; an iteration "

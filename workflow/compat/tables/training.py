@@ -170,6 +170,7 @@ KEYWORDS: dict[str, dict[str, str]] = {
     "learners.reducers.reducer:filter_gradients": {"offers": "gradients", "look": "check_finite"},
     "learners.reducers.reducer:gradient_stats": {"made": "has_update"},
     "learners.reducers.reducer:label_by_sender": {"offers": "gradients"},
+    "workflow.averaging.plans:after_round": {"came": "arrived"},
     "workflow.driver.factory:ActorFactory": {"host": "executor"},
     "workflow.driver.plan:Plan": {"offers": "records", "stand_in": "recomputes"},
 }
