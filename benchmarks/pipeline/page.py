@@ -20,7 +20,9 @@ import subprocess
 import sys
 import tempfile
 import time
+import urllib.parse
 import urllib.request
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
@@ -92,7 +94,11 @@ def opened(folder: Path, events: int) -> tuple[float, float, float, float]:
     then [s], and its memory at most [MB]."""
     began = time.perf_counter()
     command = [sys.executable, "-m", "workflow.cli", "watch", str(folder), "--page"]
-    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as server:
+    with (
+        subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as server,
+        ExitStack() as stack,
+    ):
+        stack.callback(server.terminate)
         assert server.stdout is not None
         url = server.stdout.readline().split()[1]
         while not _asked(url, "chart?name=learning/total&width=800")["curves"]:
@@ -101,12 +107,11 @@ def opened(folder: Path, events: int) -> tuple[float, float, float, float]:
         while (news := _asked(url, "news"))["reading"] or news["events"] < events:
             time.sleep(0.1 if events < 10**6 else 1.0)
         for name in news["charts"]:
-            _asked(url, f"chart?name={name}&width=800")
+            _asked(url, f"chart?name={urllib.parse.quote(name)}&width=800")
         taken_s = time.perf_counter() - began
         ticks = Path(f"/proc/{server.pid}/stat").read_text().rpartition(")")[2].split()[11:13]
         busy_s = sum(map(int, ticks)) / os.sysconf("SC_CLK_TCK")
         status = Path(f"/proc/{server.pid}/status").read_text()
-        server.terminate()
     return first_s, taken_s, busy_s, int(status.partition("VmHWM:")[2].split()[0]) / 1024
 
 
