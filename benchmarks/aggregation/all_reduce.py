@@ -129,8 +129,8 @@ def _gloo(values: int) -> float:
             )
             for rank in range(LEARNERS)
         ]
-        told = [rank.communicate()[0] for rank in ranks]
-    return max(json.loads(line) for line in told)
+        outputs = [rank.communicate()[0] for rank in ranks]
+    return max(json.loads(line) for line in outputs)
 
 
 def main() -> None:

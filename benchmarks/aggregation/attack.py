@@ -201,8 +201,8 @@ def draw(found: Sequence[tuple[Task, Scores]], picture: Path) -> None:
         image = axis.imshow(np.clip(worse, 1, 100), norm=LogNorm(1, 100), cmap="cividis_r")
         for (y, x), value in np.ndenumerate(worse):
             colour = "white" if value > 10 else "black"
-            said = f"{value:.3g}" if value < 100 else "> 100"
-            axis.text(x, y, said, ha="center", va="center", fontsize=8, color=colour)
+            label = f"{value:.3g}" if value < 100 else "> 100"
+            axis.text(x, y, label, ha="center", va="center", fontsize=8, color=colour)
         axis.set_xticks(range(len(RULES)), list(RULES), rotation=35, ha="right")
         axis.set_yticks(range(len(attacks)), attacks)
         axis.set_title(f"{task.name.partition(':')[0]}, {max_byzantine} of {LEARNERS} lie")

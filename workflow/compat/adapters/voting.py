@@ -1,17 +1,32 @@
-"""Released functions on a vote whose replies are dictionaries instead of dataclasses."""
+"""The released parts of voting that take dictionaries instead of dataclasses."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
-from workflow.training.voting import assignment, step_vote
+from workflow.training.voting import VoteCoordinator, assignment, step_vote
 from workflow.training.voting.step_vote import Reply, StepVote, VoteResult
 from workflow.votes.ballots import BallotReport, Basis
+from workflow.votes.manifest import MicroBatchSpec
 
 # The result of a vote depends on none of these.
 _UNREPORTED = {"weights": "", "data": "", "environment": "", "finite": True, "busy_s": 0.0}
+
+
+class Voting(VoteCoordinator):
+    """A coordinator that is given the metadata of `VotedReducer.reduce`."""
+
+    def accepts(self, receipt: Mapping[str, Any]) -> bool:
+        """Return whether all gradients matched their digests; request replacements if not."""
+        return self.confirm(receipt["forged"])
+
+
+def micro_batch_spec(manifest: Mapping[str, Any]) -> MicroBatchSpec:
+    """Build a micro-batch's spec from the dictionary that a replay shard returns."""
+    samples = tuple(tuple(key) for key in manifest["rows"])
+    return MicroBatchSpec(data=manifest["digest"], rows=samples)
 
 
 def majority_environment(

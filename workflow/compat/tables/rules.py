@@ -8,7 +8,7 @@ NAMES: dict[str, str] = {
         "workflow.compat.adapters.voting:majority_environment"
     ),
     "workflow.training.voting:micro_batch_spec": (
-        "workflow.training.voting.assignment:micro_batch_spec"
+        "workflow.compat.adapters.voting:micro_batch_spec"
     ),
     "workflow.training.voting:vote_result": "workflow.compat.adapters.voting:vote_result",
 }
@@ -89,7 +89,6 @@ KEYWORDS: dict[str, dict[str, str]] = {
     **dict.fromkeys(_RULES_WITH_A_TOLERANCE, _LIARS),
     "learners.reducers.mixing:euclidean_norm": {"offer": "gradient"},
     "workflow.training.voting.coordinator:VoteCoordinator": _LIARS | {"team": "learners"},
-    "workflow.training.voting.coordinator:VoteCoordinator.accepts": {"receipt": "metadata"},
     "workflow.training.voting.step_vote:StepVote": {"answers": "replies", "told": "concluded"},
     "workflow.training.voting.step_vote:VoteResult": _OFFERS,
     "workflow.votes.evidence:Evidence": _LIARS,

@@ -148,7 +148,7 @@ NAMES: dict[str, str] = {
     "workflow.training.sharded_optimizer:SteppingReducers": "ShardedOptimizer",
     "workflow.training.voting:Chosen": "VoteResult",
     "workflow.training.voting:Vote": "StepVote",
-    "workflow.training.voting:Voting": "VoteCoordinator",
+    "workflow.training.voting:Voting": "workflow.compat.adapters.voting:Voting",
     "workflow.training.voting:chosen_of": "vote_result",
     "workflow.training.voting:equal_machines": "majority_environment",
     "workflow.training.voting:name_of": "micro_batch_name",

@@ -173,10 +173,6 @@ class VoteCoordinator:
         self._advance(vote)
         return False
 
-    def accepts(self, metadata: Mapping[str, Any]) -> bool:
-        """Like `confirm`, given the metadata from `VotedReducer.reduce`."""
-        return self.confirm(metadata["forged"])
-
     def cancel(self) -> None:
         """Give up the current step's vote."""
         vote = self._vote
