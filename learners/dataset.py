@@ -54,23 +54,23 @@ class TensorBatch(dict[str, torch.Tensor]):
     rebuild a batch as `type(batch)(items)`, so its attributes belong to a class of its own.
 
     Attributes:
-        rows: The (stream, iteration, box) of each row of a training batch.
+        sample_keys: The (stream, iteration, box) of each row of a training batch.
         scaling: The statistics that the batch was normalised with.
         shapes: The shapes before any collation by a DataLoader.
     """
 
-    rows: tuple[Key, ...]
+    sample_keys: tuple[Key, ...]
     scaling: Scaling
     shapes: Mapping[str, tuple[int, ...]]
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return _make_batch, (dict(self), self.rows, self.scaling, self.shapes)
+        return _make_batch, (dict(self), self.sample_keys, self.scaling, self.shapes)
 
     def to(self, *arguments: Any, **options: Any) -> TensorBatch:
         """Return the batch after `Tensor.to`. Only floating-point tensors change their type."""
         moved = {n: t.to(*arguments, **options) for n, t in self.items()}
         kept = {n: moved[n].to(t.dtype) for n, t in self.items() if not t.is_floating_point()}
-        return _make_batch(moved | kept, self.rows, self.scaling, self.shapes)
+        return _make_batch(moved | kept, self.sample_keys, self.scaling, self.shapes)
 
     def valid(self, name: str) -> torch.Tensor:
         """Return which cells of an array are valid, as a Boolean tensor of its shape."""
@@ -100,11 +100,11 @@ class TensorBatch(dict[str, torch.Tensor]):
 
 def _make_batch(
     tensors: Mapping[str, torch.Tensor],
-    rows: tuple[Key, ...],
+    sample_keys: tuple[Key, ...],
     scaling: Scaling,
     shapes: Mapping[str, tuple[int, ...]],
 ) -> TensorBatch:
-    own = {"rows": rows, "scaling": scaling, "shapes": shapes, "__module__": __name__}
+    own = {"sample_keys": sample_keys, "scaling": scaling, "shapes": shapes, "__module__": __name__}
     batch: TensorBatch = type("TensorBatch", (TensorBatch,), own)(tensors)
     return batch
 
@@ -234,12 +234,14 @@ class StreamDataset(IterableDataset[TensorBatch]):
         tensors = {name: convert(array) for name, array in reply["arrays"].items()}
         shapes = {name: tuple(tensor.shape) for name, tensor in tensors.items()}
         for name, array in reply["arrays"].items():
-            measured = "rows" in reply and reply["moments"].get(f"{name}/masked") == 0
+            measured = "sample_keys" in reply and reply["moments"].get(f"{name}/masked") == 0
             if not measured and array.dtype.kind == "f" and math.isnan(array.min(initial=0)):
                 tensors[name + VALID] = ~tensors[name].isnan()
                 tensors[name].masked_fill_(~tensors[name + VALID], 0)
-        rows = tuple(Key(*row) for row in reply.get("rows", ()))
-        return _make_batch(tensors, rows, Scaling(self._normaliser, reply["moments"]), shapes)
+        sample_keys = tuple(Key(*key) for key in reply.get("sample_keys", ()))
+        return _make_batch(
+            tensors, sample_keys, Scaling(self._normaliser, reply["moments"]), shapes
+        )
 
     def _state(self, *, held_out: bool) -> dict[str, Any]:
         if self._final is not None:

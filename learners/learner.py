@@ -318,7 +318,7 @@ class TorchLearner(ValidatingReplica):
             step=batch.step,
             part=batch.part,
             values=values,
-            rows=batch.rows,
+            sample_keys=batch.sample_keys,
             digest=digest_of({"values": hashed}),
             buffers=self._buffer_size,
         )
@@ -326,7 +326,7 @@ class TorchLearner(ValidatingReplica):
             "learner": self.name,
             "step": batch.step,
             "part": batch.part,
-            "rows": len(batch.rows),
+            "rows": len(batch.sample_keys),
             "loss": terms,
             "norm": float(np.sqrt(np.square(values, dtype=np.float64).sum())),
             "finite": bool(np.isfinite(values).all()),

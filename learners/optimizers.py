@@ -24,8 +24,8 @@ class Adam:
 
     Attributes:
         lr: Learning rate.
-        lr_rows: Global batch size that `lr` was tuned for. If set, the rate scales with the square
-            root of the batch size.
+        lr_batch_size: Global batch size that `lr` was tuned for. If set, the rate scales with the
+            square root of the batch size.
         parts: Learning-rate multipliers by module name, such as "cloud.decoder".
         betas: Decay rates of the first and second moments.
         eps: Term added to the denominator.
@@ -35,7 +35,7 @@ class Adam:
     """
 
     lr: float
-    lr_rows: int | None = None
+    lr_batch_size: int | None = None
     parts: Mapping[str, float] = field(default_factory=dict)
     betas: tuple[float, float] = (0.9, 0.999)
     eps: float = 1e-8
@@ -48,10 +48,10 @@ class Adam:
             raise ConfigError(f"Adam requires lr > 0, eps > 0 and 0 <= betas < 1, got {self}.")
         _check(self)
 
-    def for_rows(self, rows: int) -> Adam:
+    def for_batch_size(self, batch_size: int) -> Adam:
         """Scale lr by sqrt(batch size), as Adam divides by batch noise (Malladi et al. 2022)."""
-        factor = math.sqrt(rows / (self.lr_rows or rows))
-        return dataclasses.replace(self, lr=factor * self.lr, lr_rows=rows)
+        factor = math.sqrt(batch_size / (self.lr_batch_size or batch_size))
+        return dataclasses.replace(self, lr=factor * self.lr, lr_batch_size=batch_size)
 
     def build(self, parameters: Mapping[str, torch.nn.Parameter]) -> FunctionalAdam:
         return FunctionalAdam(self, parameter_groups(parameters, self.lr, self.parts))
@@ -66,7 +66,7 @@ class SGD:
 
     Attributes:
         lr: Learning rate.
-        lr_rows: Global batch size that `lr` was tuned for. If set, the rate scales linearly.
+        lr_batch_size: Global batch size that `lr` was tuned for. If set, the rate scales linearly.
         parts: Learning-rate multipliers by module name, such as "cloud.decoder".
         momentum: Momentum factor in [0, 1).
         weight_decay: L2 penalty.
@@ -74,7 +74,7 @@ class SGD:
     """
 
     lr: float
-    lr_rows: int | None = None
+    lr_batch_size: int | None = None
     parts: Mapping[str, float] = field(default_factory=dict)
     momentum: float = 0.0
     weight_decay: float = 0.0
@@ -85,9 +85,13 @@ class SGD:
             raise ConfigError(f"SGD requires lr > 0 and 0 <= momentum < 1, got {self}.")
         _check(self)
 
-    def for_rows(self, rows: int) -> SGD:
+    def for_batch_size(self, batch_size: int) -> SGD:
         """Scale lr linearly: one step replaces k steps on smaller batches (Goyal et al. 2017)."""
-        return dataclasses.replace(self, lr=self.lr * rows / (self.lr_rows or rows), lr_rows=rows)
+        return dataclasses.replace(
+            self,
+            lr=self.lr * batch_size / (self.lr_batch_size or batch_size),
+            lr_batch_size=batch_size,
+        )
 
     def build(self, parameters: Mapping[str, torch.nn.Parameter]) -> FunctionalSGD:
         return FunctionalSGD(self, parameter_groups(parameters, self.lr, self.parts))
@@ -243,8 +247,8 @@ def _check(plugin: Adam | SGD) -> None:
         raise ConfigError(
             f"The optimizer requires weight_decay >= 0 and clip_norm > 0 or null, got {plugin}."
         )
-    rows_fit = plugin.lr_rows is None or plugin.lr_rows >= 1
-    if not rows_fit or not all(factor > 0 for factor in plugin.parts.values()):
+    batch_size_fits = plugin.lr_batch_size is None or plugin.lr_batch_size >= 1
+    if not batch_size_fits or not all(factor > 0 for factor in plugin.parts.values()):
         raise ConfigError(
-            f"The optimizer requires lr_rows >= 1 and factors > 0 in parts, got {plugin}."
+            f"The optimizer requires lr_batch_size >= 1 and factors > 0 in parts, got {plugin}."
         )

@@ -89,8 +89,8 @@ class OptimizerInstance(Protocol):
 class Optimizer(Protocol):
     """A plug-in that describes an optimizer; a frozen dataclass."""
 
-    def for_rows(self, rows: int) -> Optimizer:
-        """Return a copy with the learning rate scaled to a global batch size of `rows`."""
+    def for_batch_size(self, batch_size: int) -> Optimizer:
+        """Return a copy with the learning rate scaled to the samples of a whole step."""
         ...
 
     def build(self, parameters: Mapping[str, torch.nn.Parameter]) -> OptimizerInstance:

@@ -347,7 +347,7 @@ class Shard:
             step=step,
             part=self._part,
             arrays=arrays,
-            rows=rows,
+            sample_keys=rows,
             from_now=from_now,
             seed=int(latent.generate_state(1, np.uint64)[0] >> 1),
         )

@@ -14,6 +14,7 @@ from torch.optim import lr_scheduler
 from learners.optimizers import SGD, Adam, clip_by_norm, parameter_groups
 from learners.protocols import FollowsSteps, Optimizer
 from workflow import plugins
+from workflow.compat.keywords import batch_size_method
 from workflow.errors import ConfigError
 from workflow.model_abilities import supports
 from workflow.plugins import Call
@@ -49,7 +50,7 @@ class TorchOptimizer:
         if self.parts and "lr" not in self.optimizer.arguments:
             raise ConfigError("parts requires lr.")
 
-    def for_rows(self, rows: int) -> TorchOptimizer:
+    def for_batch_size(self, batch_size: int) -> TorchOptimizer:
         return self
 
     def build(self, parameters: Mapping[str, nn.Parameter]) -> Any:
@@ -74,8 +75,8 @@ class Scheduled:
     optimizer: Optimizer
     schedule: Call
 
-    def for_rows(self, rows: int) -> Scheduled:
-        return replace(self, optimizer=self.optimizer.for_rows(rows))
+    def for_batch_size(self, batch_size: int) -> Scheduled:
+        return replace(self, optimizer=batch_size_method(self.optimizer)(batch_size))
 
     def build(self, parameters: Mapping[str, nn.Parameter]) -> ScheduledOptimizer:
         plugin: Any = self.optimizer

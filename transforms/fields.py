@@ -177,7 +177,7 @@ class NextStep(_FieldStage):
 
     def defaults(self, chain: Sequence[Transform]) -> dict[str, Any]:
         every = VALIDATE_EVERY * max(1, self.history + self.unroll - 1)
-        return {**super().defaults(chain), "held_out.every": every}
+        return {**super().defaults(chain), "validation.every": every}
 
     def check_place(self, chain: Sequence[Transform]) -> None:
         if not self.unrolls:

@@ -403,7 +403,7 @@ class _DigestOnDemand:
             return ""  # the field's default: not computed yet
         known = vars(batch)
         if not known["digest"]:
-            known["digest"] = digest_of(batch.arrays, label=json.dumps(batch.rows))
+            known["digest"] = digest_of(batch.arrays, label=json.dumps(batch.sample_keys))
         return str(known["digest"])
 
     def __set__(self, batch: Batch, value: str) -> None:
@@ -417,17 +417,17 @@ class Batch(_ReadOnlyArrays):
     Attributes:
         step: The training step.
         part: Index of the micro-batch within the step.
-        arrays: Stacked, normalised samples of shape (rows, ...).
-        rows: The key of each row's sample.
-        from_now: Number of leading rows that are recent samples. The rest are replayed.
+        arrays: Stacked, normalised samples of shape (samples, ...).
+        sample_keys: The key of each sample.
+        from_now: Number of leading samples that are recent. The rest are replayed.
         seed: Seed for all of the learner's random draws on this micro-batch.
-        digest: Digest of `rows` and `arrays`, computed on first access.
+        digest: Digest of `sample_keys` and `arrays`, computed on first access.
     """
 
     step: int
     part: int
     arrays: Mapping[str, Array]
-    rows: tuple[Key, ...]
+    sample_keys: tuple[Key, ...]
     from_now: int
     seed: int
     digest: str = _DigestOnDemand()  # type: ignore[assignment]
@@ -442,7 +442,7 @@ class Gradient(_ReadOnlyArrays):
         step: The training step.
         part: Index of the micro-batch within the step.
         values: The flattened gradient: (d,) float32 for d model parameters.
-        rows: Keys of the micro-batch's samples.
+        sample_keys: Keys of the micro-batch's samples.
         digest: Digest of `values`, as reported by the learner.
         buffers: How many of the last values are changes of buffers, such as batch-norm statistics.
     """
@@ -451,7 +451,7 @@ class Gradient(_ReadOnlyArrays):
     step: int
     part: int
     values: Array
-    rows: tuple[Key, ...]
+    sample_keys: tuple[Key, ...]
     digest: str
     buffers: int = 0
 

@@ -47,7 +47,7 @@ class Holder:
         """Its vector."""
         name, part = NAMES[self._part], self._part
         return None, Gradient(
-            learner=name, step=step, part=part, values=self._values, rows=(), digest=""
+            learner=name, step=step, part=part, values=self._values, sample_keys=(), digest=""
         )
 
     def take(self, update: Update) -> float:

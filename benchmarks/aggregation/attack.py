@@ -129,7 +129,7 @@ def trained(task: Task, rule: Rule, attack: Attack | Collusion | None, max_byzan
                 attack, values, max_byzantine=max_byzantine, rule=rule, step=step, rng=rng
             )
         gradients = [
-            Gradient(learner=name, step=step, part=part, values=gradient, rows=(), digest="")
+            Gradient(learner=name, step=step, part=part, values=gradient, sample_keys=(), digest="")
             for part, (name, gradient) in enumerate(zip(NAMES, values, strict=True))
         ]
         learner.apply(reducer.reduce(step, gradients, NAMES)[1])

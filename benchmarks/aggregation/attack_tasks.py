@@ -48,7 +48,12 @@ class Task:
         seen = self.order[len(self.order) // EVERY :]
         rows = np.random.default_rng([step, part]).choice(seen, self.rows, replace=False)
         return Batch(
-            step=step, part=part, arrays=self._of(rows), rows=(), from_now=self.rows, seed=step
+            step=step,
+            part=part,
+            arrays=self._of(rows),
+            sample_keys=(),
+            from_now=self.rows,
+            seed=step,
         )
 
     def _of(self, rows: Array) -> Mapping[str, Array]:

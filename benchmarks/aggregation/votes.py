@@ -124,7 +124,7 @@ def costs(values: int) -> None:
                 learner=f"learner-{part}",
                 step=0,
                 part=part,
-                rows=(),
+                sample_keys=(),
                 digest="",
                 values=rng.standard_normal(values, dtype=np.float32),
             )

@@ -141,7 +141,7 @@ def _wait_for_stall(run: Run) -> None:
     """Until the run says so, or long enough that it had to."""
     until = time.monotonic() + 10 * SILENCE_S
     while time.monotonic() < until:
-        if hasattr(run, "intake") and run.intake.status.state is StreamState.STALLED:
+        if hasattr(run, "intake") and run.ingest.status.state is StreamState.STALLED:
             return
         time.sleep(0.05)
 

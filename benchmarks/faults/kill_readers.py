@@ -29,7 +29,7 @@ from workflow.driver.run import Run
 from workflow.state.journal import read_journal
 from workflow.state.ledger import PASSED_OVER
 
-LIMIT_S = 2 * SILENCE_S  # transforms.silent_s
+LIMIT_S = 2 * SILENCE_S  # transforms.timeout_s
 TAKEN_DOWN_S = 1.0  # at most, from then on
 HOW = {  # victims, their signal
     "one": (1, signal.SIGKILL),
@@ -71,7 +71,7 @@ class Blow:
 
     def is_due(self, run: Run) -> bool:
         """Whether the first victim is where it is to be struck."""
-        reader = run.intake.readers.get(self.victims[0])
+        reader = run.ingest.readers.get(self.victims[0])
         if reader is None or reader.node.pid is None:
             return False
         if reader.last_iteration >= LAST - 3:  # the call may never be pending at the end of a turn
@@ -82,7 +82,7 @@ class Blow:
 
     def strike(self, run: Run) -> None:
         for name in self.victims:
-            victim = run.intake.readers.get(name)
+            victim = run.ingest.readers.get(name)
             if victim is not None and victim.node.pid is not None:
                 self.struck.append(victim.node.pid)
                 run.journal.write("trial/blow", node=name, signal=self.signal.name)
@@ -100,7 +100,7 @@ def trial(folder: Path, rng: random.Random, how: str) -> Outcome:
             after.begin()
 
     # Only a freeze needs the short timeout, which a healthy actor can miss on a loaded machine.
-    timeout = [f"transforms.silent_s={LIMIT_S}"] if how == "freeze" else []
+    timeout = [f"transforms.timeout_s={LIMIT_S}"] if how == "freeze" else []
     run = Trial(folder, timeout, on_turn, CONFIG)
     run.go()
     after.over()

@@ -44,7 +44,7 @@ class Step:
 
     rate: float
 
-    def for_rows(self, rows: int) -> Step:
+    def for_batch_size(self, batch_size: int) -> Step:
         return self
 
     def build(self) -> Callable[[Array, Array], Array]:
@@ -68,13 +68,13 @@ class Learner:
             step=batch.step,
             part=batch.part,
             values=away,
-            rows=batch.rows,
+            sample_keys=batch.sample_keys,
             digest=digest_of({"values": away}),
         )
         told = {"learner": self.name, "step": batch.step, "part": batch.part, "finite": True}
         return {
             **told,
-            "rows": len(batch.rows),
+            "rows": len(batch.sample_keys),
             "loss": {"total": _half_square(away)},
             "norm": float(np.linalg.norm(away)),
             "digest": offer.digest,

@@ -56,7 +56,7 @@ LONG = ["source.producer.last_step=4000", "source.producer.period=50"]  # as man
 LONG_STRATEGIES = ("published sampler", "uniform reservoir")
 OFFLINE = "offline"
 ALL_AT_ONCE = [  # everything is held before the first step, and drawn from alike
-    "replay.now=1", "replay.reservoir=100000", "replay.replayed=1",
+    "replay.recent=1", "replay.reservoir=100000", "replay.replay_fraction=1",
     "replay.batches_per_sample=1.0e-9",
 ]  # fmt: skip
 

@@ -51,7 +51,13 @@ def main() -> None:
     for step in range(given.steps):
         began = time.perf_counter()
         batch = Batch(
-            step=step, part=0, arrays=arrays, rows=rows, from_now=given.rows, seed=step, digest=""
+            step=step,
+            part=0,
+            arrays=arrays,
+            sample_keys=rows,
+            from_now=given.rows,
+            seed=step,
+            digest="",
         )
         receipt, offer = learner.gradient(batch)
         learner.apply(

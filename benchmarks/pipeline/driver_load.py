@@ -31,7 +31,7 @@ def measure(folder: Path, name: str, *overrides: str) -> list[float]:
     def mark() -> None:
         if run.training.steps:
             marks.append(
-                (run.intake.in_flight.outcomes.received, run.training.steps, time.process_time())
+                (run.ingest.in_flight.outcomes.received, run.training.steps, time.process_time())
             )
 
     tiles = f"source.tiles={{y: {BOXES}}}"

@@ -134,7 +134,7 @@ class SharedHosts(ray_executor.RayExecutor):
         engine = SimpleNamespace(invoke=Method(host.invoke, name), about=Method(host.about, name))
         node = ActorHandle(name=name, kind=kind, engine=engine)
         receipt = host.start.remote(name, factory, dict(arguments))
-        return node, ActorFuture(node=node, method="start", receipt=receipt, payloads=())
+        return node, ActorFuture(node=node, method="start", reference=receipt, payloads=())
 
     def call(self, node: ActorHandle, method: str, *arguments: Any, **options: Any) -> ActorFuture:
         self.calls[node.kind] += 1
@@ -146,7 +146,7 @@ class Measured(BaseException):
 
 
 class MeasuredRun(Run):
-    def _make_host(self) -> Executor:
+    def _make_executor(self) -> Executor:
         self.hosts = SharedHosts()
         return self.hosts
 
@@ -178,7 +178,7 @@ def measure(learners: int, *, ingest: bool) -> tuple[float, float]:
     marks: list[tuple[float, int]] = []
 
     def mark() -> None:
-        saved = run.keeper.saved_step if run.keeper else 0
+        saved = run.checkpointer.saved_step if run.checkpointer else 0
         if saved >= FIRST:
             marks.append((time.process_time(), run.hosts.calls.total()))
         if saved >= LAST:

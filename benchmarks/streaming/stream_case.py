@@ -109,7 +109,7 @@ class Nothing:
     def build(self, *arguments: Any, **more: Any) -> None:
         """Nothing."""
 
-    def for_rows(self, rows: int) -> Nothing:
+    def for_batch_size(self, batch_size: int) -> Nothing:
         return self
 
 

@@ -102,7 +102,7 @@ def rank_of(size: int, model: Model, backend: EqualPeers) -> Iterator[tuple[work
 
 def batch(step: int) -> Batch:
     arrays = {"x": np.random.default_rng(step).standard_normal((2, 2, 32, 32), np.float32)}
-    return Batch(step=step, part=0, seed=step, arrays=arrays, rows=(), from_now=0)
+    return Batch(step=step, part=0, seed=step, arrays=arrays, sample_keys=(), from_now=0)
 
 
 def count(build: Callable[[], nn.Module], ranks: int) -> Counts:

@@ -114,7 +114,7 @@ class PluginAllReduce(DirectAllReduce):
                 step=self._step,
                 part=contribution.part,
                 values=values.copy(),
-                rows=(),
+                sample_keys=(),
                 digest=self._digest(contribution, values),
                 buffers=self._buffers_in(chunk),
             )

@@ -111,7 +111,7 @@ def test_when_all_learners_die_the_run_repeats_the_steps_since_its_checkpoint(ru
         "learners.checkpoint_every=20",
         "faults=[{at_step: 50, node: learner-0}, {at_step: 50, node: learner-1}]",
         inline=False,
-        on_turn=lambda run: run.keeper.wait(),  # checkpoint 40 is complete before the kill
+        on_turn=lambda run: run.checkpointer.wait(),  # checkpoint 40 is complete before the kill
     )
     summary = finished.summary
     assert summary["status"] == "ended", finished.explain()

@@ -200,7 +200,9 @@ def learner_trains(state, endpoints):
     steps = dict.fromkeys(range(3), inputs)
     clouds = np.random.default_rng(rank).standard_normal((3, 4, 64, 3), np.float32)
     batches = [
-        Batch(step=s, part=rank, arrays={"particles": clouds[s]}, rows=(), from_now=0, seed=s)
+        Batch(
+            step=s, part=rank, arrays={"particles": clouds[s]}, sample_keys=(), from_now=0, seed=s
+        )
         for s in steps
     ]
     block = Block(number=1, steps=steps, aggregators=(0, 1), replicas=1, timeout_s=m.NEVER_S)

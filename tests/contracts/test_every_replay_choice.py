@@ -70,7 +70,7 @@ def go_on(made, first, last):
     for i in range(first, last):
         made.insert([SAMPLES[i]])
         manifest, batch = made.batch(i, {}, told)
-        told = [(manifest["rows"], loss_of(batch.rows))]
+        told = [(manifest["rows"], loss_of(batch.sample_keys))]
         digests.append(batch.digest)
     return digests
 
@@ -120,9 +120,9 @@ def test_every_sample_is_held_or_left_once_and_none_is_in_a_batch_twice(choices)
     for i in range(100):
         gone += made.insert([SAMPLES[i]])["evicted_unseen"]
         _, batch = made.batch(i, {}, [([SAMPLES[i].key], float(i))])
-        assert len(batch.rows) == 6
-        assert len(set(batch.rows)) == 6 or i < 5
-        assert np.array_equal(batch.arrays["spectrum"][:, 0], iterations(batch.rows))
+        assert len(batch.sample_keys) == 6
+        assert len(set(batch.sample_keys)) == 6 or i < 5
+        assert np.array_equal(batch.arrays["spectrum"][:, 0], iterations(batch.sample_keys))
     held = made.contents()
     assert len(held["reservoir"]) == 12
     assert len({*held["now"], *held["reservoir"]}) == 15
@@ -238,7 +238,7 @@ def test_who_is_replayed_has_the_chance_it_should_have(draw):
     made.batch(0, {}, [([SAMPLES[i].key], 10.0 - i) for i in range(10)])
     for step in range(2000):
         _, batch = made.batch(step, {})
-        counts[batch.rows[1].iteration] += 1
+        counts[batch.sample_keys[1].iteration] += 1
     assert chi_square_is_fine(counts, DRAWN[draw].astype(float))
 
 
@@ -250,7 +250,7 @@ def test_the_published_sampler_never_learns_from_what_lies_in_later_slots():
         for i in range(400):
             made.insert([SAMPLES[i]])
             _, batch = made.batch(i, {})
-            ever.update(batch.rows[batch.from_now :])
+            ever.update(batch.sample_keys[batch.from_now :])
     assert 8 <= len(seen["published sampler"]) <= 28
     assert len(seen["uniform reservoir"]) > 60
 
@@ -262,7 +262,7 @@ def test_losses_of_batches_tell_which_rows_are_hard():
     hard, noise, told = np.random.default_rng(4).permutation(21), np.random.default_rng(5), []
     for step in range(300):
         manifest, batch = made.batch(step, {}, told)
-        loss = hard[iterations(batch.rows)].mean() + noise.normal(0, 0.3)
+        loss = hard[iterations(batch.sample_keys)].mean() + noise.normal(0, 0.3)
         told = [(manifest["rows"], float(loss))]
     estimate = made.state()["about/loss"]
     truth = hard[iterations([*made.contents()["now"], *made.contents()["reservoir"]])]

@@ -29,7 +29,7 @@ def test_resuming_is_exact_and_the_export_has_the_reported_loss(kind, tmp_path):
 
     surrogate.export(half.folder, tmp_path / "model.safetensors")
     model = surrogate.load(tmp_path / "model.safetensors", trust=("tests",))
-    held = whole.run.exam.state()
+    held = whole.run.validator.state()
     arrays = {name: held[f"data/{name}"] for name in ("input", "target")}
     assert model.losses(arrays)["total"] == pytest.approx(summary["loss_last"], rel=1e-5)
     with pytest.raises(DataError, match="'input' is missing"):

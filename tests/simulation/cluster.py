@@ -20,6 +20,7 @@ from workflow.runtime.executor import (
     ActorFuture,
     ActorHandle,
     Exclusion,
+    ProcessInfo,
     RefItem,
     flatten,
     unflatten,
@@ -165,7 +166,7 @@ class SimulatedCluster:
         return node, self.about(node)
 
     def about(self, node):
-        facts = {"pid": None, "host": "simulated", "peak_bytes": 0}
+        facts = ProcessInfo(pid=None, host="simulated", peak_bytes=0)
         return self._submit(node, "start", lambda: (facts,), 0)
 
     def call(self, node, method, *arguments, payloads=0, wait_s=0.0):
@@ -196,17 +197,17 @@ class SimulatedCluster:
 
     def wait(self, calls, timeout_s):
         def done():
-            return [call for call in calls if call.receipt.ready_at <= self.now]
+            return [call for call in calls if call.reference.ready_at <= self.now]
 
         self.sleep(1e-4)  # the driver's own work
         self.block(done, self.now + timeout_s)
         return done()
 
     def result(self, call):
-        self.block(lambda: call.receipt.ready_at <= self.now)
-        if call.receipt.error is not None:
-            raise call.receipt.error
-        return call.receipt.value
+        self.block(lambda: call.reference.ready_at <= self.now)
+        if call.reference.error is not None:
+            raise call.reference.error
+        return call.reference.value
 
     def fetch(self, payload):
         if isinstance(payload, RefItem):
@@ -253,7 +254,7 @@ class SimulatedCluster:
             actor.calls.append((work, references))
             self.wake(actor, self.now + self.latency())
         receipt, *rest = references
-        return ActorFuture(node=node, method=method, receipt=receipt, payloads=tuple(rest))
+        return ActorFuture(node=node, method=method, reference=receipt, payloads=tuple(rest))
 
     def _complete(self, actor, references, values=(), error=None):
         actor.replied_at = max(actor.replied_at, self.now + self.latency())

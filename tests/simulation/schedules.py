@@ -135,7 +135,7 @@ class SimulatedRun(Run):
     def _make_source(self):
         return sources.make_source(self.plan, self.folder, inline=True)
 
-    def _make_host(self):
+    def _make_executor(self):
         return self._cluster
 
 

@@ -32,10 +32,10 @@ def _build_loop(driver, plan, actors, feed, past):
         driver,
         start=actors.learner,
         names=[f"learner-{i}" for i in range(config.learners.count)],
-        silent_s=config.learners.silent_s,
+        silent_s=config.learners.timeout_s,
         compare_weights=not config.reducer.votes,
     )
-    start = StepwiseFactory(driver.host, plan, actors.make_reader).reducer
+    start = StepwiseFactory(driver.executor, plan, actors.make_reader).reducer
     reducers = make_aggregator(plan, driver, start, learners)
     voting = partial(make_coordinator, driver, plan, learners, reducers.compare)
     return TrainingLoop(
@@ -44,7 +44,7 @@ def _build_loop(driver, plan, actors, feed, past):
         team=learners,
         reducers=reducers,
         quorum=plan.quorum,
-        deadline_s=config.reducer.deadline_s,
+        deadline_s=config.reducer.timeout_s,
         max_skipped=config.reducer.max_skipped,
         stand_in=plan.recomputes,
         past=past,

@@ -17,7 +17,7 @@ def train(batches):
     model, rows = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 1)), []
     for batch in batches:
         model(next(iter(batch.values())).reshape(-1, 1)).mean().backward()
-        rows.append([f"{key.iteration}/{key.box}" for key in batch.rows])
+        rows.append([f"{key.iteration}/{key.box}" for key in batch.sample_keys])
     return rows
 
 

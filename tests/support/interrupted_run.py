@@ -29,7 +29,7 @@ def strike(config, folder, number, *, step, inline):
     describe_run(folder, built, inline=inline, command=["test"])
 
     def turn():
-        run.keeper.wait()
+        run.checkpointer.wait()
         if run.training.steps < step or run.stop_asked:
             return
         if number == signal.SIGKILL:

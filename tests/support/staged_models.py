@@ -146,7 +146,9 @@ def supervised(name, fields=None, **arguments):
 def batch(step, part):
     x = np.random.default_rng([step, part]).standard_normal((4, 5, 6), dtype=np.float32)
     arrays = {"input": x, "target": np.roll(x, 1, axis=2), "particles": x}
-    return Batch(step=step, part=part, arrays=arrays, rows=(), from_now=0, seed=100 * step + part)
+    return Batch(
+        step=step, part=part, arrays=arrays, sample_keys=(), from_now=0, seed=100 * step + part
+    )
 
 
 class Pipelines:

@@ -2,6 +2,7 @@
 
 import inspect
 import json
+import os
 import pickle
 import subprocess
 import sys
@@ -12,10 +13,14 @@ from pkgutil import resolve_name
 from types import ModuleType, SimpleNamespace
 
 import pytest
+import yaml
 
+from learners.optimizers import Adam
 from tests.support.runs import small_config
 from workflow import compat, plugins
-from workflow.compat.keywords import accept_old_keywords
+from workflow.compat.keywords import accept_old_keywords, batch_size_method
+from workflow.compat.saved_config import read_saved
+from workflow.config.loader import dump_config
 from workflow.driver import resume
 from workflow.driver.plan import plan
 from workflow.errors import ConfigError
@@ -152,3 +157,42 @@ def test_a_subclass_overrides_a_method_under_either_name(renamed_module, name):
     subclass = type("Opposite", (renamed_module.Rule,), {name: opposite})
     assert subclass(liars=1).bears(2)
     assert subclass(liars=1).tolerates(2)
+
+
+def test_old_config_keys_work_in_python_and_are_not_written(tmp_path):
+    config = small_config(tmp_path, "replay.rows=3", "held_out.keep=99")
+    assert (config.replay.rows, config.held_out.keep) == (3, 99)
+    assert type(config.replay)(rows=3).batch_size == 3
+    assert config.replay.model_copy(update={"rows": 5}).batch_size == 5
+    saved = yaml.safe_load(dump_config(config))
+    assert (saved["replay"]["batch_size"], saved["validation"]["max_samples"]) == (3, 99)
+    assert "rows" not in saved["replay"]
+
+
+@pytest.mark.parametrize("text", ["held_out: {keep: 9}", "validation: {max_samples: 9}"])
+def test_the_config_of_a_run_folder_has_both_spellings(text):
+    config = read_saved(yaml.safe_load(text))
+    assert config["held_out"]["keep"] == config["validation"].get("max_samples") == 9
+    assert "held_out" in config
+    assert yaml.safe_load(yaml.safe_dump(config)) == {"validation": {"max_samples": 9}}
+    assert pickle.loads(pickle.dumps(config))["held_out"].get("keep") == 9
+
+
+def test_an_optimizer_may_scale_itself_under_the_old_name():
+    class Subclass(Adam):
+        def for_rows(self, rows):
+            return super().for_rows(4 * rows)
+
+    class Wrapper:
+        def for_rows(self, rows):
+            return rows
+
+        def __getattr__(self, name):
+            return getattr(Adam(lr=0.1), name)
+
+    assert batch_size_method(Subclass(lr=0.1, lr_rows=4))(4).lr == pytest.approx(0.2)
+    assert batch_size_method(Wrapper())(7) == 7
+
+
+def test_the_facts_of_a_process_are_a_dict_under_their_old_name():
+    assert resolve_name("workflow.graph:process_facts")()["pid"] == os.getpid()

@@ -291,7 +291,7 @@ def print_estimate(config: Config, plan: Plan, sizes: Sizes | None = None) -> No
         + ", ".join(f"{name} {'(any shape)' if s is None else s}" for name, s in shapes.items()),
         f"{config.learners.count} learners"
         + (f" of {config.learners.stages.count} stages" if config.learners.stages else "")
-        + f", quorum {config.reducer.wanted(config.offers)}",
+        + f", quorum {config.reducer.wanted(config.gradients)}",
         "memory, excluding process overhead, for iterations of "
         + ("unknown size:" if size is None else f"{size / MIB:.2f} MiB:"),
         *map(str, estimate(plan, size=size)),
@@ -300,7 +300,7 @@ def print_estimate(config: Config, plan: Plan, sizes: Sizes | None = None) -> No
     contact, stream = config.source.contact, config.source.stream
     if contact is not None and recorded is None and not Path(contact).exists():
         lines.append(
-            f"note: '{contact}' does not exist yet; a run waits {stream.open_deadline_s:g} s for it"
+            f"note: '{contact}' does not exist yet; a run waits {stream.open_timeout_s:g} s for it"
         )
     if stream.parameters.get("QueueFullPolicy") == "Discard":
         lines.append("note: QueueFullPolicy Discard loses the NEWEST iterations when readers lag")

@@ -107,7 +107,7 @@ def replay(
     overrides = [f"limits.max_steps={step + 1}", "faults=[]", "source.record=false", *settings]
     config = read_config(folder / "config.yaml")
     if config.source.contact is not None and config.source.stream.engine == "sst":
-        overrides += recording_overrides(folder, config.source.partners)
+        overrides += recording_overrides(folder, config.source.secondary_streams)
     built = plan(read_config(folder / "config.yaml", overrides))
     with tempfile.TemporaryDirectory(prefix="billow-") as place:
         out = Path(place) / "run"

@@ -39,12 +39,22 @@ def current_keywords(cls: type, values: Mapping[str, Any]) -> dict[str, Any]:
     return {renamed.get(key, key): value for key, value in values.items()}
 
 
+def batch_size_method(optimizer: Any) -> Any:
+    """Return an optimizer plug-in's `for_batch_size` under either of its names, or None."""
+    if hasattr(type(optimizer), "for_batch_size") or not hasattr(optimizer, "for_rows"):
+        return getattr(optimizer, "for_batch_size", None)
+    return optimizer.for_rows
+
+
 def _adapt_class(cls: Any, renamed: Mapping[str, str]) -> None:
     own = vars(cls).get(OLD_KEYWORDS)
     setattr(cls, OLD_KEYWORDS, {**getattr(cls, OLD_KEYWORDS, {}), **renamed})
     for old, new in renamed.items():
         is_method = inspect.isfunction(inspect.getattr_static(cls, new, None))
         setattr(cls, old, _method_alias(cls, new) if is_method else _attribute_alias(new))
+    if "model_fields" in dir(cls):  # a config section, which translates its keys itself
+        cls.__signature__ = _with_old_keywords(inspect.signature(cls), renamed)
+        return
     constructor = _adapt_constructor(cls)
     if own is None:  # a class has several entries if it has several paths
         _adapt_future_subclasses(cls)
@@ -144,9 +154,17 @@ def _translating(function: Callable[..., Any], renamed: Mapping[str, str]) -> Ca
                 keywords[arguments[old]] = keywords.pop(old)
         return function(*positional, **keywords)
 
+    translate.__signature__ = _with_old_keywords(signature, arguments)  # type: ignore[attr-defined]
+    return translate
+
+
+def _with_old_keywords(
+    signature: inspect.Signature, renamed: Mapping[str, str]
+) -> inspect.Signature:
     added = [
-        inspect.Parameter(old, inspect.Parameter.KEYWORD_ONLY, default=None) for old in arguments
+        inspect.Parameter(old, inspect.Parameter.KEYWORD_ONLY, default=None)
+        for old, new in renamed.items()
+        if new in signature.parameters
     ]
     parameters = sorted([*signature.parameters.values(), *added], key=attrgetter("kind"))
-    translate.__signature__ = signature.replace(parameters=parameters)  # type: ignore[attr-defined]
-    return translate
+    return signature.replace(parameters=parameters)

@@ -1,43 +1,13 @@
-"""Standard spellings of config keys, and their translation to the stored spellings.
-
-Users may write either. `Config` attributes, a run folder's config.yaml and checkpoints use the
-stored spelling, so that those formats do not change between releases.
-"""
+"""Read the old spellings of config keys. Only a checkpoint's settings are still written in them."""
 
 from __future__ import annotations
 
 import re
+from collections.abc import Mapping
 from typing import Any
 
+from workflow.compat.tables.config import CONFIG_KEYS
 from workflow.errors import ConfigError
-
-# section (stored spelling, without list indices) -> {standard key: stored key}
-ALIASES: dict[str, dict[str, str]] = {
-    "": {"validation": "held_out"},
-    "source": {"secondary_streams": "partners"},
-    "source.stream": {
-        "open_timeout_s": "open_deadline_s",
-        "idle_timeout_s": "silence_s",
-        "lost_timeout_s": "lost_deadline_s",
-    },
-    "transforms": {
-        "prefetch": "ahead",
-        "timeout_s": "silent_s",
-        "plasma_preview": "look_at_plasma",
-    },
-    "held_out": {"max_samples": "keep", "evaluate_samples": "evaluate_rows"},
-    "replay": {
-        "batch_size": "rows",
-        "micro_batches": "parts",
-        "recent": "now",
-        "replay_fraction": "replayed",
-        "prefetch": "prepare",
-    },
-    "replay.batches_per_sample": {"min": "least", "max": "most"},
-    "learners": {"timeout_s": "silent_s"},
-    "reducer": {"max_byzantine": "liars", "replicas": "copies", "timeout_s": "deadline_s"},
-    "faults": {"actor": "node", "duration_s": "for_s"},
-}
 
 
 def join(section: str, key: object) -> str:
@@ -45,44 +15,46 @@ def join(section: str, key: object) -> str:
     return f"{section}.{key}" if section else str(key)
 
 
-def aliases_of(section: str) -> dict[str, str]:
-    """Return {standard key: stored key} for a section such as "replay" or "faults.0"."""
-    return ALIASES.get(re.sub(r"\.\d+$", "", section), {})
+def renamed_in(section: str) -> dict[str, str]:
+    """Return {old key: current key} for a section such as "replay" or "faults.0"."""
+    return CONFIG_KEYS.get(re.sub(r"\.\d+$", "", section), {})
 
 
-def standard_key(section: str, key: str) -> str:
-    """Return the standard spelling of a stored key."""
-    return next((new for new, stored in aliases_of(section).items() if stored == key), key)
+def old_key(section: str, key: str) -> str:
+    """Return the old spelling of a key, or the key itself if it has none."""
+    return next((old for old, new in renamed_in(section).items() if new == key), key)
 
 
-def with_standard_keys(value: Any, section: str = "") -> Any:
-    """Return a copy of the stored value of `section` with its keys in the standard spelling."""
-    if isinstance(value, list):
-        return [with_standard_keys(item, join(section, i)) for i, item in enumerate(value)]
-    if not isinstance(value, dict):
-        return value
-    return {
-        standard_key(section, key): with_standard_keys(item, join(section, key))
-        for key, item in value.items()
-    }
+def current_path(path: str) -> str:
+    """Return the current spelling of a dotted path."""
+    return Spellings().translate_path(path)
+
+
+def with_current_keys(value: Any) -> Any:
+    """Return a copy of a config's values with its keys in the current spelling.
+
+    Raises:
+        ConfigError: A mapping contains both spellings of a key.
+    """
+    return Spellings().translate(value)
 
 
 class Spellings:
-    """Translates keys to their stored spelling and remembers how the user typed them."""
+    """Translates keys to their current spelling and remembers how the user typed them."""
 
     def __init__(self) -> None:
-        self._typed: dict[str, str] = {}  # stored dotted path -> its last key as typed
+        self._typed: dict[str, str] = {}  # current dotted path -> its last key as typed
 
     def translate_path(self, path: str) -> str:
-        """Return the stored spelling of a dotted path."""
-        stored = ""
+        """Return the current spelling of a dotted path."""
+        current = ""
         for key in path.split("."):
-            stored = join(stored, aliases_of(stored).get(key, key))
-            self._typed[stored] = key
-        return stored
+            current = join(current, renamed_in(current).get(key, key))
+            self._typed[current] = key
+        return current
 
     def translate(self, value: Any, section: str = "") -> Any:
-        """Return a copy of the value of `section` with stored keys.
+        """Return a copy of the value of `section` with current keys.
 
         Raises:
             ConfigError: A mapping contains both spellings of a key.
@@ -91,44 +63,51 @@ class Spellings:
             return [self.translate(item, join(section, i)) for i, item in enumerate(value)]
         if not isinstance(value, dict):
             return value
-        aliases, result = aliases_of(section), {}
+        renamed = renamed_in(section)
+        result = {}
         for key, item in value.items():
-            stored = aliases.get(key, key)
-            path = join(section, stored)
-            if stored in result:
+            current = renamed.get(key, key)
+            path = join(section, current)
+            if current in result:
                 raise ConfigError(
                     f"'{self.as_typed(path)}' and '{join(self.as_typed(section), key)}' are two "
                     "spellings of the same key. Remove one of them."
                 )
             self._typed[path] = str(key)
-            result[stored] = self.translate(item, path)
+            result[current] = self.translate(item, path)
         return result
 
     def as_typed(self, path: str) -> str:
-        """Return a stored path as the user typed it; omitted keys get the standard spelling."""
-        section, keys = "", []
+        """Return a current path as the user typed it."""
+        section = ""
+        keys = []
         for key in path.split("."):
-            keys.append(self._typed.get(join(section, key), standard_key(section, key)))
             section = join(section, key)
+            keys.append(self._typed.get(section, key))
         return ".".join(keys)
 
     def reword(self, message: str, section: str) -> str:
-        """Respell the standard keys in a message about `section` as the user typed them."""
+        """Respell the keys in a message about `section` as the user typed them."""
 
         def respell(match: re.Match[str]) -> str:
-            typed = self.as_typed(Spellings().translate_path(join(section, match[0])))
+            typed = self.as_typed(join(section, match[0]))
             return ".".join(typed.split(".")[-1 - match[0].count(".") :])
 
         return re.sub(r"[a-z_]+(\.[a-z_]+)*", respell, message)
 
 
+def translate_section(section: str, values: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the values of one section under current keys. The later of two spellings wins."""
+    renamed = renamed_in(section)
+    return {renamed.get(key, key): value for key, value in values.items()}
+
+
 def add_to_schema(schema: dict[str, Any], section: str) -> None:
     """Make a section's JSON schema accept either spelling of each key, but not both."""
-    for standard, stored in aliases_of(section).items():
-        title = standard.replace("_", " ").title()
-        schema["properties"][standard] = {**schema["properties"][stored], "title": title}
-        rule: dict[str, Any] = {"not": {"required": [standard, stored]}}
-        if stored in schema.get("required", ()):
-            schema["required"].remove(stored)
-            rule = {"oneOf": [{"required": [standard]}, {"required": [stored]}]}
+    for old, current in renamed_in(section).items():
+        schema["properties"][old] = {**schema["properties"][current], "deprecated": True}
+        rule: dict[str, Any] = {"not": {"required": [current, old]}}
+        if current in schema.get("required", ()):
+            schema["required"].remove(current)
+            rule = {"oneOf": [{"required": [current]}, {"required": [old]}]}
         schema.setdefault("allOf", []).append(rule)

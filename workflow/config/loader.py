@@ -1,6 +1,6 @@
 """Load and validate the config of a run.
 
-Loading parses the YAML, translates key aliases, applies overrides such as `learners.count=4`,
+Loading parses the YAML, translates old keys, applies overrides such as `learners.count=4`,
 resolves paths and validates the result. Plug-ins remain plain mappings until `workflow.driver.plan`
 builds them.
 """
@@ -15,18 +15,18 @@ from typing import Annotated, Any, get_args
 
 from pydantic import Field, ValidationError, model_validator
 
-from workflow.config.aliases import Spellings, aliases_of
+from workflow.config.aliases import Spellings
 from workflow.config.paths import path_fields, resolve_path
 from workflow.config.schema import (
     ClusterConfig,
     DiagnosisConfig,
     FaultConfig,
-    HeldOutConfig,
     LearnersConfig,
     LimitsConfig,
     ReducerConfig,
     ReplayConfig,
     TransformsConfig,
+    ValidationConfig,
 )
 from workflow.config.section import ConfigSection, Kind, Name, PlugIn
 from workflow.config.source import SourceConfig
@@ -63,8 +63,8 @@ class Config(ConfigSection):
     )
     source: SourceConfig = Field(description="The simulation or recording to learn from.")
     transforms: TransformsConfig = Field(description="How frames are turned into training samples.")
-    held_out: HeldOutConfig = Field(
-        HeldOutConfig(), description="Iterations that are held out to measure the loss."
+    validation: ValidationConfig = Field(
+        ValidationConfig(), description="Iterations that are held out to measure the loss."
     )
     replay: ReplayConfig = Field(ReplayConfig(), description="Replay buffer and batch composition.")
     learners: LearnersConfig = Field(description="Model, optimizer and checkpoints.")
@@ -77,15 +77,15 @@ class Config(ConfigSection):
 
     @property
     def parts(self) -> int:
-        return self.replay.parts or self.learners.count
+        return self.replay.micro_batches or self.learners.count
 
     @property
     def patience_s(self) -> float:
         """The timeout for a quorum, or for a shard or reducer to respond."""
-        return self.reducer.deadline_s + self.learners.silent_s
+        return self.reducer.timeout_s + self.learners.timeout_s
 
     @property
-    def offers(self) -> int:
+    def gradients(self) -> int:
         """Gradients per step: one per learner, or one per micro-batch with voting or stages."""
         return self.parts if self.reducer.votes or self.learners.stages else self.learners.count
 
@@ -95,10 +95,10 @@ class Config(ConfigSection):
         stages = self.learners.stages
         return {
             "transform": self.transforms.count,
-            "partner": len(self.source.partners),
+            "partner": len(self.source.secondary_streams),
             "shard": self.parts,
             "learner": self.learners.count * (stages.count if stages else 1),
-            "reducer": self.reducer.count * self.reducer.copies,
+            "reducer": self.reducer.count * self.reducer.replicas,
         }
 
     @model_validator(mode="after")
@@ -109,17 +109,17 @@ class Config(ConfigSection):
                 f"learners.attacks names learner {wrong[0]}, but there are only "
                 f"{self.learners.count}, numbered from 0"
             )
-        if self.reducer.quorum > self.offers:
+        if self.reducer.quorum > self.gradients:
             by_part = self.reducer.votes or self.learners.stages
             of = "replay.micro_batches" if by_part else "learners.count"
             raise ValueError(
-                f"reducer.quorum {self.reducer.quorum:g} is more than {of} {self.offers}: no step "
-                "could ever be taken"
+                f"reducer.quorum {self.reducer.quorum:g} is more than {of} {self.gradients}: "
+                "no step could ever be taken"
             )
         most = (self.learners.count - 1) // 2
-        if self.reducer.liars is not None and self.reducer.liars > max(1, most):
+        if self.reducer.max_byzantine is not None and self.reducer.max_byzantine > max(1, most):
             raise ValueError(
-                f"reducer.max_byzantine is {self.reducer.liars}, but {self.learners.count} "
+                f"reducer.max_byzantine is {self.reducer.max_byzantine}, but {self.learners.count} "
                 f"learners tolerate at most {most}"
             )
         self._check_faults()
@@ -139,13 +139,13 @@ class Config(ConfigSection):
             single.add("reducer")
             del numbers["reducer"]
         for fault in self.faults:
-            kind, _, number = fault.node.partition("-")
-            known = fault.node in single or kind in ("rank", "partner")
+            kind, _, number = fault.actor.partition("-")
+            known = fault.actor in single or kind in ("rank", "partner")
             if not known and not (number.isdecimal() and int(number) < numbers.get(kind, 0)):
                 last = [f"{name}-{count - 1}" for name, count in numbers.items()]
                 last += ["reducer"] * ("reducer" in single)
                 raise ValueError(
-                    f"faults: there is no actor '{fault.node}'; the highest-numbered are "
+                    f"faults: there is no actor '{fault.actor}'; the highest-numbered are "
                     f"{', '.join(last)}"
                 )
 
@@ -164,7 +164,7 @@ def load_config(
         *overrides: Strings such as "learners.count=4", applied in order.
 
     Returns:
-        The validated config. Its attributes use the stored spelling of keys (`replay.rows`).
+        The validated config. Its attributes are the documented keys.
 
     Raises:
         ConfigError: The config cannot be read or is invalid.
@@ -196,7 +196,7 @@ def read_config(path: Path, overrides: Sequence[str] = ()) -> Config:
 
 
 def dump_config(config: Config) -> str:
-    """Return a run folder's config.yaml: stored keys, defaults and absolute source paths."""
+    """Return a run folder's config.yaml: all keys, with defaults and absolute source paths."""
     values = config.model_dump(mode="json")
     for field in path_fields(values):
         if field.is_source and not os.path.isabs(field.value):
@@ -318,21 +318,21 @@ def section_in(annotation: Any) -> type[ConfigSection] | None:
 
 
 def _known(location: Sequence[Any]) -> list[str]:
-    """Return the keys of the section at an error location, in both spellings."""
+    """Return the keys of the section at an error location."""
     model: type[ConfigSection] = Config
     for part in location:
         if part in model.model_fields:  # otherwise a list index or a name that the user chose
             model = section_in(model.model_fields[part].annotation) or ConfigSection
-    return [*model.model_fields, *(() if model.KEY is None else aliases_of(model.KEY))]
+    return [*model.model_fields]
 
 
 def apply_override(
     values: dict[str, Any], given: str, *, spellings: Spellings | None = None
 ) -> str:
-    """Apply one override in place, and return its dotted key in the stored spelling.
+    """Apply one override in place, and return its dotted key in the current spelling.
 
     Args:
-        values: Config values with stored keys.
+        values: Config values with current keys.
         given: `a.b.0.c=value` or `a.b[0].c=value`, where the value is YAML.
         spellings: Records how the keys were typed, for error messages.
 

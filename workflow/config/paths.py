@@ -20,14 +20,14 @@ from workflow.streams.files.series import ENDINGS, series_exists
 
 PATH_WORDS = ("path", "file", "filename", "dir", "directory", "folder")
 _PLUGIN_KEY = re.compile(rf"(^|[._])({'|'.join(PATH_WORDS)})s?(\.\d+)?$")
-_SOURCE_KEY = re.compile(r"source\.(contact|producer\.path|partners\.([^.]+|.+\.contact))")
+_SOURCE_KEY = re.compile(r"source\.(contact|producer\.path|secondary_streams\.([^.]+|.+\.contact))")
 
 
 @dataclass(frozen=True)
 class PathField:
     """The location of a path in nested config values."""
 
-    key: str  # dotted, in the stored spelling
+    key: str  # dotted
     parent: Any
     index: Any
 
@@ -38,14 +38,17 @@ class PathField:
     @property
     def is_source(self) -> bool:
         """Whether the path names a stream or recording that the run reads."""
-        return bool(_SOURCE_KEY.fullmatch(self.key)) or self.key == f"source.partners.{self.index}"
+        return (
+            bool(_SOURCE_KEY.fullmatch(self.key))
+            or self.key == f"source.secondary_streams.{self.index}"
+        )
 
     def set(self, value: str) -> None:
         self.parent[self.index] = value
 
 
 def path_fields(values: Any, section: str = "", *, in_plugin: bool = False) -> Iterator[PathField]:
-    """Yield every path in config values that have stored keys."""
+    """Yield every path in config values with current keys."""
     in_plugin = in_plugin or (isinstance(values, dict) and "use" in values)
     for index, item in values.items() if isinstance(values, dict) else enumerate(values):
         field = PathField(join(section, index), values, index)

@@ -7,7 +7,7 @@ import sys
 from collections.abc import Iterator, Mapping
 from typing import Any, get_origin
 
-from workflow.config.aliases import join, standard_key
+from workflow.config.aliases import join, old_key
 from workflow.config.loader import MAX_PROBLEMS, Config, section_in
 from workflow.config.paths import PATH_WORDS
 from workflow.config.section import MAX_NAME_BYTES, ConfigSection
@@ -98,8 +98,8 @@ within the limits can still need more memory than a machine has; `billow check` 
 
 ## Keys
 
-A key and its alias are interchangeable, but a file may contain only one of the two. An override
-may use either. Run folders, checkpoints and the attributes of `Config` use the alias.
+The old spelling of a key, in parentheses, is still read from files and overrides. A file may
+contain only one of the two.
 """
 
 
@@ -113,13 +113,13 @@ def _section(model: type[ConfigSection], path: str) -> Iterator[str]:
     schema = schema.get("anyOf", [schema])[-1]  # a secondary stream may also be a bare path
     yield f"\n### `{path}`\n" if path else "\n### Top level\n"
     yield schema["description"]
-    yield "\n| Key (alias) | Type | Default | Description |\n|---|---|---|---|"
+    yield "\n| Key | Type | Default | Description |\n|---|---|---|---|"
     children = []
-    for stored, field in model.model_fields.items():
-        key = stored if model.KEY is None else standard_key(model.KEY, stored)
-        alias = f" (`{stored}`)" if key != stored else ""
+    for key, field in model.model_fields.items():
+        old = key if model.KEY is None else old_key(model.KEY, key)
+        alias = f" (`{old}`)" if old != key else ""
         default = "required" if field.is_required() else _default(field.default)
-        kind = _type(schema["properties"][stored])
+        kind = _type(schema["properties"][key])
         yield f"| `{key}`{alias} | {kind} | {default} | {field.description} |"
         if child := section_in(field.annotation):
             suffixes: dict[Any, str] = {list: ".N", dict: ".NAME"}

@@ -68,25 +68,25 @@ class TransformsConfig(ConfigSection):
     normaliser: PlugIn | None = Field(
         None, description="Normaliser plug-in that scales samples for training."
     )
-    ahead: Count = Field(
+    prefetch: Count = Field(
         4, description="Number of transformed iterations that may wait for the replay buffer."
     )
-    silent_s: Seconds = Field(
+    timeout_s: Seconds = Field(
         20.0, description="Seconds before an unresponsive transform actor is replaced."
     )
-    look_at_plasma: bool = Field(
+    plasma_preview: bool = Field(
         True, description="Periodically sample fields and density for the live page."
     )
 
 
-class HeldOutConfig(ConfigSection):
+class ValidationConfig(ConfigSection):
     """Validation data: iterations that are never used for training.
 
     Each iteration is a window of earlier simulation time, so the loss over all windows measures
     forgetting. The summary's `loss_first` and `loss_last` are validation losses.
     """
 
-    KEY = "held_out"
+    KEY = "validation"
 
     every: Annotated[int, Field(ge=2, le=MAX_STEPS)] = Field(
         6, description="One in this many iterations is used for validation."
@@ -94,11 +94,11 @@ class HeldOutConfig(ConfigSection):
     windows: Annotated[int, Field(ge=2, le=MAX_SIZE)] = Field(
         16, description="Maximum number of validation iterations kept, spread evenly over the run."
     )
-    keep: Count = Field(
+    max_samples: Count = Field(
         256, description="Maximum number of samples kept, divided equally among the windows."
     )
     evaluate_every: Steps = Field(50, description="Training steps between evaluations.")
-    evaluate_rows: Count = Field(
+    evaluate_samples: Count = Field(
         64, description="Samples per evaluation during training, divided equally among the windows."
     )
     keep_best: bool = Field(
@@ -113,11 +113,12 @@ class HeldOutConfig(ConfigSection):
     )
 
     @model_validator(mode="after")
-    def _some_of_each(self) -> HeldOutConfig:
-        if min(self.keep, self.evaluate_rows) < self.windows:
+    def _some_of_each(self) -> ValidationConfig:
+        if min(self.max_samples, self.evaluate_samples) < self.windows:
             raise ValueError(
-                f"'max_samples' ({self.keep}) and 'evaluate_samples' ({self.evaluate_rows}) must "
-                f"be at least 'windows' ({self.windows}), so that every window has a sample"
+                f"'max_samples' ({self.max_samples}) and 'evaluate_samples' "
+                f"({self.evaluate_samples}) must be at least 'windows' ({self.windows}), so that "
+                "every window has a sample"
             )
         return self
 
@@ -130,13 +131,13 @@ class ReplayRatioRange(ConfigSection):
 
     KEY = "replay.batches_per_sample"
 
-    least: Rate = Field(description="Batches per sample while new samples are waiting.")
-    most: Rate = Field(description="Maximum batches per sample while no new samples are waiting.")
+    min: Rate = Field(description="Batches per sample while new samples are waiting.")
+    max: Rate = Field(description="Maximum batches per sample while no new samples are waiting.")
 
     @model_validator(mode="after")
     def _in_order(self) -> ReplayRatioRange:
-        if self.least > self.most:
-            raise ValueError(f"min ({self.least:g}) must not exceed max ({self.most:g})")
+        if self.min > self.max:
+            raise ValueError(f"min ({self.min:g}) must not exceed max ({self.max:g})")
         return self
 
 
@@ -146,19 +147,19 @@ class ReplayConfig(ConfigSection):
     KEY = "replay"
 
     use: str = Field("learners.replay:Shard", description="Class that implements a replay shard.")
-    parts: SmallCount | None = Field(
+    micro_batches: SmallCount | None = Field(
         None,
         description="Number of micro-batches, each with its own replay shard. By default one per "
         "learner.",
     )
-    now: Count = Field(10, description="Number of most recent samples that each shard holds.")
+    recent: Count = Field(10, description="Number of most recent samples that each shard holds.")
     reservoir: CountOrZero = Field(
         200, description="Number of older samples that each shard holds; 0 disables replay."
     )
-    rows: Annotated[int, Field(ge=1, le=MAX_SIZE)] = Field(
+    batch_size: Annotated[int, Field(ge=1, le=MAX_SIZE)] = Field(
         8, description="Samples per micro-batch, that is, per learner and training step."
     )
-    replayed: Annotated[float, Field(ge=0, le=1)] = Field(
+    replay_fraction: Annotated[float, Field(ge=0, le=1)] = Field(
         0.5,
         description="Fraction of a micro-batch drawn from the reservoir; the rest are recent "
         "samples.",
@@ -190,7 +191,7 @@ class ReplayConfig(ConfigSection):
         description="MiB of samples that a shard holds in [memory](replay.md#memory); the rest "
         "goes to disk. By default, large samples on Ray may take 40 % of a node.",
     )
-    prepare: SmallCount = Field(
+    prefetch: SmallCount = Field(
         2, description="Number of training steps whose batches are prepared in advance."
     )
 
@@ -268,7 +269,7 @@ class LearnersConfig(ConfigSection):
     )
     checkpoint_every: Steps = Field(200, description="Training steps between checkpoints.")
     keep_checkpoints: Count = Field(3, description="Number of most recent checkpoints to keep.")
-    silent_s: Seconds = Field(
+    timeout_s: Seconds = Field(
         60.0, description="Seconds before an unresponsive learner is replaced."
     )
     max_restarts: CountOrZero = Field(
@@ -282,14 +283,14 @@ class FaultConfig(ConfigSection):
     KEY = "faults"
 
     at_step: StepsOrZero = Field(description="Training step at which the signal is sent.")
-    node: Name = Field(
+    actor: Name = Field(
         description="Target, such as `learner-1`, `transform-0`, `shard-0`, `reducer`, `producer` "
         "or `recorder`."
     )
     signal: Literal["KILL", "STOP"] = Field(
         "KILL", description="`KILL` terminates the process; `STOP` suspends it."
     )
-    for_s: Seconds | None = Field(
+    duration_s: Seconds | None = Field(
         None,
         description="With `STOP`: seconds until the process continues. By default it stays "
         "suspended.",
@@ -297,7 +298,7 @@ class FaultConfig(ConfigSection):
 
     @model_validator(mode="after")
     def _comes_back(self) -> FaultConfig:
-        if self.for_s is not None and self.signal == "KILL":
+        if self.duration_s is not None and self.signal == "KILL":
             raise ValueError("duration_s requires 'signal: STOP'; a killed process cannot continue")
         return self
 
@@ -394,7 +395,7 @@ class ReducerConfig(ConfigSection):
         description="With voting: how learners are grouped. `Redrawn` (new groups every step), "
         "`Fixed`, `Latin` (Latin squares of prime order), or a plug-in.",
     )
-    liars: SmallCount | None = Field(
+    max_byzantine: SmallCount | None = Field(
         None,
         description="With voting: maximum number of Byzantine learners. By default just under "
         "half.",
@@ -404,7 +405,7 @@ class ReducerConfig(ConfigSection):
         description="Number of reducer actors that share the aggregation. With 1, the learners "
         "aggregate among themselves where possible.",
     )
-    copies: Annotated[int, Field(ge=1, le=MAX_REDUCERS)] = Field(
+    replicas: Annotated[int, Field(ge=1, le=MAX_REDUCERS)] = Field(
         1,
         description="Odd number of groups of `count` reducers that each compute the update. The "
         "bitwise majority is used, so 3 tolerates one Byzantine group.",
@@ -437,7 +438,7 @@ class ReducerConfig(ConfigSection):
         0.5,
         description="Gradients required for an update: a fraction if below 1, otherwise a count.",
     )
-    deadline_s: Seconds = Field(
+    timeout_s: Seconds = Field(
         20.0, description="Seconds to wait for the gradients of one training step."
     )
     max_skipped: Steps = Field(
@@ -451,20 +452,22 @@ class ReducerConfig(ConfigSection):
 
     @model_validator(mode="after")
     def _checked(self) -> ReducerConfig:
-        if self.copies % 2 == 0:
-            raise ValueError(f"replicas must be an odd number (got {self.copies})")
+        if self.replicas % 2 == 0:
+            raise ValueError(f"replicas must be an odd number (got {self.replicas})")
         against = {
             "tolerance": self.tolerance is not None,
             "sends": self.sends == "weights",
             "compression": self.compression is not None,
         }
-        if self.copies > 1 and (key := next((key for key, given in against.items() if given), "")):
+        if self.replicas > 1 and (
+            key := next((key for key, given in against.items() if given), "")
+        ):
             raise ValueError(
                 f"replicas cannot be combined with '{key}', because their updates are compared "
                 "bit for bit. Remove one of the two"
             )
-        there = self.copies * self.count
-        if self.copies > 1 and (wrong := [i for i in self.attacks if not 0 <= i < there]):
+        there = self.replicas * self.count
+        if self.replicas > 1 and (wrong := [i for i in self.attacks if not 0 <= i < there]):
             raise ValueError(
                 f"attacks names reducer {wrong[0]}, but there are {there} replicated reducers "
                 "(replicas x count)"
@@ -475,7 +478,7 @@ class ReducerConfig(ConfigSection):
     def _with_votes(self) -> ReducerConfig:
         of_votes = {
             "tolerance": self.tolerance is not None,
-            "max_byzantine": self.liars is not None,
+            "max_byzantine": self.max_byzantine is not None,
             "placement": self.placement != "Redrawn",
         }
         if not self.votes and (idle := [key for key, given in of_votes.items() if given]):
@@ -502,9 +505,9 @@ class ReducerConfig(ConfigSection):
         """Whether learners vote on what they computed."""
         return self.redundancy != 1
 
-    def most_liars(self, learners: int) -> int:
+    def assumed_byzantine(self, learners: int) -> int:
         """Return the number of Byzantine learners that voting assumes."""
-        return self.liars or max(1, (learners - 1) // 2)
+        return self.max_byzantine or max(1, (learners - 1) // 2)
 
     def wanted(self, learners: int) -> int:
         """Return the number of gradients that make a quorum."""

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import json
 import unicodedata
-from typing import Annotated, Any, ClassVar, Literal
+from collections.abc import Mapping
+from typing import Annotated, Any, ClassVar, Literal, Self
 
 from pydantic import (
     AfterValidator,
@@ -14,9 +15,10 @@ from pydantic import (
     Field,
     ValidationInfo,
     field_validator,
+    model_validator,
 )
 
-from workflow.config.aliases import add_to_schema
+from workflow.config.aliases import add_to_schema, translate_section
 from workflow.plugins import (
     MAX_COUNT,
     MAX_REPEATS,
@@ -74,7 +76,19 @@ class ConfigSection(BaseModel):
 
     model_config = ConfigDict(extra="forbid", frozen=True, json_schema_extra=_add_aliases)
 
-    KEY: ClassVar[str | None] = None  # the section's entry in the alias table, if it has one
+    KEY: ClassVar[str | None] = None  # the section's path, if it has keys with an old spelling
+
+    @model_validator(mode="before")
+    @classmethod
+    def _translate(cls, values: Any) -> Any:
+        if cls.KEY is None or not isinstance(values, Mapping):
+            return values
+        return translate_section(cls.KEY, values)
+
+    def model_copy(self, *, update: Mapping[str, Any] | None = None, deep: bool = False) -> Self:
+        if update and self.KEY is not None:
+            update = translate_section(self.KEY, update)
+        return super().model_copy(update=update, deep=deep)
 
     @field_validator("*", mode="before")
     @classmethod

@@ -74,11 +74,11 @@ class StreamConfig(ConfigSection):
     spill_mb: Count = Field(
         1024, description="With `spill`: MiB that may be queued on disk in the run folder."
     )
-    open_deadline_s: Seconds = Field(60.0, description="Seconds to keep trying to open the stream.")
-    silence_s: Seconds = Field(
+    open_timeout_s: Seconds = Field(60.0, description="Seconds to keep trying to open the stream.")
+    idle_timeout_s: Seconds = Field(
         10.0, description="Seconds without new data before the stream is reported as stalled."
     )
-    lost_deadline_s: Seconds = Field(
+    lost_timeout_s: Seconds = Field(
         300.0,
         description="Seconds that the stream may stall before the producer counts as lost; also "
         "how long `on_lost: wait` waits. The default for a `contact` is 3600.",
@@ -197,7 +197,7 @@ class SourceConfig(ConfigSection):
         "boxes, and each yields one sample per iteration.",
     )
     record: bool = Field(False, description="Also save the stream as an archive in the run folder.")
-    partners: dict[Name, SecondaryStreamConfig] = Field(
+    secondary_streams: dict[Name, SecondaryStreamConfig] = Field(
         {},
         description="Further streams of the same simulation, by name: `{radiation: PATH}`. Their "
         "records are joined with those of the `contact`.",
@@ -231,7 +231,7 @@ class SourceConfig(ConfigSection):
             )
         engine = stream.get("engine") or _infer_engine(given["contact"], given.get("follow"))
         left = {key: value for key, value in stream.items() if key not in idle}
-        return {**given, "stream": {"engine": engine, "lost_deadline_s": CONTACT_TIMEOUT_S, **left}}
+        return {**given, "stream": {"engine": engine, "lost_timeout_s": CONTACT_TIMEOUT_S, **left}}
 
     @property
     def tile_count(self) -> int:
@@ -261,7 +261,7 @@ class SourceConfig(ConfigSection):
             raise ValueError("'layout' is not for a 'producer', which describes its own output")
         if self.layout is not None and self.ensemble is not None and self.layout.has_trajectories:
             raise ValueError("in an 'ensemble', the 'layout' describes one member's trajectory")
-        if self.partners and self.contact is None:
+        if self.secondary_streams and self.contact is None:
             raise ValueError(
                 "'secondary_streams' need a 'contact': a producer writes all records to one stream"
             )

@@ -76,7 +76,7 @@ class BatchDelivery(StepCounters):
             return self._gathered
         self._references = references
         try:
-            fetched = map(self._driver.host.fetch, references)
+            fetched = map(self._driver.executor.fetch, references)
             self._gathered = [b.gather() if isinstance(b, BatchRecipe) else b for b in fetched]
         except PayloadLost:
             self._gathered = []

@@ -33,7 +33,7 @@ class OwnLoop:
     def needs(self) -> dict[str, tuple[int, ...]]:
         return {}
 
-    def for_rows(self, rows: int) -> OwnLoop:
+    def for_batch_size(self, batch_size: int) -> OwnLoop:
         return self
 
     def build(self, *arguments: Any) -> NoReturn:

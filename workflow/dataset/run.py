@@ -110,7 +110,9 @@ class DatasetRun(BaseRun):
         self._restored.wait()
         with self._validation_lock:
             windows = [
-                *self.exam.windows.arrays(moments, max_samples=self.config.held_out.keep).values()
+                *self.validator.windows.arrays(
+                    moments, max_samples=self.config.validation.max_samples
+                ).values()
             ]
         names = windows[0] if windows else ()
         return {name: np.concatenate([window[name] for window in windows]) for name in names}
@@ -130,7 +132,7 @@ class DatasetRun(BaseRun):
             return super().go()
         finally:
             self._restored.set()
-            why = self.keeper.error if self.keeper else ""
+            why = self.checkpointer.error if self.checkpointer else ""
             self._requests.refuse(why or f"the run failed: {self.reason}", for_good=True)
 
     def connecting(self) -> bool:
@@ -142,7 +144,7 @@ class DatasetRun(BaseRun):
         inline = self.inline and self.config.source.contact is not None
         return sources.make_source(self.plan, self.folder, inline=inline)
 
-    def _build_training(self, driver: DriverContext, nodes: ActorFactory) -> None:
+    def _build_training(self, driver: DriverContext, actors: ActorFactory) -> None:
         self.training = BatchDelivery(driver, self.feed, self.exchange)
 
     def _train(self) -> None:
@@ -150,22 +152,22 @@ class DatasetRun(BaseRun):
             with self._validation_lock:
                 resume.restore_data(self, self._saved)
         self._restored.set()
-        self.keeper = DatasetCheckpointer(
+        self.checkpointer = DatasetCheckpointer(
             self, self.exchange, self._requests, self._validation_lock
         )
         self._loop()
-        self._leave_stream(self.host)
-        until = self.inbox.now() + DRAIN_S
-        while self.inbox.busy() and self.inbox.now() < until:
-            self.inbox.turn(POLL_S)
-        self.keeper.finish()  # for a `state_dict` after the end
+        self._leave_stream(self.executor)
+        until = self.dispatcher.now() + DRAIN_S
+        while self.dispatcher.busy() and self.dispatcher.now() < until:
+            self.dispatcher.turn(POLL_S)
+        self.checkpointer.finish()  # for a `state_dict` after the end
 
     def _nothing_to_save(self) -> bool:
-        return not self.intake.iterations
+        return not self.ingest.iterations
 
     def _wait(self) -> None:
         """Poll, because no call completes when a rank requests a batch."""
-        progress = (self.training.steps, self.intake.iterations)
+        progress = (self.training.steps, self.ingest.iterations)
         self._idle_turns = self._idle_turns + 1 if progress == self._progress else 0
         self._progress = progress
         if self._idle_turns > IDLE_TURNS:
@@ -173,7 +175,7 @@ class DatasetRun(BaseRun):
                 time.sleep(POLL_S)
             else:
                 self.exchange.wanted(POLL_S)
-        self.inbox.turn(0.0)
+        self.dispatcher.turn(0.0)
 
     def _supervise(self) -> None:
         with self._validation_lock:

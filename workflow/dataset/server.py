@@ -32,7 +32,7 @@ from pathlib import Path
 from typing import Any
 
 from workflow.dataset.run import DatasetRun
-from workflow.dataset.shared_answer import SharedAnswer
+from workflow.dataset.shared_reply import SharedReply
 from workflow.dataset.state import read_state
 from workflow.driver.launch import load_plan
 from workflow.driver.plan import Plan
@@ -61,8 +61,8 @@ class BatchServer:
         self._detached = [threading.Event() for _ in range(plan.config.parts)]
         self._newest: dict[int, tuple[int, Arrays]] = {}  # rank -> step and moments last sent
         self._finished: set[int] = set()  # ranks whose loop has reached the end
-        self._held_out: SharedAnswer[Arrays] = SharedAnswer(plan.config.parts)
-        self._saved: SharedAnswer[dict[str, Any]] = SharedAnswer(plan.config.parts)
+        self._held_out: SharedReply[Arrays] = SharedReply(plan.config.parts)
+        self._saved: SharedReply[dict[str, Any]] = SharedReply(plan.config.parts)
         self._lock = threading.Lock()
         self._over = threading.Event()
 
@@ -107,9 +107,9 @@ class BatchServer:
         while True:
             with suppress(ConnectionError):
                 connected, _ = listening.accept()
-                threading.Thread(target=self._answer, args=(connected,), daemon=True).start()
+                threading.Thread(target=self._handle, args=(connected,), daemon=True).start()
 
-    def _answer(self, connected: socket.socket) -> None:
+    def _handle(self, connected: socket.socket) -> None:
         with (
             suppress(OSError, EOFError, AuthenticationError),
             closing(Channel(connected, self._key, server=True)) as channel,
@@ -161,7 +161,9 @@ class BatchServer:
                 with self._lock:
                     if batch.step > self._newest.get(rank, (-1, {}))[0]:
                         self._newest[rank] = batch.step, moments
-                channel.send({"rows": batch.rows}, arrays=batch.arrays, moments=moments)
+                channel.send(
+                    {"sample_keys": batch.sample_keys}, arrays=batch.arrays, moments=moments
+                )
         finally:
             exchange.leave(loop)
         self._finished.add(rank)

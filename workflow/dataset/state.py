@@ -131,7 +131,7 @@ class DatasetCheckpointer(SnapshotWriter[DatasetSnapshot]):
         run = self._data
         token = secrets.token_hex(8)
         try:
-            arrays = snapshot.arrays(run.host.fetch) | _own_arrays(snapshot)
+            arrays = snapshot.arrays(run.executor.fetch) | _own_arrays(snapshot)
             plain = {**snapshot.plain, "served": snapshot.served, "order": [*arrays]}
             path = write_checkpoint(
                 run.folder / FOLDER,

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from typing import Any
 
 from workflow import plugins
+from workflow.compat.keywords import batch_size_method
 from workflow.config.loader import Config
 from workflow.config.schema import LearnersConfig
 from workflow.config.section import PlugIn
@@ -28,7 +29,7 @@ def build_optimizer(config: LearnersConfig) -> Any:
         optimizer = plugins.load(f"{TORCH_OPTIM}:from_config", where)(config.optimizer, where)
     else:
         optimizer = plugins.build(config.optimizer, where)
-    if not hasattr(optimizer, "for_rows") or not hasattr(optimizer, "build"):
+    if batch_size_method(optimizer) is None or not hasattr(optimizer, "build"):
         raise ConfigError(
             f"{where}: {type(optimizer).__name__} does not implement Optimizer. See "
             "learners/protocols.py."

@@ -62,26 +62,28 @@ class BestCheckpoint:
 
     def exhausted(self) -> bool:
         """Return whether validation.patience is used up."""
-        patience = self._run.config.held_out.patience
+        patience = self._run.config.validation.patience
         return bool(patience and self.ranking and self.ranking.stale >= patience)
 
     def request(self, learner: ActorHandle) -> dict[str, ActorFuture]:
         """Ask for the losses of the "new" and the "best" weights on all validation samples."""
         run = self._run
-        if not len(run.exam.windows) or not self.is_new(run.training.steps):
+        if not len(run.validator.windows) or not self.is_new(run.training.steps):
             return {}
-        windows = run.host.keep(run.exam.full_request(run.feed.moments))
-        validate = partial(run.team.validate, learner, EVALUATE, kind="all samples")
+        windows = run.executor.keep(run.validator.full_request(run.feed.moments))
+        validate = partial(run.learners.validate, learner, EVALUATE, kind="all samples")
         calls = {"new": validate(windows)}
         if self._state is not None:
-            calls["best"] = validate(windows, run.host.keep(self._state))
+            calls["best"] = validate(windows, run.executor.keep(self._state))
         return calls
 
     def ranked(self, step: int, calls: Mapping[str, ActorFuture]) -> Ranking | None:
         """Return the ranking after a completed `request`, without adopting it."""
         old = self.ranking
         try:
-            results = {name: self._run.host.fetch(call.receipt) for name, call in calls.items()}
+            results = {
+                name: self._run.executor.fetch(call.reference) for name, call in calls.items()
+            }
         except Exception:  # the learner group decides whose fault it is
             return old
         losses = {name: result.mean()["total"] for name, result in results.items()}

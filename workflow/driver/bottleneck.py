@@ -60,7 +60,7 @@ class BottleneckMeter:
             self._sampled["polling"] += now - self._at
         self._at, self._states = now, states
         if self._steps is not None and self._steps != run.training.steps:
-            in_flight = run.intake.in_flight
+            in_flight = run.ingest.in_flight
             self._last = {
                 **self._sampled,
                 "now": now,
@@ -108,17 +108,17 @@ class BottleneckMeter:
         run = self._run
         if not waiting or run.feed.peek(1):  # then they wait for a checkpoint or a replacement
             return "learners"
-        return "batches" if run.intake.ready or not run.feed.idle() else "upstream"
+        return "batches" if run.ingest.ready or not run.feed.idle() else "upstream"
 
     def _reader_state(self) -> str:
-        intake = self._run.intake
-        if len(intake.in_flight):
+        ingest = self._run.ingest
+        if len(ingest.in_flight):
             return "busy"
-        return "open" if intake.in_flight.has_room() and not intake.over() else "full"
+        return "open" if ingest.in_flight.has_room() and not ingest.over() else "full"
 
     def _causes(self, took: Mapping[str, float]) -> dict[str, float]:
         """Return weights by which the waiting time is divided."""
-        readers, total = max(1, len(self._run.intake.readers)), took["busy"] + took["open"]
+        readers, total = max(1, len(self._run.ingest.readers)), took["busy"] + took["open"]
         work = (took["transfer"] + took["transforms"]) / readers
         # The rest of a reader's time, such as for storing its results, counts as transfer.
         idle = max(0.0, min(took["idle"] / readers, total - max(took["busy"], work)))

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from workflow import plugins
+from workflow.config.aliases import current_path
 from workflow.config.loader import Config
 from workflow.errors import ConfigError
 from workflow.ingest import chain as chains
@@ -26,12 +27,12 @@ def with_chain_defaults(config: Config, chain: Sequence[Transform]) -> Config:
         if not supports(stage, HasDefaults):
             continue
         for key, value in stage.defaults(chain).items():
-            section, field = key.split(".")
-            if not (section == "held_out" and by_member):
+            section, field = current_path(key).split(".")
+            if not (section == "validation" and by_member):
                 config = _with_default(config, section, field, value)
     windows = chains.time_windows(chain)
     if windows is not None and not by_member:
-        _check_validation_period(windows, config.held_out.every)
+        _check_validation_period(windows, config.validation.every)
     return config
 
 

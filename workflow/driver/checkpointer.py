@@ -92,7 +92,7 @@ class Checkpointer(SnapshotWriter[RunSnapshot]):
         self._every = run.config.learners.checkpoint_every
         self._taken = steps // self._every
         self.best: BestCheckpoint | None = None
-        if run.config.held_out.keep_best or run.config.held_out.patience:
+        if run.config.validation.keep_best or run.config.validation.patience:
             self.best = BestCheckpoint(run, resumed or {})
             if not steps % self._every and self.best.is_new(steps):
                 self._taken -= 1  # a signal stopped the run before the comparison
@@ -104,7 +104,7 @@ class Checkpointer(SnapshotWriter[RunSnapshot]):
         self.frames_in_driver = False
 
     def due(self) -> bool:
-        return super().due() and self._run.team.prepared()
+        return super().due() and self._run.learners.prepared()
 
     def compares(self) -> bool:
         """Return whether training must wait for a comparison with the best checkpoint."""
@@ -115,10 +115,10 @@ class Checkpointer(SnapshotWriter[RunSnapshot]):
         run = self._run
         if self.best is None or run.feed.pacing.most or not self.due():
             return False
-        ahead = run.config.replay.prepare
+        ahead = run.config.replay.prefetch
         if len(run.feed.peek(ahead)) == ahead:
             return False
-        return bool(run.intake.ready) or not run.intake.over()
+        return bool(run.ingest.ready) or not run.ingest.over()
 
     def turn(self) -> None:
         if self._writing is not None and self.best:
@@ -150,7 +150,7 @@ class Checkpointer(SnapshotWriter[RunSnapshot]):
         self._only_weights = weights
         run.journal.write("checkpoint/weights", value=path.name, step=weights.step)
         if reference is not None:
-            run.team.keep(weights.step, self._lasting(reference, weights.state))
+            run.learners.keep(weights.step, self._lasting(reference, weights.state))
 
     def save_unwritten(self) -> None:
         """Write the weights of the last checkpoint that was abandoned, if a majority had them."""
@@ -158,9 +158,9 @@ class Checkpointer(SnapshotWriter[RunSnapshot]):
             self.wait()
         if (snapshot := self._unwritten) is None or snapshot.step <= self.saved_step:
             return
-        if not (snapshot.digest and self._run.host.wait([snapshot.request], 0.0)):
+        if not (snapshot.digest and self._run.executor.wait([snapshot.request], 0.0)):
             return
-        state = self._run.host.fetch(snapshot.weights)
+        state = self._run.executor.fetch(snapshot.weights)
         if digest_of_weights(state) == snapshot.digest:
             self.save_weights(Weights(step=snapshot.step, state=state, moments=snapshot.moments))
 
@@ -177,12 +177,12 @@ class Checkpointer(SnapshotWriter[RunSnapshot]):
         run = self._run
         verdict = {}
         with suppress(Exception):
-            if (source := run.team.source()) is not None:
+            if (source := run.learners.source()) is not None:
                 calls = divergence.request_losses(run, source.node)
-                awaited = {**calls, DIGEST: run.host.call(source.node, "digest")}
-                results = gather_results(run.host, awaited, within_s=divergence.FAILED_S)
+                awaited = {**calls, DIGEST: run.executor.call(source.node, "digest")}
+                results = gather_results(run.executor, awaited, within_s=divergence.FAILED_S)
                 if results[DIGEST] == digest_of_weights(weights.state):
-                    verdict = divergence.checkpoint_verdict(run.host, calls)
+                    verdict = divergence.checkpoint_verdict(run.executor, calls)
         with suppress(OnlyWeightsSaved):
             write_checkpoint(
                 run.folder / "checkpoints",
@@ -191,7 +191,7 @@ class Checkpointer(SnapshotWriter[RunSnapshot]):
                 moments=weights.moments,
                 facts=self._facts_of(weights) | verdict | {INCOMPLETE: why},
                 keep=run.config.learners.keep_checkpoints,
-                rest=lambda: ResumeState(arrays=with_prefixes({"held_out": run.exam.state()})),
+                rest=lambda: ResumeState(arrays=with_prefixes({"held_out": run.validator.state()})),
             )
         self._only_weights = None
         log.warning(
@@ -201,7 +201,7 @@ class Checkpointer(SnapshotWriter[RunSnapshot]):
     def wait(self) -> None:
         super().wait()
         if self._verified is not None:  # here, so that it cannot change during a rollback
-            self._run.team.keep(*self._verified)
+            self._run.learners.keep(*self._verified)
             self._verified = None
 
     # ------------------------------------------------------------ internals
@@ -211,12 +211,12 @@ class Checkpointer(SnapshotWriter[RunSnapshot]):
 
     def _can_take(self) -> bool:
         run = self._run
-        if not run.training.between_steps() or not run.team.able():
+        if not run.training.between_steps() or not run.learners.able():
             return False
-        return not (self.awaits_replay() or run.team.loading())
+        return not (self.awaits_replay() or run.learners.loading())
 
     def _can_take_final(self) -> bool:
-        return bool(self._run.team.able())
+        return bool(self._run.learners.able())
 
     def _facts_of(self, weights: Weights) -> dict[str, Any]:
         ranking = self.best.ranking if self.best else None
@@ -230,19 +230,19 @@ class Checkpointer(SnapshotWriter[RunSnapshot]):
         """Return a reference that outlives the learner's machine, if the store has room for it."""
         if self._run.config.cluster.address is not None:
             with suppress(BillowError):
-                return self._run.host.keep(state)
+                return self._run.executor.keep(state)
         return reference
 
     def _extend(self, data: DataSnapshot, *, final: bool) -> RunSnapshot:
         run = self._run
         self._taken = data.step // self._every
-        source = run.team.source() or run.team.able()[0]
+        source = run.learners.source() or run.learners.able()[0]
         shares = run.training.reducers.shares()
         arguments = [RefList(shares)] if shares else []
-        request = run.host.call(source.node, "state", *arguments)
+        request = run.executor.call(source.node, "state", *arguments)
         snapshot = RunSnapshot(
             **vars(data),
-            weights=request.receipt,
+            weights=request.reference,
             request=request,
             source=source.name,
             facts=_describe_windows(run),
@@ -253,7 +253,7 @@ class Checkpointer(SnapshotWriter[RunSnapshot]):
             snapshot.rivals = self.best.request(source.node)
         snapshot.nodes = {**data.nodes, **run.training.reducers.state()}
         snapshot.waiting.add(DIGEST)
-        run.team.agreed(partial(self._digest_arrived, snapshot))
+        run.learners.agreed(partial(self._digest_arrived, snapshot))
         self._expect(snapshot, source.node)
         for reducer in run.training.reducers.nodes:
             self._expect(snapshot, reducer, self._timeout_s)
@@ -273,7 +273,7 @@ class Checkpointer(SnapshotWriter[RunSnapshot]):
         if snapshot is self._snapshot:
             self._taken -= 1  # the next one is due at once
         super()._failed(snapshot, node, error)
-        self._run.team.lose(node, error)
+        self._run.learners.lose(node, error)
         self._run.training.reducers.lose(node, error)
 
     def _write(self, snapshot: RunSnapshot) -> None:
@@ -281,10 +281,10 @@ class Checkpointer(SnapshotWriter[RunSnapshot]):
         began = time.monotonic()
         self._refused = True
         try:
-            state = run.host.fetch(snapshot.weights)
+            state = run.executor.fetch(snapshot.weights)
             digest = digest_of_weights(state)
             if digest != (snapshot.digest or digest):
-                run.team.doubt(snapshot.source)
+                run.learners.doubt(snapshot.source)
                 raise CheckpointError(
                     f"The weights of {snapshot.source} differ from those of most learners."
                 )
@@ -297,7 +297,7 @@ class Checkpointer(SnapshotWriter[RunSnapshot]):
                 moments=snapshot.moments,
                 facts=summary.checkpoint_metadata(run.plan, digest)
                 | dict(snapshot.facts)
-                | divergence.checkpoint_verdict(run.host, snapshot.losses)
+                | divergence.checkpoint_verdict(run.executor, snapshot.losses)
                 | ({BEST: vars(ranking)} if ranking else {}),
                 keep=run.config.learners.keep_checkpoints,
                 rest=partial(self._rest, snapshot),
@@ -354,12 +354,12 @@ class Checkpointer(SnapshotWriter[RunSnapshot]):
             return self.best.ranking, e
 
     def _rest(self, snapshot: RunSnapshot) -> ResumeState:
-        return ResumeState(arrays=snapshot.arrays(self._run.host.fetch), plain=snapshot.plain)
+        return ResumeState(arrays=snapshot.arrays(self._run.executor.fetch), plain=snapshot.plain)
 
 
 def _describe_windows(run: RunContext) -> dict[str, Any]:
     """Return what inference needs to know of the time windows; see `source_facts`."""
-    if (ordered := run.intake.in_flight.ordered) is None:
+    if (ordered := run.ingest.in_flight.ordered) is None:
         return {WINDOWS: {"period": None, "source": None}}
     windows = ordered.windows
     return {WINDOWS: {"period": windows.period, "source": vars(windows.description)}}

@@ -57,15 +57,15 @@ class Conclusion:
                 self._recover_weights()
                 self._drain_calls()
                 continue
-            learners = run.team.able()
+            learners = run.learners.able()
             problem = self._measure()
             if not problem:
                 return
             self._drain_calls()  # notices dead and frozen learners
-            same_learners = run.team.able() == learners
+            same_learners = run.learners.able() == learners
             if same_learners and problem == SLOW_VALIDATION and not repeated:
                 repeated = True
-            elif same_learners or (run.stop_asked and not run.team.able()):
+            elif same_learners or (run.stop_asked and not run.learners.able()):
                 run.fail(problem)
                 return
 
@@ -73,31 +73,31 @@ class Conclusion:
         """Wait for all pending calls without starting new work."""
         run = self._run
         self._leave()
-        run.team.close()
+        run.learners.close()
         run.feed.discard_lost()
-        until = run.inbox.now() + DRAIN_S
-        while len(run.inbox) and run.inbox.now() < until:
-            if run.stop_asked and run.team.able() and not run.inbox.busy():
+        until = run.dispatcher.now() + DRAIN_S
+        while len(run.dispatcher) and run.dispatcher.now() < until:
+            if run.stop_asked and run.learners.able() and not run.dispatcher.busy():
                 break  # a replacement may never get its resources
             self._turn()
             self._watch_faults(run.training.steps)
-        run.exam.windows.collect(run.host, run.feed.held_out)
+        run.validator.windows.collect(run.executor, run.feed.held_out)
 
     def _turn(self) -> None:
-        self._run.inbox.turn(TURN_S)
-        self._run.team.watch()
+        self._run.dispatcher.turn(TURN_S)
+        self._run.learners.watch()
         self._run.training.watch()
 
     def _weights_lost(self) -> bool:
         run = self._run
-        if run.team.initial_state is None or run.stop_asked:
+        if run.learners.initial_state is None or run.stop_asked:
             return False
-        return not run.team.able() or run.training.steps < self._last_step
+        return not run.learners.able() or run.training.steps < self._last_step
 
     def _recover_weights(self) -> None:
         """Replace learners that died after the last step, and repeat the steps that they lost."""
         run = self._run
-        run.team.reopen()
+        run.learners.reopen()
         while self._weights_lost() or not run.training.between_steps():
             if run.training.steps < self._last_step and not run.stop_asked:
                 run.feed.turn(deque())
@@ -107,13 +107,13 @@ class Conclusion:
     def _measure(self) -> str:
         """Collect digests, write the final checkpoint and validate. Return what went wrong."""
         run = self._run
-        if not run.team.prepared():
+        if not run.learners.prepared():
             return ""
         run.digests = self._collect_digests()
-        if run.team.initial_state is None:
+        if run.learners.initial_state is None:
             return ""
         problem = self._save()  # first, so that a resumed run does not see the final validation
-        if run.team.able():
+        if run.learners.able():
             validated = self._validate()
             failure = SLOW_VALIDATION
         else:
@@ -125,7 +125,7 @@ class Conclusion:
 
     def _collect_digests(self) -> dict[str, str]:
         run = self._run
-        digests = summary.collect_digests(run.host, run.team.able())
+        digests = summary.collect_digests(run.executor, run.learners.able())
         if not (digests and run.config.learners.stages):
             return digests
         names = [node.name for node in run.training.reducers.nodes] or [*digests]
@@ -144,18 +144,18 @@ class Conclusion:
     def _validate(self) -> bool:
         """Validate the first and the final weights. Return False if that did not finish."""
         run = self._run
-        patience_s = 0.0 if run.stop_asked else VALIDATION_PATIENCE * run.config.learners.silent_s
-        run.losses = run.exam.conclude(
-            run.host,
-            run.team.able()[0].node,
+        patience_s = 0.0 if run.stop_asked else VALIDATION_PATIENCE * run.config.learners.timeout_s
+        run.losses = run.validator.conclude(
+            run.executor,
+            run.learners.able()[0].node,
             run.training.steps,
             run.feed.moments,
-            run.team.initial_state,
+            run.learners.initial_state,
             within_s=max(RESULT_TIMEOUT_S, patience_s),
-            learners=run.team,
+            learners=run.learners,
         )
-        run.peaks = summary.peak_memory(run.host, self._live_actors())
-        has_samples = len(run.exam.windows) > 0
+        run.peaks = summary.peak_memory(run.executor, self._live_actors())
+        has_samples = len(run.validator.windows) > 0
         if self._checkpointer.best and not has_samples:
             log.warning("There were no validation samples to choose the best checkpoint with.")
         return bool(run.losses) or not has_samples
@@ -163,11 +163,11 @@ class Conclusion:
     def _live_actors(self) -> list[ActorHandle]:
         run = self._run
         return [
-            *(member.node for member in run.team.able()),
-            *(reader.node for reader in run.intake.readers.values() if reader.disconnected),
+            *(member.node for member in run.learners.able()),
+            *(reader.node for reader in run.ingest.readers.values() if reader.disconnected),
             *(
                 p.node
-                for p in run.intake.stream_join.streams
+                for p in run.ingest.stream_join.streams
                 if p.node is not None and p.disconnected
             ),
             *run.feed.shards,

@@ -47,14 +47,14 @@ class DataContext(Protocol):
     stop_asked: str
     journal: Journal
     ledger: Ledger
-    host: Executor
-    inbox: Dispatcher
+    executor: Executor
+    dispatcher: Dispatcher
     restarts: RestartBudget
     source: Source
     recorders: dict[str, Recorders]
-    intake: IngestCoordinator
+    ingest: IngestCoordinator
     feed: BatchScheduler
-    exam: Validator
+    validator: Validator
     losses: dict[str, dict[str, float]]
     digests: dict[str, str]
     peaks: dict[str, int]
@@ -79,7 +79,7 @@ class DataContext(Protocol):
 class RunContext(DataContext, Protocol):
     """Those of a run with learners; implemented by `workflow.driver.run.Run`."""
 
-    team: LearnerGroup
+    learners: LearnerGroup
 
     @property
     def training(self) -> ModelTrainer: ...

@@ -17,19 +17,21 @@ FAILED_S = 5.0  # timeout for the validation of a run that has failed
 
 def request_losses(run: RunContext, learner: ActorHandle) -> dict[str, ActorFuture]:
     """Ask for the held-out losses of the "first" and the "last" weights, if there are samples."""
-    if not len(run.exam.windows) or run.team.initial_state is None:
+    if not len(run.validator.windows) or run.learners.initial_state is None:
         return {}
-    windows = run.host.keep(run.exam.periodic_request(run.feed.moments))
+    windows = run.executor.keep(run.validator.periodic_request(run.feed.moments))
     return {
-        "first": run.team.validate(learner, "evaluate_windows", windows, run.team.initial_state),
-        "last": run.team.validate(learner, "evaluate_windows", windows),
+        "first": run.learners.validate(
+            learner, "evaluate_windows", windows, run.learners.initial_state
+        ),
+        "last": run.learners.validate(learner, "evaluate_windows", windows),
     }
 
 
-def checkpoint_verdict(host: Executor, calls: Mapping[str, ActorFuture]) -> dict[str, Any]:
+def checkpoint_verdict(executor: Executor, calls: Mapping[str, ActorFuture]) -> dict[str, Any]:
     """Return the checkpoint metadata for completed `request_losses`; empty if they are unknown."""
     with suppress(Exception):  # an error in the model must not cost the checkpoint
-        first, last = (host.fetch(calls[k].receipt).mean() for k in ("first", "last"))
+        first, last = (executor.fetch(calls[k].reference).mean() for k in ("first", "last"))
         if has_diverged(first["total"], last["total"]):
             return {DIVERGED: True}
         return {DIVERGED: False, LOSS: last["total"]}
@@ -61,7 +63,7 @@ def _losses_after_failure(run: RunContext) -> dict[str, dict[str, float]]:
     """Measure the losses of a run that failed early, perhaps because its gradients overflowed."""
     if run.status == "failed":
         with suppress(Exception):  # any part of the run may be missing or broken
-            calls = request_losses(run, run.team.able()[0].node) if run.training.steps else {}
-            answers = gather_results(run.host, calls, within_s=FAILED_S)
-            return {name: answer.mean() for name, answer in answers.items()}
+            calls = request_losses(run, run.learners.able()[0].node) if run.training.steps else {}
+            results = gather_results(run.executor, calls, within_s=FAILED_S)
+            return {name: result.mean() for name, result in results.items()}
     return {}

@@ -146,7 +146,7 @@ def _obstacle(plan: Plan) -> str:
     """Return why no sample can be had quickly and without side effects, or ""."""
     source = plan.config.source
     producer: Any = plan.producer
-    if source.partners or (source.ensemble and not is_generator(source.producer)):
+    if source.secondary_streams or (source.ensemble and not is_generator(source.producer)):
         return "a sample needs several streams or ensemble members"
     if producer is None:
         return "" if plan.records else "the source is live, and reading would consume its data"
@@ -260,12 +260,14 @@ def _normalised(plan: Plan, sample: Sample, count: int) -> Mapping[str, Array]:
 
 
 def _train(plan: Plan, sample: Sample, sizes: Sizes) -> Batch:
-    count = min(BATCH_SIZE, plan.config.replay.rows)
+    count = min(BATCH_SIZE, plan.config.replay.batch_size)
     arrays = _normalised(plan, sample, count)
     options = learner_options(plan.config, plan.learner)
     if "device" in (plugins.parameters_of(plan.learner) or ()):
         options["device"] = "cpu"
-    batch = Batch(step=0, part=0, arrays=arrays, rows=(sample.key,) * count, from_now=count, seed=0)
+    batch = Batch(
+        step=0, part=0, arrays=arrays, sample_keys=(sample.key,) * count, from_now=count, seed=0
+    )
     with _stage("the gradient"):
         learner = plan.learner(
             name="check",

@@ -36,9 +36,9 @@ CHANGES_REPLAY = frozenset({"serve", "discard_lost"})
 
 def save_weights(run: RunContext, checkpointer: Checkpointer) -> None:
     """Save the weights of a run that ends between two steps. Errors of the run propagate."""
-    if run.team.initial_state is None or run.training.steps <= checkpointer.saved_step:
+    if run.learners.initial_state is None or run.training.steps <= checkpointer.saved_step:
         return
-    run.team.close()
+    run.learners.close()
     if found := _Collector(run, tolerant=False).collect():
         state, reference = found
         weights = Weights(step=run.training.steps, state=state, moments=run.feed.moments)
@@ -62,11 +62,11 @@ def save_after_error(
         leave: Disconnects the readers.
         feed_failed: Whether the error interrupted an insertion into replay.
     """
-    if run.team.initial_state is None:
+    if run.learners.initial_state is None:
         return
     checkpointer.frames_in_driver = True  # Ray may be unable to start a helper
     collector, why = _Collector(run, tolerant=True), "no healthy learner was left"
-    attempt(run.team.close)
+    attempt(run.learners.close)
     if found := attempt(collector.collect):
         state = found[0]
         attempt(run.training.abandon_step)
@@ -83,7 +83,7 @@ def save_after_error(
     if not why:
         attempt(leave)
         attempt(run.feed.discard_lost)
-        collector.wait(lambda: not run.inbox.busy(), SETTLE_S)
+        collector.wait(lambda: not run.dispatcher.busy(), SETTLE_S)
         why = _why_replay_is_unusable(run, feed_failed)
     if not why:
         attempt(checkpointer.finish)
@@ -102,12 +102,12 @@ def attempt(action: Callable[[], Any]) -> Any:
 
 def _from_optimizer_shards(run: RunContext, saved_step: int) -> Weights | None:
     """Assemble the weights in the driver if the optimizer is sharded and no learner is left."""
-    newest = run.team.newest
-    if newest is None or newest.step < saved_step or run.team.source() is not None:
+    newest = run.learners.newest
+    if newest is None or newest.step < saved_step or run.learners.source() is not None:
         return None
     earlier: list[Any] = []
-    run.team.state(earlier.append)  # without a source, that of the last checkpoint
-    fetch, here = run.host.fetch, InlineExecutor()
+    run.learners.state(earlier.append)  # without a source, that of the last checkpoint
+    fetch, here = run.executor.fetch, InlineExecutor()
     learner, _ = ActorFactory(here, run.plan, run.source.make_reader(), run.folder).learner(
         "learner-0"
     )
@@ -122,20 +122,20 @@ def _why_miscounted(run: RunContext, learned: int | None) -> str:
     """Return why the driver's counters do not match weights that took `learned` steps, or ""."""
     steps = run.training.steps
     if learned is None:
-        ahead = "train" in run.inbox.unrecorded
+        ahead = "train" in run.dispatcher.unrecorded
     else:
         ahead = learned > steps
-    counted = steps == run.team.steps == run.feed.next_step and not ahead
-    unrecorded = run.inbox.unrecorded & CHANGES_WEIGHTS
+    counted = steps == run.learners.steps == run.feed.next_step and not ahead
+    unrecorded = run.dispatcher.unrecorded & CHANGES_WEIGHTS
     if counted and run.training.between_steps() and not unrecorded:
         return ""
     return "a step was unfinished"
 
 
 def _why_replay_is_unusable(run: RunContext, feed_failed: bool) -> str:
-    if feed_failed or (run.inbox.raised | run.inbox.unrecorded) & CHANGES_REPLAY:
+    if feed_failed or (run.dispatcher.raised | run.dispatcher.unrecorded) & CHANGES_REPLAY:
         return "replay was half changed"
-    return "a replay shard did not respond" if run.inbox.waits_for(run.feed.shards) else ""
+    return "a replay shard did not respond" if run.dispatcher.waits_for(run.feed.shards) else ""
 
 
 class _Collector:
@@ -146,50 +146,52 @@ class _Collector:
 
     def collect(self) -> tuple[Mapping[str, Array], Any] | None:
         """Return a learner's state and its reference, or None if no learner has a healthy one."""
-        run, team = self._run, self._run.team
+        run, learners = self._run, self._run.learners
         self.wait(run.training.settled, SETTLE_S)
-        self.wait(lambda: 2 * len(team.in_step()) >= len(team.able()), run.config.patience_s)
+        self.wait(
+            lambda: 2 * len(learners.in_step()) >= len(learners.able()), run.config.patience_s
+        )
         for _ in range(ATTEMPTS):
-            self.wait(lambda: len(team.in_step()) == len(team.able()), LATE_S)
-            if run.inbox.raised & CHANGES_WEIGHTS:
+            self.wait(lambda: len(learners.in_step()) == len(learners.able()), LATE_S)
+            if run.dispatcher.raised & CHANGES_WEIGHTS:
                 break
-            if (found := self._ask()) and not run.inbox.raised & CHANGES_WEIGHTS:
+            if (found := self._ask()) and not run.dispatcher.raised & CHANGES_WEIGHTS:
                 return found
         return None
 
     def _ask(self) -> tuple[Mapping[str, Array], Any] | None:
-        run, team = self._run, self._run.team
-        source = team.source()
-        if source is None or source.name not in team.in_step():
+        run, learners = self._run, self._run.learners
+        source = learners.source()
+        if source is None or source.name not in learners.in_step():
             return None
         shares = run.training.reducers.shares()
-        call = run.host.call(source.node, "state", *([RefList(shares)] if shares else []))
+        call = run.executor.call(source.node, "state", *([RefList(shares)] if shares else []))
         states: list[Mapping[str, Array]] = []
         majority: list[str] = []
 
         def failed(error: BillowError) -> None:
-            team.lose(source.node, error)
+            learners.lose(source.node, error)
 
-        run.inbox.expect(call, states.append, failed)
-        team.agreed(majority.append)
-        self.wait(lambda: bool(majority) and call not in run.inbox, run.config.patience_s)
-        run.inbox.forget(call)
+        run.dispatcher.expect(call, states.append, failed)
+        learners.agreed(majority.append)
+        self.wait(lambda: bool(majority) and call not in run.dispatcher, run.config.patience_s)
+        run.dispatcher.forget(call)
         if not (states and majority and majority[0]):
             return None
         if digest_of_weights(states[0]) != majority[0]:
-            team.doubt(source.name)
+            learners.doubt(source.name)
             return None
-        return states[0], call.receipt
+        return states[0], call.reference
 
     def wait(self, done: Callable[[], bool], within_s: float) -> None:
         """Handle results until `done`, without starting new work."""
         run = self._run
-        until, errors_left = run.inbox.now() + within_s, 2 * len(run.inbox) + ATTEMPTS
-        while not done() and run.inbox.now() < until and errors_left:
-            if run.inline and not len(run.inbox):
+        until, errors_left = run.dispatcher.now() + within_s, 2 * len(run.dispatcher) + ATTEMPTS
+        while not done() and run.dispatcher.now() < until and errors_left:
+            if run.inline and not len(run.dispatcher):
                 break
             try:
-                run.inbox.turn(TURN_S)
+                run.dispatcher.turn(TURN_S)
                 run.training.watch()
             except Exception:  # each pending call may raise the same error
                 if not self._tolerant:

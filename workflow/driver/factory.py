@@ -74,7 +74,7 @@ class ActorFactory:
             "shards": self._config.parts,
             "tiles": self._config.source.tiles,
         }
-        if self._config.transforms.look_at_plasma and actor_index(name) == 0:
+        if self._config.transforms.plasma_preview and actor_index(name) == 0:
             species = [
                 r.split("/")[0] for r in chains.required_records(self._plan.chain) if "/" in r
             ]
@@ -84,7 +84,7 @@ class ActorFactory:
     def partners(self) -> list[SecondaryStream]:
         """Describe the secondary streams. `StreamJoin` starts their readers."""
         found = []
-        for name, wanted in self._config.source.partners.items():
+        for name, wanted in self._config.source.secondary_streams.items():
             endpoint, make_reader = secondary_reader(self._config.source, name)
             node = f"partner-{name}"
             arguments = {
@@ -105,10 +105,10 @@ class ActorFactory:
         arguments = {
             "part": actor_index(name),
             "seed": self._config.seed,
-            "now": replay.now,
+            "now": replay.recent,
             "reservoir": replay.reservoir,
-            "rows": replay.rows,
-            "replayed": replay.replayed,
+            "rows": replay.batch_size,
+            "replayed": replay.replay_fraction,
             "keep": self._plan.keep,
             "draw": self._plan.draw,
             "evict": self._plan.evict,
@@ -177,7 +177,7 @@ class ActorFactory:
             sharded_plugin=plan.division is Division.FIXED_CHUNKS,
             optimizer=plan.optimizer,
             threads=self._config.learners.threads,
-            checksums=trusted and wanted.copies == 1,
+            checksums=trusted and wanted.replicas == 1,
         )
         options = {
             "use": use,

@@ -47,10 +47,10 @@ def build_ingest(
         transforms=config.transforms.model_copy(update={"count": count}),
         assignment=plan.assignment,
         live=source.live,
-        silence_s=config.source.stream.silence_s,
+        silence_s=config.source.stream.idle_timeout_s,
         shards=config.parts,
-        held_out_every=config.held_out.every,
-        open_deadline_s=config.source.stream.open_deadline_s,
+        held_out_every=config.validation.every,
+        open_deadline_s=config.source.stream.open_timeout_s,
         describe_producer=source.sign_of_life,
         secondary_streams=actors.partners(),
         foreign=config.source.contact is not None,
@@ -78,7 +78,7 @@ def _ordered_stages(driver: DriverContext, plan: Plan, *, actors: int) -> Ordere
         seed=plan.config.seed,
         shards=plan.config.parts,
         actors=actors,
-        timeout_s=plan.config.transforms.silent_s,
+        timeout_s=plan.config.transforms.timeout_s,
         no_masks=_why_no_masks(plan),
     )
 

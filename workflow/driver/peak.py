@@ -57,7 +57,7 @@ def iteration_bytes(plan: Plan) -> int | None:
 
 def _shard_capacity(config: Config) -> int:
     """Return the number of samples that one replay shard can hold."""
-    return config.replay.now + config.replay.reservoir
+    return config.replay.recent + config.replay.reservoir
 
 
 # ---------------------------------------------------------------- the data in each process
@@ -145,7 +145,7 @@ def _writer_rows(plan: Plan, size: int | None) -> list[EstimateRow]:
 
 
 def _reader_rows(config: Config, size: int | None) -> list[EstimateRow]:
-    secondary = config.source.partners
+    secondary = config.source.secondary_streams
     buffered = max((stream.window + 1 for stream in secondary.values()), default=0)
     held = READER_ITERATIONS + buffered
     what = f"at most {held} iterations, if it is assigned every box"
@@ -176,11 +176,11 @@ def _sample_rows(plan: Plan) -> list[EstimateRow]:
     in_memory = shard_bytes
     if replay.memory_mb is not None:
         in_memory = min(shard_bytes, int(replay.memory_mb * MIB))
-    what = f"{capacity} samples (recent {replay.now} + reservoir {replay.reservoir})"
+    what = f"{capacity} samples (recent {replay.recent} + reservoir {replay.reservoir})"
     if in_memory < shard_bytes:
         what += f"; {(shard_bytes - in_memory) / MIB:.1f} MiB more on disk (memory_mb)"
-    validation = config.held_out.keep
-    prefetched = config.transforms.ahead
+    validation = config.validation.max_samples
+    prefetched = config.transforms.prefetch
     return [
         EstimateRow(where="replay shard", count=config.parts, what=what, size=in_memory),
         EstimateRow(
@@ -252,12 +252,12 @@ def estimate_peak(plan: Plan, sizes: Sizes, *, iterations: int | None) -> Peak |
     config = plan.config
     boxes = plan.boxes or 1
     sample = sum(sizes.arrays.values())  # bytes
-    batch = config.replay.rows * sample  # bytes of a micro-batch
+    batch = config.replay.batch_size * sample  # bytes of a micro-batch
     by_reference = stores_frames(plan) and sample >= stored.LARGE_BYTES
 
     # Numbers of samples.
     total = boxes * iterations if iterations else math.inf
-    validation = min(config.held_out.keep, total / config.held_out.every)
+    validation = min(config.validation.max_samples, total / config.validation.every)
     in_replay = min(config.parts * _shard_capacity(config), total - validation)
 
     # Overlapping time windows share their frames, unless a later transform copies them.
@@ -282,7 +282,7 @@ def estimate_peak(plan: Plan, sizes: Sizes, *, iterations: int | None) -> Peak |
         kept = (in_replay + validation) * sample
         if sharing > 1 and iterations:  # a frame remains if any of its windows does
             kept = all_frames * (1 - (1 - (in_replay + validation) / total) ** sharing)
-        in_flight = (config.transforms.ahead + 1) * new_per_iteration
+        in_flight = (config.transforms.prefetch + 1) * new_per_iteration
         if windows:  # the frames of windows that are not complete yet
             in_flight += (windows.length - 1) * windows.stride * read_per_iteration
         frames = min(kept + in_flight, all_frames)

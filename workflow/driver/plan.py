@@ -18,6 +18,7 @@ from workflow import plugins, ragged
 from workflow.averaging import Averaging, Cheapest, Direct, Grid, Mesh
 from workflow.averaging.plans import LinkCosts
 from workflow.averaging.traits import Division, RuleTraits, SelfDividingReducer
+from workflow.compat.keywords import batch_size_method
 from workflow.config.loader import Config
 from workflow.config.schema import MAX_REDUCERS
 from workflow.config.section import PlugIn
@@ -127,7 +128,7 @@ class Plan:
     @property
     def configured_quorum(self) -> int:
         """The number of gradients that `reducer.quorum` asks for."""
-        most = min(self.config.offers, self.gradients)
+        most = min(self.config.gradients, self.gradients)
         return min(most, self.config.reducer.wanted(most))
 
     @property
@@ -175,7 +176,7 @@ def _gradients_per_step(config: Config, rule: Rule, learner: object) -> int:
     """The mean counts each micro-batch once; a robust rule counts each learner once."""
     if _recomputes(rule, learner):
         return config.parts
-    return min(config.parts, config.offers) if _works_on_sums(rule) else config.offers
+    return min(config.parts, config.gradients) if _works_on_sums(rule) else config.gradients
 
 
 def plan(config: Config) -> Plan:
@@ -230,7 +231,7 @@ def _plan(config: Config) -> Plan:
     if supports(learner, ChecksItself):
         learner.check(model, optimizer, **learner_options(config, learner.check))
     check_stages(config, rule, learner, model, optimizer)
-    _check_rule(rule, config.offers)
+    _check_rule(rule, config.gradients)
     averaging = _averaging(config, rule)
     check_topology(config, rule, averaging)
     reducer = plugins.load(config.reducer.use or _reducer(config), "reducer.use")
@@ -313,7 +314,8 @@ def _warn_of_unused_micro_batches(config: Config, gradients: int) -> None:
 def _optimizer(config: Config, gradients: int) -> Any:
     """Build the optimizer, scaled for the total batch size of a training step."""
     optimizer = build_optimizer(config.learners)
-    return optimizer.for_rows(min(config.parts, gradients) * config.replay.rows)
+    batch_size = min(config.parts, gradients) * config.replay.batch_size
+    return batch_size_method(optimizer)(batch_size)
 
 
 def _optional(spec: PlugIn | None, protocol: type[Any], where: str) -> Any:
@@ -340,7 +342,7 @@ def _averaging(config: Config, rule: Rule) -> Averaging:
             f"{where}: {averaging} exchanges partial sums, but {rule} needs the individual "
             "gradients. Remove the key, or use the rule mean."
         )
-    if asked.count > 1 and asked.copies > 1 and isinstance(rule, Weighing):
+    if asked.count > 1 and asked.replicas > 1 and isinstance(rule, Weighing):
         raise ConfigError(
             f"reducer.replicas: {rule} weights gradients by sums whose rounding varies across "
             f"{asked.count} reducers, so replicas cannot be compared bit for bit. Remove "
@@ -470,7 +472,7 @@ def _choice(config: Config, key: str) -> Any:
             "the available policies."
         )
     lag = choice.lag if supports(choice, HasLag) else None
-    prepare = config.replay.prepare
+    prepare = config.replay.prefetch
     if lag is not None and lag <= prepare:
         raise ConfigError(
             f"{where}: lag ({lag}) must be greater than replay.prefetch ({prepare}), or a batch "
@@ -483,7 +485,7 @@ def _check_training(config: Config, schema: SourceSchema) -> None:
     """Check that a source of known length is long enough for one training step."""
     if schema.iterations is None or schema.boxes is None or config.source.ensemble is not None:
         return
-    every = config.held_out.every
+    every = config.validation.every
     held_out = len(range(every // 2, schema.iterations, every))  # as in partition.is_held_out
     trained_on = schema.iterations - held_out
     check_pacing(config, trained_on * schema.boxes)

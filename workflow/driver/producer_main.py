@@ -28,7 +28,7 @@ from workflow.errors import BillowError
 from workflow.process.parent_death import exit_with_parent
 from workflow.process.signals import WARNINGS
 from workflow.protocols import StreamWriter
-from workflow.runtime.executor import process_info
+from workflow.runtime.executor import describe_process
 from workflow.source_abilities import HasRanks, close_iterations
 from workflow.state.journal import Journal
 from workflow.streams.generator import build_producer
@@ -114,7 +114,7 @@ def _produce(options: argparse.Namespace, journal: Journal) -> int:
         "producer/end",
         value="stopped" if stop.asked else "ended",
         wall_s=time.monotonic() - began,
-        peak_bytes=process_info()["peak_bytes"],
+        peak_bytes=describe_process().peak_bytes,
         peak_bytes_rank=resource.getrusage(resource.RUSAGE_CHILDREN).ru_maxrss * 1024,
         **_counters(writer),
     )
@@ -151,7 +151,7 @@ def _merge(config: Config, options: argparse.Namespace, journal: Journal) -> int
     journal.write(
         "producer/end",
         value="stopped" if stop.asked else "ended",
-        peak_bytes=process_info()["peak_bytes"],
+        peak_bytes=describe_process().peak_bytes,
         peak_bytes_rank=0,
         **writer.stats(),
     )

@@ -57,7 +57,7 @@ def main(argv: Sequence[str] | None = None) -> None:
 def _record(options: argparse.Namespace, journal: Journal) -> None:
     source = read_config(options.folder / "config.yaml").source
     stream = source.stream
-    secondary = source.partners.get(options.secondary)
+    secondary = source.secondary_streams.get(options.secondary)
     parameters = stream.parameters
     if secondary is not None and secondary.parameters is not None:
         parameters = secondary.parameters
@@ -66,9 +66,9 @@ def _record(options: argparse.Namespace, journal: Journal) -> None:
             "sst",
             options.stream,
             name="recorder",
-            silence_s=stream.silence_s,
+            silence_s=stream.idle_timeout_s,
             parameters=parameters,
-            deadline_s=stream.open_deadline_s,
+            deadline_s=stream.open_timeout_s,
             apart=True,
             layout=None if secondary else source.layout,
         )

@@ -62,26 +62,26 @@ class Remedies:
         run = self._run
         if not (self._executor.avoided and run.training.between_steps()) or run.stop_asked:
             return
-        for name in self._dismissed - run.intake.readers.keys():
+        for name in self._dismissed - run.ingest.readers.keys():
             self._dismissed.remove(name)
-            if not run.intake.status.over():
-                run.intake.admit(name)
+            if not run.ingest.status.over():
+                run.ingest.admit(name)
         for actor, move in self._movable():
             # The quorum must hold, so a learner leaves only while all others are in sync.
-            if actor.kind != "learner" or len(run.team.in_step()) == len(run.team.members):
+            if actor.kind != "learner" or len(run.learners.in_step()) == len(run.learners.members):
                 move()
                 return
 
     def _movable(self) -> Iterator[tuple[ActorHandle, Callable[[], None]]]:
         run, why, avoided = self._run, NodeLost(MOVED), self._executor.avoided
         moves: dict[ActorHandle, Callable[[], None]] = {}
-        if len(run.team.members) > 1:
-            moves |= {m.node: partial(run.team.lose, m.node, why) for m in run.team.able()}
+        if len(run.learners.members) > 1:
+            moves |= {m.node: partial(run.learners.lose, m.node, why) for m in run.learners.able()}
         if run.config.replay.memory_mb is None:  # otherwise the samples are on that host's disk
             moves |= {n: partial(run.feed.lose, i, n, why) for i, n in enumerate(run.feed.shards)}
         reducers = run.training.reducers
         moves |= {node: partial(reducers.lose, node, why) for node in reducers.nodes}
-        readers = [reader for reader in run.intake.readers.values() if not reader.leaving]
+        readers = [reader for reader in run.ingest.readers.values() if not reader.leaving]
         if any(reader.in_sync and reader.node.host not in avoided for reader in readers):
             moves |= {reader.node: partial(self._dismiss, reader.name) for reader in readers}
         for actor, move in moves.items():
@@ -89,5 +89,5 @@ class Remedies:
                 yield actor, move
 
     def _dismiss(self, name: str) -> None:
-        self._run.intake.dismiss(name)
+        self._run.ingest.dismiss(name)
         self._dismissed.add(name)

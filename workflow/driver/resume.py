@@ -23,7 +23,7 @@ from typing import Any
 
 from workflow import plugins, ragged, stored
 from workflow.compat import canonical_specs
-from workflow.config.aliases import Spellings
+from workflow.config.aliases import current_path, old_key
 from workflow.driver.adapters import unwrap_optimizer
 from workflow.driver.context import DataContext, RunContext
 from workflow.driver.folder import make_run_folder
@@ -60,8 +60,14 @@ from workflow.types import Array, Batch, Key
 log = logging.getLogger(__name__)
 
 FREE = (  # keys of `replay` that may change
-    "rows", "replayed", "draw", "batches_per_sample", "stall_budget", "memory_mb", "prepare",
-)  # fmt: skip
+    "batch_size",
+    "replay_fraction",
+    "draw",
+    "batches_per_sample",
+    "stall_budget",
+    "memory_mb",
+    "prefetch",
+)
 FORGOTTEN = "arrived after the last checkpoint of the interrupted run"
 WENT_BY = "sent while no run was reading the stream"
 # Field values that select the behaviour of checkpoints written before the field existed.
@@ -231,9 +237,10 @@ def _set_recordings_aside(folder: Path) -> None:
 
 
 def fixed_settings(plan: Plan) -> dict[str, Any]:
-    """Return the settings that must not change on resume, as JSON values by stored config key."""
+    """Return the settings that must not change on resume, as JSON values by their stored keys."""
     config, layout = plan.config, plan.config.source.layout
-    replay = config.replay.model_dump(mode="json")
+    replay = config.replay.model_dump(mode="json", exclude={*FREE})
+    replay["micro_batches"] = config.parts
     sums = {
         "reducer.compression": describe_plugin(plan.compression),
         "reducer.count": config.reducer.count,
@@ -255,7 +262,7 @@ def fixed_settings(plan: Plan) -> dict[str, Any]:
             if not isinstance(stage, chains.FieldCheck)
         ],
         "transforms.normaliser": describe_plugin(plan.normaliser),
-        "replay": {k: v for k, v in replay.items() if k not in FREE} | {"parts": config.parts},
+        "replay": {old_key("replay", key): value for key, value in replay.items()},
         "learners.model": describe_plugin(plan.model),
         "learners.optimizer": {"use": describe_plugin(unwrap_optimizer(plan.optimizer))["use"]},
     }
@@ -301,7 +308,7 @@ def check_compatible(plan: Plan, saved: LoadedCheckpoint) -> None:
         free.add(FLOOR)
     missing = "<not set>"
     wrong = [
-        f"{Spellings().as_typed(key)} is {now.get(key, missing)!r}, but the checkpoint has "
+        f"{current_path(key)} is {now.get(key, missing)!r}, but the checkpoint has "
         f"{was.get(key, missing)!r}."
         for key in {**was, **now}
         if not (key in free or key.endswith(".device"))
@@ -383,19 +390,19 @@ def restore(run: RunContext, saved: LoadedCheckpoint) -> None:
     else:
         if is_external_live_stream(run.plan):
             drop_unfinished_boxes(run, saved)
-        run.intake.in_flight.resume(saved.rest.plain["position"], history=0)
+        run.ingest.in_flight.resume(saved.rest.plain["position"], history=0)
     if saved.complete:
         run.training.reducers.load_state(partial(arrays_with_prefix, saved))
     elif is_external_live_stream(run.plan):
         run.feed.moments = saved.moments
     elif saved.base is not None:  # the data since then is read and measured again
         run.feed.moments = read_checkpoint(saved.base)[1]
-    run.team.go_on(saved.facts["step"], run.host.keep(saved.state))
+    run.learners.go_on(saved.facts["step"], run.executor.keep(saved.state))
 
 
 def restore_data(run: DataContext, saved: LoadedCheckpoint) -> None:
     """Load everything but the state of the learners and reducers."""
-    loaded = dataclasses.replace(saved.rest, arrays=ShardIO(run.host).load(saved.rest.arrays))
+    loaded = dataclasses.replace(saved.rest, arrays=ShardIO(run.executor).load(saved.rest.arrays))
     saved = dataclasses.replace(saved, rest=loaded)
     plain, position = saved.rest.plain, saved.rest.plain["position"]
     ledger = arrays_with_prefix(saved, "ledger")
@@ -406,7 +413,7 @@ def restore_data(run: DataContext, saved: LoadedCheckpoint) -> None:
     run.ledger.bytes -= ByteCounts(**position["bytes_ahead"])
     if is_external_live_stream(run.plan):
         drop_unfinished_boxes(run, saved, ahead)
-    run.exam.load_state(arrays_with_prefix(saved, "held_out"))
+    run.validator.load_state(arrays_with_prefix(saved, "held_out"))
     run.feed.moments = saved.moments
     batches = {name: arrays_with_prefix(saved, f"batches/{name}") for name in _batches(saved)}
     run.feed.load_state(
@@ -415,8 +422,8 @@ def restore_data(run: DataContext, saved: LoadedCheckpoint) -> None:
         [arrays_with_prefix(saved, f"replay/{i}") for i in range(run.config.parts)],
     )
     run.training.load_state(plain["training"])
-    run.intake.in_flight.resume(position, history=chains.history_length(run.plan.chain))
-    if (ordered := run.intake.in_flight.ordered) is not None:
+    run.ingest.in_flight.resume(position, history=chains.history_length(run.plan.chain))
+    if (ordered := run.ingest.in_flight.ordered) is not None:
         ordered.windows.load_state(arrays_with_prefix(saved, "windows"))
     run.began -= plain["wall_s"]
     run.meter.earlier = plain.get("stage_s", {})  # not in older checkpoints
@@ -497,7 +504,7 @@ def count_gap(run: DataContext) -> None:
     """
     if not is_external_live_stream(run.plan):
         return
-    in_flight = run.intake.in_flight
+    in_flight = run.ingest.in_flight
     entries = run.ledger.entries
     earlier = {stream for stream, _, _ in entries.counted()} - {in_flight.stream}
     dealt = {it.number for it in (*in_flight.ready, *in_flight.pending())}
@@ -521,7 +528,7 @@ def stream_position(key: Key) -> tuple[int, int]:
     return stream_generation(key.stream), key.iteration
 
 
-def newest_replay_state(host: Executor, folder: Path, part: int) -> dict[str, Array]:
+def newest_replay_state(executor: Executor, folder: Path, part: int) -> dict[str, Array]:
     """Return a replay shard's state in the newest checkpoint that has all of it, or {} if none."""
     for path in list_checkpoints(folder):
         try:
@@ -529,7 +536,7 @@ def newest_replay_state(host: Executor, folder: Path, part: int) -> dict[str, Ar
         except CheckpointError as e:
             log.warning("Skipping a checkpoint: %s", e)
             continue
-        state = ShardIO(host).load(state, shard=part)
+        state = ShardIO(executor).load(state, shard=part)
         if not _count_lost(stored.pieces_in(state.values())):
             return state
         log.warning("Skipping a checkpoint: %s has missing or damaged frames.", path)
@@ -553,10 +560,10 @@ def batch_from_arrays(
 ) -> Batch | BatchRecipe:
     """Rebuild a batch from the output of `workflow.driver.snapshot.batch_to_arrays`."""
     about = decode_json(arrays["of"])
-    rows = tuple(Key(*row) for row in about.pop("rows"))
+    keys = tuple(Key(*key) for key in about.pop("rows"))
     data, raw, moments = (
         {n.removeprefix(prefix): a for n, a in arrays.items() if n.startswith(prefix)}
         for prefix in ("data/", "raw/", "moments/")
     )
-    batch = Batch(**about, rows=rows, arrays=data)
+    batch = Batch(**about, sample_keys=keys, arrays=data)
     return BatchRecipe(batch, RawSamples(raw, normaliser, moments)) if raw else batch

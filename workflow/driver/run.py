@@ -92,10 +92,10 @@ class BaseRun(ABC):
         self.config = plan.config
         self.began = time.time()
         replay = self.config.replay
-        self.ledger = Ledger(in_use=self.config.parts * (replay.now + replay.reservoir))
+        self.ledger = Ledger(in_use=self.config.parts * (replay.recent + replay.reservoir))
         self.journal = Journal(run_file(folder), "run", hold_s=HOLD_S)
-        self.exam = Validator(
-            self.config.held_out,
+        self.validator = Validator(
+            self.config.validation,
             plan.learner,
             normaliser=plan.normaliser,
             journal=self.journal,
@@ -116,7 +116,7 @@ class BaseRun(ABC):
             limit=self.config.learners.max_restarts,
             progress=lambda: getattr(getattr(self, "training", None), "steps", 0),
         )
-        self.keeper: SnapshotWriter[Any] | None = None
+        self.checkpointer: SnapshotWriter[Any] | None = None
         self.meter = BottleneckMeter(self, inline=inline, overlapping=not inline)
         self._caches = CacheStarter(folder, self.journal)
         self._memory = MemorySampler(
@@ -147,23 +147,25 @@ class BaseRun(ABC):
         self.recorders = recording.make_recorders(
             self.plan, self.folder, self.journal, inline=self.inline
         )
-        host: Executor | None = None
+        executor: Executor | None = None
         self._heartbeat = Heartbeat(self.journal)
         try:
             # Loading an inline producer, or connecting to a cluster, can block for minutes.
             if self.config.cluster.address is not None:
                 self._stop.waiting = True
-                host = self._make_host()  # first, as it chooses the stream's network interface
+                executor = (
+                    self._make_executor()
+                )  # first, as it chooses the stream's network interface
             self._stop.waiting = self.inline
             ensembles.rewind(self.config, self.folder, self._saved)
             self.source.start()
-            host = host or self._make_host()
+            executor = executor or self._make_executor()
             self._stop.waiting = False
-            self._build(host)
+            self._build(executor)
             with nullcontext() if self.inline else existing_objects_frozen():
                 self._train()
             if self.status == "ended":
-                self.reason = self.epochs.after_the_end()
+                self.reason = self.supervisor.after_the_end()
         except StopWaiting:
             self._set_outcome("stopped", f"by {self.stop_asked}, before training began")
         except BillowError as e:
@@ -179,7 +181,7 @@ class BaseRun(ABC):
             self._stop.waiting = False
             self._heartbeat.by_itself = True
             try:
-                summary = self._close(host)
+                summary = self._close(executor)
             finally:
                 self._heartbeat.close()
             self.journal.write("run/end", value=self.status, why=self.reason)
@@ -193,9 +195,9 @@ class BaseRun(ABC):
     def _note_error(self, error: Exception, reason: str) -> None:
         self._set_outcome("failed", reason)
 
-    def _close(self, host: Executor | None) -> dict[str, Any]:
+    def _close(self, executor: Executor | None) -> dict[str, Any]:
         """Stop everything that the run started, then write and return the summary."""
-        for step in self._closing_steps(host):
+        for step in self._closing_steps(executor):
             try:
                 step()
             except Exception as e:  # the summary is still due
@@ -204,14 +206,14 @@ class BaseRun(ABC):
         try:
             return self._summary()
         finally:
-            if host is not None:
-                host.close()
+            if executor is not None:
+                executor.close()
             shutil.rmtree(self.folder / "replay", ignore_errors=True)  # samples beyond memory_mb
 
-    def _closing_steps(self, host: Executor | None) -> list[Callable[[], None]]:
-        steps: list[Callable[[], None]] = [partial(self._leave_stream, host), self.source.stop]
-        if self.keeper is not None:
-            steps.append(self.keeper.close)
+    def _closing_steps(self, executor: Executor | None) -> list[Callable[[], None]]:
+        steps: list[Callable[[], None]] = [partial(self._leave_stream, executor), self.source.stop]
+        if self.checkpointer is not None:
+            steps.append(self.checkpointer.close)
         return steps
 
     def ask_to_stop(self, number: int = signal.SIGINT, frame: Any = None) -> None:
@@ -243,7 +245,7 @@ class BaseRun(ABC):
             first=resume.first_generation(self.plan, self._saved, self.journal.path),
         )
 
-    def _make_host(self) -> Executor:
+    def _make_executor(self) -> Executor:
         if self.inline:
             return InlineExecutor()
         # Ray is imported only by runs that use it
@@ -257,14 +259,14 @@ class BaseRun(ABC):
             stopping=lambda: bool(self.stop_asked),
         )
 
-    def _build(self, host: Executor) -> None:
+    def _build(self, executor: Executor) -> None:
         config, plan = self.config, self.plan
-        self.host = host
-        self.inbox = Dispatcher(host)
-        nodes = ActorFactory(host, plan, self.source.make_reader(), self.folder)
+        self.executor = executor
+        self.dispatcher = Dispatcher(executor)
+        actors = ActorFactory(executor, plan, self.source.make_reader(), self.folder)
         driver = DriverContext(
-            host=host,
-            inbox=self.inbox,
+            executor=executor,
+            dispatcher=self.dispatcher,
             ledger=self.ledger,
             journal=self.journal,
             restarts=self.restarts,
@@ -275,27 +277,27 @@ class BaseRun(ABC):
             driver,
             pacing=make_pacing(config),
             normaliser=plan.normaliser,
-            start=nodes.shard,
-            prepare=config.replay.prepare,
+            start=actors.shard,
+            prepare=config.replay.prefetch,
             lag=plan.lag,
             on_loss=ensembles.loss_listener(config, self.journal),
-            capacity=config.replay.now + config.replay.reservoir if snapshots else 0,
-            checkpointed=partial(resume.newest_replay_state, host, self.folder),
+            capacity=config.replay.recent + config.replay.reservoir if snapshots else 0,
+            checkpointed=partial(resume.newest_replay_state, executor, self.folder),
         )
         self.feed.moments = plan.moments
-        self._build_training(driver, nodes)
-        self._build_ingest(driver, nodes)
+        self._build_training(driver, actors)
+        self._build_ingest(driver, actors)
 
     @abstractmethod
-    def _build_training(self, driver: DriverContext, nodes: ActorFactory) -> None:
+    def _build_training(self, driver: DriverContext, actors: ActorFactory) -> None:
         """Set `training`."""
 
-    def _build_ingest(self, driver: DriverContext, nodes: ActorFactory) -> None:
-        self.intake = build_ingest(driver, self.plan, self.source, nodes, inline=self.inline)
-        self.epochs = SourceSupervisor(
-            self.source, self.intake, self.training, self.config, self.journal
+    def _build_ingest(self, driver: DriverContext, actors: ActorFactory) -> None:
+        self.ingest = build_ingest(driver, self.plan, self.source, actors, inline=self.inline)
+        self.supervisor = SourceSupervisor(
+            self.source, self.ingest, self.training, self.config, self.journal
         )
-        self.epochs.begin()
+        self.supervisor.begin()
 
     # ------------------------------------------------------------ the loop
 
@@ -305,21 +307,21 @@ class BaseRun(ABC):
 
     def _loop(self) -> None:
         """Give every component its turn until the run is over. None of them blocks on Ray."""
-        assert self.keeper is not None
+        assert self.checkpointer is not None
         self._heartbeat.by_itself = False
         while not self._finished():
             # Inline, compiling and opening the stream block this thread, so a signal may raise.
             self._stop.waiting = self.inline and self._nothing_to_save()
-            self.meter.time("produce", self.epochs.produce)
+            self.meter.time("produce", self.supervisor.produce)
             if self._may_train():
                 self.training.turn()  # the learners need not wait while batches are requested
                 self._feed()
                 self.training.turn()
-            self.intake.turn()
+            self.ingest.turn()
             self._stop.waiting = False
             self.meter.turn(waiting=self.training.between_steps())
             self._wait()
-            self.keeper.turn()
+            self.checkpointer.turn()
             self._supervise()
         self._heartbeat.by_itself = True
 
@@ -328,16 +330,16 @@ class BaseRun(ABC):
         """Return whether the run is over, and set its status and reason."""
 
     def _nothing_to_save(self) -> bool:
-        return not (self.intake.iterations or self.training.steps)
+        return not (self.ingest.iterations or self.training.steps)
 
     def _may_train(self) -> bool:
         """Return whether steps may start and batches be drawn, which a due checkpoint forbids."""
-        assert self.keeper is not None
-        return not self.keeper.due()
+        assert self.checkpointer is not None
+        return not self.checkpointer.due()
 
     def _wait(self) -> None:
         """Wait for the results of actors, and pass them to their handlers."""
-        self.inbox.turn(TURN_S)
+        self.dispatcher.turn(TURN_S)
 
     @abstractmethod
     def _supervise(self) -> None:
@@ -345,23 +347,23 @@ class BaseRun(ABC):
 
     def _feed(self) -> None:
         try:
-            self.meter.time("feed", partial(self.feed.turn, self.intake.ready))
+            self.meter.time("feed", partial(self.feed.turn, self.ingest.ready))
         except Exception:
             self._feed_failed = True  # an iteration may be consumed but not yet in replay
             raise
 
     def _supervise_source(self) -> None:
-        self.intake.watch()
-        self.epochs.watch()
-        begun = self.intake.in_flight.begun
-        ways = {"": self.intake.contact} | self.intake.stream_join.contacts()
+        self.ingest.watch()
+        self.supervisor.watch()
+        begun = self.ingest.in_flight.begun
+        ways = {"": self.ingest.contact} | self.ingest.stream_join.contacts()
         for name, recorder in self.recorders.items():
             recorder.watch(self.source, ways[name], begun=begun)
         if begun and self._saved is not None:
             resume.count_gap(self)
             self._saved = None  # free its copy of the replay buffers
         self._watch_drops()
-        self.exam.windows.collect(self.host, self.feed.held_out)
+        self.validator.windows.collect(self.executor, self.feed.held_out)
         self._memory.turn()
         self._caches.turn()
 
@@ -371,13 +373,13 @@ class BaseRun(ABC):
         if limit is not None and self.training.steps >= limit:
             self._set_outcome("stopped", f"limits.max_steps: {limit} reached")
             return True
-        if not (self.intake.over() and not self.intake.ready and self.training.idle()):
+        if not (self.ingest.over() and not self.ingest.ready and self.training.idle()):
             return False
-        if self.intake.status.state is StreamState.PRODUCER_LOST:
-            self._set_outcome("failed", self.epochs.lost_for_good())
+        if self.ingest.status.state is StreamState.PRODUCER_LOST:
+            self._set_outcome("failed", self.supervisor.lost_for_good())
             return True
-        if lost := self.intake.stream_join.lost():
-            self._set_outcome("failed", f"{self.intake.stream} ended, but {lost}")
+        if lost := self.ingest.stream_join.lost():
+            self._set_outcome("failed", f"{self.ingest.stream} ended, but {lost}")
             return True
         after_end = self.config.limits.steps_after_end
         if self.feed.pacing.warm and self.feed.pacing.after_end < after_end:
@@ -388,8 +390,8 @@ class BaseRun(ABC):
 
     def _watch_drops(self) -> None:
         """Raise DataError if the fraction of dropped boxes exceeds limits.max_dropped."""
-        received = self.intake.in_flight.outcomes.received
-        unusable = self.intake.in_flight.outcomes.unusable
+        received = self.ingest.in_flight.outcomes.received
+        unusable = self.ingest.in_flight.outcomes.unusable
         limit = self.config.limits.max_dropped
         if received >= DROPS_FROM and unusable > limit * received:
             reasons = self.ledger.balance().reasons
@@ -397,15 +399,15 @@ class BaseRun(ABC):
             raise DataError(
                 f"limits.max_dropped: {unusable} of {received} boxes were dropped, above the "
                 f"limit of {limit:.0%}. Most common reason: {worst}. The stream contains "
-                f"{', '.join(self.intake.in_flight.records)}. Fix the stream or the transforms."
+                f"{', '.join(self.ingest.in_flight.records)}. Fix the stream or the transforms."
                 + (STATIC_HINT if "missing:" in worst else "")
             )
 
     def _local_actors(self) -> list[ActorHandle]:
         handles = [*self._training_actors(), *self.feed.shards]
-        handles += [r.node for r in self.intake.readers.values()]
-        handles += [p.node for p in self.intake.stream_join.streams if p.node is not None]
-        if (ordered := self.intake.in_flight.ordered) is not None:
+        handles += [r.node for r in self.ingest.readers.values()]
+        handles += [p.node for p in self.ingest.stream_join.streams if p.node is not None]
+        if (ordered := self.ingest.in_flight.ordered) is not None:
             handles += ordered.actors.values()
         here = socket.gethostname()  # a remote pid would name an unrelated local process
         return [h for h in handles if h.host == here]
@@ -415,19 +417,19 @@ class BaseRun(ABC):
 
     # ------------------------------------------------------------ the end
 
-    def _leave_stream(self, host: Executor | None) -> None:
+    def _leave_stream(self, executor: Executor | None) -> None:
         """Disconnect all readers, which unblocks a writer that is waiting for them."""
-        if host is not None and hasattr(self, "intake"):
-            newest = max((r.last_iteration for r in self.intake.readers.values()), default=-1)
-            seen = {"": None if self.intake.status.over() else newest}
-            seen |= self.intake.stream_join.seen()
+        if executor is not None and hasattr(self, "ingest"):
+            newest = max((r.last_iteration for r in self.ingest.readers.values()), default=-1)
+            seen = {"": None if self.ingest.status.over() else newest}
+            seen |= self.ingest.stream_join.seen()
             for name, recorder in self.recorders.items():
                 recorder.finish(seen[name])
-            gather_results(host, self.intake.leave(), within_s=LEAVE_S)
+            gather_results(executor, self.ingest.leave(), within_s=LEAVE_S)
 
     def replaced(self) -> int:
         """Return the number of actor and producer restarts, including those before a resume."""
-        comebacks = self.epochs.reconnections if hasattr(self, "epochs") else 0
+        comebacks = self.supervisor.reconnections if hasattr(self, "supervisor") else 0
         return self.restarts.earlier + self.restarts.count + comebacks
 
     def divergence(self) -> dict[str, Any] | None:
@@ -457,7 +459,7 @@ class Run(BaseRun):
     """
 
     training: ModelTrainer
-    keeper: Checkpointer | None
+    checkpointer: Checkpointer | None
 
     def __init__(
         self,
@@ -481,9 +483,9 @@ class Run(BaseRun):
 
     def advanced(self) -> bool:
         """Return whether a resumed run has trained beyond its checkpoint."""
-        if self.keeper is None:
+        if self.checkpointer is None:
             return False
-        return max(self.training.steps, self.keeper.saved_step) > (self._first_step or 0)
+        return max(self.training.steps, self.checkpointer.saved_step) > (self._first_step or 0)
 
     def divergence(self) -> dict[str, Any] | None:
         return find_divergence(self)
@@ -492,19 +494,19 @@ class Run(BaseRun):
         super()._note_error(error, reason)
         if self._first_step is None or self.advanced():
             return
-        unloaded = hasattr(self, "inbox") and bool(self.inbox.raised & LOADS_STATE)
+        unloaded = hasattr(self, "dispatcher") and bool(self.dispatcher.raised & LOADS_STATE)
         mismatch = isinstance(error, ConfigError | CheckpointError)
         self.refused = self._restoring or unloaded or mismatch
 
-    def _closing_steps(self, host: Executor | None) -> list[Callable[[], None]]:
+    def _closing_steps(self, executor: Executor | None) -> list[Callable[[], None]]:
         steps = [self._faults.close]
         if self._telemetry is not None:
             steps.append(self._telemetry.close)
-        return steps + super()._closing_steps(host)
+        return steps + super()._closing_steps(executor)
 
-    def _build_training(self, driver: DriverContext, nodes: ActorFactory) -> None:
-        self.training = build_trainer(driver, self.plan, nodes, self.feed, self._past)
-        self.team = self.training.learners
+    def _build_training(self, driver: DriverContext, actors: ActorFactory) -> None:
+        self.training = build_trainer(driver, self.plan, actors, self.feed, self._past)
+        self.learners = self.training.learners
         self.training.before_queued_block = self._validate
 
     def _train(self) -> None:
@@ -517,46 +519,48 @@ class Run(BaseRun):
             if not self._saved.complete:
                 self._catch_up(catch_up.CatchUp(self, self._saved))
             self._faults.resume(self.training.steps)
-        keeper = self.keeper = Checkpointer(self, facts)
-        leave = partial(self._leave_stream, self.host)
+        checkpointer = self.checkpointer = Checkpointer(self, facts)
+        leave = partial(self._leave_stream, self.executor)
         try:
             self._scaler = Scaler(self.plan, self.folder, self.training)
             self._loop()
-            if self.team.initial_state is None and self.stop_asked:
+            if self.learners.initial_state is None and self.stop_asked:
                 raise StopWaiting  # the learners may never get their resources
-            Conclusion(self, keeper, leave=leave, watch_faults=self._faults.turn).carry_out()
+            Conclusion(self, checkpointer, leave=leave, watch_faults=self._faults.turn).carry_out()
         except (Exception, SystemExit) as e:
             self._heartbeat.by_itself = True
             self._stop.waiting = False
-            ending.save_after_error(self, keeper, e, leave=leave, feed_failed=self._feed_failed)
+            ending.save_after_error(
+                self, checkpointer, e, leave=leave, feed_failed=self._feed_failed
+            )
             raise
-        ending.attempt(partial(keeper.give_up_rest, keeper.error))
+        ending.attempt(partial(checkpointer.give_up_rest, checkpointer.error))
 
     def _catch_up(self, steps: catch_up.CatchUp) -> None:
         """Read the data again that the weights of an incomplete checkpoint were trained on."""
         while steps.remain() and not self._exhausted():
             if self.stop_asked:
                 raise StopWaiting
-            self.meter.time("produce", self.epochs.produce)
+            self.meter.time("produce", self.supervisor.produce)
             self._feed()
             taken = steps.turn()
-            self.intake.turn()
-            self.inbox.turn(0.0 if taken else TURN_S)
+            self.ingest.turn()
+            self.dispatcher.turn(0.0 if taken else TURN_S)
             self._supervise_source()
             self._on_turn()
         steps.finish()
 
     def _may_train(self) -> bool:
-        assert self.keeper is not None
-        if self.keeper.awaits_replay():
+        assert self.checkpointer is not None
+        if self.checkpointer.awaits_replay():
             self.feed.look_ahead(self.training.steps, 0)
             self._feed()
         resized = self._scaler.turn()
-        return resized and super()._may_train() and not self.keeper.compares()
+        return resized and super()._may_train() and not self.checkpointer.compares()
 
     def _supervise(self) -> None:
         """Do the periodic work: timeouts, recorders, fault injection and validation."""
-        self.team.watch()
+        self.learners.watch()
         self.training.watch()
         self._supervise_source()
         self._faults.turn(self.training.steps)
@@ -569,25 +573,27 @@ class Run(BaseRun):
         self._on_turn()
 
     def _validate(self, step: int) -> None:
-        self.exam.watch(self.host, self.team, step, self.feed.moments)
+        self.validator.watch(self.executor, self.learners, step, self.feed.moments)
 
     def _waiting_for(self) -> str:
         """Describe the resources or the data whose lack holds up training, or return ""."""
-        can_train = self.team.initial_state is not None and self.team.able() and self.training.steps
-        shortage = "" if can_train else getattr(self.host, "shortage", str)()
-        return shortage or (self.intake.waiting_for() if self.training.idle() else "")
+        can_train = (
+            self.learners.initial_state is not None and self.learners.able() and self.training.steps
+        )
+        shortage = "" if can_train else getattr(self.executor, "shortage", str)()
+        return shortage or (self.ingest.waiting_for() if self.training.idle() else "")
 
     def _finished(self) -> bool:
         if self.stop_asked:
             self._set_outcome("stopped", f"by {self.stop_asked}")
             self.training.drain()
             return self.training.between_steps()
-        if not self.team.prepared():
+        if not self.learners.prepared():
             return False  # the learners do not hold the trained weights yet
-        assert self.keeper is not None
-        if self.keeper.compares():
+        assert self.checkpointer is not None
+        if self.checkpointer.compares():
             return False
-        if (best := self.keeper.best) and best.ranking and best.exhausted():
+        if (best := self.checkpointer.best) and best.ranking and best.exhausted():
             why = f"no lower validation loss since step {best.ranking.step}"
             self._set_outcome("stopped", f"validation.patience: {why}")
             return True
@@ -601,7 +607,7 @@ class Run(BaseRun):
         return next((h.pid for h in self._local_actors() if h.name == name), None)
 
     def _training_actors(self) -> list[ActorHandle]:
-        return [*(m.node for m in self.team.members.values()), *self.training.reducers.nodes]
+        return [*(m.node for m in self.learners.members.values()), *self.training.reducers.nodes]
 
 
 def make_run(

@@ -24,7 +24,9 @@ def learner_range(plan: Plan) -> LearnerRange:
         why = "With learners.stages, stop the run and resume it with another learners.count."
     elif reducer.votes:
         copies = reducer.redundancy if isinstance(reducer.redundancy, int) else 1
-        least = min(count, max(copies, plan.redundancy.least(), 2 * reducer.most_liars(count) + 1))
+        least = min(
+            count, max(copies, plan.redundancy.least(), 2 * reducer.assumed_byzantine(count) + 1)
+        )
         why = "Fewer would not meet reducer.redundancy and reducer.max_byzantine."
     elif not plan.recomputes:
         least = most = count
@@ -47,10 +49,10 @@ class Scaler:
         if time.monotonic() - self._polled_at >= POLL_S:
             self._polled_at = time.monotonic()
             self._wanted = self._range.requested(self._folder) or self._wanted
-        team = self._training.learners
-        excluded = sum(actor_index(name) < self._wanted for name in team.excluded)
-        if len(team.members) + excluded != self._wanted:
+        learners = self._training.learners
+        excluded = sum(actor_index(name) < self._wanted for name in learners.excluded)
+        if len(learners.members) + excluded != self._wanted:
             self._training.drain()
-        if len(team.members) == self._wanted or not self._training.between_steps():
+        if len(learners.members) == self._wanted or not self._training.between_steps():
             return True
-        return team.resize(self._wanted)
+        return learners.resize(self._wanted)

@@ -81,7 +81,7 @@ class SnapshotWriter(ABC, Generic[Snapshot]):
     def __init__(self, run: DataContext) -> None:
         self._data = run
         self._ledger = LedgerTable()
-        self._shard_io = ShardIO(run.host)
+        self._shard_io = ShardIO(run.executor)
         self._timeout_s = max(STATE_TIMEOUT_S, run.config.patience_s)
         self._due_at: float | None = None  # time.monotonic()
         self._snapshot: Snapshot | None = None  # while it waits for the states of actors
@@ -104,7 +104,7 @@ class SnapshotWriter(ABC, Generic[Snapshot]):
         if not self.due() or not self._can_take():
             return
         self._due_at = self._due_at or time.monotonic()
-        if not run.inbox.waits_for(run.feed.shards):
+        if not run.dispatcher.waits_for(run.feed.shards):
             self._take(final=False)
 
     def finish(self) -> None:
@@ -168,17 +168,17 @@ class SnapshotWriter(ABC, Generic[Snapshot]):
         run = self._data
         due_at = self._due_at or time.monotonic()
         self._due_at = None
-        run.exam.windows.collect(run.host, run.feed.held_out)
+        run.validator.windows.collect(run.executor, run.feed.held_out)
         shards = run.feed.shards
-        states = [run.host.call(shard, "state") for shard in shards]
+        states = [run.executor.call(shard, "state") for shard in shards]
         data = DataSnapshot(
             step=run.training.steps,
-            nodes={f"replay/{part}": call.receipt for part, call in enumerate(states)},
+            nodes={f"replay/{part}": call.reference for part, call in enumerate(states)},
             batches=run.feed.batches(),
             moments=run.feed.moments,
             ledger=self._ledger.of(run.ledger),
-            held_out=run.exam.state(),
-            windows=run.intake.in_flight.windows_state(),
+            held_out=run.validator.state(),
+            windows=run.ingest.in_flight.windows_state(),
             plain=data_state(run),
         )
         snapshot = self._extend(data, final=final)
@@ -189,9 +189,9 @@ class SnapshotWriter(ABC, Generic[Snapshot]):
 
     def _expect(self, snapshot: Snapshot, node: ActorHandle, within_s: float = math.inf) -> None:
         """Hold back a snapshot until an actor has completed its calls so far."""
-        call = self._data.host.about(node)  # its state is large, and only the writer fetches it
+        call = self._data.executor.about(node)  # its state is large, and only the writer fetches it
         snapshot.waiting.add(call)
-        self._data.inbox.expect(
+        self._data.dispatcher.expect(
             call,
             lambda _: self._arrived(snapshot, call),
             partial(self._failed, snapshot, node),
@@ -203,7 +203,9 @@ class SnapshotWriter(ABC, Generic[Snapshot]):
         if snapshot is not self._snapshot or snapshot.waiting:
             return
         self._snapshot = None
-        if not self._data.inbox.raised & LOADS_STATE:  # otherwise an actor gave its initial state
+        if (
+            not self._data.dispatcher.raised & LOADS_STATE
+        ):  # otherwise an actor gave its initial state
             self._start_write(snapshot)
 
     def _start_write(self, snapshot: Snapshot) -> None:
@@ -225,10 +227,10 @@ class SnapshotWriter(ABC, Generic[Snapshot]):
         self.error = str(error)
 
     def _complete_snapshot(self) -> None:
-        inbox = self._data.inbox
-        until = inbox.now() + STARTUP_S + self._timeout_s  # an actor may be a replacement
-        while self._snapshot is not None and inbox.now() < until:
-            inbox.turn(TURN_S)
+        dispatcher = self._data.dispatcher
+        until = dispatcher.now() + STARTUP_S + self._timeout_s  # an actor may be a replacement
+        while self._snapshot is not None and dispatcher.now() < until:
+            dispatcher.turn(TURN_S)
 
 
 def with_prefixes(groups: Mapping[str, Mapping[str, Array]]) -> dict[str, Array]:
@@ -245,7 +247,7 @@ def data_state(run: DataContext) -> dict[str, Any]:
     return {
         "training": run.training.state(),
         "feed": run.feed.state(),
-        "position": run.intake.in_flight.position(),
+        "position": run.ingest.in_flight.position(),
         "unnumbered": [
             (stream, fate.value, why, boxes)
             for (stream, fate, why), boxes in run.ledger.unnumbered.items()
@@ -266,7 +268,7 @@ def batch_to_arrays(batch: Batch | BatchRecipe) -> dict[str, Array]:
     description = {
         "step": batch.step,
         "part": batch.part,
-        "rows": batch.rows,
+        "rows": batch.sample_keys,
         "from_now": batch.from_now,
         "seed": batch.seed,
     }

@@ -11,7 +11,6 @@ import logging
 import time
 from pathlib import Path
 
-from workflow.config.aliases import standard_key
 from workflow.config.loader import Config
 from workflow.driver.sources import Source
 from workflow.errors import StreamBroken, StreamTimeout
@@ -57,7 +56,7 @@ class SourceSupervisor:
         self._config = config
         self._journal = journal
         self.reconnections = 0
-        self._timeout_s = config.source.stream.open_deadline_s  # for connecting
+        self._timeout_s = config.source.stream.open_timeout_s  # for connecting
         self._extra_steps = 0  # from replay, while the producer was lost
         self._logged_generation = 0  # the last whose loss was logged
         self._warned_of_stall = False
@@ -77,7 +76,7 @@ class SourceSupervisor:
     def begin(self) -> None:
         """Start the transform actors, which connect as soon as the stream exists."""
         source = self._config.source
-        self._begin_generation(max(source.stream.open_deadline_s, source.idle_s or 0.0))
+        self._begin_generation(max(source.stream.open_timeout_s, source.idle_s or 0.0))
 
     def produce(self) -> None:
         """Step an inline producer. Its compile and compute time is not spent waiting for it."""
@@ -112,7 +111,7 @@ class SourceSupervisor:
         if source.contact is None:
             # The run's own producer imports, compiles and computes before it opens the stream. Its
             # exit is noticed, so until then it is only stalled.
-            timeout_s = max(timeout_s, source.stream.lost_deadline_s)
+            timeout_s = max(timeout_s, source.stream.lost_timeout_s)
         self._began_at = time.monotonic()
         self._timeout_s = timeout_s
         self._deadline = self._began_at + timeout_s
@@ -157,7 +156,7 @@ class SourceSupervisor:
 
     def _use_contact(self, contact: Contact) -> None:
         if self._config.source.contact is None:  # the run's own producer has started
-            self._timeout_s = self._config.source.stream.open_deadline_s
+            self._timeout_s = self._config.source.stream.open_timeout_s
             self._deadline = time.monotonic() + self._timeout_s
         if self.source.epoch > self.source.first and self._ingest.contact is None:
             self.reconnections += 1
@@ -173,10 +172,10 @@ class SourceSupervisor:
     def _timeout_key(self) -> str:
         """Return the config key that set the current timeout."""
         stream = self._config.source.stream
-        if self._timeout_s == stream.open_deadline_s:
-            return _stream_key("open_deadline_s")
-        if self._timeout_s == stream.lost_deadline_s:
-            return _stream_key("lost_deadline_s")
+        if self._timeout_s == stream.open_timeout_s:
+            return "source.stream.open_timeout_s"
+        if self._timeout_s == stream.lost_timeout_s:
+            return "source.stream.lost_timeout_s"
         return "source.idle_timeout_s"
 
     def _with_missing_streams(self, problem: str) -> str:
@@ -210,11 +209,11 @@ class SourceSupervisor:
         if source.ensemble is not None:
             return  # members may wait in a batch queue; each has its own timeout
         if missing and not begun:
-            limit_s = source.stream.open_deadline_s
-            key = _stream_key("open_deadline_s")
+            limit_s = source.stream.open_timeout_s
+            key = "source.stream.open_timeout_s"
         else:
-            limit_s = source.stream.lost_deadline_s
-            key = _stream_key("lost_deadline_s")
+            limit_s = source.stream.lost_timeout_s
+            key = "source.stream.lost_timeout_s"
         if stalled_s <= limit_s:
             return
         self._stall_reason = f"stalled for {stalled_s:.0f} s ({key})"
@@ -247,7 +246,7 @@ class SourceSupervisor:
         log.warning("stream '%s': %s", self.source.name, why)
 
     def _no_first_iteration(self) -> str:
-        waited_s = self._ingest.status.stalled_s() + self._config.source.stream.silence_s
+        waited_s = self._ingest.status.stalled_s() + self._config.source.stream.idle_timeout_s
         status = self.source.sign_of_life()
         return self._with_missing_streams(
             f"no first iteration after {waited_s:.0f} s; producer status: {status}"
@@ -317,8 +316,3 @@ class SourceSupervisor:
             return ""
         self._log_loss(why)
         return f"no data is missing, but the producer failed after closing the stream: {why}"
-
-
-def _stream_key(field: str) -> str:
-    """Return the documented config key of a field of `source.stream`."""
-    return f"source.stream.{standard_key('source.stream', field)}"

@@ -82,7 +82,7 @@ def _schema_of_files(source: SourceConfig, contact: str) -> SourceSchema:
         iterations=len(main.iterations) if main.finished else None,
     )
     records = {*main.records, *main.occasional}
-    for name, secondary in source.partners.items():
+    for name, secondary in source.secondary_streams.items():
         own_engine = secondary_engine(engine, secondary)
         if own_engine == "sst":
             return schema  # its records are unknown until it is opened

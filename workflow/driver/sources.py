@@ -98,7 +98,7 @@ class Source(Protocol):
 
 def secondary_reader(source: SourceConfig, name: str) -> tuple[StreamEndpoint, MakeReader]:
     """Return the endpoint and the reader factory of a secondary stream."""
-    secondary = source.partners[name]
+    secondary = source.secondary_streams[name]
     stream = source.stream
     engine = secondary_engine(stream.engine, secondary)
     inherited = dict(stream.parameters) if engine == stream.engine else {}
@@ -107,9 +107,9 @@ def secondary_reader(source: SourceConfig, name: str) -> tuple[StreamEndpoint, M
         open_stream,
         engine=engine,
         parameters=parameters,
-        silence_s=stream.silence_s,
-        deadline_s=stream.open_deadline_s,
-        lost_s=stream.lost_deadline_s,
+        silence_s=stream.idle_timeout_s,
+        deadline_s=stream.open_timeout_s,
+        lost_s=stream.lost_timeout_s,
         foreign=True,
         idle_s=source.idle_s,
     )
@@ -118,9 +118,9 @@ def secondary_reader(source: SourceConfig, name: str) -> tuple[StreamEndpoint, M
 def make_source(plan: Plan, folder: Path, *, inline: bool, first: int = 1) -> Source:
     """Create the configured source, starting at restart generation `first`."""
     source = plan.config.source
-    endpoints = [secondary_reader(source, name)[0] for name in source.partners]
+    endpoints = [secondary_reader(source, name)[0] for name in source.secondary_streams]
     live = sum(endpoint.live for endpoint in endpoints) + (source.stream.engine == "sst")
-    if inline and source.partners and live > 1:
+    if inline and source.secondary_streams and live > 1:
         raise ConfigError(
             f"source.secondary_streams: a separate process is needed for each of {live} SST "
             "streams, because opening one would block the others. Run without --inline."
@@ -143,10 +143,10 @@ class _BaseSource:
 
     def __init__(self, plan: Plan, first: int) -> None:
         self._source = plan.config.source
-        self._validate_every = plan.config.held_out.every
+        self._validate_every = plan.config.validation.every
         self.first = first
         self.epoch = first - 1
-        self.patience_s = self._source.stream.open_deadline_s
+        self.patience_s = self._source.stream.open_timeout_s
         self.live = self._source.stream.engine == "sst"
 
     def name_of(self, epoch: int) -> str:
@@ -195,9 +195,9 @@ class _BaseSource:
             open_stream,
             engine=stream.engine,
             parameters=dict(stream.parameters),
-            silence_s=stream.silence_s,
-            deadline_s=stream.open_deadline_s,
-            lost_s=stream.lost_deadline_s,
+            silence_s=stream.idle_timeout_s,
+            deadline_s=stream.open_timeout_s,
+            lost_s=stream.lost_timeout_s,
             foreign=self._source.contact is not None,
             idle_s=self._source.idle_s,
             layout=self._source.layout,
@@ -225,7 +225,7 @@ class ExternalSource(_BaseSource):
         self._began = time.time()
         self._end: StreamState | None = None  # of this generation, from the status file
         if self._source.on_lost == "wait":
-            self.patience_s = self._source.stream.lost_deadline_s
+            self.patience_s = self._source.stream.lost_timeout_s
 
     def start(self) -> None:
         self.epoch = self.first

@@ -31,14 +31,14 @@ def build_pipeline(
 
     def start(name: str) -> tuple[ActorHandle, ActorFuture]:
         if name == EVALUATOR:
-            return driver.host.start(name, EVALUATOR, *_evaluator(plan))
+            return driver.executor.start(name, EVALUATOR, *_evaluator(plan))
         own = {"index": actor_index(name) % stages.count, **learner_options(config, learner)}
-        return driver.host.start(name, "learner", learner, _arguments(plan) | own)
+        return driver.executor.start(name, "learner", learner, _arguments(plan) | own)
 
     names = [f"learner-{i}" for i in range(config.nodes["learner"])]
-    learners = LearnerGroup(driver, start=start, names=names, silent_s=config.learners.silent_s)
+    learners = LearnerGroup(driver, start=start, names=names, silent_s=config.learners.timeout_s)
     states = StageStates(driver, learners, stages.count)
-    evaluator = EvaluatorGroup(driver, states, start=start, silent_s=config.learners.silent_s)
+    evaluator = EvaluatorGroup(driver, states, start=start, silent_s=config.learners.timeout_s)
     group = RankGroup(driver, config, learners)
     planner = PipelinePlanner(
         driver,

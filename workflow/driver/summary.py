@@ -36,19 +36,19 @@ QUEUE = (  # writer counters that the summary includes
 )  # fmt: skip
 
 
-def collect_digests(host: Executor, learners: Sequence[LearnerMember]) -> dict[str, str]:
+def collect_digests(executor: Executor, learners: Sequence[LearnerMember]) -> dict[str, str]:
     """Return the weight digest of every learner that responds."""
-    return gather_results(host, {m.name: host.call(m.node, "digest") for m in learners})
+    return gather_results(executor, {m.name: executor.call(m.node, "digest") for m in learners})
 
 
-def peak_memory(host: Executor, nodes: Sequence[ActorHandle]) -> dict[str, int]:
+def peak_memory(executor: Executor, nodes: Sequence[ActorHandle]) -> dict[str, int]:
     """Return the largest peak resident memory of each kind of process, in bytes."""
-    calls = {node.name: host.about(node) for node in nodes}
+    calls = {node.name: executor.about(node) for node in nodes}
     kinds = {node.name: node.kind for node in nodes}
     peaks: dict[str, int] = {}
-    for name, facts in gather_results(host, calls, within_s=5.0).items():
+    for name, facts in gather_results(executor, calls, within_s=5.0).items():
         kind = kinds[name]
-        peaks[kind] = max(peaks.get(kind, 0), int(facts["peak_bytes"]))
+        peaks[kind] = max(peaks.get(kind, 0), facts.peak_bytes)
     own = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024
     return {"driver": own, **peaks}
 
@@ -90,7 +90,7 @@ def summarise(run: DataContext) -> dict[str, Any]:
         log.warning("The run %s.", divergence["message"])
         run.reason = "; ".join(filter(None, [run.reason, divergence["message"]]))
     wall_s = time.time() - run.began
-    training, intake = getattr(run, "training", None), getattr(run, "intake", None)
+    training, ingest = getattr(run, "training", None), getattr(run, "ingest", None)
     losses = run.losses
     agreed = Counter(run.digests.values()).most_common(1)
     steps = training.steps if training else 0
@@ -98,7 +98,7 @@ def summarise(run: DataContext) -> dict[str, Any]:
     first_at = training.first_step_at if training else None
     training_s = time.time() - first_at if first_at else 0.0
     producer_s = produced.get("wall_s", 0.0)
-    state = intake.status.state if intake else None
+    state = ingest.status.state if ingest else None
     return {
         "status": run.status,
         "reason": run.reason,
@@ -112,18 +112,18 @@ def summarise(run: DataContext) -> dict[str, Any]:
         "frames_seen": balance.received,
         "frames_lost": balance.fates["lost"],
         "frames_dropped": balance.fates["dropped"],
-        "iterations": intake.iterations + intake.in_flight.earlier if intake else 0,
-        "partners": intake.stream_join.counts() if intake else {},
+        "iterations": ingest.iterations + ingest.in_flight.earlier if ingest else 0,
+        "partners": ingest.stream_join.counts() if ingest else {},
         "samples": samples,
         "held_out_samples": balance.fates["held_out"],
         "training_steps": steps,
         "loss_first": losses.get("first", {}).get("total"),
         "loss_last": losses.get("last", {}).get("total"),
         "losses": losses,
-        "baselines": run.exam.baselines.latest,
+        "baselines": run.validator.baselines.latest,
         "forgetting": {
-            **run.exam.matrix.as_dict(),
-            "busy_fraction": run.exam.busy_s / training_s if training_s else None,
+            **run.validator.matrix.as_dict(),
+            "busy_fraction": run.validator.busy_s / training_s if training_s else None,
         },
         "learner_wait_fraction": training.waited_s / training_s
         if training and training_s
@@ -228,11 +228,11 @@ def _why_untrained(run: DataContext, balance: Balance) -> str:
 
 def _enter_unread(run: DataContext) -> None:
     """Enter the boxes that readers had seen but not read when the run ended."""
-    if (intake := getattr(run, "intake", None)) is None:
+    if (ingest := getattr(run, "ingest", None)) is None:
         return
-    for key in intake.in_flight.order.unassigned():
+    for key in ingest.in_flight.order.unassigned():
         run.ledger.produced(key)
-    for key in intake.in_flight.unread():
+    for key in ingest.in_flight.unread():
         run.ledger.produced(key)
         entry = run.ledger.entries[key]
         if run.status == "stopped" and not (entry.received or entry.fates):
@@ -247,8 +247,8 @@ def rates(
     training_s: float,
 ) -> dict[str, float | None]:
     """Return each stage's throughput in items or bytes per second of its active time."""
-    training, intake = getattr(run, "training", None), getattr(run, "intake", None)
-    if training is None or intake is None:
+    training, ingest = getattr(run, "training", None), getattr(run, "ingest", None)
+    if training is None or ingest is None:
         return {}
 
     def per_s(amount: float, time_s: float) -> float | None:
@@ -256,8 +256,8 @@ def rates(
 
     return {
         "producer_frames_per_s": per_s(balance.produced, produced.get("wall_s", 0.0)),
-        "read_bytes_per_s": per_s(run.ledger.bytes.read, intake.in_flight.read_s),
-        "transform_frames_per_s": per_s(balance.transformed, intake.in_flight.compute_s),
+        "read_bytes_per_s": per_s(run.ledger.bytes.read, ingest.in_flight.read_s),
+        "transform_frames_per_s": per_s(balance.transformed, ingest.in_flight.compute_s),
         "samples_per_s": per_s(training.feed.pacing.samples, wall_s),
         "training_steps_per_s": per_s(training.steps, training_s),
     }
@@ -296,12 +296,12 @@ def producer_stats(run: DataContext) -> dict[str, Any]:
 
 def close_ledger(run: DataContext) -> Balance:
     """Give every remaining box an outcome, and return the balance."""
-    intake = getattr(run, "intake", None)
+    ingest = getattr(run, "ingest", None)
     whys = {
         StreamState.PRODUCER_LOST: "the producer died before it was read",
         StreamState.ENDED: PASSED_OVER,
     }
-    ends = intake.status.ends if intake is not None else {}
+    ends = ingest.status.ends if ingest is not None else {}
     left = run.status == "stopped" and ends.get(run.source.name) not in whys
     run.ledger.settle(
         unread=run.source.name if left else None,

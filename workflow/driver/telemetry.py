@@ -38,9 +38,9 @@ CPU_SHARE = 0.03  # of the driver; a very large run takes its snapshots less oft
 
 def start_telemetry(run: RunContext) -> Telemetry | None:
     """Start the telemetry, unless it is disabled or the actors have no processes of their own."""
-    if run.config.diagnosis.enabled and hasattr(run.host, "run_on"):
+    if run.config.diagnosis.enabled and hasattr(run.executor, "run_on"):
         try:
-            return Telemetry(run, cast("RayExecutor", run.host))
+            return Telemetry(run, cast("RayExecutor", run.executor))
         except (OSError, ConfigError) as e:
             log.warning("The run continues without telemetry, which cannot start: %s", e)
     return None
@@ -132,7 +132,7 @@ class Telemetry:
         """Add the producer and its ranks once it has sent data, and so has started them."""
         source = self._run.source
         pid = source.pid("producer")
-        if pid in (None, self._simulation.get("producer")) or not self._run.intake.in_flight.begun:
+        if pid in (None, self._simulation.get("producer")) or not self._run.ingest.in_flight.begun:
             return
         with suppress(IndexError):
             for name in itertools.chain(["producer"], map("rank-{}".format, itertools.count())):
@@ -173,7 +173,7 @@ class Telemetry:
         snapshot = self._collector.snapshot(
             driver=self._here,
             last=last,
-            streaming=not self._run.intake.status.over(),
+            streaming=not self._run.ingest.status.over(),
             step=training.steps,
             excluded=training.excluded(),
             free_bytes=free_bytes,

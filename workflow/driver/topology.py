@@ -40,11 +40,11 @@ def why_reducers(config: Config, rule: Rule) -> str:
     trusted = RuleTraits.of(rule).of_sums and not asked.votes
     settings = {
         "reducer.count": asked.count > 1,
-        "reducer.replicas": asked.copies > 1,
+        "reducer.replicas": asked.replicas > 1,
         "reducer.use": asked.use is not None,
         "reducer.tolerance": asked.tolerance is not None,
         "reducer.sends with a robust rule or voting": asked.sends == "weights" and not trusted,
-        "a fault that targets the reducer": any(f.node == "reducer" for f in config.faults),
+        "a fault that targets the reducer": any(f.actor == "reducer" for f in config.faults),
     }
     return next((setting for setting, given in settings.items() if given), "")
 
@@ -108,7 +108,7 @@ def check_topology(config: Config, rule: Rule, averaging: Averaging) -> None:
     """Raise ConfigError if an option would have no effect, or could not be verified."""
     asked = config.reducer
     actors = why_reducers(config, rule)
-    if asked.attacks and asked.copies == 1:
+    if asked.attacks and asked.replicas == 1:
         if actors:
             raise ConfigError(f"reducer.attacks needs reducer.replicas when used with {actors}.")
         if asked.compression is not None or not isinstance(averaging, Cheapest | Direct):

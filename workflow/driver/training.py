@@ -44,7 +44,7 @@ def build_trainer(
         driver,
         start=actors.learner,
         names=[f"learner-{i}" for i in range(config.learners.count)],
-        silent_s=config.learners.silent_s,
+        silent_s=config.learners.timeout_s,
         compare_weights=not asked.votes,
         local=config.cluster.address is None,
         least=_fewest_learners(plan),
@@ -61,7 +61,7 @@ def build_trainer(
     scheduled = not isinstance(plan.averaging, Cheapest | Direct)
     partial_sums = scheduled or plan.compression is not None or plan.division is Division.UNDIVIDED
     # Votes and replicas compare the individual gradients, unless the config asks for partial sums.
-    verified = asked.votes or asked.copies > 1
+    verified = asked.votes or asked.replicas > 1
     sums = rule.of_sums and not asked.use and (partial_sums or not verified)
 
     def planner(suspects: dict[str, str]) -> DataParallelPlanner:
@@ -98,7 +98,7 @@ def build_trainer(
                 reducers,
                 rule=rule,
                 evidence=votes.coordinator.evidence if votes else None,
-                copies=asked.copies,
+                copies=asked.replicas,
             ),
             quorum=plan.configured_quorum,
             needed=plan.learners_per_step,
@@ -126,9 +126,9 @@ def make_coordinator(
         placement=plan.placement,
         tolerance=config.reducer.tolerance,
         compare=compare,
-        max_byzantine=config.reducer.most_liars(config.learners.count),
+        max_byzantine=config.reducer.assumed_byzantine(config.learners.count),
         seed=config.seed,
-        deadline_s=config.reducer.deadline_s,
+        deadline_s=config.reducer.timeout_s,
         suspects=suspects,
     )
 

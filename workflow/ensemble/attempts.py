@@ -99,7 +99,7 @@ class ProcessAttempt:
         self._folder = run / "members" / f"{member.index}-{attempt}"
         self._log = run / "logs" / f"{self._name}-{attempt}.log"
         self._output = self._folder / (self._ensemble.output or "output.sst")
-        self._open_s = source.stream.open_deadline_s
+        self._open_s = source.stream.open_timeout_s
         self._layout = source.layout
         self._network = {
             k: v for k, v in source.stream.parameters.items() if not k.startswith(NOT_INHERITED)

@@ -42,7 +42,7 @@ class Design:
         self._seed = config.seed
         self._axes = dict(sorted(self._ensemble.parameters.items()))
         self.size = self._ensemble.size
-        self._every = max(2, min(config.held_out.every, self.size))
+        self._every = max(2, min(config.validation.every, self.size))
 
     def rng(self, *purpose: int) -> np.random.Generator:
         """Return a generator that depends only on the run's seed and the purpose."""

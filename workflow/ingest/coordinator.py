@@ -19,7 +19,7 @@ import logging
 import os
 import time
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -43,7 +43,7 @@ from workflow.ingest.readers import POLL_WAIT_S, STUCK_S, ReaderState
 from workflow.ingest.stream_join import SecondaryStream, StreamJoin
 from workflow.protocols import Assignment
 from workflow.runtime.dispatcher import DriverContext
-from workflow.runtime.executor import ActorFuture, ActorHandle, ConcatRefs
+from workflow.runtime.executor import ActorFuture, ActorHandle, ConcatRefs, ProcessInfo
 from workflow.streams.sst.contact import Contact, explain_hang
 from workflow.streams.sst.presence import adios_version
 from workflow.streams.status import OVER, StreamStatus
@@ -100,15 +100,15 @@ class IngestCoordinator:
         stores_frames: bool = False,
         sample_bytes: int | None = None,
     ) -> None:
-        self._executor = driver.host
-        self._dispatcher = driver.inbox
+        self._executor = driver.executor
+        self._dispatcher = driver.dispatcher
         self._ledger = driver.ledger
         self._journal = driver.journal
         self._restarts = driver.restarts
         self._start = start
         self._names = [f"transform-{i}" for i in range(transforms.count)]
         self._live = live
-        self._timeout_s = transforms.silent_s
+        self._timeout_s = transforms.timeout_s
         self._open_deadline_s = open_deadline_s
         self._describe_producer = describe_producer
         self._packs = shards + 1  # lists of samples in a result
@@ -130,7 +130,7 @@ class IngestCoordinator:
             driver,
             self.in_flight,
             secondary_streams,
-            timeout_s=transforms.silent_s,
+            timeout_s=transforms.timeout_s,
             open_deadline_s=open_deadline_s,
         )
         self.status = StreamStatus(driver.journal, silence_s=silence_s)
@@ -365,9 +365,9 @@ class IngestCoordinator:
 
     # ------------------------------------------------------------ results
 
-    def _on_started(self, reader: ReaderState, process: Mapping[str, Any]) -> None:
-        reader.node.pid = process["pid"]
-        reader.node.host = reader.host = process["host"]
+    def _on_started(self, reader: ReaderState, process: ProcessInfo) -> None:
+        reader.node.pid = process.pid
+        reader.node.host = reader.host = process.host
         self._journal.write(
             "transform/join", node=reader.name, pid=reader.node.pid, host=reader.host
         )

@@ -88,7 +88,7 @@ class InFlight:
         self._journal = journal
         self._assignment = assignment
         self._boxes_per_actor = transforms.boxes_per_actor
-        self._prefetch = transforms.ahead
+        self._prefetch = transforms.prefetch
         self.shards = shards
         self._held_out = partition.HeldOutSelector(held_out_every)
         self._foreign = foreign

@@ -71,7 +71,7 @@ class MemberIngest(IngestCoordinator):
         assert source.ensemble is not None
         self._merged = merged
         self._queue = source.stream.queue
-        self._silence_s = source.stream.silence_s
+        self._silence_s = source.stream.idle_timeout_s
         self._actors_compute = merged.members.in_feeds  # rather than read other processes' output
         self._output_timeout_s = source.ensemble.timeout_s or math.inf
         self._wait_s = POLL_S if inline else WAIT_S

@@ -78,7 +78,7 @@ class FrameMover:
                 log.warning("Frames could not be moved to the node of shard-%d: %s", shard, error)
             ended(None)
 
-        call = self._driver.host.move(sources, shard)
+        call = self._driver.executor.move(sources, shard)
         if call is not None:
             moves.pending += 1
-            self._driver.inbox.expect(call, ended, failed, within_s=self._driver.patience_s)
+            self._driver.dispatcher.expect(call, ended, failed, within_s=self._driver.patience_s)

@@ -21,7 +21,7 @@ from workflow.ingest.messages import SampleResult
 from workflow.ingest.window_actor import WindowActor
 from workflow.protocols import Normaliser, Transform
 from workflow.runtime.dispatcher import DriverContext
-from workflow.runtime.executor import ActorFuture, ActorHandle
+from workflow.runtime.executor import ActorFuture, ActorHandle, ProcessInfo
 from workflow.types import Dropped, Frame, Sample
 
 
@@ -76,7 +76,7 @@ class OrderedStages:
         no_masks: str = "",
     ) -> None:
         self._driver = driver
-        self._executor = driver.host
+        self._executor = driver.executor
         self._normaliser = normaliser
         self._seed = seed
         self._shards = shards
@@ -182,7 +182,7 @@ class OrderedStages:
             payloads=self._shards + 1 + len(job.frames),
         )
         self._pending_jobs += 1
-        self._driver.inbox.expect(
+        self._driver.dispatcher.expect(
             call,
             partial(self._on_completed, job, call),
             partial(self._on_failed, job, call.node),
@@ -199,11 +199,11 @@ class OrderedStages:
         node, call = self._executor.start(f"window-{index}", "window", WindowActor, arguments)
         self.actors[index] = node
 
-        def started(process: Mapping[str, Any]) -> None:
-            node.pid = process["pid"]
-            node.host = process["host"]
+        def started(process: ProcessInfo) -> None:
+            node.pid = process.pid
+            node.host = process.host
 
-        self._driver.inbox.expect(call, started, lambda error: None)  # its first job fails too
+        self._driver.dispatcher.expect(call, started, lambda error: None)  # its first job fails too
 
     def _on_completed(self, job: _Job, call: ActorFuture, part: SampleResult) -> None:
         result = job.result

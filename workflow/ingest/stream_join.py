@@ -37,7 +37,7 @@ from workflow.ingest.readers import (
 )
 from workflow.ingest.secondary_actor import following
 from workflow.runtime.dispatcher import DriverContext
-from workflow.runtime.executor import ActorFuture, ActorHandle
+from workflow.runtime.executor import ActorFuture, ActorHandle, ProcessInfo
 from workflow.state.ledger import ByteCounts
 from workflow.streams.readers.endpoint import StreamEndpoint
 from workflow.streams.sst.contact import Contact
@@ -122,8 +122,8 @@ class StreamJoin:
         timeout_s: float,
         open_deadline_s: float,
     ) -> None:
-        self._executor = driver.host
-        self._dispatcher = driver.inbox
+        self._executor = driver.executor
+        self._dispatcher = driver.dispatcher
         self._journal = driver.journal
         self._restarts = driver.restarts
         self._in_flight = in_flight
@@ -346,12 +346,10 @@ class StreamJoin:
 
     # ------------------------------------------------------------ results
 
-    def _on_started(
-        self, stream: SecondaryStream, call: ActorFuture, process: Mapping[str, Any]
-    ) -> None:
+    def _on_started(self, stream: SecondaryStream, call: ActorFuture, process: ProcessInfo) -> None:
         node = call.node
-        node.pid = process["pid"]
-        node.host = process["host"]
+        node.pid = process.pid
+        node.host = process.host
         self._journal.write("partner/join", node=node.name, pid=node.pid, host=node.host)
 
     def _on_opened(self, stream: SecondaryStream, call: ActorFuture, _: object) -> None:

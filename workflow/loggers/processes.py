@@ -14,7 +14,6 @@ from pathlib import Path
 from typing import Any
 
 from workflow import plugins
-from workflow.config.aliases import with_standard_keys
 from workflow.config.loader import Config
 from workflow.digests import digest_of
 from workflow.errors import ConfigError
@@ -130,7 +129,7 @@ class Loggers:
     def __init__(self, config: Config, folder: Path) -> None:
         self._processes: list[LoggerProcess] = []
         self._checked_at = time.monotonic()
-        values = with_standard_keys(config.model_dump(mode="json")) if config.loggers else {}
+        values = config.model_dump(mode="json") if config.loggers else {}
         for i, spec in enumerate(config.loggers):
             # A logger with other settings is another tracked run.
             label = json.dumps([spec, config.loggers[:i].count(spec)], sort_keys=True)

@@ -25,6 +25,7 @@ from typing import Any
 import numpy as np
 import yaml
 
+from workflow.compat.saved_config import read_saved
 from workflow.errors import DataError
 from workflow.garbage import collection_paused
 from workflow.monitor.overview_reader import read_overview
@@ -375,4 +376,4 @@ def _config(folder: Path) -> dict[str, Any]:
     except (OSError, ValueError, yaml.YAMLError) as e:
         log.warning("%s: cannot be read: %s", folder / "config.yaml", e)
         return {}
-    return config if isinstance(config, dict) else {}
+    return read_saved(config) if isinstance(config, dict) else {}

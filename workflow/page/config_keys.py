@@ -8,7 +8,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from functools import lru_cache
 from pathlib import Path
 
-from workflow.config.aliases import join, with_standard_keys
+from workflow.config.aliases import join, with_current_keys
 from workflow.config.yaml import load_yaml, read_text
 from workflow.errors import ConfigError
 
@@ -16,7 +16,7 @@ SECTION = re.compile(r"^(?=[a-z_]+:)", re.MULTILINE)
 
 
 def read_keys(file: Path) -> dict[str, str]:
-    """Return the values of a run's config as text, by dotted key in the standard spelling.
+    """Return the values of a run's config as text, by dotted key in the current spelling.
 
     Raises:
         ConfigError: The file is missing or damaged.
@@ -44,7 +44,7 @@ def _parse(text: str) -> tuple[tuple[str, str], ...]:
     values, _ = load_yaml(text, "config.yaml")
     if not isinstance(values, dict):
         raise ConfigError("config.yaml has no keys.")
-    return tuple(_flatten(with_standard_keys(values), ""))
+    return tuple(_flatten(with_current_keys(values), ""))
 
 
 def _flatten(value: object, path: str) -> Iterator[tuple[str, str]]:

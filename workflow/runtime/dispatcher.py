@@ -42,13 +42,13 @@ class _Pending:
 class Dispatcher:
     """Tracks pending calls and passes each result or error to its handler."""
 
-    def __init__(self, host: Executor) -> None:
-        self._host = host
+    def __init__(self, executor: Executor) -> None:
+        self._executor = executor
         self._waiting: dict[ActorFuture, _Pending] = {}
         self._now = 0.0
         self._turned_at = time.monotonic()
         self._checked_at = 0.0  # for timeouts
-        self._heard_at: WeakKeyDictionary[ActorHandle, float] = WeakKeyDictionary()
+        self._replied_at: WeakKeyDictionary[ActorHandle, float] = WeakKeyDictionary()
         self.raised: set[str] = set()  # the methods in which an actor raised an unexpected error
         self.unrecorded: set[str] = set()  # the methods whose result made its handler raise
 
@@ -89,10 +89,10 @@ class Dispatcher:
         return self._now
 
     def silent_s(self, call: ActorFuture | None) -> float:
-        """Return how long a pending call has waited without any answer from its actor, or 0."""
+        """Return how long a pending call has waited without any reply from its actor, or 0."""
         if call is None or call not in self._waiting:
             return 0.0
-        return self._now - max(self._waiting[call].since, self._heard_at.get(call.node, 0.0))
+        return self._now - max(self._waiting[call].since, self._replied_at.get(call.node, 0.0))
 
     def __len__(self) -> int:
         return len(self._waiting)
@@ -111,24 +111,24 @@ class Dispatcher:
 
     def turn(self, timeout_s: float) -> None:
         """Wait up to `timeout_s`, dispatch completed calls oldest first, and check timeouts."""
-        done = self._host.wait(list(self._waiting), timeout_s)
+        done = self._executor.wait(list(self._waiting), timeout_s)
         before, self._turned_at = self._turned_at, time.monotonic()
         self._now += min(self._turned_at - before, timeout_s + OWN_WORK_S)
-        self._answer(done)
+        self._dispatch(done)
         if self._now - self._checked_at >= CHECK_S_PER_CALL * len(self._waiting):
             self._checked_at = self._now
             self._kill_unresponsive()
 
-    def _answer(self, there: Sequence[ActorFuture]) -> None:
-        for call in there:
+    def _dispatch(self, completed: Sequence[ActorFuture]) -> None:
+        for call in completed:
             pending = self._waiting.pop(call, None)
             if pending is None:
                 continue  # an earlier handler discarded this call
-            self._heard_at[call.node] = self._now
+            self._replied_at[call.node] = self._now
             noted = self.raised
             try:
                 try:
-                    receipt = result_of(self._host, call)
+                    result = result_of(self._executor, call)
                 except BillowError as e:
                     pending.failed(e)
                     continue
@@ -138,7 +138,7 @@ class Dispatcher:
                     pending.raised(e)
                     continue
                 noted = self.unrecorded
-                pending.take(receipt)
+                pending.take(result)
             except Exception:  # the run must know whether its state can still be saved
                 noted.add(call.method)
                 raise
@@ -150,10 +150,10 @@ class Dispatcher:
             slow_s = 0.0 if call.node in seen else pending.slow_s
             seen.add(call.node)
             if self._now - pending.since < max(slow_s, STARTUP_S * starting):
-                self._heard_at[call.node] = self._now
+                self._replied_at[call.node] = self._now
             elif pending.within_s < math.inf and self.silent_s(call) > pending.within_s:
                 del self._waiting[call]
-                self._host.kill(call.node)
+                self._executor.kill(call.node)
                 why = f"{call.node.name}: killed after no response for {pending.within_s:g} s"
                 pending.failed(NodeLost(why))
 
@@ -199,8 +199,8 @@ class RestartBudget:
 class DriverContext:
     """Services shared by ingest, the batch scheduler, the learner group and the training loop."""
 
-    host: Executor
-    inbox: Dispatcher
+    executor: Executor
+    dispatcher: Dispatcher
     ledger: Ledger
     journal: Journal
     restarts: RestartBudget

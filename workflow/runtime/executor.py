@@ -1,7 +1,7 @@
 """The interface for calling actors, and its inline implementation. See also `ray_executor`.
 
 An actor is an ordinary class, constructed where it runs, that knows nothing of remote calls. A call
-returns a future. The method's first return value (`receipt`) is small metadata for the caller. The
+returns a future. The method's first return value is small metadata for the caller. The
 others (`payloads`) become object references that are passed to later calls, so large arrays bypass
 the driver and outlive the actor that produced them.
 """
@@ -13,7 +13,7 @@ import resource
 import socket
 import time
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple, Protocol
 
 from workflow.errors import BillowError, DeviceFailed, NodeLost, PayloadLost
@@ -49,14 +49,14 @@ class ActorFuture:
     Attributes:
         node: The actor that was called.
         method: Name of the method.
-        receipt: Reference to the first return value; read it with `Executor.result`.
+        reference: Reference to the first return value; read it with `Executor.result`.
         payloads: References to the remaining return values.
         made_at: Time of the call, from `time.monotonic`.
     """
 
     node: ActorHandle
     method: str
-    receipt: Any = field(repr=False)
+    reference: Any = field(repr=False)
     payloads: tuple[Any, ...] = field(repr=False)
     made_at: float = field(default_factory=lambda: time.monotonic())  # [s]
 
@@ -151,10 +151,33 @@ def actor_index(name: str) -> int:
     return int(name.rpartition("-")[2]) if "-" in name else 0
 
 
-def process_info() -> dict[str, Any]:
-    """Return this process's pid, host name and peak memory in bytes."""
+@dataclass(kw_only=True)
+class ProcessInfo:
+    """Where an actor runs.
+
+    Attributes:
+        pid: None if it has no process of its own.
+        host: The host's name.
+        peak_bytes: The largest resident memory so far.
+        address: At which other actors reach it.
+        gpus: See `ActorHandle`.
+        node_id: Ray's ID of its node.
+        misplaced: It was given an excluded GPU, and only keeps others off it.
+    """
+
+    pid: int | None
+    host: str
+    peak_bytes: int
+    address: str = "127.0.0.1"
+    gpus: str = ""
+    node_id: str = ""
+    misplaced: bool = False
+
+
+def describe_process() -> ProcessInfo:
+    """Return the pid, the host and the peak memory of this process."""
     peak_kib = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
-    return {"pid": os.getpid(), "host": socket.gethostname(), "peak_bytes": peak_kib * 1024}
+    return ProcessInfo(pid=os.getpid(), host=socket.gethostname(), peak_bytes=peak_kib * 1024)
 
 
 class Executor(Protocol):
@@ -217,7 +240,7 @@ class Executor(Protocol):
         ...
 
     def about(self, node: ActorHandle) -> ActorFuture:
-        """Request the `process_info` of an actor: pid, host and peak_bytes."""
+        """Request the `ProcessInfo` of an actor. The call completes after its earlier ones."""
         ...
 
     def wait(self, calls: Sequence[ActorFuture], timeout_s: float) -> list[ActorFuture]:
@@ -303,7 +326,7 @@ class InlineExecutor:
 
     def about(self, node: ActorHandle) -> ActorFuture:
         return ActorFuture(
-            node=node, method="start", receipt=process_info() | {"pid": None}, payloads=()
+            node=node, method="start", reference=replace(describe_process(), pid=None), payloads=()
         )
 
     def call(
@@ -316,17 +339,19 @@ class InlineExecutor:
     ) -> ActorFuture:
         if node in self._dead:
             lost = _Raised(NodeLost(f"{node.name}: the actor was killed"))
-            return ActorFuture(node=node, method=method, receipt=lost, payloads=(lost,) * payloads)
+            return ActorFuture(
+                node=node, method=method, reference=lost, payloads=(lost,) * payloads
+            )
         flat, spans = flatten(arguments)
         try:
             plain = unflatten([self.fetch(a) for a in flat], spans)
             returned = invoke(getattr(node.engine, method), plain)
         except Exception as e:  # deferred to `result`, as for a remote call
             return ActorFuture(
-                node=node, method=method, receipt=_Raised(e), payloads=(_Raised(e),) * payloads
+                node=node, method=method, reference=_Raised(e), payloads=(_Raised(e),) * payloads
             )
-        receipt, *rest = returned if payloads else (returned,)
-        return ActorFuture(node=node, method=method, receipt=receipt, payloads=tuple(rest))
+        result, *rest = returned if payloads else (returned,)
+        return ActorFuture(node=node, method=method, reference=result, payloads=tuple(rest))
 
     def gather(
         self,
@@ -343,10 +368,10 @@ class InlineExecutor:
         try:
             returned = getattr(node.engine, method)(*arguments)
         except Exception as e:  # deferred to `result`, as for a remote call
-            return ActorFuture(node=node, method=method, receipt=_Raised(e), payloads=())
-        receipt, *rest = returned or (None,)
-        receipts = [receipt] if returned else None
-        return ActorFuture(node=node, method=method, receipt=receipts, payloads=(tuple(rest),))
+            return ActorFuture(node=node, method=method, reference=_Raised(e), payloads=())
+        result, *rest = returned or (None,)
+        results = [result] if returned else None
+        return ActorFuture(node=node, method=method, reference=results, payloads=(tuple(rest),))
 
     def wait(self, calls: Sequence[ActorFuture], timeout_s: float) -> list[ActorFuture]:
         if not calls and timeout_s > 0:
@@ -354,7 +379,7 @@ class InlineExecutor:
         return list(calls)
 
     def result(self, call: ActorFuture) -> Any:
-        return self.fetch(call.receipt)
+        return self.fetch(call.reference)
 
     def fetch(self, payload: Any) -> Any:
         if isinstance(payload, RefItem):
@@ -428,17 +453,17 @@ RESULT_TIMEOUT_S = 60.0  # for an actor's result at the end of a run
 
 
 def gather_results(
-    host: Executor, calls: Mapping[str, ActorFuture], *, within_s: float = RESULT_TIMEOUT_S
+    executor: Executor, calls: Mapping[str, ActorFuture], *, within_s: float = RESULT_TIMEOUT_S
 ) -> dict[str, Any]:
     """Return the results of calls by name, omitting those that fail or time out."""
     until = time.monotonic() + within_s
     left = dict(calls)
     given: dict[str, Any] = {}
     while left and time.monotonic() < until:
-        done = host.wait(list(left.values()), 1.0)
+        done = executor.wait(list(left.values()), 1.0)
         for name in [n for n, call in left.items() if call in done]:
             try:
-                given[name] = result_of(host, left.pop(name))
+                given[name] = result_of(executor, left.pop(name))
             except BillowError:
                 continue  # a failed call has no result
     return given

@@ -31,7 +31,7 @@ class FaultInjector:
     def turn(self, steps: int) -> None:
         """Send the signals due at this step, and continue processes whose pause has elapsed."""
         for fault in [f for f in self._planned if steps >= f.at_step]:
-            pid = self._pid(fault.node)
+            pid = self._pid(fault.actor)
             if pid is None:
                 continue  # retry once the process has started
             self._planned.remove(fault)
@@ -40,9 +40,9 @@ class FaultInjector:
             except ProcessLookupError:  # it has finished its work
                 self._miss(fault, "the process had already exited")
                 continue
-            self._journal.write("fault/inject", node=fault.node, signal=fault.signal, pid=pid)
-            if fault.for_s is not None:
-                self._frozen.append((time.monotonic() + fault.for_s, pid))
+            self._journal.write("fault/inject", node=fault.actor, signal=fault.signal, pid=pid)
+            if fault.duration_s is not None:
+                self._frozen.append((time.monotonic() + fault.duration_s, pid))
         for until, pid in [entry for entry in self._frozen if entry[0] <= time.monotonic()]:
             self._frozen.remove((until, pid))
             with contextlib.suppress(ProcessLookupError):  # it was killed meanwhile
@@ -54,5 +54,5 @@ class FaultInjector:
             self._miss(fault, "the run ended first, or the target is not a process on this machine")
 
     def _miss(self, fault: FaultConfig, why: str) -> None:
-        self._journal.write("fault/missed", node=fault.node, signal=fault.signal, why=why)
-        log.warning("faults: %s at step %d was not injected: %s", fault.node, fault.at_step, why)
+        self._journal.write("fault/missed", node=fault.actor, signal=fault.signal, why=why)
+        log.warning("faults: %s at step %d was not injected: %s", fault.actor, fault.at_step, why)

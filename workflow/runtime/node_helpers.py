@@ -16,7 +16,7 @@ import ray.exceptions
 
 from workflow.errors import NodeLost
 from workflow.runtime import ray_start
-from workflow.runtime.executor import ActorHandle, process_info
+from workflow.runtime.executor import ActorHandle, ProcessInfo, describe_process
 from workflow.runtime.placement import ClusterNode
 from workflow.streams.sst.tuning import release_freed_memory
 
@@ -26,15 +26,15 @@ COPIES = "copies"  # the concurrency group of `copy`
 
 
 class _Helper:
-    def about(self) -> dict[str, Any]:
-        return process_info()
+    def about(self) -> ProcessInfo:
+        return describe_process()
 
     def run(self, work: Callable[[], Any]) -> Any:
         release_freed_memory()  # the frames that earlier calls have read
         return work()
 
     def copy(self, *objects: Mapping[str, Any]) -> tuple[Any, ...]:
-        """Return no receipt, and the objects. Ray keeps a result on the node that returned it."""
+        """Return no metadata, and the objects. Ray keeps a result on the node that returned it."""
         release_freed_memory()  # what Ray has freed after earlier calls
         return (None, *objects)
 
@@ -81,7 +81,8 @@ class NodeHelpers:
                     facts = ray.get(about)
                 except ray.exceptions.RayError:
                     continue  # its other calls fail too
-                helper.pid, helper.host = facts["pid"], facts["host"]
+                helper.pid = facts.pid
+                helper.host = facts.host
 
     def forget(self, helper: ActorHandle) -> None:
         """Drop a helper that has died or is being killed."""

@@ -43,10 +43,11 @@ from workflow.runtime.executor import (
     ActorFuture,
     ActorHandle,
     Exclusion,
+    ProcessInfo,
     RefItem,
     SharedArgument,
+    describe_process,
     flatten,
-    process_info,
     unflatten,
 )
 from workflow.runtime.head_monitor import HeadMonitor
@@ -155,10 +156,14 @@ class _Actor:
         self._meter = _Meter(measured) if measured else None
         self._late: Exception | None = None  # deferred to the next `gather`
 
-    def about(self) -> dict[str, Any]:
-        address = ray.util.get_node_ip_address()  # type: ignore[no-untyped-call]
-        own = {"address": address, "gpus": self._gpus, "misplaced": self._misplaced}
-        return process_info() | own | {"node_id": ray.get_runtime_context().get_node_id()}
+    def about(self) -> ProcessInfo:
+        return replace(
+            describe_process(),
+            address=ray.util.get_node_ip_address(),  # type: ignore[no-untyped-call]
+            gpus=self._gpus,
+            node_id=ray.get_runtime_context().get_node_id(),
+            misplaced=self._misplaced,
+        )
 
     def invoke(self, order: tuple[Any, ...], *payloads: Any) -> Any:
         """Execute `order`: (method, wait_s, spans, flat arguments, positions of `payloads`)."""
@@ -185,29 +190,29 @@ class _Actor:
         if self._late is not None:
             late, self._late = self._late, None
             raise late
-        receipts: list[Any] = []
+        results: list[Any] = []
         found: list[Any] = []
         until = latest = time.monotonic() + wait_s
-        while len(receipts) < most:
+        while len(results) < most:
             began = time.monotonic()
             try:
                 returned = getattr(self.node, method)(*arguments)
             except Exception as e:
-                if not receipts:
+                if not results:
                     raise
                 self._late = e  # return the valid results now, and raise on the next call
                 break
             if returned is not None:
-                latest = latest if receipts else began + GATHER_MAX_S
+                latest = latest if results else began + GATHER_MAX_S
                 until = min(latest, began + GATHER_S)  # a slow result is sent alone
-                receipts.append(returned[0])
+                results.append(returned[0])
                 found += returned[1:]
             if time.monotonic() > until:
                 break
             if returned is None:
-                time.sleep(POLL_S / 10 if receipts else POLL_S)
+                time.sleep(POLL_S / 10 if results else POLL_S)
         found += [None] * (most * payloads - len(found))
-        return (receipts or None, *found)
+        return (results or None, *found)
 
 
 @dataclass(eq=False, kw_only=True)
@@ -253,17 +258,17 @@ def make_executor(
         store_mb = memory.store_mb(store_mb, memory.replay_budget_mb(config))
     if cluster.address is None:
         check_limits(store_bytes=store_mb * memory.MIB, actors=sum(config.nodes.values()))
-    host = RayExecutor(
+    executor = RayExecutor(
         address=cluster.address,
         object_store_mb=store_mb,
         cpus={str(kind): n for kind, n in cluster.cpus.items()},
         gpus={str(kind): n for kind, n in cluster.gpus.items()},
         stopping=stopping,
     )
-    host.configure(config, journal.path.parents[1])
-    if lacks := host.lacks({str(kind): n for kind, n in config.nodes.items()}):
+    executor.configure(config, journal.path.parents[1])
+    if lacks := executor.lacks({str(kind): n for kind, n in config.nodes.items()}):
         if cluster.address is None:
-            host.close()
+            executor.close()
             raise ConfigError(
                 f"cluster: this machine is too small. The run needs {lacks}. Start fewer actors, "
                 f"or reserve less for each, as in cluster.gpus={{learner: 0.5}}."
@@ -271,8 +276,8 @@ def make_executor(
         log.warning("The cluster is too small: the run needs %s. Waiting for more nodes.", lacks)
         journal.write("cluster/small", why=f"the run needs {lacks}; waiting for more nodes")
     if len(cluster.interfaces) > 1:
-        _name_vital_links(config, host.driver_address(), journal)
-    return host
+        _name_vital_links(config, executor.driver_address(), journal)
+    return executor
 
 
 def _name_vital_links(config: Config, address: str, journal: Journal) -> None:
@@ -542,8 +547,8 @@ class RayExecutor:
         return node, self.about(node)
 
     def about(self, node: ActorHandle) -> ActorFuture:
-        receipt = node.engine.about.remote()
-        return ActorFuture(node=node, method="start", receipt=receipt, payloads=())
+        reference = node.engine.about.remote()
+        return ActorFuture(node=node, method="start", reference=reference, payloads=())
 
     def call(
         self,
@@ -561,8 +566,8 @@ class RayExecutor:
             flat[i] = None
         remote = node.engine.invoke.options(num_returns=1 + payloads)
         refs = remote.remote((method, wait_s, spans, flat, places), *given)
-        receipt, *rest = refs if payloads else (refs,)
-        return ActorFuture(node=node, method=method, receipt=receipt, payloads=tuple(rest))
+        reference, *rest = refs if payloads else (refs,)
+        return ActorFuture(node=node, method=method, reference=reference, payloads=tuple(rest))
 
     def gather(
         self,
@@ -575,9 +580,9 @@ class RayExecutor:
         arguments: Sequence[Any] = (),
     ) -> ActorFuture:
         remote = node.engine.gather.options(num_returns=1 + most * payloads)
-        receipt, *rest = remote.remote(method, most, payloads, wait_s, arguments)
+        reference, *rest = remote.remote(method, most, payloads, wait_s, arguments)
         each = tuple(tuple(rest[i : i + payloads]) for i in range(0, len(rest), payloads))
-        return ActorFuture(node=node, method=method, receipt=receipt, payloads=each)
+        return ActorFuture(node=node, method=method, reference=reference, payloads=each)
 
     def wait(self, calls: Sequence[ActorFuture], timeout_s: float) -> list[ActorFuture]:
         self._report_problem()
@@ -588,7 +593,7 @@ class RayExecutor:
         if not calls:
             time.sleep(min(timeout_s, 0.05))
             return []
-        refs = [call.receipt for call in calls]
+        refs = [call.reference for call in calls]
         done, _ = ray.wait(refs, num_returns=1, timeout=timeout_s)
         if done and len(refs) > 1:  # collect any others that have completed
             collect_s = min(timeout_s, COLLECT_S * len(refs))
@@ -596,11 +601,11 @@ class RayExecutor:
         self._report_problem()  # before the failures that it causes
         self._helpers.note_starts()
         there = set(done)
-        return [call for call in calls if call.receipt in there]
+        return [call for call in calls if call.reference in there]
 
     def result(self, call: ActorFuture) -> Any:
         try:
-            value = self._on_store(ray.get, call.receipt)
+            value = self._on_store(ray.get, call.reference)
         except ray.exceptions.RayTaskError as e:
             if isinstance(e.cause, ray.exceptions.RayError):  # an argument or its source was lost
                 raise PayloadLost(
@@ -616,11 +621,11 @@ class RayExecutor:
             self._helpers.forget(call.node)
             raise NodeLost(f"{call.node.name}: {type(e).__name__} ({_failure_reason(e)})") from e
         if call.method == "start":
-            call.node.gpus = value["gpus"]
-            if value["misplaced"]:
+            call.node.gpus = value.gpus
+            if value.misplaced:
                 self._placeholders.add(call.node)
                 raise NodeLost(MISPLACED)
-            self._note_node(call.node, value["node_id"])
+            self._note_node(call.node, value.node_id)
         if isinstance(call, _Move):
             for source, copy in zip(call.sources, call.payloads, strict=True):
                 source.reference = copy
@@ -690,8 +695,10 @@ class RayExecutor:
         except NodeLost:
             return None
         copy = helper.engine.copy.options(num_returns=1 + len(away), concurrency_group=COPIES)
-        receipt, *copies = copy.remote(*(source.reference for source in away))
-        return _Move(node=helper, method="move", receipt=receipt, payloads=(*copies,), sources=away)
+        reference, *copies = copy.remote(*(source.reference for source in away))
+        return _Move(
+            node=helper, method="move", reference=reference, payloads=(*copies,), sources=away
+        )
 
     def beside_shard(
         self, shard: int, work: Callable[[], Any], *, payloads: int = 0
@@ -701,15 +708,15 @@ class RayExecutor:
         own = ClusterNode(id=self._here, host=socket.gethostname())
         helper = self._helpers.on(self._shard_node(shard) or own)
         refs = helper.engine.run.options(num_returns=1 + payloads).remote(work)
-        receipt, *rest = refs if payloads else (refs,)
-        return ActorFuture(node=helper, method="run", receipt=receipt, payloads=tuple(rest))
+        reference, *rest = refs if payloads else (refs,)
+        return ActorFuture(node=helper, method="run", reference=reference, payloads=tuple(rest))
 
     def _shard_node(self, shard: int) -> ClusterNode | None:
         """Return the node of a replay shard or, until it has started, the one chosen for it."""
         return self._homes.get(f"shard-{shard}")
 
     def wait_for_helpers(self, calls: Sequence[ActorFuture], within_s: float) -> list[ActorFuture]:
-        pending = {call.receipt: call for call in calls}
+        pending = {call.reference: call for call in calls}
         silent_s = {call.node: 0.0 for call in calls}
         completed = []
         while pending:
@@ -718,10 +725,10 @@ class RayExecutor:
             done, _ = ray.wait([*pending], num_returns=len(pending), timeout=REFRESH_S)
             waited_s = min(time.monotonic() - began, REFRESH_S)  # the driver may be suspended
             self._helpers.note_starts()
-            completed += [pending[receipt] for receipt in done]
-            heard = {pending.pop(receipt).node for receipt in done}
+            completed += [pending[reference] for reference in done]
+            replied = {pending.pop(reference).node for reference in done}
             for helper in {call.node for call in pending.values()}:
-                silent_s[helper] = 0.0 if helper in heard else silent_s[helper] + waited_s
+                silent_s[helper] = 0.0 if helper in replied else silent_s[helper] + waited_s
                 starting = helper.host is None
                 failed = starting and self._monitor.problem is not None
                 if failed or silent_s[helper] > within_s + starting * ray_start.START_S:

@@ -67,7 +67,7 @@ class BatchScheduler:
         capacity: int = 0,
         checkpointed: Callable[[int], Mapping[str, Array]] = lambda part: {},
     ) -> None:
-        self._host = driver.host
+        self._executor = driver.executor
         self._ledger = driver.ledger
         self._journal = driver.journal
         self._normaliser = normaliser
@@ -230,10 +230,6 @@ class BatchScheduler:
         """Pop the next step if all its micro-batches are ready."""
         return self._prepared.popleft() if self.peek(1) else None
 
-    def put_back(self, step: PreparedStep) -> None:
-        """Return a step that was taken but not finished."""
-        self._prepared.appendleft(step)
-
     @property
     def next_step(self) -> int:
         """The step that `take` returns next."""
@@ -336,7 +332,7 @@ class BatchScheduler:
         requests = self._requests
         if not requests.by_reference:
             return
-        nodes_lost = self._host.nodes_lost()
+        nodes_lost = self._executor.nodes_lost()
         if nodes_lost != requests.nodes_lost:
             requests.nodes_lost = nodes_lost
             requests.discard_lost()
@@ -350,7 +346,7 @@ class BatchScheduler:
     def _exists(self, payload: Any) -> bool:
         """Return whether a micro-batch and all of its frames still exist."""
         try:
-            batch = self._host.fetch(payload)
+            batch = self._executor.fetch(payload)
         except PayloadLost:
             return False
         return not isinstance(batch, BatchRecipe) or stored.is_intact(batch.samples.arrays.values())
@@ -392,7 +388,7 @@ class BatchScheduler:
             for part, manifest in saved["manifests"].items():
                 prepared.manifests[int(part)] = BatchManifest.from_mapping(manifest)
                 if batch := batches.get(f"{saved['step']}/{part}"):
-                    prepared.batches[int(part)] = self._host.keep(batch)
+                    prepared.batches[int(part)] = self._executor.keep(batch)
             self._prepared.append(prepared)
         for shard, contents in zip(self._shards, shards, strict=True):
             shard.load_state(contents)

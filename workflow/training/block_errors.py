@@ -32,7 +32,7 @@ class BlockErrors:
 
     def busy(self) -> bool:
         """Return whether training must wait for a decision, or for another learner to try."""
-        if self._raising in self._driver.inbox or self._learners.reproducer.busy():
+        if self._raising in self._driver.dispatcher or self._learners.reproducer.busy():
             return True
         if not self._replaced:
             return False
@@ -92,8 +92,8 @@ class BlockErrors:
                 raise original(error)
             raise QuorumError(f"Training cannot go on after this error in {node.name}: {why}")
 
-        call = self._driver.host.call(node, "reraise")
-        self._raising = self._driver.inbox.expect(
+        call = self._driver.executor.call(node, "reraise")
+        self._raising = self._driver.dispatcher.expect(
             call, lambda _: None, failed, within_s=self._driver.patience_s
         )
 

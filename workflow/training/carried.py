@@ -88,7 +88,9 @@ class CarriedState:
     def drop_lost(self) -> None:
         """Forget what was lost with its machine. Shards are then cut from a learner's weights."""
         lost = {
-            k for k, value in self._values.items() if not object_exists(self._driver.host, value)
+            k
+            for k, value in self._values.items()
+            if not object_exists(self._driver.executor, value)
         }
         if lost:
             self._driver.journal.write("optimizer/lost", why=f"lost {', '.join(sorted(lost))}")
@@ -106,8 +108,8 @@ class CarriedState:
 
     def state(self) -> dict[str, Any]:
         residuals = {key: self._values[key] for key in self.residuals if key in self._values}
-        return {"reducer": self._driver.host.keep(self.observer.state()), **residuals}
+        return {"reducer": self._driver.executor.keep(self.observer.state()), **residuals}
 
     def load_state(self, saved: Load, agreement: Mapping[str, Array]) -> None:
         self.observer.load_state(agreement)
-        self._values = {key: self._driver.host.keep(saved(key)) for key in self.residuals}
+        self._values = {key: self._driver.executor.keep(saved(key)) for key in self.residuals}

@@ -63,7 +63,7 @@ class StepEngine(StepRecorder):
         super().__init__(
             driver, feed, max_skipped=config.reducer.max_skipped, store_bytes=configured_bytes
         )
-        self._store_bytes = driver.host.store_bytes() or configured_bytes
+        self._store_bytes = driver.executor.store_bytes() or configured_bytes
         self._sent_until = 0  # the steps before this one are finished, or with the ranks
         self._draining = False
         self._provisional = Provisional()  # the validations behind the running block
@@ -133,7 +133,7 @@ class StepEngine(StepRecorder):
     def _sending(self, block: Request, first: int) -> tuple[Callable[[Replies], None], float]:
         """Record a block as sent. Return its handler, and the time that its steps may take."""
         self._note_sent(first + block.steps)
-        step_s = min(self._step_s, self._config.reducer.deadline_s)
+        step_s = min(self._step_s, self._config.reducer.timeout_s)
         return partial(self._finished, first, block.steps), SLOWDOWN * block.steps * step_s
 
     def _note_sent(self, until: int) -> None:
@@ -175,7 +175,7 @@ class StepEngine(StepRecorder):
     def _failed(self, replies: Replies, review: Review | None = None) -> None:
         """Journal a failure, and end the run if it is an error of user code or keeps recurring."""
         why = replies.why()
-        now = self._driver.inbox.now()
+        now = self._driver.dispatcher.now()
         review = review or Review()
         self._journal.write("reduce/rolled_back", step=self.steps, why=why)
         self._length = 1
@@ -197,7 +197,7 @@ class StepEngine(StepRecorder):
             )
 
     def _paused(self) -> bool:
-        now = self._driver.inbox.now()
+        now = self._driver.dispatcher.now()
         retrying = len(self._failures) > 2 and now < self._failures[-1] + RETRY_S
         return retrying or self.learners.loading() or self._errors.busy()
 
@@ -220,7 +220,9 @@ class StepEngine(StepRecorder):
 
     def _block_length(self, first: int) -> int:
         """Divide the steps up to the next pause or validation evenly."""
-        stop = min(self._next_pause(), _next_multiple(first, self._config.held_out.evaluate_every))
+        stop = min(
+            self._next_pause(), _next_multiple(first, self._config.validation.evaluate_every)
+        )
         longest = max(1, min(self._length, self._room() // 2))
         left = max(1, stop - first)
         return math.ceil(left / math.ceil(left / longest))
@@ -232,7 +234,7 @@ class StepEngine(StepRecorder):
     def _prefetch(self) -> None:
         """Have the next blocks' batches drawn during this one, without enlarging a checkpoint."""
         if self.planner.max_steps > 1:
-            last = self._next_checkpoint() + self._config.replay.prepare - 1
+            last = self._next_checkpoint() + self._config.replay.prefetch - 1
             horizon = self.steps + min(BLOCKS_AHEAD * self._length, self._room())
             self.feed.look_ahead(self.steps, min(horizon, last))
 

@@ -84,7 +84,11 @@ class ErrorReproducer:
 
     def turn(self) -> None:
         """Decide on errors or ask another learner. Call this while no block is in progress."""
-        while self._undecided and self._repetition not in self._driver.inbox and not self._copying:
+        while (
+            self._undecided
+            and self._repetition not in self._driver.dispatcher
+            and not self._copying
+        ):
             failed = self._undecided[0]
             candidates = self._candidates(failed)
             tolerated = self.tolerated()
@@ -132,10 +136,10 @@ class ErrorReproducer:
             return
         node = member.node
         on_failure = partial(self._on_failure, failed, node)
-        call = self._driver.host.call(
+        call = self._driver.executor.call(
             node, failed.method, *failed.arguments, payloads=failed.payloads
         )
-        self._repetition = self._driver.inbox.expect(
+        self._repetition = self._driver.dispatcher.expect(
             call,
             lambda _: failed.passed.append(node),
             on_failure,

@@ -224,7 +224,7 @@ class RankGroup:
         for rank in _missing(replies):
             call = replies.calls[rank]
             # While it is pending, a slow validation behind it does not excuse the silence.
-            self._driver.inbox.expect(call, _ignore, _ignore, raised=_ignore)
+            self._driver.dispatcher.expect(call, _ignore, _ignore, raised=_ignore)
             if silence:  # no other learner has the weights, which these may yet change
                 error = NodeLost(f"{call.node.name}: killed after no response")
                 replies.errors[rank] = error
@@ -241,16 +241,18 @@ class RankGroup:
     # ------------------------------------------------------------ internals
 
     def _overdue(self, replies: Replies) -> bool:
-        inbox = self._driver.inbox
+        dispatcher = self._driver.dispatcher
         missing = _missing(replies)
         if self._learners_until == math.inf:  # no learner has answered
-            return all(inbox.silent_s(replies.calls[rank]) > self._silent_s for rank in missing)
+            return all(
+                dispatcher.silent_s(replies.calls[rank]) > self._silent_s for rank in missing
+            )
         learners = any(replies.nodes[rank].kind == "learner" for rank in missing)
-        return inbox.now() > (self._learners_until if learners else self._reducers_until)
+        return dispatcher.now() > (self._learners_until if learners else self._reducers_until)
 
     def _begin(self, pending: _SentRequest) -> None:
         self._pending = pending
-        self._silent_s = self._driver.patience_s + self._config.learners.silent_s + pending.extra_s
+        self._silent_s = self._driver.patience_s + self._config.learners.timeout_s + pending.extra_s
         self._silent_s += pending.request.wait_s
         self._learners_until = self._reducers_until = math.inf
 
@@ -263,7 +265,7 @@ class RankGroup:
             self._expect(replies, rank)
 
     def _send(self, request: Request, replies: Replies, rank: int) -> None:
-        replies.calls[rank] = self._driver.host.call(
+        replies.calls[rank] = self._driver.executor.call(
             replies.nodes[rank],
             request.method,
             *request.arguments[rank],
@@ -272,7 +274,7 @@ class RankGroup:
 
     def _expect(self, replies: Replies, rank: int) -> None:
         answered = partial(self._answered, replies, rank)
-        self._driver.inbox.expect(replies.calls[rank], answered, answered, raised=answered)
+        self._driver.dispatcher.expect(replies.calls[rank], answered, answered, raised=answered)
 
     def _answered(self, replies: Replies, rank: int, result: Any) -> None:
         if self._pending is None or self._pending.replies is not replies:
@@ -321,12 +323,12 @@ class RankGroup:
                 del replies.results[rank]
                 call = replies.calls[rank] = queued.calls.pop(rank)
                 handler = partial(answered, rank, report)
-                self._driver.inbox.expect(call, handler, handler, raised=handler)
+                self._driver.dispatcher.expect(call, handler, handler, raised=handler)
 
     def _limit_wait(self, request: Request, fault: Fault | None) -> None:
         """Set how long the other ranks may take, now that one has answered."""
-        now = self._driver.inbox.now()
-        learners_s = reducers_s = GRACE_S + (request.wait_s or self._config.reducer.deadline_s)
+        now = self._driver.dispatcher.now()
+        learners_s = reducers_s = GRACE_S + (request.wait_s or self._config.reducer.timeout_s)
         timed_out = fault is not None and fault.kind is FaultKind.TIMEOUT
         if timed_out and request.early:
             reducers_s = REDUCER_GRACE_S
@@ -416,10 +418,10 @@ class RankGroup:
             self._roll_back(node)
 
     def _roll_back(self, node: ActorHandle) -> None:
-        call = self._driver.host.call(node, "roll_back", self.attempt)
+        call = self._driver.executor.call(node, "roll_back", self.attempt)
         failed = on_actor_lost(partial(self.lose, node))
         raised = partial(self._learners.failed, node) if node.kind == "learner" else None
-        self._driver.inbox.expect(call, lambda _: None, failed, raised=raised)
+        self._driver.dispatcher.expect(call, lambda _: None, failed, raised=raised)
 
 
 def _may_be_followed(block: Request, replies: Replies) -> bool:

@@ -33,7 +33,7 @@ from workflow.errors import (
     StartRefused,
 )
 from workflow.runtime.dispatcher import DriverContext
-from workflow.runtime.executor import ActorFuture, ActorHandle
+from workflow.runtime.executor import ActorFuture, ActorHandle, ProcessInfo
 from workflow.training.error_reproducer import ErrorReproducer
 from workflow.training.fault_record import LIMIT, LOSS, PROVEN, FaultRecord
 from workflow.training.learner_member import LearnerMember as LearnerMember
@@ -95,8 +95,8 @@ class LearnerGroup(LearnerRegistry):
         self.on_rewound: Callable[[], None] = lambda: None
 
         self._driver = driver
-        self._executor = driver.host
-        self._dispatcher = driver.inbox
+        self._executor = driver.executor
+        self._dispatcher = driver.dispatcher
         self._journal = driver.journal
         self._start = start
         self._compare_weights = compare_weights
@@ -108,7 +108,7 @@ class LearnerGroup(LearnerRegistry):
             driver, self, self._agreement, join=self._join, report_rewound=self._report_rewound
         )
         self._validations = ValidationCalls(driver, self, self.reproducer)
-        self._faults = FaultRecord(driver.inbox.now)
+        self._faults = FaultRecord(driver.dispatcher.now)
 
         self._starts: dict[str, ActorFuture] = {}
         self._refused: dict[ActorHandle, str] = {}  # could not start, while no other has started
@@ -169,7 +169,7 @@ class LearnerGroup(LearnerRegistry):
 
     def _on_initial_state(self, call: ActorFuture, state: Any) -> None:
         # On the driver's machine, it outlives all learners.
-        self.initial_state = call.receipt if self._local else self._executor.keep(state)
+        self.initial_state = call.reference if self._local else self._executor.keep(state)
         self.saved_step = self.steps
         self.saved_state = self._resumed_state or self.initial_state
         self._load_first_state()
@@ -501,11 +501,11 @@ class LearnerGroup(LearnerRegistry):
         for node, why in refused.items():
             self._replace(node, why, points=LIMIT)
 
-    def _on_started(self, member: LearnerMember, about: Mapping[str, Any]) -> None:
+    def _on_started(self, member: LearnerMember, about: ProcessInfo) -> None:
         member.starting = False
-        member.node.pid = about["pid"]
-        member.node.host = about["host"]
-        member.address = about.get("address", member.address)
+        member.node.pid = about.pid
+        member.node.host = about.host
+        member.address = about.address
         if self._first_start_at is None:
             self._first_start_at = self._dispatcher.now()
             self._exclude_refused()

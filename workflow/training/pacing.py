@@ -115,16 +115,16 @@ class Pacing:
 def make_pacing(config: Config) -> Pacing:
     """Create the pacing for a config."""
     replay, asked = config.replay, config.replay.batches_per_sample
-    least, most = (asked.least, asked.most) if isinstance(asked, ReplayRatioRange) else (asked, 0.0)
+    least, most = (asked.min, asked.max) if isinstance(asked, ReplayRatioRange) else (asked, 0.0)
     source, budget = config.source, None
     from_files = source.contact is not None and source.stream.engine != "sst"  # no writer waits
     if replay.stall_budget is not None and not from_files:
-        budget = StallBudget(replay.stall_budget, queue=config.transforms.ahead)
+        budget = StallBudget(replay.stall_budget, queue=config.transforms.prefetch)
         least, most = (least, most) if most else (0.0, least)
     return Pacing(
         parts=config.parts,
         batches_per_sample=least,
-        first_samples=min(max(1, replay.rows // 2), replay.now),
+        first_samples=min(max(1, replay.batch_size // 2), replay.recent),
         most=most,
         budget=budget,
     )

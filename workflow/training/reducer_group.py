@@ -14,7 +14,14 @@ from workflow.config.schema import ReducerConfig
 from workflow.digests import digest_of
 from workflow.errors import BillowError, NodeLost, PayloadLost
 from workflow.runtime.dispatcher import DriverContext, on_actor_lost
-from workflow.runtime.executor import ActorFuture, ActorHandle, RefList, actor_index, object_exists
+from workflow.runtime.executor import (
+    ActorFuture,
+    ActorHandle,
+    ProcessInfo,
+    RefList,
+    actor_index,
+    object_exists,
+)
 from workflow.training.carried import CarriedState
 from workflow.training.protocols import Load
 from workflow.types import Array
@@ -55,7 +62,7 @@ class ReducerGroup:
         self._moved: set[str] = set()
         self._responsive: set[ActorHandle] = set()
         self._saved: dict[int, Any] = {}  # references to a `reducer.use` class's state, by chunk
-        count = config.count * config.copies if self.wanted else 0
+        count = config.count * config.replicas if self.wanted else 0
         for i in range(count):
             self._spawn(f"reducer-{i}" if count > 1 else "reducer")
 
@@ -93,11 +100,11 @@ class ReducerGroup:
         """Replace a reducer whose links fail. The second time, avoid its host or do without it."""
         returned = node.name in self._moved
         self._moved.add(node.name)
-        no_room = returned and not self._driver.host.exclude(node, whole_host=True).room
+        no_room = returned and not self._driver.executor.exclude(node, whole_host=True).room
         alike = self.nodes  # the reducers that can do its work
         if self.division is Division.FIXED_CHUNKS:
             alike = [other for other in alike if self._chunk_of(other) == self._chunk_of(node)]
-        if no_room and len(alike) > majority(self._config.copies):
+        if no_room and len(alike) > majority(self._config.replicas):
             self.exclude(node, why)
         else:
             self.lose(node, NodeLost(why))
@@ -106,10 +113,10 @@ class ReducerGroup:
         """Leave a late reducer out until it responds, and replace it if that takes too long."""
         for node in [node for node in self._responsive if node.name == name]:
             self._responsive.remove(node)
-            essential = len(self._responsive) < majority(self._config.copies)
+            essential = len(self._responsive) < majority(self._config.replicas)
             replaceable = essential and self._config.use is None
-            self._driver.inbox.expect(
-                self._driver.host.about(node),
+            self._driver.dispatcher.expect(
+                self._driver.executor.about(node),
                 lambda _, node=node: self._responded(node),  # type: ignore[misc]
                 partial(self.lose, node),
                 within_s=ESSENTIAL_S if replaceable else self._driver.patience_s,
@@ -117,7 +124,7 @@ class ReducerGroup:
 
     def compare(self, gradients: Sequence[Any], take: Callable[[Array], None]) -> None:
         """Call `take` with the (k, k) relative distances of referenced gradients; inf if lost."""
-        executor = self._driver.host
+        executor = self._driver.executor
         node = (self.ready() or self.nodes)[0]
 
         def again(error: BillowError) -> None:
@@ -134,7 +141,7 @@ class ReducerGroup:
             take(table)
 
         call = executor.call(node, "distances", RefList(gradients))
-        self._driver.inbox.expect(call, take, again, within_s=self._driver.patience_s)
+        self._driver.dispatcher.expect(call, take, again, within_s=self._driver.patience_s)
 
     # ------------------------------------------------------------ checkpoints
 
@@ -144,7 +151,7 @@ class ReducerGroup:
     def state(self) -> dict[str, Any]:
         """Add the state of each `reducer.use` instance, since no single replica is trusted."""
         own = self.nodes if self._config.use else []
-        calls = {node.name: self._driver.host.call(node, "state").receipt for node in own}
+        calls = {node.name: self._driver.executor.call(node, "state").reference for node in own}
         return self.carried.state() | calls
 
     def load_state(self, saved: Load) -> None:
@@ -155,14 +162,14 @@ class ReducerGroup:
         self.carried.load_state(saved, {})
         for chunk in range(count):
             state = self._agreed_state(saved, chunk=chunk, chunks=count)
-            self._saved[chunk] = self._driver.host.keep(state)
+            self._saved[chunk] = self._driver.executor.keep(state)
         for node in self.nodes:
             self._restore(node)
 
     def _agreed_state(self, saved: Load, *, chunk: int, chunks: int) -> Mapping[str, Array]:
         """Return the state that most replicas of a chunk saved, or an empty one."""
         of_single_reducer = saved("reducer") if chunks == 1 else {}
-        indices = range(chunk, chunks * self._config.copies, chunks)
+        indices = range(chunk, chunks * self._config.replicas, chunks)
         states = [saved(f"reducer-{i}") or of_single_reducer for i in indices]
         digests = [digest_of(state) for state in states]
         most, count = Counter(digests).most_common(1)[0]
@@ -177,18 +184,20 @@ class ReducerGroup:
         assert self._start is not None
         node, call = self._start(name)
         self.nodes.append(node)
-        self._driver.inbox.expect(call, partial(self._started, node), partial(self.lose, node))
+        self._driver.dispatcher.expect(call, partial(self._started, node), partial(self.lose, node))
         if self._saved:
             self._restore(node)
 
     def _restore(self, node: ActorHandle) -> None:
-        call = self._driver.host.call(node, "load_state", self._saved[self._chunk_of(node)])
-        self._driver.inbox.expect(call, lambda _: None, on_actor_lost(partial(self.lose, node)))
+        call = self._driver.executor.call(node, "load_state", self._saved[self._chunk_of(node)])
+        self._driver.dispatcher.expect(
+            call, lambda _: None, on_actor_lost(partial(self.lose, node))
+        )
 
-    def _started(self, node: ActorHandle, about: Mapping[str, Any]) -> None:
-        node.pid = about["pid"]
-        node.host = about["host"]
-        self.addresses[node] = about.get("address", "127.0.0.1")
+    def _started(self, node: ActorHandle, about: ProcessInfo) -> None:
+        node.pid = about.pid
+        node.host = about.host
+        self.addresses[node] = about.address
         self._driver.journal.write("reducer/join", node=node.name, pid=node.pid, host=node.host)
         self._responded(node)
 
@@ -200,4 +209,4 @@ class ReducerGroup:
         self.nodes.remove(node)
         self._responsive.discard(node)
         self.addresses.pop(node, None)
-        self._driver.host.kill(node)
+        self._driver.executor.kill(node)

@@ -14,7 +14,7 @@ from typing import Any
 
 from workflow.errors import BillowError, NodeLost, PayloadLost
 from workflow.runtime.dispatcher import DriverContext, on_actor_lost
-from workflow.runtime.executor import ActorFuture, ActorHandle
+from workflow.runtime.executor import ActorFuture, ActorHandle, ProcessInfo
 from workflow.types import Array
 
 MAX_LOG = 2000  # insertions and batches between two snapshots
@@ -76,8 +76,8 @@ class ShardSupervisor:
         """
         if self._capacity and (self._samples >= self._capacity or self._calls >= MAX_LOG):
             if self._by_reference and self._snapshot is not None:
-                self._driver.host.call(self.node, "revisit", self._snapshot)
-            call.snapshot = self._driver.host.call(self.node, "state").receipt
+                self._driver.executor.call(self.node, "revisit", self._snapshot)
+            call.snapshot = self._driver.executor.call(self.node, "state").reference
             self._samples = self._calls = 0
         self._samples += call.samples
         self._calls += max(1, call.steps)
@@ -95,7 +95,7 @@ class ShardSupervisor:
 
     def load_state(self, state: Mapping[str, Array]) -> None:
         """Load a checkpoint's state, and then repeat the calls since the last snapshot."""
-        self._snapshot = self._driver.host.keep(state)
+        self._snapshot = self._driver.executor.keep(state)
         self._restore()
         if not self._restorable:
             self._snapshot = None
@@ -104,7 +104,7 @@ class ShardSupervisor:
         """Replace the actor, unless that has happened already."""
         if node is not self.node:
             return
-        self._driver.host.kill(node)
+        self._driver.executor.kill(node)
         self._driver.journal.write("shard/lost", node=node.name, why=str(error))
         self._driver.restarts.note(node.name, str(error))
         self.node = self._spawn()
@@ -114,11 +114,12 @@ class ShardSupervisor:
     def _spawn(self) -> ActorHandle:
         node, call = self._start()
 
-        def started(about: Mapping[str, Any]) -> None:
-            node.pid, node.host = about["pid"], about["host"]
+        def started(about: ProcessInfo) -> None:
+            node.pid = about.pid
+            node.host = about.host
             self._driver.journal.write("shard/join", node=node.name, pid=node.pid, host=node.host)
 
-        self._driver.inbox.expect(call, started, on_actor_lost(partial(self.lose, node)))
+        self._driver.dispatcher.expect(call, started, on_actor_lost(partial(self.lose, node)))
         return node
 
     def _restore(self) -> None:
@@ -147,14 +148,16 @@ class ShardSupervisor:
         return bool(state)
 
     def _send(self, call: ShardCall) -> None:
-        host = self._driver.host
+        host = self._driver.executor
         future = host.call(self.node, call.method, *call.arguments, payloads=call.payloads)
-        answered = partial(self._answered, self._generation, call, future)
+        completed = partial(self._completed, self._generation, call, future)
         self._backlog += call.take is None and max(1, call.steps)
         allowed_s = self._driver.patience_s + REPEAT_S * self._backlog
-        self._driver.inbox.expect(future, answered, answered, within_s=allowed_s)
+        self._driver.dispatcher.expect(future, completed, completed, within_s=allowed_s)
 
-    def _answered(self, generation: int, call: ShardCall, future: ActorFuture, result: Any) -> None:
+    def _completed(
+        self, generation: int, call: ShardCall, future: ActorFuture, result: Any
+    ) -> None:
         if generation != self._generation:
             return
         gone = isinstance(result, PayloadLost)

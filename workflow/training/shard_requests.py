@@ -129,7 +129,9 @@ class ShardRequests:
         again: list[ShardWork] = []
         for item in work:
             if isinstance(item, Insertion):
-                left = [pack for pack in item.packs[part] if object_exists(self._driver.host, pack)]
+                left = [
+                    pack for pack in item.packs[part] if object_exists(self._driver.executor, pack)
+                ]
                 if left:
                     again.append(Insertion({part: left}, {part: 0}))
             elif part not in item.steps[0].manifests:  # or a replacement was only repeating it

@@ -41,7 +41,7 @@ class StageStates:
 
     def drop_lost(self) -> bool:
         """Forget copies that were lost with their machine; return whether each stage has one."""
-        exists = partial(object_exists, self.driver.host)
+        exists = partial(object_exists, self.driver.executor)
         self.copies = [[c for c in replicas if all(map(exists, c))] for replicas in self.copies]
         return all(self.copies)
 
@@ -62,7 +62,7 @@ class StageStates:
         if not self.restore_extras:
             return
         for i in range(len(self.copies)):
-            self.copies[i] = [(None, self.driver.host.keep(saved(f"stages/{i}")))]
+            self.copies[i] = [(None, self.driver.executor.keep(saved(f"stages/{i}")))]
 
 
 class EvaluatorGroup(LearnerGroup):

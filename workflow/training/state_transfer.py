@@ -38,8 +38,8 @@ class StateTransfer:
         join: Callable[[LearnerMember, str], None],
         report_rewound: Callable[[str], None],
     ) -> None:
-        self._executor = driver.host
-        self._dispatcher = driver.inbox
+        self._executor = driver.executor
+        self._dispatcher = driver.dispatcher
         self._learners = learners
         self._agreement = agreement
         self._join = join
@@ -83,7 +83,7 @@ class StateTransfer:
             state = self._fall_back_to_checkpoint(member)
             check.set_expected("")
         else:
-            state = self._executor.call(source.node, "state").receipt
+            state = self._executor.call(source.node, "state").reference
             self._agreement.request_digest(check.set_expected)
 
         member.active = True

@@ -13,7 +13,7 @@ from typing import Any
 
 import numpy as np
 
-from workflow.config.schema import HeldOutConfig
+from workflow.config.schema import ValidationConfig
 from workflow.protocols import Normaliser
 from workflow.ragged import collates
 from workflow.runtime.executor import RESULT_TIMEOUT_S, ActorHandle, Executor, gather_results
@@ -53,7 +53,7 @@ class Validator:
 
     def __init__(
         self,
-        config: HeldOutConfig,
+        config: ValidationConfig,
         learner: object,
         *,
         normaliser: Normaliser | None,
@@ -68,7 +68,7 @@ class Validator:
         ragged = collates(model)
         self.windows = HeldOutWindows(
             windows=config.windows,
-            keep=config.keep,
+            keep=config.max_samples,
             normaliser=normaliser,
             ragged=ragged,
             history=history,
@@ -153,11 +153,11 @@ class Validator:
 
     def periodic_request(self, moments: Mapping[str, Array]) -> LossRequest:
         """Return a request for the losses on the samples of one pass."""
-        return self.windows.request(moments, max_samples=self._config.evaluate_rows)
+        return self.windows.request(moments, max_samples=self._config.evaluate_samples)
 
     def full_request(self, moments: Mapping[str, Array]) -> LossRequest:
         """Return a request for the losses on all validation samples."""
-        return self.windows.request(moments, max_samples=self._config.keep)
+        return self.windows.request(moments, max_samples=self._config.max_samples)
 
     def conclude(
         self,

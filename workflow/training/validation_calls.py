@@ -19,8 +19,8 @@ class ValidationCalls:
     def __init__(
         self, driver: DriverContext, learners: LearnerRegistry, reproducer: ErrorReproducer
     ) -> None:
-        self._executor = driver.host
-        self._dispatcher = driver.inbox
+        self._executor = driver.executor
+        self._dispatcher = driver.dispatcher
         self._learners = learners
         self._reproducer = reproducer
 

@@ -93,9 +93,9 @@ class WeightAgreement:
 
         for name in asked:
             node = learners.members[name].node
-            call = self._driver.host.call(node, "digest")
+            call = self._driver.executor.call(node, "digest")
             failed = partial(on_failure, node)
-            self._driver.inbox.expect(
+            self._driver.dispatcher.expect(
                 call, partial(on_reply, name), failed, learners.silent_s, raised=failed
             )
         if not asked:
@@ -108,11 +108,11 @@ class WeightAgreement:
         if source is None:
             take(learners.saved_state)
             return
-        call = self._driver.host.call(source.node, "state")
+        call = self._driver.executor.call(source.node, "state")
 
         def on_verified(matches: bool, digest: str) -> None:
             if matches:
-                take(call.receipt)
+                take(call.reference)
             else:
                 self.doubt(source.name)
                 self.request_state(take)
@@ -122,7 +122,7 @@ class WeightAgreement:
             self.request_state(take)
 
         check = DigestCheck(on_verified)
-        self._driver.inbox.expect(
+        self._driver.dispatcher.expect(
             call,
             lambda state: check.set_actual(digest_of_weights(state)),
             on_failure,

@@ -60,7 +60,7 @@ def test_it_has_the_weights_the_normalisation_and_the_loss_of_the_run(trained):
     finished, file = trained
     surrogate = load(file)
     assert digest_of(copy_weights(surrogate.network)) == finished.summary["weights_digest"]
-    held = finished.run.exam.state()
+    held = finished.run.validator.state()
     arrays = {n: held[f"data/{n}"] for n in surrogate.examples}
     assert surrogate.losses(arrays)["total"] == pytest.approx(finished.summary["loss_last"])
     there_and_back = surrogate.array("particles", surrogate.tensors(arrays)["particles"])

@@ -53,10 +53,10 @@ def test_a_step_of_a_run_on_ray_that_lost_a_learner_comes_out_the_same(
 )
 def test_a_step_after_a_learner_was_lost_in_between_comes_out_the_same(run_small, capsys, how):
     def lose(run):
-        run.keeper.wait()  # checkpoint 4 is complete before the loss
-        if run.training.steps == 5 and run.team.members["learner-0"].active and not lost:
-            lost.append(run.team.members["learner-0"].node)
-            run.team.lose(lost[0], NodeLost("taken away by the test"))
+        run.checkpointer.wait()  # checkpoint 4 is complete before the loss
+        if run.training.steps == 5 and run.learners.members["learner-0"].active and not lost:
+            lost.append(run.learners.members["learner-0"].node)
+            run.learners.lose(lost[0], NodeLost("taken away by the test"))
 
     lost = []
     run = run_small(SHORT, *how, "learners.checkpoint_every=4", inline=True, on_turn=lose)

@@ -82,7 +82,7 @@ def whole(files, tmp_path_factory):
 
 def assert_physical(batches):
     for batch in batches:
-        written = [[300 + key.iteration + PATTERN] for key in batch.rows]
+        written = [[300 + key.iteration + PATTERN] for key in batch.sample_keys]
         np.testing.assert_allclose(batch.denormalise("target"), written, atol=1e-3)
 
 
@@ -101,7 +101,7 @@ def test_batches_are_the_written_fields_normalised(whole):
 
 def test_ledger_counts_the_rows_and_held_out_data_stays_apart(whole):
     data, batches = whole
-    trained = {key.iteration for batch in batches for key in batch.rows}
+    trained = {key.iteration for batch in batches for key in batch.sample_keys}
     held_out = (data.held_out().denormalise("target")[:, 0, 0, 0] - 300).round().tolist()
     assert sorted([*trained, *held_out]) == list(range(STEPS))
     summary, ledger = data.summary, data.summary["ledger"]
@@ -127,7 +127,7 @@ def test_workers_yield_the_same_sequence_once(files, whole, start):
 def test_a_new_loop_continues_and_closing_settles_the_ledger(files, whole):
     with billow.dataset(files) as data:
         batches = [*islice(data, 3), *islice(DataLoader(data, batch_size=None), 4)]
-    assert [batch.rows for batch in batches] == [batch.rows for batch in whole[1][:7]]
+    assert [batch.sample_keys for batch in batches] == [batch.sample_keys for batch in whole[1][:7]]
     summary = data.summary
     assert (summary["status"], summary["training_steps"]) == ("stopped", 7)
     assert summary["ledger_closed"]
@@ -143,7 +143,7 @@ def test_a_function_names_its_outputs(files, tmp_path, monkeypatch):
         billow.dataset(config)
     with billow.dataset(config, "transforms.chain.0.outputs=[v]") as data:
         batch = next(iter(data))
-    expected = [-300 - key.iteration - PATTERN for key in batch.rows]
+    expected = [-300 - key.iteration - PATTERN for key in batch.sample_keys]
     np.testing.assert_allclose(batch.denormalise("v"), expected, atol=1e-3)
 
 
@@ -186,7 +186,7 @@ def test_an_ensemble_feeds_the_dataset_and_the_page(files):
     with pytest.raises(billow.ConfigError, match="needs the training loss"):
         billow.dataset(config, "source.ensemble.design=adaptive")
     with billow.dataset(config) as data:
-        rows = {key for batch in data for key in batch.rows}
+        rows = {key for batch in data for key in batch.sample_keys}
     assert (len(rows), data.summary["held_out_samples"]) == (90, 30)
     assert billow.load_run(data.folder).tally.ensemble.words() == "4 of 4 members done"
 

@@ -66,7 +66,7 @@ def stored(state):
 
 def assert_same(batches, expected):
     for batch, other in zip(batches, expected, strict=True):
-        assert (batch.rows, list(batch)) == (other.rows, list(other))
+        assert (batch.sample_keys, list(batch)) == (other.rows, list(other))
         for name in batch:
             assert torch.equal(batch[name], other[name])
             assert torch.equal(batch.denormalise(name), other.denormalise(name))
@@ -159,7 +159,7 @@ import json, sys, pathlib, itertools, billow, torch.distributed as dist
 rank, config = int(sys.argv[1]), json.loads(sys.argv[2])
 dist.init_process_group("gloo", pathlib.Path("store").absolute().as_uri(), rank=rank, world_size=2)
 def read(batches):
-    return [[batch.rows, batch["target"].tolist()] for batch in batches]
+    return [[batch.sample_keys, batch["target"].tolist()] for batch in batches]
 with billow.dataset(config) as data:
     loop = iter(data)
     whole = read(itertools.islice(loop, 4 + 3 * rank))  # rank 1 is ahead

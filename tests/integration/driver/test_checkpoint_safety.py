@@ -101,7 +101,7 @@ def test_an_error_in_a_comparison_costs_neither_checkpoint_nor_summary(
 
 def test_a_stop_before_the_first_step_keeps_later_checkpoints(run_light):
     def stop():
-        if run.team.prepared():
+        if run.learners.prepared():
             run.ask_to_stop(signal.SIGTERM)
 
     folder = run_light(*SHORT, inline=True).folder

@@ -72,9 +72,9 @@ def test_the_objects_of_a_frame_are_freed(train, monkeypatch):
     due, counts = [OUTPUTS // 3, OUTPUTS - 10], []
 
     def count(run):
-        if due and run.intake.iterations >= due[0]:
+        if due and run.ingest.iterations >= due[0]:
             due.pop(0)
-            run.keeper.wait()
+            run.checkpointer.wait()
             gc.collect()
             modules = (getattr(type(one), "__module__", "") for one in gc.get_objects())
             counts.append(sum(str(name).startswith(("workflow.", "learners.")) for name in modules))

@@ -52,11 +52,11 @@ def test_the_only_transform_may_die_long_after_the_stream_was_opened(run_light, 
 
     def strike(run):
         if advanced and not struck:  # one turn later, so the run has seen the new time
-            (reader,) = run.intake.readers.values()
+            (reader,) = run.ingest.readers.values()
             struck.append(os.kill(reader.node.pid, signal.SIGKILL))
-        elif run.intake.in_flight.begun and not advanced:
-            offset_s = run.config.source.stream.open_deadline_s + 1
-            advanced.append(ShiftedClock(offset_s).install(monkeypatch, type(run.epochs)))
+        elif run.ingest.in_flight.begun and not advanced:
+            offset_s = run.config.source.stream.open_timeout_s + 1
+            advanced.append(ShiftedClock(offset_s).install(monkeypatch, type(run.supervisor)))
 
     run = run_light("transforms.count=1", text=yaml.safe_dump(config), inline=False, on_turn=strike)
     assert struck
@@ -93,8 +93,8 @@ def test_the_last_checkpoint_is_written_though_a_shard_died_unnoticed(run_light)
     def strike(run):
         over = run.training.steps >= 10 and run.training.between_steps()
         if over and not struck:
-            while run.inbox.waits_for(run.feed.shards):  # this is the loop's last turn
-                run.inbox.turn(0.1)
+            while run.dispatcher.waits_for(run.feed.shards):  # this is the loop's last turn
+                run.dispatcher.turn(0.1)
             struck.append(os.kill(run.feed.shards[0].pid, signal.SIGKILL))
 
     run = run_light("limits.max_steps=10", inline=False, on_turn=strike)

@@ -94,8 +94,8 @@ def test_b10_a_frozen_transform_is_evicted_and_the_simulation_goes_on(run_slow):
     struck, last = [], 349
 
     def freeze(run):
-        if run.intake.iterations >= 4 and not struck:
-            os.kill(run.intake.readers["transform-1"].node.pid, signal.SIGSTOP)
+        if run.ingest.iterations >= 4 and not struck:
+            os.kill(run.ingest.readers["transform-1"].node.pid, signal.SIGSTOP)
             struck.append(time.time())
 
     finished = run_slow(
@@ -131,7 +131,7 @@ def test_readers_wait_for_replay_however_many_they_are(run_light):
     waiting = []
 
     def look(run):
-        waiting.append(len(run.intake.ready))
+        waiting.append(len(run.ingest.ready))
 
     several = ("transforms.count=2", "transforms.ahead=4", "limits.max_steps=40")
     run = run_light(*several, "source.producer.last_step=600", inline=True, on_turn=look)

@@ -122,7 +122,7 @@ def test_any_error_leaves_a_complete_checkpoint(train, whole, error):
 @pytest.mark.parametrize("victim", ["learner", "shard"])
 def test_a_death_beyond_the_restart_limit_keeps_the_weights(train, whole, victim):
     def kill(run):
-        run.host.kill(run.feed.shards[0] if victim == "shard" else run.team.able()[0].node)
+        run.executor.kill(run.feed.shards[0] if victim == "shard" else run.learners.able()[0].node)
 
     done = train(NO_RESTARTS, on_turn=at_step(6, kill))
     assert done.summary["status"] == "failed"
@@ -132,8 +132,8 @@ def test_a_death_beyond_the_restart_limit_keeps_the_weights(train, whole, victim
 
 def test_the_shards_of_the_optimizer_outlive_all_learners(train):
     def kill(run):
-        for member in run.team.able():
-            run.host.kill(member.node)
+        for member in run.learners.able():
+            run.executor.kill(member.node)
 
     sharded = "reducer.sends=weights"
     done = train(sharded, NO_RESTARTS, on_turn=at_step(6, kill))
@@ -143,9 +143,9 @@ def test_the_shards_of_the_optimizer_outlive_all_learners(train):
 
 def test_the_driver_saves_what_it_holds_after_the_last_learner_died(train, monkeypatch):
     def free_the_disk_and_kill(run):
-        run.keeper.wait()
+        run.checkpointer.wait()
         patch.undo()
-        run.host.kill(run.team.able()[0].node)
+        run.executor.kill(run.learners.able()[0].node)
 
     with monkeypatch.context() as patch:
         patch.setattr(os, "fsync", raising(OSError(errno.ENOSPC, "No space left on device")))
@@ -155,7 +155,7 @@ def test_the_driver_saves_what_it_holds_after_the_last_learner_died(train, monke
 
 def test_a_full_object_store_costs_neither_weights_nor_summary(train, whole, monkeypatch):
     def fill(run):
-        run.keeper.wait()
+        run.checkpointer.wait()
         for method in ("keep", "beside_shard"):
             patch.setattr(InlineExecutor, method, raising(NodeLost("the store is full")))
         raise NodeLost("the store is full")
@@ -177,7 +177,7 @@ def test_the_weights_are_on_disk_before_replay_is_asked(train, monkeypatch):
     seen, state = [], Shard.state
 
     def stop(run):
-        run.keeper.wait()
+        run.checkpointer.wait()
         run.ask_to_stop(signal.SIGTERM)
         monkeypatch.setattr(Shard, "state", lambda s: seen.append(names(run.folder)) or state(s))
 
@@ -191,7 +191,7 @@ def test_weights_that_fit_are_kept_and_every_command_uses_them(
     train, whole, text, tmp_path, monkeypatch, full_from
 ):
     def fill(run):
-        run.keeper.wait()
+        run.checkpointer.wait()
         patch.setattr(frame_files, "save_pieces", raising(OSError(errno.ENOSPC, "No space left")))
 
     with monkeypatch.context() as patch:
@@ -299,7 +299,7 @@ def test_damaged_frames_are_counted_as_lost(stopped, tmp_path, part, damage, set
 @pytest.mark.parametrize("silently", [False, True])
 def test_damage_is_not_linked_into_later_checkpoints(train, monkeypatch, silently):
     def damage(run):
-        run.keeper.wait()
+        run.checkpointer.wait()
         for file, offset in frames_of(list_checkpoints(run.folder)[0], "held_out")[:1]:
             status = file.stat()
             flip(file, offset)

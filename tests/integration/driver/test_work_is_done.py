@@ -84,11 +84,11 @@ def test_a_robust_rule_warns_of_micro_batches_that_it_leaves_out(run_light, capl
 
 def kill_all(*, at_step, between_steps=True, then=lambda run: None):
     def on_turn(run):
-        run.keeper.wait()
+        run.checkpointer.wait()
         due = run.training.steps >= at_step and run.training.between_steps() == between_steps
         if due and not run.restarts.count:
-            for member in run.team.able():
-                run.team.lose(member.node, NodeLost("killed by a test"))
+            for member in run.learners.able():
+                run.learners.lose(member.node, NodeLost("killed by a test"))
         elif run.restarts.count:
             then(run)
 

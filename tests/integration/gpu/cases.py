@@ -66,7 +66,7 @@ def batch(model, step, rank):
         found = {"input": values[0], "target": values[1]}
     else:
         found = {name: (1 + rank) * t.numpy() for name, t in arrays(model).items()}
-    return Batch(step=step, part=rank, seed=step, arrays=found, rows=(), from_now=0)
+    return Batch(step=step, part=rank, seed=step, arrays=found, sample_keys=(), from_now=0)
 
 
 class Group:

@@ -235,7 +235,7 @@ def test_ray_equals_inline_and_replaces_a_dead_actor(
 ):
     def kill(pool, output):
         if output == 10:
-            process = psutil.Process(pool._result(pool._executor.about(pool.actors[1]))["pid"])
+            process = psutil.Process(pool._result(pool._executor.about(pool.actors[1])).pid)
             process.kill()
 
     before_iteration(monkeypatch, kill)

@@ -13,7 +13,7 @@ def test_an_actor_that_comes_gets_boxes_and_one_that_leaves_hands_its_own_over(r
     come, gone = [], []
 
     def on_turn(run):
-        intake = run.intake
+        intake = run.ingest
         if not come and intake.iterations >= 5:
             come.append(intake.iterations)
             intake.admit("transform-2")
@@ -22,7 +22,7 @@ def test_an_actor_that_comes_gets_boxes_and_one_that_leaves_hands_its_own_over(r
             gone.append(intake.iterations)
             intake.dismiss("transform-0")
         if newcomer is not None and newcomer.call is not None and newcomer.call.method == "start":
-            run.host.wait([newcomer.call], 20)  # or the stream may end before it has started
+            run.executor.wait([newcomer.call], 20)  # or the stream may end before it has started
         if come and not gone:
             time.sleep(0.25)  # the writer has to keep making steps to admit it
 

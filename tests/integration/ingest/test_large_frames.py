@@ -142,8 +142,8 @@ def test_frames_outlive_the_actors_that_held_them(train):
     victims, helpers = ["window-0", "shard-0"], []
 
     def kill(run):
-        if not helpers and run.keeper.saved_step:
-            helpers.extend(run.host._helpers.all())
+        if not helpers and run.checkpointer.saved_step:
+            helpers.extend(run.executor._helpers.all())
             os.kill(helpers[0].pid, signal.SIGKILL)
         if victims and run.training.steps >= 8 - 2 * len(victims) and (pid := run._pid(victims[0])):
             os.kill(pid, signal.SIGKILL)
@@ -212,7 +212,7 @@ def test_training_continues_without_the_frames_of_a_lost_machine(train, monkeypa
 
     def lose_every_other_frame(run):
         if run.training.steps >= 5 and not lost:
-            run.keeper.wait()
+            run.checkpointer.wait()
             lost.update(shared[::2])
 
     monkeypatch.setattr(InlineExecutor, "share", share)

@@ -67,8 +67,8 @@ class Rig:
         source = sources.make_source(self.plan, self.folder, inline=False)
         nodes = ActorFactory(self.host, self.plan, source.make_reader())
         driver = DriverContext(
-            host=self.host,
-            inbox=self.inbox,
+            executor=self.host,
+            dispatcher=self.inbox,
             ledger=self.ledger,
             journal=self.journal,
             restarts=RestartBudget(limit=9),
@@ -81,7 +81,7 @@ class Rig:
             transforms=config.transforms,
             assignment=self.plan.assignment,
             live=source.live,
-            silence_s=config.source.stream.silence_s,
+            silence_s=config.source.stream.idle_timeout_s,
             shards=config.parts,
             held_out_every=5,
             open_deadline_s=60,

@@ -327,7 +327,7 @@ def test_a_batch_keeps_its_mask_and_statistics_when_a_trainer_moves_it():
     write("train.bp5", [np.ma.masked_equal(u, -9999) for u in sea(9)])
     with billow.dataset(config([NEXT])) as data:
         batch = next(iter(data))
-    expected = np.array([sea()[row.iteration] for row in batch.rows])[:, None]
+    expected = np.array([sea()[row.iteration] for row in batch.sample_keys])[:, None]
     rebuilt = type(batch)({name: tensor.clone() for name, tensor in batch.items()})
     for moved in (batch.to("cpu", torch.float64), pickle.loads(pickle.dumps(rebuilt))):
         assert moved["target"].isfinite().all()

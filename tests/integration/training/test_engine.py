@@ -329,9 +329,9 @@ def test_prefetched_batches_that_are_lost_are_drawn_again(run_small, monkeypatch
 
 def test_without_snapshots_a_replay_shard_returns_to_the_checkpoint(run_light):
     def kill_shard(run):
-        run.keeper.wait()
+        run.checkpointer.wait()
         if run.training.steps == 9 and not struck:
-            struck.append(run.host.kill(run.feed.shards[0]))
+            struck.append(run.executor.kill(run.feed.shards[0]))
 
     struck = []
     sparse = "replay={now: 4, reservoir: 4, rows: 2, batches_per_sample: 0.5}"
@@ -347,7 +347,7 @@ def test_without_snapshots_a_replay_shard_returns_to_the_checkpoint(run_light):
 def test_compression_shrinks_the_traffic_between_learners(peers):
     dense, sparse = peers([FOUR], name="dense"), peers([FOUR, SPARSE], name="sparse")
     sent = [sum(e["sent_bytes"] for e in run.events("reduce/block")) for run in (dense, sparse)]
-    gradient = 4 * dense.run.team.able()[0].node.engine.size
+    gradient = 4 * dense.run.learners.able()[0].node.engine.size
     assert sent[0] == pytest.approx(STEPS * 2 * 3 / 4 * gradient, rel=0.03)
     assert sent[1] < 0.2 * sent[0]
 

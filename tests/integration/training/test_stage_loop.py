@@ -56,10 +56,10 @@ def killing(victims):
     """Return an `on_turn` that kills the named actors once their step is reached."""
 
     def on_turn(run):
-        members = run.training.reducers.learners.members | run.team.members
+        members = run.training.reducers.learners.members | run.learners.members
         for step in [step for step in victims if step <= run.training.steps]:
             for name in victims.pop(step):
-                run.host.kill(members[name].node)
+                run.executor.kill(members[name].node)
 
     return on_turn
 
@@ -133,7 +133,7 @@ def test_training_returns_to_the_checkpoint_if_a_stages_state_is_lost(tmp_path):
     def lose_machine(run):
         if run.training.steps == 10 and not run.restarts.count:
             run.training.reducers.copies[1] = [(_Raised(PayloadLost("gone")), {})]
-            run.host.kill(run.training.reducers.learners.members["learner-1"].node)
+            run.executor.kill(run.training.reducers.learners.members["learner-1"].node)
 
     done = run_in(tmp_path, *STAGED, "learners.count=1", inline=True, on_turn=lose_machine)
     assert digest(done.summary)

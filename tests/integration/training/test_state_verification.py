@@ -15,8 +15,8 @@ def test_a_newcomer_takes_the_weights_of_most(run_small, votes):
 
     def lose(run):
         if run.training.steps == 3 and not lost:
-            lost.append(run.team.members["learner-2"].node)
-            run.team.lose(lost[0], NodeLost("killed by a test"))
+            lost.append(run.learners.members["learner-2"].node)
+            run.learners.lose(lost[0], NodeLost("killed by a test"))
 
     wanted = ("learners.count=4", "limits.max_steps=12", *votes)
     healed = run_small(*wanted, IMPOSTOR, inline=True, on_turn=lose)
@@ -30,8 +30,8 @@ def test_what_the_dead_had_said_counts_where_only_a_liar_and_one_other_are_left(
 
     def lose(run):
         if run.training.steps == 5 and run.training.between_steps() and not lost:
-            lost.append(run.team.members["learner-2"].node)
-            run.team.lose(lost[0], NodeLost("killed by a test"))
+            lost.append(run.learners.members["learner-2"].node)
+            run.learners.lose(lost[0], NodeLost("killed by a test"))
 
     wanted = ("learners.count=3", "limits.max_steps=12", *VOTES)
     clean = run_small(*wanted, inline=True, name="clean")

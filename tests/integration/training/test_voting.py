@@ -85,7 +85,7 @@ def test_who_sends_another_gradient_than_it_voted_for_is_caught(
 def test_whose_weights_went_wrong_once_is_replaced_and_not_blamed(run_small, reference_run):
     def spoil(run):
         if run.training.steps == 3 and run.training.between_steps() and not spoilt:
-            learner = run.team.members["learner-1"].node.engine
+            learner = run.learners.members["learner-1"].node.engine
             spoilt.append(learner)
             learner.load_state({name: array + 1 for name, array in learner.state().items()})
 
@@ -116,7 +116,7 @@ def test_two_liars_do_not_say_which_weights_are_right_while_others_are_away(
         if run.training.steps == 3 and run.training.between_steps() and not Conspiring.impure:
             monkeypatch.setattr(Conspiring, "impure", {0, 1})
             for name in ("learner-2", "learner-3"):
-                run.team.lose(run.team.members[name].node, NodeLost("killed by a test"))
+                run.learners.lose(run.learners.members[name].node, NodeLost("killed by a test"))
 
     five = ("learners.count=5", "replay.parts=1", "reducer.redundancy=3", SHORT)
     clean = reference_run(*five)
@@ -131,7 +131,7 @@ def test_for_learners_that_find_no_place_nobody_waits_twice(run_small, reference
     """The cluster has room for two of five: these are the majority of those who are there."""
 
     def strand(run):
-        team = run.team
+        team = run.learners
         if run.training.steps == 3 and run.training.between_steps() and not waiting:
             monkeypatch.setattr(team, "_spawn", lambda name: waiting.append(name))
             for name in ("learner-0", "learner-2", "learner-3"):
@@ -158,7 +158,7 @@ def test_nobody_is_waited_for_where_no_gradient_is_a_number(run_small):
     assert [e["step"] for e in run.events("reduce/skipped")] == [3]
     assert run.summary["suspects"] == {}
     at = [e["t"] for e in run.events("vote/deal")]
-    assert at[4] - at[3] < run.run.config.learners.silent_s / 2
+    assert at[4] - at[3] < run.run.config.learners.timeout_s / 2
 
 
 @pytest.mark.slow

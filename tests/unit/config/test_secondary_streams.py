@@ -35,7 +35,9 @@ def read(tmp_path):
 
 def test_a_partner_is_a_path_or_says_how_it_is_read(read):
     config = read({"radiation": "rad.sst", "fields": {"contact": "f_%T.h5", "engine": "hdf5"}})
-    ways = {name: secondary_reader(config.source, name)[0] for name in config.source.partners}
+    ways = {
+        name: secondary_reader(config.source, name)[0] for name in config.source.secondary_streams
+    }
     assert {name: (way.path, way.engine) for name, way in ways.items()} == {
         "radiation": (os.path.abspath("rad.sst"), "sst"),
         "fields": (os.path.abspath("f_%T.h5"), "hdf5"),

@@ -47,8 +47,8 @@ def test_who_is_at_fault_is_named_and_not_in_whose_place_it_was(run_small):
 
 def test_who_stands_in_for_a_liar_is_not_suspected_for_its_past(run_small):
     def strike(run):
-        if run.training.steps == 40 and "learner-1" in run.team.members and not struck:
-            struck.append(run.host.kill(run.team.members["learner-1"].node))
+        if run.training.steps == 40 and "learner-1" in run.learners.members and not struck:
+            struck.append(run.executor.kill(run.learners.members["learner-1"].node))
 
     struck = []
     liar = (
@@ -247,7 +247,7 @@ def test_boxes_that_were_dealt_when_the_run_was_stopped_are_counted_unread(run_s
     box, key = Box(index=0, offset=(0, 0), extent=(1, 1)), Key("khi", 10**6, 0)
 
     def deal(run):
-        in_flight = run.intake.in_flight
+        in_flight = run.ingest.in_flight
         if run.training.steps == 2 and in_flight.is_new(key.iteration):
             info = IterationInfo(
                 number=key.iteration, time_s=0, boxes=[box], records=(), size_bytes=0
@@ -289,6 +289,6 @@ def test_spectra_travel_with_the_particles_into_samples_and_normalisation(run_sm
     moments = finished.run.feed.moments
     assert moments["spectrum/mean"].shape == (16,)
     assert moments["spectrum/m2"].max() > 0
-    held_out, *_ = finished.run.exam.windows.arrays(moments, max_samples=100).values()
+    held_out, *_ = finished.run.validator.windows.arrays(moments, max_samples=100).values()
     assert held_out["spectrum"].shape == (len(held_out["particles"]), 16)
     assert np.isfinite(held_out["spectrum"]).all()

@@ -11,7 +11,7 @@ from workflow.types import Batch
 
 
 def recipe(step):
-    batch = Batch(step=step, part=0, arrays={}, rows=(), from_now=0, seed=0)
+    batch = Batch(step=step, part=0, arrays={}, sample_keys=(), from_now=0, seed=0)
     rows = stored.stack([stored.in_memory(np.full(3, step, np.float32))] * 2)
     return BatchRecipe(batch, RawSamples({"x": rows}, None, {}))
 

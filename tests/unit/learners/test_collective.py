@@ -64,7 +64,7 @@ class Doubling(TorchLearner):
 def batch(step, part, spoilt=False):
     values = np.random.default_rng([step, part]).normal(size=(8, 3)).astype(np.float32)
     arrays = {"x": values * np.float32(np.nan if spoilt else 1)}
-    return Batch(step=step, part=part, seed=step, arrays=arrays, rows=(), from_now=0)
+    return Batch(step=step, part=part, seed=step, arrays=arrays, sample_keys=(), from_now=0)
 
 
 def learner(kind=TorchLearner):

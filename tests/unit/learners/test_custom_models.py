@@ -67,7 +67,7 @@ def test_a_run_with_one_is_repeatable_and_its_export_has_the_same_loss(run_small
     digests = {run.summary["weights_digest"] for run in runs}
     assert len(digests) == 1, runs[0].explain()
     surrogate.export(runs[0].folder, tmp_path / "own.safetensors")
-    held = runs[0].run.exam.state()
+    held = runs[0].run.validator.state()
     loaded = surrogate.load(tmp_path / "own.safetensors", trust=("tests",))
     loss = loaded.losses({"particles": held["data/particles"]})["total"]
     assert loss == pytest.approx(runs[0].summary["loss_last"])

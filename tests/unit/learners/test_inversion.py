@@ -187,7 +187,7 @@ def test_learners_agree_bit_for_bit(model):
         step=0,
         part=0,
         arrays={name: array.numpy() for name, array in arrays(4).items()},
-        rows=tuple(Key("s", i, 0) for i in range(4)),
+        sample_keys=tuple(Key("s", i, 0) for i in range(4)),
         from_now=4,
         seed=3,
         digest="",

@@ -37,7 +37,7 @@ def batch(step=0, *, seed=None, rows=4, points=32, scale=1.0):
         step=step,
         part=0,
         arrays={"particles": particles},
-        rows=tuple(Key("s", i, 0) for i in range(rows)),
+        sample_keys=tuple(Key("s", i, 0) for i in range(rows)),
         from_now=rows,
         seed=step if seed is None else seed,
         digest="",
@@ -330,18 +330,18 @@ def test_parts_of_the_network_have_learning_rates_of_their_own():
 
 
 def test_the_learning_rate_follows_the_rows_of_a_batch():
-    assert Adam(lr=0.1, lr_rows=4).for_rows(16).lr == pytest.approx(0.2)
-    assert SGD(lr=0.1, lr_rows=4).for_rows(16).lr == pytest.approx(0.4)
-    assert Adam(lr=0.1).for_rows(16).lr == 0.1
-    scaled = Adam(lr=0.1, lr_rows=4).for_rows(16)
-    assert scaled.for_rows(16) == scaled
+    assert Adam(lr=0.1, lr_batch_size=4).for_batch_size(16).lr == pytest.approx(0.2)
+    assert SGD(lr=0.1, lr_batch_size=4).for_batch_size(16).lr == pytest.approx(0.4)
+    assert Adam(lr=0.1).for_batch_size(16).lr == 0.1
+    scaled = Adam(lr=0.1, lr_batch_size=4).for_batch_size(16)
+    assert scaled.for_batch_size(16) == scaled
 
 
 @pytest.mark.parametrize(
     ("factory", "fields"),
     [
         (Adam, {"lr": 0.0}),
-        (Adam, {"lr": 1.0, "lr_rows": 0}),
+        (Adam, {"lr": 1.0, "lr_batch_size": 0}),
         (SGD, {"lr": 1.0, "parts": {"decoder": 0.0}}),
         (SGD, {"lr": 1.0, "momentum": 1.0}),
         (Adam, {"lr": 1.0, "clip_norm": -1}),

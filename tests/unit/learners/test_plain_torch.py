@@ -48,7 +48,9 @@ def tensors(step):
 
 def batch(step):
     x, y = tensors(step).numpy()
-    return Batch(step=step, part=0, arrays={"input": x, "target": y}, rows=(), from_now=0, seed=1)
+    return Batch(
+        step=step, part=0, arrays={"input": x, "target": y}, sample_keys=(), from_now=0, seed=1
+    )
 
 
 def train(one, steps):
@@ -167,7 +169,9 @@ def test_integer_labels_are_classified_but_not_broadcast(tmp_path):
 def test_empty_samples_have_no_loss_and_no_gradient(loss, target):
     one = collating("", loss)
     arrays = ragged.join([{"input": np.empty((0, 4), np.float32), "target": target}])
-    terms, flat = one.backward(Batch(step=0, part=0, arrays=arrays, rows=(), from_now=0, seed=1))
+    terms, flat = one.backward(
+        Batch(step=0, part=0, arrays=arrays, sample_keys=(), from_now=0, seed=1)
+    )
     assert terms == one.evaluate(arrays) == {"total": 0}
     assert not flat.any()
 

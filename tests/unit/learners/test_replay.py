@@ -45,7 +45,7 @@ def filled(count, **kwargs):
 
 
 def iterations(batch):
-    return [row.iteration for row in batch.rows]
+    return [row.iteration for row in batch.sample_keys]
 
 
 def chi_square(counts, expected):
@@ -107,7 +107,7 @@ def test_half_of_a_batch_is_new_and_half_is_replayed():
         assert batch.from_now == manifest["from_now"] == 4
         assert all(i >= 44 for i in iterations(batch)[:4])
         assert all(i < 44 for i in iterations(batch)[4:])
-        assert len(set(batch.rows)) == 8
+        assert len(set(batch.sample_keys)) == 8
 
 
 @pytest.mark.parametrize(
@@ -127,14 +127,14 @@ def test_what_one_buffer_lacks_comes_from_the_other(count, now, reservoir, rows,
     held = made.contents()
     for step in range(10):
         _, batch = made.batch(step, {})
-        assert len(batch.rows) == rows
+        assert len(batch.sample_keys) == rows
         assert batch.from_now == from_now
-        assert set(batch.rows[:from_now]) <= set(held["now"])
-        assert set(batch.rows[from_now:]) <= set(held["reservoir"])
+        assert set(batch.sample_keys[:from_now]) <= set(held["now"])
+        assert set(batch.sample_keys[from_now:]) <= set(held["reservoir"])
         times = np.unique(iterations(batch)[:from_now], return_counts=True)[1]
         assert times.max() - times.min() <= 1
         if len(held["now"]) + len(held["reservoir"]) >= rows:
-            assert len(set(batch.rows)) == rows
+            assert len(set(batch.sample_keys)) == rows
 
 
 def test_a_batch_is_a_pure_function_of_seed_step_and_contents():
@@ -203,7 +203,7 @@ def test_an_empty_shard_gives_a_batch_without_rows():
     made = shard()
     assert not made.ready()
     manifest, batch = made.batch(0, {})
-    assert batch.rows == ()
+    assert batch.sample_keys == ()
     assert manifest["rows"] == []
     made.insert([sample(0)])
     assert made.ready()

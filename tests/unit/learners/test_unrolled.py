@@ -27,7 +27,7 @@ def learner(ema=None, **options):
 
 
 def batch(arrays, seed=0):
-    return Batch(step=seed, part=0, arrays=arrays, rows=(), from_now=0, seed=seed)
+    return Batch(step=seed, part=0, arrays=arrays, sample_keys=(), from_now=0, seed=seed)
 
 
 def gradients(steps, *, detach=False, cells=slice(None)):

@@ -71,7 +71,7 @@ def host():
 
 def start(host, value=0):
     node, call = host.start("counter", "test", Counter, {"start": value})
-    assert host.result(call)["host"]
+    assert host.result(call).host
     return node
 
 

@@ -26,7 +26,7 @@ def test_a_timeout_runs_from_the_end_of_an_actors_start(monkeypatch, started_s, 
     monkeypatch.setattr(dispatcher, "time", SimpleNamespace(monotonic=lambda: now))
     calls = dispatcher.Dispatcher(SimpleNamespace(wait=lambda *_: [], kill=killed.append))
     actor = ActorHandle(name="shard-0", kind="shard", engine=None)
-    call = ActorFuture(node=actor, method="batch", receipt=None, payloads=(), made_at=0)
+    call = ActorFuture(node=actor, method="batch", reference=None, payloads=(), made_at=0)
     calls.expect(call, print, print, within_s=5)
     while not killed and now < 1000:
         now += 1

@@ -24,8 +24,8 @@ def test_shrinking_and_growing(run_small, reference_run, monkeypatch, peers, set
         while requests and run.training.steps >= requests[0][0]:
             _, learners, code = requests.pop(0)
             assert main(["scale", str(run.folder), f"--learners={learners}"]) == code
-        while any(m.starting for m in run.team.members.values()):  # or the run might end first
-            run.inbox.turn(0.1)
+        while any(m.starting for m in run.learners.members.values()):  # or the run might end first
+            run.dispatcher.turn(0.1)
 
     run = run_small(*SHORT, *settings, inline=True, on_turn=scale)
     assert run.summary["weights_digest"] == expected, run.explain()

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from workflow.config.schema import HeldOutConfig
+from workflow.config.schema import ValidationConfig
 from workflow.model_abilities import Draws, Predicts, supports
 from workflow.recipes import Deferred, invoke
 from workflow.runtime.executor import InlineExecutor
@@ -62,7 +62,7 @@ def unrolled(value, steps=2):
 def test_the_driver_sends_raw_samples_in_few_calls(count):
     events, normaliser, learners = {}, Halving(), Learners(count)
     validator = Validator(
-        HeldOutConfig(),
+        ValidationConfig(),
         Learner,
         normaliser=normaliser,
         journal=SimpleNamespace(write=lambda event, **fields: events.update({event: fields})),

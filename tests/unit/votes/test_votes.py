@@ -349,7 +349,7 @@ def test_settings_that_make_no_sense_are_refused():
 def test_what_cannot_be_compared_is_far_from_all():
     one = np.ones(3, np.float32)
     gradients = [
-        Gradient(learner="a", step=0, part=0, values=values, rows=(), digest="")
+        Gradient(learner="a", step=0, part=0, values=values, sample_keys=(), digest="")
         for values in (one, one * 2, one * np.nan, one[:2])
     ]
     far = np.inf

@@ -10,6 +10,7 @@ Any spelling of a module path works. Entries may chain, so existing lines never 
 
 from workflow.compat.tables import (
     benchmarks,
+    config,
     driver,
     evaluation,
     ingest,
@@ -23,6 +24,7 @@ from workflow.compat.tables import (
 
 _AREAS = (
     benchmarks,
+    config,
     driver,
     evaluation,
     ingest,

@@ -117,7 +117,7 @@ NAMES: dict[str, str] = {
     "workflow.runtime.executor:Many": "RefList",
     "workflow.runtime.executor:arrange": "unflatten",
     "workflow.runtime.executor:has": "object_exists",
-    "workflow.runtime.executor:process_facts": "process_info",
+    "workflow.runtime.executor:process_facts": "workflow.compat.adapters.runtime:process_info",
     "workflow.runtime.faults:Faults": "FaultInjector",
     "workflow.runtime.head_monitor:Head": "HeadMonitor",
     "workflow.runtime.ray_executor:RayHost": "RayExecutor",
@@ -171,5 +171,23 @@ NAMES: dict[str, str] = {
 }
 
 KEYWORDS: dict[str, dict[str, str]] = {
+    "workflow.driver.run:Run": {
+        "epochs": "supervisor",
+        "exam": "validator",
+        "host": "executor",
+        "inbox": "dispatcher",
+        "intake": "ingest",
+        "keeper": "checkpointer",
+        "team": "learners",
+    },
+    "workflow.driver.summary:collect_digests": {"host": "executor"},
+    "workflow.driver.summary:peak_memory": {"host": "executor"},
+    "workflow.runtime.dispatcher:Dispatcher": {"host": "executor"},
+    "workflow.runtime.dispatcher:DriverContext": {"host": "executor", "inbox": "dispatcher"},
+    "workflow.runtime.executor:ActorFuture": {"receipt": "reference"},
+    "workflow.runtime.executor:gather_results": {"host": "executor"},
+    "workflow.runtime.executor:object_exists": {"host": "executor"},
     "workflow.state.ledger:Ledger": {"told": "undelivered"},
+    "workflow.types:Batch": {"rows": "sample_keys"},
+    "workflow.types:Gradient": {"rows": "sample_keys"},
 }

@@ -40,6 +40,13 @@ NAMES: dict[str, str] = {
 }
 
 KEYWORDS: dict[str, dict[str, str]] = {
+    "learners.dataset:TensorBatch": {"rows": "sample_keys"},
+    "learners.optimizers:Adam": {"lr_rows": "lr_batch_size", "for_rows": "for_batch_size"},
+    "learners.optimizers:SGD": {"lr_rows": "lr_batch_size", "for_rows": "for_batch_size"},
+    "learners.protocols:Optimizer.for_batch_size": {"rows": "batch_size"},
+    "learners.protocols:Optimizer": {"for_rows": "for_batch_size"},
+    "learners.torch_optim:Scheduled": {"for_rows": "for_batch_size"},
+    "learners.torch_optim:TorchOptimizer": {"for_rows": "for_batch_size"},
     "learners.replay:Shard.batch": {"told": "losses"},
     "learners.replay:Shard.batches": {"told": "losses"},
 }

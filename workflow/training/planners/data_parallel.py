@@ -102,7 +102,7 @@ class DataParallelPlanner:
         self._reader = ReportReader(driver.journal, self._carried.observer, learners)
         self._links = LinkTester(driver, connector, learners, reducers, tolerated=trust.tolerated)
         self._pace = PaceWatch()
-        self._timeouts = BlockTimeouts(config.reducer.deadline_s)
+        self._timeouts = BlockTimeouts(config.reducer.timeout_s)
         learners.reproducer.tolerated = trust.tolerated
 
         self._assignments: deque[Assignment] = deque()  # the running block, and any queued one
@@ -224,7 +224,7 @@ class DataParallelPlanner:
         if self._dealer.recompute or self._dealer.past or len(names) >= wanted:
             self._short_since = None
             return True
-        now = self._driver.inbox.now()
+        now = self._driver.dispatcher.now()
         if self._short_since is None or self._learners.expects_learner():
             self._short_since = now
         return now - self._short_since > self._driver.patience_s / (1 + self._skipped_in_row)
@@ -241,7 +241,7 @@ class DataParallelPlanner:
 
     def _choose_timeout(self, step_s: float) -> tuple[float, bool]:
         """See `BlockTimeouts.choose`."""
-        idle_voters = bool(self._votes) and not self._driver.inbox.waits_for(self._group.nodes)
+        idle_voters = bool(self._votes) and not self._driver.dispatcher.waits_for(self._group.nodes)
         return self._timeouts.choose(
             step_s,
             validation_s=self._learners.validation_s(),
@@ -457,7 +457,7 @@ class DataParallelPlanner:
         timed_out = FaultKind.TIMEOUT in kinds
         if timed_out and not replies.late:
             self._timeouts.in_row += 1
-        shortened = assignment.early or block.timeout_s < self._config.reducer.deadline_s
+        shortened = assignment.early or block.timeout_s < self._config.reducer.timeout_s
         if not shortened:  # only then were the late ranks given their full time
             for rank in replies.late:
                 self._learners.note_late(replies.nodes[rank].name)

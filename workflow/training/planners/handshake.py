@@ -96,7 +96,7 @@ class Connector:
         """
         changed = traced != self._traced
         self._traced = traced
-        return changed and self._averaging is not None and self._config.copies > 1
+        return changed and self._averaging is not None and self._config.replicas > 1
 
     def handshake(
         self,
@@ -154,7 +154,7 @@ class Connector:
         scheme, rejected = self._choose(
             offered, cells, shape, among_learners=len(nodes) == len(learners)
         )
-        timeout_s = self._patience_s if scheme == NCCL else self._config.deadline_s
+        timeout_s = self._patience_s if scheme == NCCL else self._config.timeout_s
         return Survey(
             nodes=nodes,
             offered=offered,
@@ -234,7 +234,7 @@ class Connector:
 
     def _set_schedule(self, cells: list[int], size: int, *, first_rank: int, many: bool) -> None:
         """Plan the sums of `size` values on the aggregators, given their indices in rank order."""
-        if self._config.copies > 1:
+        if self._config.replicas > 1:
             self.replicas = self._schedule_replicas(cells, size, first_rank)
             self.plan = self.replicas[0].plan if self.replicas else None
         else:
@@ -259,7 +259,7 @@ class Connector:
         for rank, index in enumerate(indices, first_rank):
             replica, cell = divmod(index, self._config.count)
             ranks[replica][cell] = rank
-        if self._traced or len(ranks) < majority(self._config.copies):
+        if self._traced or len(ranks) < majority(self._config.replicas):
             return []
         replicas = []
         for by_cell in ranks.values():

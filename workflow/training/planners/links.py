@@ -73,7 +73,7 @@ class LinkTester:
         tolerated: Callable[[], int],
     ) -> None:
         self._journal = driver.journal
-        self._now = driver.inbox.now
+        self._now = driver.dispatcher.now
         self._connector = connector
         self._learners = learners
         self._reducers = reducers

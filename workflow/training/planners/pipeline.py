@@ -119,10 +119,12 @@ class PipelinePlanner:
             self._feed.redraw_lost(suspected=True)
             self._evaluator.lose(call.node, error)
 
-        if self._splitting not in self._driver.inbox:
+        if self._splitting not in self._driver.dispatcher:
             call = self._evaluator.call(EVALUATOR, "split", self._stages, example)
-            within_s = PATIENCE * self._config.learners.silent_s
-            self._splitting = self._driver.inbox.expect(call, done, on_actor_lost(lost), within_s)
+            within_s = PATIENCE * self._config.learners.timeout_s
+            self._splitting = self._driver.dispatcher.expect(
+                call, done, on_actor_lost(lost), within_s
+            )
 
     def _handshake(
         self, nodes: Sequence[ActorHandle], routes: list[list[int]], example: Any
@@ -140,7 +142,7 @@ class PipelinePlanner:
             GroupSpec,
             scheme=INLINE if self._inline else TCP,
             size=len(nodes),
-            timeout_s=self._config.reducer.deadline_s,
+            timeout_s=self._config.reducer.timeout_s,
             secret=secrets.token_bytes(32),
             members=tuple(actor_index(node.name) for node in nodes),
         )

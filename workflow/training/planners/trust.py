@@ -60,7 +60,7 @@ class Trust:
         copies: int,
     ) -> None:
         self._journal = driver.journal
-        self._now = driver.inbox.now
+        self._now = driver.dispatcher.now
         self._learners = learners
         self._reducers = reducers
         self._rule = rule

@@ -69,7 +69,7 @@ class VoteCoordinator:
         deadline_s: float,
         suspects: dict[str, str],
     ) -> None:
-        self._dispatcher = driver.inbox
+        self._dispatcher = driver.dispatcher
         self._journal = driver.journal
         self._patience_s = driver.patience_s
         self._deadline_s = deadline_s

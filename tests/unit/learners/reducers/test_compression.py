@@ -55,7 +55,9 @@ def descend(compression, *, forget=False):
         for share, memory in enumerate(memories):
             noise = rng.standard_normal(500) / 100
             values = ((weights - target) * steepness + noise).astype(np.float32)
-            offer = Gradient(learner="a", step=step, part=0, values=values, rows=(), digest="")
+            offer = Gradient(
+                learner="a", step=step, part=0, values=values, sample_keys=(), digest=""
+            )
             _, piece, memories[share] = averager.collect(
                 step, [offer], ["a"], ["a"], 500, 1, {} if forget else memory
             )

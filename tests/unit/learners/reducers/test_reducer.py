@@ -26,7 +26,7 @@ def offer(learner, *, step=4, part=0, values=None, d=D):
     if values is None:
         values = np.random.default_rng(ord(learner[0])).standard_normal(d)
     values = np.asarray(values, dtype=np.float32)
-    return Gradient(learner=learner, step=step, part=part, values=values, rows=(), digest="")
+    return Gradient(learner=learner, step=step, part=part, values=values, sample_keys=(), digest="")
 
 
 def reduce(offers, *, rule=mean, quorum=1, expected=NAMES, step=4):
@@ -271,7 +271,7 @@ def training(*, rule, attacks, steps, count=5):
                 step=step,
                 part=part,
                 arrays={"particles": counter_streams(rng)},
-                rows=(),
+                sample_keys=(),
                 from_now=0,
                 seed=step * count + part,
                 digest="",

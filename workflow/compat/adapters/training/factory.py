@@ -58,7 +58,7 @@ class StepwiseFactory(ActorFactory):
         elif plan.compression is not None:
             arguments["compression"] = plan.compression
             return CompressingReducer, arguments
-        if wanted.copies > 1:
+        if wanted.replicas > 1:
             attack = plan.reducer_attacks.get(actor_index(name))
             arguments |= {"use": kind, "attack": attack}
             return ReplicaReducer, arguments
@@ -74,8 +74,8 @@ def make_aggregator(
     """Build a single, sharded or replicated aggregator, with a sharded optimizer if configured."""
     wanted = plan.config.reducer
     reducers: Aggregator
-    if wanted.count == 1 and wanted.copies > 1:
-        reducers = ReplicatedAggregator(driver, start=start, copies=wanted.copies)
+    if wanted.count == 1 and wanted.replicas > 1:
+        reducers = ReplicatedAggregator(driver, start=start, copies=wanted.replicas)
     elif wanted.count == 1:
         reducers = SingleAggregator(driver, start=start)
     else:
@@ -90,6 +90,6 @@ def make_aggregator(
             compares=isinstance(plan.rule, Weighing),
             quorum=plan.configured_quorum,
         )
-        crews = [crew(first=i * wanted.count) for i in range(wanted.copies)]
-        reducers = ReplicaGroupAggregator(driver, crews) if wanted.copies > 1 else crews[0]
+        crews = [crew(first=i * wanted.count) for i in range(wanted.replicas)]
+        reducers = ReplicaGroupAggregator(driver, crews) if wanted.replicas > 1 else crews[0]
     return ShardedOptimizer(driver, reducers, team) if wanted.sends == "weights" else reducers

@@ -89,7 +89,7 @@ class TrainingLoop(StepEngine):
             source=unset,
             transforms=unset,
             learners=LearnersConfig.model_construct(model=unset, optimizer=unset),
-            reducer=ReducerConfig(deadline_s=deadline_s, max_skipped=max_skipped),
+            reducer=ReducerConfig(timeout_s=deadline_s, max_skipped=max_skipped),
         )
         group = RankGroup(driver, config, team)
         super().__init__(driver, config, feed=feed, learners=team, group=group, planner=planner)

@@ -74,7 +74,7 @@ class ShardedOptimizer(Aggregator):
         while (share := len(step.made)) < len(step.of):
             states, cut = step.of[share]
             arguments = RefList(states), step.update, cut
-            call = self.driver.host.call(self.nodes[share], "advance", *arguments, payloads=2)
+            call = self.driver.executor.call(self.nodes[share], "advance", *arguments, payloads=2)
             try:
                 wait_for(self.driver, call, self.lose)
             except PayloadLost as error:  # learners can restore the weights, but not the moments

@@ -12,7 +12,14 @@ import numpy as np
 
 from workflow.errors import BillowError, NodeLost, PayloadLost
 from workflow.runtime.dispatcher import STARTUP_S, DriverContext, on_actor_lost
-from workflow.runtime.executor import ActorFuture, ActorHandle, Executor, RefList, object_exists
+from workflow.runtime.executor import (
+    ActorFuture,
+    ActorHandle,
+    Executor,
+    ProcessInfo,
+    RefList,
+    object_exists,
+)
 from workflow.training.learner_registry import WeightShards as WeightShards
 from workflow.types import Array, Update
 
@@ -126,12 +133,12 @@ class ActorAggregator(Aggregator):
                 metadata, update = self._aggregate(offered)
             except NodeLost:  # the reducer has been replaced
                 continue
-            offered.decided(metadata, self.driver.host.keep(update))
+            offered.decided(metadata, self.driver.executor.keep(update))
             return
 
     def _aggregate(self, offered: StepGradients) -> tuple[Mapping[str, Any], Update]:
         call = request_reduce(self.driver, self.nodes[0], offered)
-        return wait_for(self.driver, call, self.lose), self.driver.host.fetch(call.payloads[0])
+        return wait_for(self.driver, call, self.lose), self.driver.executor.fetch(call.payloads[0])
 
     def lose(self, node: ActorHandle, error: BillowError) -> None:
         if node in self.nodes:
@@ -148,16 +155,18 @@ class ActorAggregator(Aggregator):
     def close(self) -> None:
         """Kill all reducers without replacing them."""
         while self.nodes:
-            self.driver.host.kill(self.nodes.pop())
+            self.driver.executor.kill(self.nodes.pop())
 
     def state(self) -> dict[str, Any]:
-        return {node.name: self.driver.host.call(node, "state").receipt for node in self.nodes}
+        return {node.name: self.driver.executor.call(node, "state").reference for node in self.nodes}
 
     def load_state(self, saved: Callable[[str], Mapping[str, Array]]) -> None:
         for node in self.nodes:
-            state = self.driver.host.keep(saved(node.name))
-            call = self.driver.host.call(node, "load_state", state)
-            self.driver.inbox.expect(call, lambda _: None, on_actor_lost(partial(self.lose, node)))
+            state = self.driver.executor.keep(saved(node.name))
+            call = self.driver.executor.call(node, "load_state", state)
+            self.driver.dispatcher.expect(
+                call, lambda _: None, on_actor_lost(partial(self.lose, node))
+            )
 
 
 class SingleAggregator(ActorAggregator):
@@ -179,10 +188,10 @@ def wait_for(
     limit_s = driver.patience_s + (STARTUP_S if call.node.host is None else 0.0)
     until = time.monotonic() + limit_s
     try:
-        while not driver.host.wait([call], 1.0):
+        while not driver.executor.wait([call], 1.0):
             if time.monotonic() > until:
                 raise NodeLost(f"{call.node.name}: killed after no response for {limit_s:g} s")
-        return driver.host.result(call)
+        return driver.executor.result(call)
     except NodeLost as error:
         if not isinstance(error, PayloadLost):
             lose(call.node, error)
@@ -198,7 +207,7 @@ def drop_lost_gradients(
     lost = [
         name
         for name, payload in offered.payloads.items()
-        if not object_exists(driver.host, payload)
+        if not object_exists(driver.executor, payload)
     ]
     for name in lost:
         driver.journal.write("offer/lost", learner=name, step=offered.step, why=str(error))
@@ -222,7 +231,7 @@ def request_reduce(driver: DriverContext, node: ActorHandle, offered: StepGradie
     """Ask one reducer to aggregate all gradients."""
     names, expected = sorted(offered.payloads), offered.expected
     about = offered.unverified if isinstance(expected, Mapping) else names
-    return driver.host.call(
+    return driver.executor.call(
         node,
         "reduce",
         offered.step,
@@ -247,7 +256,9 @@ def request_distances(
 
     def again(error: BillowError) -> None:
         if isinstance(error, PayloadLost):
-            there = [i for i, payload in enumerate(payloads) if object_exists(driver.host, payload)]
+            there = [
+                i for i, payload in enumerate(payloads) if object_exists(driver.executor, payload)
+            ]
             far = np.full((len(payloads), len(payloads)), np.inf)
 
             def among_all(distances: Array) -> None:
@@ -260,8 +271,8 @@ def request_distances(
         reducers.lose(node, error)
         request_distances(driver, reducers, payloads, take)
 
-    call = driver.host.call(node, "distances", RefList(payloads))
-    driver.inbox.expect(call, take, again, within_s=driver.patience_s)
+    call = driver.executor.call(node, "distances", RefList(payloads))
+    driver.dispatcher.expect(call, take, again, within_s=driver.patience_s)
 
 
 def start_reducer(
@@ -274,12 +285,13 @@ def start_reducer(
     """Start a reducer, and journal it once it is running."""
     node, call = start(name)
 
-    def there(about: Mapping[str, Any]) -> None:
-        node.pid, node.host = about["pid"], about["host"]
+    def there(about: ProcessInfo) -> None:
+        node.pid = about.pid
+        node.host = about.host
         driver.journal.write("reducer/join", node=node.name, pid=node.pid, host=node.host)
         joined(node)
 
-    driver.inbox.expect(call, there, partial(lose, node))
+    driver.dispatcher.expect(call, there, partial(lose, node))
     return node
 
 
@@ -287,6 +299,6 @@ def remove_lost_reducer(
     driver: DriverContext, node: ActorHandle, error: BillowError, *, step: int
 ) -> None:
     """Kill a failed reducer, journal the failure and count the restart."""
-    driver.host.kill(node)
+    driver.executor.kill(node)
     driver.journal.write("reducer/lost", node=node.name, why=str(error), step=step)
     driver.restarts.note(node.name, str(error))

@@ -64,12 +64,12 @@ class LinkProbe:
         self._expect(self._ask(pair[1], "took", made.payloads[0]), came)
 
     def _expect(self, call: ActorFuture, take: Callable[[object], None]) -> None:
-        self._driver.inbox.expect(
+        self._driver.dispatcher.expect(
             call, take, partial(self._lose, call.node), within_s=self._driver.patience_s
         )
 
     def _ask(self, cell: int, method: str, argument: object, payloads: int = 0) -> ActorFuture:
-        return self._driver.host.call(self._nodes[cell], method, argument, payloads=payloads)
+        return self._driver.executor.call(self._nodes[cell], method, argument, payloads=payloads)
 
     def _conclude(self) -> None:
         quickest = {pair: min(times) for pair, times in self._took_s.items()}

@@ -99,16 +99,18 @@ class ShardedAggregator(ActorAggregator):
         self._residuals: dict[str, Any] = {}
 
     def _aggregate(self, offered: StepGradients) -> tuple[Mapping[str, Any], Update]:
-        gradients = {name: self.driver.host.fetch(ref) for name, ref in offered.payloads.items()}
+        gradients = {
+            name: self.driver.executor.fetch(ref) for name, ref in offered.payloads.items()
+        }
         reducers = [_Proxy(partial(self._call, node)) for node in self.nodes]
         fetched = replace(offered, payloads=gradients)
         return aggregate_in_shards(reducers, fetched, self._sharding, self._residuals)
 
     def _call(self, node: ActorHandle, method: str, *arguments: Any) -> Any:
-        return wait_for(self.driver, self.driver.host.call(node, method, *arguments), self.lose)
+        return wait_for(self.driver, self.driver.executor.call(node, method, *arguments), self.lose)
 
     def state(self) -> dict[str, Any]:
-        return {key: self.driver.host.keep(arrays) for key, arrays in self._residuals.items()}
+        return {key: self.driver.executor.keep(arrays) for key, arrays in self._residuals.items()}
 
     def load_state(self, saved: Callable[[str], Mapping[str, Array]]) -> None:
         keys = (f"compression/{share}" for share in range(len(self.nodes)))

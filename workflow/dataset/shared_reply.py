@@ -1,4 +1,4 @@
-"""Give all ranks the same answer to a question, although the run goes on between their requests."""
+"""Give all ranks the same reply, although the run goes on between their requests."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from typing import Generic, TypeVar
 T = TypeVar("T")
 
 
-class SharedAnswer(Generic[T]):
-    """Keeps the newest answer until every rank has received it.
+class SharedReply(Generic[T]):
+    """Keeps the newest reply until every rank has received it.
 
     Ranks that train in lockstep rely on this. With different validation samples, they would call
     a sharded model unequally often and hang. With different states, a distributed checkpoint would
