@@ -75,7 +75,9 @@ def make_recorders(
         return {}
     if inline and plan.producer is not None:
         return {"": InlineRecorders(plan, folder)}
-    live = [name for name, p in source.secondary_streams.items() if secondary_engine("sst", p) == "sst"]
+    live = [
+        name for name, p in source.secondary_streams.items() if secondary_engine("sst", p) == "sst"
+    ]
     silent_s = plan.config.transforms.timeout_s
     return {
         name: SubprocessRecorders(folder, journal, name, silent_s=silent_s) for name in ["", *live]

@@ -12,6 +12,8 @@ from producers.settings import Start
 from workflow.errors import ConfigError
 from workflow.ingest.messages import IterationInfo
 from workflow.state.ledger import BoxOutcome
+from workflow.training.planners.data_parallel import DataParallelPlanner
+from workflow.training.planners.reports import skipped_step
 from workflow.types import Box, Key
 
 
@@ -292,3 +294,14 @@ def test_spectra_travel_with_the_particles_into_samples_and_normalisation(run_sm
     held_out, *_ = finished.run.validator.windows.arrays(moments, max_samples=100).values()
     assert held_out["spectrum"].shape == (len(held_out["particles"]), 16)
     assert np.isfinite(held_out["spectrum"]).all()
+
+
+def test_a_skipped_last_step_is_not_followed_by_another(run_small, monkeypatch):
+    plan = DataParallelPlanner.plan
+
+    def skip_the_last(planner, steps, step_s):
+        return skipped_step(4, 1) if steps[0].step == 4 else plan(planner, steps, step_s)
+
+    monkeypatch.setattr(DataParallelPlanner, "plan", skip_the_last)
+    summary = run_small("limits.max_steps=5", inline=True).summary
+    assert (summary["status"], summary["training_steps"]) == ("stopped", 5)

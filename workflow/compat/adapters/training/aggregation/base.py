@@ -158,7 +158,9 @@ class ActorAggregator(Aggregator):
             self.driver.executor.kill(self.nodes.pop())
 
     def state(self) -> dict[str, Any]:
-        return {node.name: self.driver.executor.call(node, "state").reference for node in self.nodes}
+        return {
+            node.name: self.driver.executor.call(node, "state").reference for node in self.nodes
+        }
 
     def load_state(self, saved: Callable[[str], Mapping[str, Array]]) -> None:
         for node in self.nodes:
