@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import numpy as np
 
-from workflow.config.schema import ValidationConfig
+from workflow.config.schema import HeldOutConfig
 from workflow.runtime.executor import InlineExecutor
 from workflow.types import Box, Sample
 
@@ -25,7 +25,7 @@ def test_mean_weights_the_windows_by_their_samples():
 def test_an_exam_concludes_with_the_released_keywords():
     journal = SimpleNamespace(write=lambda event, **fields: None)
     exam = import_module("workflow.exam").Exam(
-        ValidationConfig(), MeanLearner, normaliser=None, journal=journal
+        HeldOutConfig(), MeanLearner, normaliser=None, journal=journal
     )
     box = Box(index=0, offset=(0,), extent=(1,))
     sample = Sample(stream="s", iteration=0, time_s=0.0, box=box, arrays={"x": np.full(2, 3.0)})

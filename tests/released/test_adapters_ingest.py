@@ -101,8 +101,8 @@ def driver(tmp_path):
     executor = InlineExecutor()
     with Journal(tmp_path / "journal" / "run.jsonl", source="run") as journal:
         yield DriverContext(
-            executor=executor,
-            dispatcher=Dispatcher(executor),
+            host=executor,
+            inbox=Dispatcher(executor),
             ledger=Ledger(),
             journal=journal,
             restarts=RestartBudget(limit=0),
@@ -129,7 +129,7 @@ def partner(driver):
         name="b",
         way=SimpleNamespace(live=False, look=lambda: (CONTACT, "")),
         window=2,
-        start=lambda: driver.executor.start("partner-b", "partner", handout, {}),
+        start=lambda: driver.host.start("partner-b", "partner", handout, {}),
     )
 
 
@@ -169,15 +169,15 @@ def test_a_matching_joins_what_a_transit_has_copied(driver, under_way):
         driver, under_way, [partner(driver)], silent_s=9, open_deadline_s=9
     )
     matching.begin()
-    node, _ = driver.executor.start("t", "transform", lambda: transit("a", "b"), {})
+    node, _ = driver.host.start("t", "transform", lambda: transit("a", "b"), {})
     node.engine.open("s", CONTACT)
     under_way.deal(node.engine.look(), {"t": None})
     under_way.has_copied("t", node.engine.copy(10, BOXES, waiting=[10]))
     for _ in range(4):  # start, open, poll and read
         assert matching.due("t") is None
         matching.turn(empty=False, over=False)
-        driver.dispatcher.turn(0)
-    samples = driver.executor.call(node, "make", *matching.due("t"), payloads=2).payloads[0]
+        driver.inbox.turn(0)
+    samples = driver.host.call(node, "make", *matching.due("t"), payloads=2).payloads[0]
     assert values(samples, "a") == values(samples, "b") == [10, 11]
     assert (matching.partners[0].at, matching.partners[0].seen) == (10, 1)
 
@@ -193,7 +193,7 @@ def test_a_handout_supplies_a_buffered_iteration():
 def test_an_intake_drives_released_actors(driver):
     intake = resolve_name("workflow.intake:Intake")(
         driver,
-        start=lambda name: driver.executor.start(name, "transform", lambda: transit("a", "b"), {}),
+        start=lambda name: driver.host.start(name, "transform", lambda: transit("a", "b"), {}),
         transforms=TransformsConfig(chain=[{"use": "transforms.folds:Fold"}], count=1),
         assignment=RoundRobin(),
         live=False,
@@ -210,7 +210,7 @@ def test_an_intake_drives_released_actors(driver):
     for _ in range(30):
         intake.turn()
         busy += taking(intake.readers.values(), "make")
-        driver.dispatcher.turn(0)
+        driver.inbox.turn(0)
     assert intake.over()
     assert intake.standing.state is StreamState.ENDED
     assert [values(it.packs[0][0], "b") for it in intake.under_way.ready] == [[10, 11], [20, 21]]

@@ -34,7 +34,7 @@ from workflow.types import Batch, Gradient
 VALUES = np.random.default_rng(0).standard_normal((3, 10), dtype=np.float32)
 GRADIENTS = {
     f"learner-{i}": Gradient(
-        learner=f"learner-{i}", step=0, part=i, values=values, sample_keys=(), digest=""
+        learner=f"learner-{i}", step=0, part=i, values=values, rows=(), digest=""
     )
     for i, values in enumerate(VALUES)
 }
@@ -48,8 +48,8 @@ def driver(tmp_path):
     executor = InlineExecutor()
     with Journal(tmp_path / "run.jsonl", "run") as journal:
         yield DriverContext(
-            executor=executor,
-            dispatcher=Dispatcher(executor),
+            host=executor,
+            inbox=Dispatcher(executor),
             ledger=Ledger(),
             journal=journal,
             restarts=RestartBudget(limit=9),
@@ -63,7 +63,7 @@ def starter(driver, kind, attacks=(), **arguments):
     def start(name):
         attack = (lambda values, **_: attacks[name] * values) if name in attacks else None
         own = {"use": kind, "attack": attack, **arguments}
-        return driver.executor.start(name, "reducer", CheckedReducer, own)
+        return driver.host.start(name, "reducer", CheckedReducer, own)
 
     return start
 
@@ -103,8 +103,8 @@ def reduce(aggregator, gradients=GRADIENTS):
 @pytest.mark.parametrize("make", [single, sharded, replicated, replica_groups])
 def test_an_aggregator_returns_the_mean_despite_a_dead_reducer_and_a_lost_gradient(driver, make):
     aggregator = make(driver)
-    driver.dispatcher.turn(0)
-    driver.executor.kill(aggregator.nodes[0])
+    driver.inbox.turn(0)
+    driver.host.kill(aggregator.nodes[0])
     assert np.array_equal(reduce(aggregator)[1], mean(VALUES))
     assert driver.restarts.count == 1
 
@@ -131,12 +131,12 @@ def test_replicas_outvote_one_that_differs(driver, make, excluded):
 
 def test_reducers_compare_gradients_and_time_their_links(driver):
     aggregator, results = sharded(driver), []
-    driver.dispatcher.turn(0)
+    driver.inbox.turn(0)
     aggregator.compare([*GRADIENTS.values()], results.append)
     aggregator.nodes[1].host = "elsewhere"
     links.LinkTimes(driver, aggregator.nodes, measured=results.append, lose=aggregator.lose)
     while len(results) < 2:
-        driver.dispatcher.turn(0)
+        driver.inbox.turn(0)
     assert results[0].shape == (3, 3)
     assert results[1].slower.keys() == {(0, 1), (1, 0)}
     assert adding.patience([1.0, 1.0]) == 1.5
@@ -144,7 +144,7 @@ def test_reducers_compare_gradients_and_time_their_links(driver):
 
 def test_an_update_is_resent_once_from_the_copies_that_are_left(driver):
     sent = reducing.Sent(update=reducing.Sealed(payloads=[_Raised(PayloadLost("")), 1], digest="d"))
-    assert [sent.left_for("learner-0", driver.executor) for _ in range(2)] == [True, False]
+    assert [sent.left_for("learner-0", driver.host) for _ in range(2)] == [True, False]
     assert sent.order()[1].items == [1]
 
 
@@ -170,7 +170,7 @@ def test_the_training_loop_survives_a_death_with_the_weights_of_a_run(
 ):
     def kill(run):
         if run.training.steps == 2 and not killed:
-            killed.append(run.executor.kill(run.learners.members["learner-2"].node))
+            killed.append(run.host.kill(run.team.members["learner-2"].node))
 
     expected, killed = reference_run(*SHORT, "learners.count=4", *settings), []
     use_stepwise_loop(monkeypatch)
@@ -209,7 +209,7 @@ def test_peer_learners_train_a_block_together():
     learners = [PeerLearner(name=str(i), rule=median, gradients=2, **arguments) for i in (0, 1)]
     clouds = np.random.default_rng(0).standard_normal((2, 4, 8, 3), np.float32)
     batches = [
-        Batch(step=0, part=i, arrays={"particles": cloud}, sample_keys=(), from_now=0, seed=i)
+        Batch(step=0, part=i, arrays={"particles": cloud}, rows=(), from_now=0, seed=i)
         for i, cloud in enumerate(clouds)
     ]
     assert learners[0].describe("127.0.0.1", ())[1] == learners[0].size

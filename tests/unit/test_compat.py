@@ -196,3 +196,13 @@ def test_an_optimizer_may_scale_itself_under_the_old_name():
 
 def test_the_facts_of_a_process_are_a_dict_under_their_old_name():
     assert resolve_name("workflow.graph:process_facts")()["pid"] == os.getpid()
+
+
+@pytest.mark.parametrize(
+    ("first", "second"), [("liars", "max_byzantine"), ("max_byzantine", "liars")]
+)
+def test_an_override_replaces_either_spelling_of_a_field(tmp_path, first, second):
+    rule = f"reducer.rule={{use: 'learners.reducers:Krum', {first}: 2}}"
+    config = small_config(tmp_path, rule, f"reducer.rule.{second}=1")
+    saved = yaml.safe_load(dump_config(config))["reducer"]["rule"]
+    assert (saved["max_byzantine"], len(saved)) == (1, 2)

@@ -54,6 +54,13 @@ def canonical_specs(value: Any) -> Any:
     return {renamed.get(key, key): item for key, item in spec.items()}
 
 
+def other_spellings(use: str, key: str) -> set[str]:
+    """Return the other names of a field of the plug-in "package.module:Name"."""
+    renamed = _keywords().get(canonical(use), {})
+    current = renamed.get(key, key)
+    return {current, *(old for old, new in renamed.items() if new == current)} - {key}
+
+
 def _current_module(name: str) -> str:
     while name in MODULES:
         name = MODULES[name]

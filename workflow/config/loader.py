@@ -15,6 +15,7 @@ from typing import Annotated, Any, get_args
 
 from pydantic import Field, ValidationError, model_validator
 
+from workflow.compat import canonical_specs, other_spellings
 from workflow.config.aliases import Spellings
 from workflow.config.paths import path_fields, resolve_path
 from workflow.config.schema import (
@@ -201,7 +202,7 @@ def dump_config(config: Config) -> str:
     for field in path_fields(values):
         if field.is_source and not os.path.isabs(field.value):
             field.set(str(Path(field.value).absolute()))
-    return dump_yaml(values)
+    return dump_yaml(canonical_specs(values))
 
 
 def parse(text: str, source: str) -> tuple[dict[str, Any], dict[str, int]]:
@@ -357,6 +358,9 @@ def apply_override(
 def _assign(parent: Any, keys: list[str], value: Any) -> None:
     index = _index(parent, keys[0])
     if len(keys) == 1:
+        if isinstance(parent, dict) and isinstance(parent.get("use"), str):
+            for spelling in other_spellings(parent["use"], keys[0]):
+                parent.pop(spelling, None)
         parent[index] = value
         return
     if isinstance(parent, dict) and parent.get(index) is None:

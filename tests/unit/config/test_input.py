@@ -185,7 +185,11 @@ def test_stored_config_reads_back_from_another_folder(file, tmp_path, monkeypatc
     monkeypatch.chdir("/")
     assert load_config(tmp_path / "config.yaml") == load_config(config, "seed=1") == config
     stored = yaml.safe_load((tmp_path / "config.yaml").read_text())
-    assert (stored["name"], stored["replay"]["rows"], stored["held_out"]["every"]) == (name, 8, 6)
+    assert (stored["name"], stored["replay"]["batch_size"], stored["validation"]["every"]) == (
+        name,
+        8,
+        6,
+    )
     assert stored["source"]["contact"] == f"{tmp_path}/$HOME/a.sst"
 
 
