@@ -185,9 +185,9 @@ class ConditionalNetwork(nn.Module):
     def inward(self, noise: Tensor, spectrum: Tensor) -> Tensor:
         return self.network.inverse(noise, self._condition(spectrum))
 
-    def _condition(self, told: Tensor) -> Tensor:
+    def _condition(self, conditions: Tensor) -> Tensor:
         """Concatenate the spectrum embedding and the unchanged hints."""
-        spectrum, hints = told.tensor_split([self.frequencies], dim=1)
+        spectrum, hints = conditions.tensor_split([self.frequencies], dim=1)
         return torch.cat([self.summary(spectrum), hints], dim=1)
 
 

@@ -4,6 +4,7 @@ import inspect
 import json
 import os
 import pickle
+import re
 import subprocess
 import sys
 from dataclasses import dataclass, replace
@@ -206,3 +207,15 @@ def test_an_override_replaces_either_spelling_of_a_field(tmp_path, first, second
     config = small_config(tmp_path, rule, f"reducer.rule.{second}=1")
     saved = yaml.safe_load(dump_config(config))["reducer"]["rule"]
     assert (saved["max_byzantine"], len(saved)) == (1, 2)
+
+
+def test_old_terms_are_in_no_identifier_outside_the_compatibility_package():
+    old_terms = {"exam", "team", "keeper", "told", "hear", "say", "liar", "liars", "receipt"}
+    found = set()
+    for package in ("billow", "workflow", "producers", "transforms", "learners"):
+        for file in (ROOT / package).rglob("*.py"):
+            code = re.sub(r'(?s)""".*?"""|"[^"\n]*"|#[^\n]*', "", file.read_text(encoding="utf-8"))
+            words = {word.lower() for word in re.findall(r"[A-Z]?[a-z]+|[A-Z]+", code)}
+            if "compat" not in file.parts:
+                found |= {f"{file.relative_to(ROOT)}: {word}" for word in words & old_terms}
+    assert found == set()

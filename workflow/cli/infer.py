@@ -66,5 +66,5 @@ def run(options: argparse.Namespace) -> int:
     screen = Progress(plain=options.plain)
     summary = infer(options.model, options.on, options.out, settings, screen)
     for line in summary.text().splitlines():
-        screen.say(sanitise_text(line))
+        screen.print(sanitise_text(line))
     return 130 if summary.interrupted else 3 if summary.source_lost else 0

@@ -88,7 +88,7 @@ def replay(
         raise ConfigError(f"No archive or file series was found at {source}. Check the path.")
     screen = Progress(plain=plain)
     reader = streams.open_reader(engine, source, name=source.name, deadline_s=0.0)
-    screen.say(f"waiting for {readers} reader(s) of {stream}")
+    screen.print(f"waiting for {readers} reader(s) of {stream}")
     with stop_requests() as stop:
         with exit_on_signal():
             writer = AdiosWriter(
@@ -108,7 +108,9 @@ def replay(
                     time.sleep(POLL_S)
                     continue
                 if not count and every_s is None and math.isnan(copy.written_s):
-                    screen.say("the recording has no timestamps: sending as fast as readers allow")
+                    screen.print(
+                        "the recording has no timestamps: sending as fast as readers allow"
+                    )
                 pace.wait(copy.written_s, stop)
                 writer.put_layout(copy.layout)
                 count += 1
@@ -117,7 +119,7 @@ def replay(
         with exit_on_signal():  # both calls block until readers drain the queue
             writer.break_off() if ended is StreamState.PRODUCER_LOST else writer.close()
     reader.close()
-    screen.say(f"{ENDINGS[ended]} after {count} iterations")
+    screen.print(f"{ENDINGS[ended]} after {count} iterations")
     return ended
 
 

@@ -25,9 +25,10 @@ from typing import Any
 from safetensors import SafetensorError
 
 from workflow.digests import digest_of_weights
-from workflow.driver import divergence, summary
+from workflow.driver import divergence, resume
 from workflow.driver.best_checkpoint import BestCheckpoint, Ranking
 from workflow.driver.context import RunContext
+from workflow.driver.plan import Plan
 from workflow.driver.snapshot import DataSnapshot, SnapshotWriter, with_prefixes
 from workflow.errors import BillowError, CheckpointError, NodeLost
 from workflow.runtime.executor import ActorFuture, ActorHandle, RefList, gather_results
@@ -221,7 +222,7 @@ class Checkpointer(SnapshotWriter[RunSnapshot]):
     def _facts_of(self, weights: Weights) -> dict[str, Any]:
         ranking = self.best.ranking if self.best else None
         return (
-            summary.checkpoint_metadata(self._run.plan, digest_of_weights(weights.state))
+            checkpoint_metadata(self._run.plan, digest_of_weights(weights.state))
             | _describe_windows(self._run)
             | ({BEST: vars(ranking)} if ranking else {})
         )
@@ -295,7 +296,7 @@ class Checkpointer(SnapshotWriter[RunSnapshot]):
                 step=snapshot.step,
                 state=state,
                 moments=snapshot.moments,
-                facts=summary.checkpoint_metadata(run.plan, digest)
+                facts=checkpoint_metadata(run.plan, digest)
                 | dict(snapshot.facts)
                 | divergence.checkpoint_verdict(run.executor, snapshot.losses)
                 | ({BEST: vars(ranking)} if ranking else {}),
@@ -355,6 +356,19 @@ class Checkpointer(SnapshotWriter[RunSnapshot]):
 
     def _rest(self, snapshot: RunSnapshot) -> ResumeState:
         return ResumeState(arrays=snapshot.arrays(self._run.executor.fetch), plain=snapshot.plain)
+
+
+def checkpoint_metadata(plan: Plan, digest: str) -> dict[str, Any]:
+    """Return the metadata needed to use a checkpoint's weights."""
+    return {
+        "weights_digest": digest,
+        "model": repr(plan.model),
+        "optimizer": repr(plan.optimizer),
+        "normaliser": repr(plan.normaliser),
+        "chain": [repr(stage) for stage in plan.chain],
+        "seed": plan.config.seed,
+        "kept": resume.fixed_settings(plan),
+    }
 
 
 def _describe_windows(run: RunContext) -> dict[str, Any]:

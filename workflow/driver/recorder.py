@@ -120,7 +120,7 @@ def record(
     check_new_path(out)
     engine = detect_engine(source, otherwise="sst")
     screen = Progress(plain=plain)
-    screen.say(f"recording {source} ({engine}) into {out}; press Ctrl-C to stop")
+    screen.print(f"recording {source} ({engine}) into {out}; press Ctrl-C to stop")
     with stop_requests() as stop:
         with exit_on_signal():
             reader = streams.open_reader(
@@ -144,9 +144,9 @@ def record(
             raise
         recorder.close()
     ended = recorder.copies.state if recorder.copies.over else None
-    screen.say(f"{ENDINGS[ended]}: {_format_summary(recorder, began)}")
+    screen.print(f"{ENDINGS[ended]}: {_format_summary(recorder, began)}")
     if idle_s is None and (why := unfinished_reason(source, engine)):
-        screen.say(f"{source} looks unfinished: {why}. Later output is not in the archive.")
+        screen.print(f"{source} looks unfinished: {why}. Later output is not in the archive.")
     return ended
 
 

@@ -11,10 +11,8 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
-from workflow.driver import resume
 from workflow.driver.context import DataContext
 from workflow.driver.folder import write_json
-from workflow.driver.plan import Plan
 from workflow.ensemble.report import ensemble_summary
 from workflow.errors import CheckpointError, DataError
 from workflow.runtime.executor import ActorHandle, Executor, gather_results
@@ -51,19 +49,6 @@ def peak_memory(executor: Executor, nodes: Sequence[ActorHandle]) -> dict[str, i
         peaks[kind] = max(peaks.get(kind, 0), facts.peak_bytes)
     own = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024
     return {"driver": own, **peaks}
-
-
-def checkpoint_metadata(plan: Plan, digest: str) -> dict[str, Any]:
-    """Return the metadata needed to use a checkpoint's weights."""
-    return {
-        "weights_digest": digest,
-        "model": repr(plan.model),
-        "optimizer": repr(plan.optimizer),
-        "normaliser": repr(plan.normaliser),
-        "chain": [repr(stage) for stage in plan.chain],
-        "seed": plan.config.seed,
-        "kept": resume.fixed_settings(plan),
-    }
 
 
 def write_summary(run: DataContext) -> dict[str, Any]:

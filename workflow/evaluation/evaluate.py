@@ -162,7 +162,9 @@ def make_samples(
     if not found[0]:
         raise _no_samples(paths[0], trained, dropped)
     if dropped:
-        screen.say(f"{len(dropped) // len(seeds)} boxes dropped; first reason: {dropped[0].reason}")
+        screen.print(
+            f"{len(dropped) // len(seeds)} boxes dropped; first reason: {dropped[0].reason}"
+        )
     return found
 
 
@@ -233,7 +235,7 @@ def evaluate(
             "'target'), so it takes no --rollout."
         )
     on = ", ".join(map(str, data)) or "its validation samples"
-    screen.say(f"{trained.checkpoint}: training step {facts['step']}, on {on}")
+    screen.print(f"{trained.checkpoint}: training step {facts['step']}, on {on}")
     if fields:
         evaluate_fields(
             trained.checkpoint,
@@ -277,9 +279,9 @@ def evaluate(
             mirrored=not data and len(trained.chain) < len(trained.stages),
         )
         evaluation.go(lambda done: screen.turn(lambda: f"{done} of {len(samples)} boxes evaluated"))
-    screen.say(evaluation.text())
+    screen.print(evaluation.text())
     folder.mkdir(parents=True)
     evaluation.write(folder)
     if plot:
         evaluation.draw(folder, config.name)
-    screen.say(f"written: {', '.join(str(file) for file in sorted(folder.iterdir()))}")
+    screen.print(f"written: {', '.join(str(file) for file in sorted(folder.iterdir()))}")

@@ -116,12 +116,14 @@ def evaluate_fields(
             screen.turn(lambda: f"{counts.total()} samples evaluated")
     results = evaluation.results(names) | {"samples": counts.total(), "simulations": len(counts)}
     kept = " that validation.max_samples has kept" if simulations is None else ""
-    screen.say(f"{counts.total()} samples{kept}, from {len(counts)} simulation(s)")
-    screen.say(evaluation.text(results))
+    screen.print(f"{counts.total()} samples{kept}, from {len(counts)} simulation(s)")
+    screen.print(evaluation.text(results))
     if windows and windows.history and not history:
-        screen.say("No persistence or rollout: a stage after NextStep may have changed the target.")
+        screen.print(
+            "No persistence or rollout: a stage after NextStep may have changed the target."
+        )
     elif history and not results["rollout"]:
-        screen.say(
+        screen.print(
             "No rollout: no later sample is within reach, or the forcing until then is unknown. "
             "See --on, --rollout and NextStep's validation_unroll."
         )
@@ -129,7 +131,7 @@ def evaluate_fields(
     evaluation.write(folder, results)
     if plot:
         evaluation.draw(folder, results)
-    screen.say(f"written: {', '.join(str(file) for file in sorted(folder.iterdir()))}")
+    screen.print(f"written: {', '.join(str(file) for file in sorted(folder.iterdir()))}")
 
 
 def _evaluate_losses(
@@ -140,9 +142,9 @@ def _evaluate_losses(
             evaluation.add(fetched(step.arrays))
             screen.turn(f"{count} samples evaluated".format)
     folder.mkdir(parents=True)
-    screen.say(evaluation.write(folder))
-    screen.say("No VRMSE, rollout or plot: the output has another shape than the target.")
-    screen.say(f"written: {folder / 'losses.json'}")
+    screen.print(evaluation.write(folder))
+    screen.print("No VRMSE, rollout or plot: the output has another shape than the target.")
+    screen.print(f"written: {folder / 'losses.json'}")
 
 
 def _is_unforced(chain: Sequence[Transform], windows: TimeWindows | None) -> bool:
@@ -201,7 +203,7 @@ def _transform(
         )
     for reason, boxes in dropped.most_common(3):
         if not reason.startswith(NO_WINDOW):
-            screen.say(f"{path}: {boxes} boxes dropped: {reason}")
+            screen.print(f"{path}: {boxes} boxes dropped: {reason}")
 
 
 def _place(

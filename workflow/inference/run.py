@@ -162,9 +162,9 @@ def infer(
         stop = stack.enter_context(stop_requests())
         step = about["step"]
         span = _state_span(chain)
-        screen.say(f"{model}: training step {step}, on {on[0]}, to {out}")
+        screen.print(f"{model}: training step {step}, on {on[0]}, to {out}")
         if out.suffix == ".sst" and settings.readers:
-            screen.say(f"{out}: the first step waits for {settings.readers} reader(s)")
+            screen.print(f"{out}: the first step waits for {settings.readers} reader(s)")
         queue = IterationQueue(
             source.read(),
             size=max(settings.queue, span + 1) if source.live else 1,
@@ -221,7 +221,7 @@ def _first_weights(model: Path, scratch: Path, follow: bool, screen: Progress) -
         return None
     weights = RunWeights(model, scratch)
     if not weights.update() and follow:
-        screen.say(f"{model}: waiting for the first checkpoint")
+        screen.print(f"{model}: waiting for the first checkpoint")
         ended = False
         while not weights.update() and not ended:
             ended = (model / "summary.json").exists()

@@ -40,23 +40,23 @@ class StepRecorder(StepCounters):
 
     def record(self, prepared: PreparedStep, result: StepResult, *, saved_step: int) -> None:
         """Enter a finished step. Those before `saved_step` can no longer be lost."""
-        receipt = result.event
-        self.suspects |= receipt["suspects"]
+        update = result.event
+        self.suspects |= update["suspects"]
         for event, fields in result.events:  # with the time of the step, not of its commit
-            self._journal.write(event, **{"t": receipt["t"], "step": prepared.step, **fields})
-        self._journal.write("reduce/update", **receipt)
-        record = StepRecord(step=prepared.step, skipped=bool(receipt["reason"]))
+            self._journal.write(event, **{"t": update["t"], "step": prepared.step, **fields})
+        self._journal.write("reduce/update", **update)
+        record = StepRecord(step=prepared.step, skipped=bool(update["reason"]))
         if record.skipped:
-            self._skip(prepared.step, receipt["reason"], non_finite=result.non_finite)
+            self._skip(prepared.step, update["reason"], non_finite=result.non_finite)
         else:
             self._skipped_in_row = 0
-            losses = [(result.parts[name], result.losses[name]) for name in receipt["used"]]
+            losses = [(result.parts[name], result.losses[name]) for name in update["used"]]
             record.use = self.feed.enter_trained(prepared, [part for part, _ in losses])
             self.feed.note_losses(prepared, losses)
         self._history.forget(before=saved_step)
         self._history.add(record, prepared, step_bytes=self.feed.step_bytes)
         self.steps += 1
-        self.first_step_at = self.first_step_at or receipt.get("t") or time.time()
+        self.first_step_at = self.first_step_at or update.get("t") or time.time()
 
     def repeat_from(self, first: int) -> None:
         """Return the counters, the ledger and the batches to a checkpoint's step."""

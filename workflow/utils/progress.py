@@ -30,21 +30,21 @@ class Progress:
         self._task = self._bar.add_task("", total=None)
         self._shown_at = time.monotonic()
 
-    def say(self, text: str) -> None:
+    def print(self, text: str) -> None:
         """Print a permanent line."""
         self._console.print(escape(text), soft_wrap=True, highlight=False)
         sys.stdout.flush()
 
-    def turn(self, words: Callable[[], str]) -> None:
-        """Show the text returned by `words` if a refresh is due."""
+    def turn(self, describe: Callable[[], str]) -> None:
+        """Show the text returned by `describe` if a refresh is due."""
         now = time.monotonic()
         if now - self._shown_at < (REFRESH_S if self._live else LINE_S):
             return
         self._shown_at = now
         if self._live:
-            self._bar.update(self._task, description=words())
+            self._bar.update(self._task, description=describe())
         else:
-            self.say(words())
+            self.print(describe())
 
     def __enter__(self) -> Progress:
         if self._live:

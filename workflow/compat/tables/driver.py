@@ -96,7 +96,9 @@ NAMES: dict[str, str] = {
     "workflow.driver.sources:partner_reader": "secondary_reader",
     "workflow.driver.summary:ANSWER_S": "workflow.runtime.executor:RESULT_TIMEOUT_S",
     "workflow.driver.summary:answers": "workflow.runtime.executor:gather_results",
-    "workflow.driver.summary:checkpoint_facts": "checkpoint_metadata",
+    "workflow.driver.summary:checkpoint_facts": (
+        "workflow.driver.checkpointer:checkpoint_metadata"
+    ),
     "workflow.driver.summary:digests": "collect_digests",
     "workflow.driver.summary:produced_facts": "producer_stats",
     "workflow.driver.summary:settle": "close_ledger",
@@ -188,6 +190,7 @@ KEYWORDS: dict[str, dict[str, str]] = {
     "workflow.runtime.executor:gather_results": {"host": "executor"},
     "workflow.runtime.executor:object_exists": {"host": "executor"},
     "workflow.state.ledger:Ledger": {"told": "undelivered"},
+    "workflow.utils.progress:Progress": {"say": "print"},
     "workflow.types:Batch": {"rows": "sample_keys"},
     "workflow.types:Gradient": {"rows": "sample_keys"},
 }
